@@ -14,13 +14,13 @@ pub struct ProgressChecker {
 }
 
 impl ProgressChecker {
-    /// Creates a checker that expects progress at least once per `bound`, after a call of
-    /// [`expect_from`](Self::expect_from).
+    /// Creates a checker that expects progress at least once per `bound`. Checking starts when
+    /// [`expect_from`](Self::expect_from) is called.
     pub const fn new(bound: Duration) -> Self {
         Self { bound, since: None }
     }
 
-    /// Expects progress from `at` on, because a quorum is healthy then; replaces any earlier expectation.
+    /// Expects progress starting at `at`, the time when a quorum is healthy. Replaces any earlier expectation.
     pub const fn expect_from(&mut self, at: Instant) {
         self.since = Some(at);
     }

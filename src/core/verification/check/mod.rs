@@ -36,14 +36,14 @@ impl Violation {
         Self { invariant, detail: detail.into() }
     }
 
-    /// Returns the pattern that similar violations share: the invariant, and the detail with a placeholder
-    /// for each word that contains a digit (members, terms, indexes, times).
+    /// Returns a pattern that is the same for similar violations. It consists of the invariant and the
+    /// detail, with a placeholder for each word that contains a digit (members, terms, indexes, times).
     pub fn kind(&self) -> String {
         format!("{}: {}", self.invariant, pattern(&self.detail))
     }
 }
 
-/// Returns a violation of `invariant` unless the condition `holds`. `detail` is called only for a violation.
+/// Returns a violation of `invariant` if `holds` is false. `detail` is called only in that case.
 #[inline]
 pub(crate) fn ensure(holds: bool, invariant: &'static str, detail: impl FnOnce() -> String) -> Checked {
     if holds { Ok(()) } else { Err(Violation::new(invariant, detail())) }

@@ -1,4 +1,4 @@
-//! Checks that the answers to clients' commands and reads agree with the log.
+//! Checks that the results of client commands and reads are consistent with the log.
 //!
 //! The log already gives the order of the operations: a command takes effect at its index, and a read reports which
 //! state it saw. So checking takes one lookup per request, whereas a search for an order that explains all answers
@@ -10,12 +10,12 @@ use smallvec::SmallVec;
 
 use super::{Checked, Violation, ensure};
 
-/// Checks commands and reads while they happen. The caller numbers the commands: the requests for one command
-/// have the same number.
+/// Checks commands and read requests as they happen. The caller assigns each command a number, which all
+/// requests for that command share.
 #[derive(Clone, Debug, Default)]
 pub struct RequestChecker {
     commands: BTreeMap<u64, JudgedCommand>,
-    /// The latest state that a client has seen, as an index of the log or a revision.
+    /// The latest state that any client has seen, identified by a log index or a revision.
     seen: u64,
     reads: u64,
     writes: u64,
@@ -33,15 +33,15 @@ struct JudgedCommand {
 }
 
 impl RequestChecker {
-    /// Records a request for `command`. With `once`, further requests are retries, and the command may take
-    /// effect only once.
+    /// Records a request for `command`. If `once` is set, further requests are retries, and the command may
+    /// take effect only once.
     pub fn asked(&mut self, command: u64, once: bool) {
         let state = self.commands.entry(command).or_default();
         state.asked = if once { 1 } else { state.asked + 1 };
         state.open += 1;
     }
 
-    /// Records that `command` takes effect at `index`, when the first member applies that entry.
+    /// Records that `command` takes effect at `index`. Call this when the first member applies that entry.
     pub fn applied(&mut self, command: u64, index: u64) -> Checked {
         let state = self.commands.entry(command).or_default();
         state.applied.push(index);
@@ -82,7 +82,7 @@ impl RequestChecker {
         self.seen
     }
 
-    /// Returns the numbers of reads that were answered, and of writes that were acknowledged.
+    /// Returns the number of answered reads and the number of acknowledged writes.
     pub const fn counts(&self) -> (u64, u64) {
         (self.reads, self.writes)
     }

@@ -33,7 +33,7 @@ impl VoteChecker {
         Err(Violation::new("one vote in each term", detail))
     }
 
-    /// Checks that `member`, which starts in `term` with `vote`, has forgotten no vote.
+    /// Checks that a restarted `member` has not forgotten a vote. `term` and `vote` are its recovered state.
     pub fn recovered(&self, member: NodeId, term: u64, vote: Option<NodeId>) -> Checked {
         let Some(&(given, candidate)) = self.given.get(&member) else { return Ok(()) };
         let remembers = given < term || given == term && vote == Some(candidate);

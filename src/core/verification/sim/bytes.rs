@@ -1,5 +1,5 @@
-//! A medium that uses real bytes. Messages travel in real frames, and records are stored in the real write-ahead log.
-//! Both suffer the kinds of damage that networks and disks cause.
+//! A medium that uses real bytes: it sends messages in real frames and stores records in the real write-ahead
+//! log. Both are exposed to the kinds of damage that networks and disks cause.
 
 mod journal;
 

@@ -8,18 +8,18 @@ use std::time::Duration;
 pub struct ClientWorkload {
     /// The number of clients. Default 3.
     pub count: u64,
-    /// The number of operations that all clients together begin per second. Default 100.
+    /// The number of operations started per second, summed over all clients. Default 100.
     pub rate: f64,
-    /// The kinds of operations, which are equally frequent. Default: all kinds.
+    /// The kinds of operations to run, each with equal probability. Default: all kinds.
     pub operations: Vec<ClientOperation>,
     /// The number of keys. Default 10.
     pub keys: u64,
-    /// The deadline of each request. After the deadline, the outcome of a command that was forwarded is
-    /// unknown. A client waits for 0.25 to 2 times this duration. Then it turns to another member, and either
+    /// The deadline of each request. If a forwarded command misses its deadline, its outcome is unknown. A
+    /// client waits between 0.25 and 2 times this duration. Then it switches to another member, and either
     /// retries the command within its session or starts a new operation. Default 500 ms.
     pub timeout: Duration,
-    /// The maximum number of extra writes that a client sends, without waiting, to a member that timed out.
-    /// They make the log of an isolated leader longer than those of the other members. Default 0.
+    /// After a timeout, a client sends up to this many extra writes to the same member, without waiting for
+    /// answers. These writes make an isolated leader's log longer than the other members' logs. Default 0.
     pub insistence: u64,
 }
 
@@ -28,7 +28,7 @@ pub struct ClientWorkload {
 pub enum ClientOperation {
     /// Sets a key to a value that no other operation writes.
     Put,
-    /// Reads a key. The result includes all writes that were acknowledged before.
+    /// Reads a key. The result reflects all writes that were acknowledged before the read began.
     Get,
     /// Reads a key like [`Get`](ClientOperation::Get), under the leader's lease if there is one.
     LeaseGet,

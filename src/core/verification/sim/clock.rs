@@ -1,12 +1,12 @@
-//! The clocks of processes: they are offset, may drift or jump ahead, and never go back.
+//! Process clocks. Each has its own offset and may drift or jump ahead, but never goes backwards.
 
 use crate::base::time::Instant;
 
 /// The clock of a process, as a function of the simulated time.
 #[derive(Clone, Debug)]
 pub(super) struct Clock {
-    /// The start of the current segment, in which the clock has not jumped or changed its drift. It is given in
-    /// simulated time (`world`) and in this clock's time (`local`).
+    /// The start of the current segment, in simulated time (`world`) and in this clock's time (`local`). A
+    /// segment is a period during which the clock does not jump or change its drift.
     world: u64,
     local: u64,
     /// The drift in parts per million; negative if the clock runs too slow. Change it only with `set_drift`.
@@ -42,7 +42,7 @@ impl Clock {
         self.local.saturating_add(u64::try_from(passed).unwrap_or(u64::MAX))
     }
 
-    /// Returns the earliest simulated time, from `now` on, at which the clock shows `at` or later.
+    /// Returns the earliest simulated time at which the clock shows at least `at`. Never less than `now`.
     #[inline]
     pub(super) fn when(&self, now: u64, at: Instant) -> u64 {
         let at = at.as_nanos();
@@ -60,12 +60,12 @@ impl Clock {
         self.world.saturating_add(ahead).max(now)
     }
 
-    /// Sets the drift from the simulated time `world` on, in parts per million.
+    /// Sets the drift, in parts per million. The change takes effect at the simulated time `world`.
     pub(super) fn set_drift(&mut self, world: u64, drift: i64) {
         // Start a new segment, so that the new drift does not apply to the time that has already passed.
         (self.local, self.world) = (self.shows(world), world);
-        // Clamp the drift, because overlapping drifts add up. The clock must still advance, and `when` divides by its
-        // rate.
+        // Overlapping drift faults add up, so clamp the total. The clock's rate must stay positive: the clock
+        // has to advance, and `when` divides by the rate.
         self.drift = drift.clamp(-900_000, 1_000_000);
     }
 

@@ -1,7 +1,7 @@
 //! Faults: a plan is a list of faults, written by hand or drawn at random.
 //!
 //! A plan is plain data. Each fault draws from its own random generator, which is seeded by the fault's
-//! `key`. So the removal of one fault leaves the draws of all others unchanged, which lets plans be shrunk.
+//! `key`. Removing one fault therefore does not change the others' draws, so a plan can be shrunk.
 
 use std::time::Duration;
 
@@ -16,9 +16,9 @@ use crate::base::time::Instant;
 #[derive(Clone, Debug, PartialEq, Dataclass)]
 #[python(module = "coterie.sim", name = "a fault")]
 pub enum FaultKind {
-    /// The processes in `side` and all others cannot reach each other.
+    /// Splits the network in two: the processes in `side` are cut off from the rest, in both directions.
     Partition {
-        /// The members on one side; the others are on the other.
+        /// The members on one side of the partition. All remaining members form the other side.
         side: Vec<NodeId>,
     },
     /// Messages from `from` do not reach `to`. An empty list means all processes.
@@ -113,7 +113,7 @@ pub enum FaultKind {
         /// The extra delay of each sync.
         by: Duration,
     },
-    /// The next sync of the process fails. The driver drops the machine, which starts again when the fault ends.
+    /// The process's next sync fails. The driver drops the protocol machine and restarts it when the fault ends.
     FailSync {
         /// The affected member.
         node: NodeId,
@@ -128,16 +128,16 @@ pub enum FaultKind {
         /// The affected member.
         node: NodeId,
     },
-    /// Heals these processes and the links among them: all active faults end permanently, and so do earlier
-    /// faults in the plan that have not begun yet. The other processes are unaffected. An empty list means
-    /// all processes.
+    /// Heals the processes in `core` and the links among them. Their active faults end permanently. Faults
+    /// that come earlier in the plan but have not begun are canceled too. The other processes are unaffected.
+    /// An empty list means all processes.
     Heal {
         /// The members that are healed.
         core: Vec<NodeId>,
     },
     /// A bit flips in a part of the write-ahead log that was on the disk before the last sync. The process
-    /// notices when it starts again, and then stays down permanently. Only in simulations that run [through
-    /// bytes](super::ByteMedium).
+    /// detects the damage when it restarts, and then stays down permanently. This fault applies only to
+    /// simulations that use [`ByteMedium`](super::ByteMedium).
     Rot {
         /// The affected member.
         node: NodeId,
@@ -166,11 +166,11 @@ impl Links {
     }
 }
 
-/// A placeholder for the process that leads when the fault begins, as reported by
+/// A placeholder for whichever process is the leader when the fault begins, as reported by
 /// [`WorldWatch::target`](super::WorldWatch::target). If there is no leader, the fault picks a random
 /// process.
 pub const LEADER: NodeId = NodeId(u64::MAX);
-/// A placeholder for the process that has voted most recently when the fault begins.
+/// A placeholder for the process that cast the last vote before the fault begins.
 pub const VOTER: NodeId = NodeId(u64::MAX - 1);
 
 /// Defines [`FaultKind::NAMES`] and [`FaultKind::number`] from one table.
@@ -228,7 +228,7 @@ impl FaultKind {
         }
     }
 
-    /// Returns a process that this fault isolates. A swarm may tell the others that their connections to it have ended.
+    /// Returns a process that this fault isolates. [`Swarm`] may add a `FalseEvidence` fault for that process.
     fn cut_off(&self) -> Option<NodeId> {
         match self {
             Self::Partition { side } | Self::OneWay { from: side, .. } => side.first().copied(),
@@ -237,7 +237,7 @@ impl FaultKind {
         }
     }
 
-    /// Returns the same fault, with each process that it names replaced by the result of `at`.
+    /// Returns a copy of the fault in which each process id is mapped through `at`.
     pub(super) fn aimed(&self, at: impl Fn(NodeId) -> NodeId) -> Self {
         let aim = |node: &mut NodeId| *node = at(*node);
         let mut kind = self.clone();
@@ -352,8 +352,8 @@ impl FaultPlan {
     }
 }
 
-/// Draws plans in which each kind of fault is on or off (swarm testing: Groce et al., "Swarm testing", ISSTA
-/// 2012). This finds rare combinations, which a mixture of all kinds would hide.
+/// Draws random plans, each with only some kinds of faults enabled (Groce et al., "Swarm testing", ISSTA
+/// 2012). This finds rare combinations that would stay hidden if all kinds were always enabled.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Swarm {
     /// The number of processes. Their ids count from 1.
@@ -363,9 +363,9 @@ pub struct Swarm {
     pub horizon: Duration,
     /// Whether a quorum heals at the horizon.
     pub heals: bool,
-    /// The probability that a kind of fault is on.
+    /// The probability that a given kind of fault is enabled in a plan.
     pub share: f64,
-    /// The mean time between two faults of a kind that is on.
+    /// The mean time between two faults of the same kind, if that kind is enabled.
     pub interval: Duration,
     /// The mean length of a fault.
     pub length: Duration,
@@ -378,7 +378,7 @@ pub struct Swarm {
     /// The share of partitions and pauses that also close connections, in thousandths. The closed connections let the
     /// other processes notice the fault quickly.
     pub evident: u64,
-    /// The longest time between the first and the last crash of processes that crash together.
+    /// When several processes crash together, the maximum time between the first crash and the last.
     pub stagger: Duration,
 }
 
@@ -405,7 +405,7 @@ impl Swarm {
         }
     }
 
-    /// Draws the plan of `seed`.
+    /// Draws a random plan, using `seed` as the random seed.
     pub fn draw(&self, seed: u64) -> FaultPlan {
         let mut root = Random::new(seed);
         let mut plan = FaultPlan::none();
@@ -436,8 +436,8 @@ impl Swarm {
             if at >= self.horizon {
                 return;
             }
-            // Sometimes crash several processes together. A bug that loses records shows only when a whole
-            // quorum is down at once, which independent crashes rarely cause.
+            // Sometimes crash several processes together. A record-loss bug shows up only when a whole quorum
+            // is down at once, and that rarely happens with independent crashes.
             if kind == CRASH && random.below(3) == 0 {
                 self.crash_together(at, length, random, plan);
                 continue;
@@ -458,8 +458,8 @@ impl Swarm {
         }
     }
 
-    /// Adds crashes of several processes at once or in quick succession, as a power failure or a shared bug would
-    /// cause.
+    /// Adds faults that crash several processes at once or in quick succession. This models a power failure
+    /// or a shared bug.
     fn crash_together(&self, at: Duration, length: Duration, random: &mut Random, plan: &mut FaultPlan) {
         let mut nodes = self.shuffled(random);
         nodes.truncate(1 + random.below(self.members) as usize);
@@ -533,7 +533,7 @@ impl Swarm {
             };
             plan.push(Fault::new(self.horizon, Fault::FOR_EVER, kind).keyed(random.word()));
         }
-        // A heal covers only the core and the links within it, so the faults above stay.
+        // The heal covers only the processes in `core` and the links among them, so the faults above stay active.
         plan.push(Fault::new(self.horizon, Fault::FOR_EVER, FaultKind::Heal { core }).keyed(random.word()));
     }
 
@@ -547,7 +547,7 @@ impl Swarm {
         Links { from, to }
     }
 
-    /// Returns a random subset of the processes that contains at least one of them, but not all.
+    /// Returns a random subset of the processes. It contains at least one process, but not all of them.
     fn some(&self, random: &mut Random) -> Vec<NodeId> {
         let mut ids = self.shuffled(random);
         ids.truncate(1 + random.below(self.members.saturating_sub(1)) as usize);
@@ -557,7 +557,7 @@ impl Swarm {
 
     fn shuffled(&self, random: &mut Random) -> Vec<NodeId> {
         let mut ids: Vec<NodeId> = (1..=self.members).map(NodeId).collect();
-        // The shuffle of Fisher and Yates.
+        // Fisher-Yates shuffle.
         for position in (1..ids.len()).rev() {
             ids.swap(position, random.below(position as u64 + 1) as usize);
         }
@@ -575,7 +575,7 @@ impl Swarm {
         let on = Links { from: (!alone).then_some(whom), to: alone.then_some(whom) };
         match kind {
             FaultKind::Partition { .. } if alone => FaultKind::Partition { side: vec![whom] },
-            // At most one other process is isolated with the target, so they are a minority in a cluster of five.
+            // Isolate the target with at most one other process, so that their side is a minority in a cluster of five.
             FaultKind::Partition { side } => {
                 FaultKind::Partition { side: [whom].into_iter().chain(side.get(1).copied()).collect() }
             }

@@ -1,4 +1,4 @@
-//! The interfaces around a simulated machine: its application, the load generator, and the watcher.
+//! The traits that surround a simulated protocol machine: its application, the load generator and the watcher.
 
 use crate::base::id::{NodeId, RequestId};
 use crate::base::protocol::{Application, Effect, Protocol};
@@ -39,13 +39,13 @@ impl<P: Protocol> SimulatedHost<P> for NoApplication {
     fn crash(self, _random: &mut Random) {}
 }
 
-/// A view of a process for a watcher.
+/// The view of a process that is passed to a watcher.
 pub struct ProcessView<'a, P, H> {
     /// The simulated time.
     pub at: Instant,
     /// The id of the process.
     pub node: NodeId,
-    /// The protocol machine, in its state after the whole batch of inputs that caused the current effects.
+    /// The protocol machine. It has already handled the whole batch of inputs that caused the current effects.
     pub machine: &'a P,
     /// The application of the process.
     pub host: &'a H,
@@ -53,15 +53,15 @@ pub struct ProcessView<'a, P, H> {
 
 /// Checks invariants while a simulation runs. `()` checks nothing and costs nothing.
 pub trait WorldWatch<P: Protocol, H> {
-    /// Called before a process starts from these records.
+    /// Called with a process's recovered records, before the process starts.
     fn recovered(&mut self, _at: Instant, _node: NodeId, _records: &[P::Record]) -> Checked {
         Ok(())
     }
 
-    /// Called when a client, not the process's own application, makes a request at `node`.
+    /// Called when a client sends a request to `node`. Not called for requests from the process's own application.
     fn asked(&mut self, _at: Instant, _node: NodeId, _id: RequestId, _request: &P::Request) {}
 
-    /// Called after a batch of inputs, with its effects, none of which has happened yet.
+    /// Called after a batch of inputs is handled, but before any of the resulting effects happen.
     fn handled(&mut self, _seen: &ProcessView<'_, P, H>, _effects: &[Effect<P>]) -> Checked {
         Ok(())
     }
@@ -71,7 +71,7 @@ pub trait WorldWatch<P: Protocol, H> {
         Ok(())
     }
 
-    /// Called when a message that waited for a sync is sent, because the records before it are now durable.
+    /// Called when a message is sent after waiting for a sync. The records that precede it are now durable.
     fn promised(&mut self, _seen: &ProcessView<'_, P, H>, _to: NodeId, _message: &P::Message) -> Checked {
         Ok(())
     }
@@ -96,7 +96,7 @@ pub trait WorldLoad<P: Protocol> {
     /// Called at a wake-up that was requested with [`LoadRequests::wake_at`].
     fn wake(&mut self, _token: u64, _asks: &mut LoadRequests<'_, P>) {}
 
-    /// Called with the answer to a request, at most once per request: a process that crashes does not answer.
+    /// Called with the answer to a request, at most once. If the process crashes, there may be no answer.
     fn answered(
         &mut self,
         _node: NodeId,
@@ -152,7 +152,7 @@ impl<P: Protocol> LoadRequests<'_, P> {
         id
     }
 
-    /// Requests a call of [`WorldLoad::wake`] with `token` at the time `at`.
+    /// Schedules a call to [`WorldLoad::wake`] with `token` at the time `at`.
     pub fn wake_at(&mut self, at: Instant, token: u64) {
         self.actions.push(LoadAction::Wake(at, token));
     }

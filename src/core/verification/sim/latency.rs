@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-/// A distribution of durations: never below `min`, then an exponential tail of mean `tail`, capped at `max`.
+/// A distribution of durations: `min` plus an exponential tail with a mean of `tail`, capped at `max`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Latency {
     /// The minimum.
@@ -20,8 +20,8 @@ impl Latency {
         Self { min: duration, tail: Duration::ZERO, max: duration }
     }
 
-    /// A latency of at least `min` plus an exponential tail with a mean of `tail`, capped at 20 times the
-    /// mean.
+    /// Creates a latency of `min` plus an exponential tail with a mean of `tail`. The tail is capped at 20
+    /// times its mean.
     pub const fn new(min: Duration, tail: Duration) -> Self {
         Self { min, tail, max: min.saturating_add(tail.saturating_mul(20)) }
     }
@@ -42,7 +42,7 @@ impl From<Latency> for Draw {
     }
 }
 
-/// Converts a duration to whole nanoseconds; at most 584 years.
+/// Converts a duration to whole nanoseconds. The result saturates at about 584 years.
 pub(super) fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
@@ -57,13 +57,13 @@ impl Quantiles {
         for (step, quantile) in table.iter_mut().enumerate() {
             // The last boundary would be infinite, so use the median of the last step instead.
             let above = if step == 256 { 0.5 } else { (256 - step) as f64 };
-            // `libm` gives the same result everywhere; the last bits of the platforms' own logarithms differ.
+            // Use `libm` for the same result everywhere. Native logarithms differ in their last bits between platforms.
             *quantile = (libm::log(256.0 / above) * 4_294_967_296.0) as u64;
         }
         Self(table)
     }
 
-    /// Returns the duration that `word` draws from the distribution `from`, in nanoseconds.
+    /// Samples a duration in nanoseconds from the distribution `from`, using the random number `word`.
     #[inline]
     pub(super) fn draw(&self, from: Draw, word: u64) -> u64 {
         if from.tail == 0 {

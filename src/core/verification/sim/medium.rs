@@ -1,4 +1,4 @@
-//! How messages travel and how records are stored: by value, which is fast, or through bytes, as in a real cluster.
+//! How messages travel and how records are stored: by value, which is fast, or as bytes, as in a real cluster.
 
 use std::collections::VecDeque;
 
@@ -45,12 +45,12 @@ pub trait SimulatedJournal<P: Protocol> {
     #[inline]
     fn begin_sync(&mut self) {}
 
-    /// Ends the sync in progress, which covers the first `count` appends since the process started, and returns how
-    /// many of these appends are durable. If `failing` holds a random word, the sync fails in a way that the word
-    /// determines.
+    /// Ends the sync in progress. The sync covers the first `count` appends since the process started.
+    /// Returns how many of these appends are durable. If `failing` is set, the sync fails, and the random
+    /// number in `failing` determines how.
     fn end_sync(&mut self, count: u64, failing: Option<u64>) -> Result<u64, DiskFailed>;
 
-    /// Handles a crash of the process: records that are not durable survive in part, or not at all.
+    /// Handles a crash of the process. Some or all of the records that are not yet durable may be lost.
     fn crash(&mut self, random: &mut Random);
 
     /// Flips a bit of the data on the disk, and returns whether there was one to flip.
@@ -58,11 +58,11 @@ pub trait SimulatedJournal<P: Protocol> {
         false
     }
 
-    /// Returns the records with which the process starts again, in order.
+    /// Returns the records that the process recovers when it restarts, in order.
     fn recover(&mut self, random: &mut Random) -> Result<Vec<P::Record>, Damage>;
 }
 
-/// The write-ahead log's disk has failed. The sync is not retried: the driver drops the machine.
+/// The write-ahead log's disk has failed. The driver drops the protocol machine and does not retry the sync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the disk has failed")]
 pub struct DiskFailed;
@@ -78,8 +78,8 @@ pub enum Damage {
     Missed(#[from] Violation),
 }
 
-/// Passes messages and records by value, without encoding. A damaged message is lost, as if its checksum had
-/// refused it.
+/// Passes messages and records by value, without encoding. A damaged message is lost, as if it had failed its
+/// checksum.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ValueMedium;
 
@@ -112,7 +112,7 @@ pub struct ValueJournal<R> {
     pub(super) durable: Vec<R>,
     /// Records that are not durable yet; `true` marks a checkpoint.
     pub(super) queued: VecDeque<(R, bool)>,
-    /// How many of the records that were appended since the process last started are durable.
+    /// The number of appends that are durable, counting from the process's latest start.
     synced: u64,
 }
 
@@ -123,7 +123,7 @@ impl<R> Default for ValueJournal<R> {
 }
 
 impl<R> ValueJournal<R> {
-    /// Makes the first `count` appends since the process last started durable. Returns how many are durable.
+    /// Marks the first `count` appends as durable, counting from the process's latest start. Returns the durable count.
     #[inline]
     pub(super) fn confirm(&mut self, count: u64) -> u64 {
         let fresh = count.saturating_sub(self.synced);

@@ -1,4 +1,4 @@
-//! The links of the simulated network: whether, when and how often a message arrives, and whether it is damaged.
+//! Simulated network links. A link decides each message's delay, and whether it is lost, duplicated or damaged.
 
 use std::time::Duration;
 
@@ -15,15 +15,15 @@ use crate::base::time::Instant;
 pub struct NetworkSettings {
     /// The latency of a message.
     pub latency: Latency,
-    /// Messages of one link arrive in the order in which they were sent, as on one TCP connection.
+    /// Whether messages on a link arrive in the order in which they were sent, as on a TCP connection.
     pub fifo: bool,
     /// The share of messages that are lost.
     pub drop: f64,
-    /// Whether processes get a hint when the connection to a peer ends or is up again.
+    /// Whether processes are notified when a connection to a peer goes down or comes back up.
     pub hints: bool,
-    /// How many bytes per second each link carries; with `None`, size adds no delay. Messages queue for the
-    /// link, except for those that may overtake others. Messages have a size only in simulations that run
-    /// [through bytes](super::ByteMedium).
+    /// The bandwidth of each link, in bytes per second. If `None`, a message's size adds no delay. Messages
+    /// queue for the link, unless they are allowed to overtake others. Messages have a size only in
+    /// simulations that use [`ByteMedium`](super::ByteMedium).
     pub bandwidth: Option<u64>,
 }
 
@@ -82,7 +82,7 @@ enum LinkFault {
 pub(super) struct LinkTable {
     members: usize,
     links: Vec<LinkState>,
-    /// The faults on links that have begun, by index in the plan.
+    /// The link faults that have begun, by index in the plan.
     active_faults: Vec<Option<ActiveLinkFault>>,
     pub(super) quantiles: Quantiles,
     latency: Draw,
@@ -113,17 +113,17 @@ impl LinkTable {
         }
     }
 
-    /// Returns how a message that is sent at `now` arrives, or `None` if it is lost.
+    /// Decides how a message sent at `now` is delivered. Returns `None` if the message is lost.
     #[inline]
     pub(super) fn route(&mut self, now: u64, from: usize, to: usize) -> Option<Route> {
         let link = &mut self.links[from * self.members + to];
-        // Each message takes exactly one draw from its link, so that removing a fault leaves all other draws
-        // unchanged.
+        // Draw exactly one random number from the link's generator per message, so that removing a fault
+        // leaves all other draws unchanged.
         let word = link.random.word();
         let after = self.quantiles.draw(self.latency, word);
         let mut route = Route { after, again: None, damage: None, disturbed: false };
-        // The network's background loss is derived from the same word, so it needs no extra draw.
-        // A link that has been healed has no background loss.
+        // Background message loss is decided by the same random number, so it needs no extra draw. A link
+        // that has been healed has no background loss.
         if self.drop > 0 && mix(word ^ 3) < self.drop && link.healed == HealedFaults::default() {
             return None;
         }
@@ -134,8 +134,8 @@ impl LinkTable {
                 let Some(active) = &mut self.active_faults[fault as usize] else { continue };
                 overtakes |= active.apply(&mut route, &self.quantiles, self.latency)?;
             }
-            // Check for partitions only after the other faults have drawn, so that removing a partition leaves their
-            // draws unchanged.
+            // Check for partitions only after the other faults have drawn their random numbers, so that
+            // removing a partition does not change those numbers.
             if link.cuts > 0 {
                 return None;
             }
@@ -150,8 +150,8 @@ impl LinkTable {
         Some(route)
     }
 
-    /// Returns the delay of a message of `bytes` bytes, given that an empty message takes `after`. If `passes` is set,
-    /// the message does not queue behind earlier ones.
+    /// Returns the delay of a message whose size is `bytes`. `after` is the delay of an empty message. If
+    /// `passes` is set, the message does not queue behind earlier ones.
     #[inline]
     pub(super) fn carry(
         &mut self,
@@ -168,17 +168,17 @@ impl LinkTable {
         }
         let (sent, arrived) = &mut self.links[from * self.members + to].busy;
         *sent = now.max(*sent) + takes;
-        // Latencies differ, so without the maximum a message could arrive before the previous one.
+        // Latencies vary, so use `max` to keep this message from arriving before the previous one.
         *arrived = (*sent + after).max(*arrived);
         *arrived - now
     }
 
-    /// Returns whether no partition cuts either direction between two processes.
+    /// Returns true if neither direction between the two processes is cut by a partition.
     pub(super) fn connects(&self, one: usize, two: usize) -> bool {
         self.links[one * self.members + two].cuts == 0 && self.links[two * self.members + one].cuts == 0
     }
 
-    /// Returns a latency of the undisturbed network, drawn by `word`.
+    /// Samples a latency of the fault-free network, using the random number `word`.
     pub(super) fn latency(&self, word: u64) -> u64 {
         self.quantiles.draw(self.latency, word)
     }
@@ -255,12 +255,12 @@ impl LinkFault {
     }
 }
 
-/// A delay that is longer than any simulation lasts, and far from overflow.
+/// A delay that is longer than any simulation, but far too small to cause an overflow.
 const FOR_EVER: u64 = 1 << 62;
 
 impl ActiveLinkFault {
-    /// Applies the fault to a message. Returns `None` if the message is lost, otherwise whether later
-    /// messages may overtake it.
+    /// Applies the fault to a message. Returns `None` if the message is lost. Otherwise, returns whether
+    /// later messages may overtake it.
     fn apply(&mut self, route: &mut Route, quantiles: &Quantiles, latency: Draw) -> Option<bool> {
         // Each fault draws from its own generator, so that its removal leaves the draws of the link and of
         // the other faults unchanged.
@@ -284,6 +284,6 @@ impl ActiveLinkFault {
 
 /// Converts a probability to a threshold: the event happens if a random word is below it.
 fn threshold(rate: f64) -> u64 {
-    // The cast saturates at `u64::MAX`, so even a probability of 1 fails for one word in 2^64.
+    // The cast saturates at `u64::MAX`, so even an event with probability 1 is missed once in 2^64 draws.
     (rate.clamp(0.0, 1.0) * 18_446_744_073_709_551_616.0) as u64
 }

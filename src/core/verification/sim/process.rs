@@ -25,7 +25,7 @@ pub(super) struct SimulatedProcess<P: Protocol, H: SimulatedHost<P>, M: Medium<P
     pub(super) disk: DiskState,
     /// Messages that wait for a sync, each with the number of records that must be durable first.
     pub(super) promises: VecDeque<(u64, NodeId, P::Message)>,
-    /// The time of the application's latest scheduled request. Later requests come no earlier.
+    /// The time at which the application's latest request is scheduled. No later request is scheduled before it.
     pub(super) applied: u64,
     /// The random streams for the sizes of batches, the latencies of connection hints, and the lengths of syncs.
     pub(super) batches: Random,
@@ -67,7 +67,7 @@ pub(super) struct DiskState {
     /// The number of active faults that keep syncs from beginning (`full`) and from ending (`stalled`).
     pub(super) full: u32,
     pub(super) stalled: u32,
-    /// While a stalled disk delays the end of a sync: the number of records that the sync covers.
+    /// The number of records covered by the sync that a stalled disk is holding up, if there is one.
     pub(super) held: Option<u64>,
     /// Whether the next sync fails.
     pub(super) failing: bool,
@@ -75,8 +75,8 @@ pub(super) struct DiskState {
 
 /// The timers of one incarnation, sorted by name.
 ///
-/// Postponing a timer pushes no new event to the simulation's queue. Instead, the old event finds the new time when it
-/// is handled. This saves most events, because most timers are postponed many times before they expire.
+/// Postponing a timer does not push a new event to the simulation's queue. Instead, the new time is looked up when
+/// the old event fires. This avoids most events, because most timers are postponed many times before they expire.
 pub(super) struct ProcessAlarms<T> {
     alarms: Vec<ProcessAlarm<T>>,
     generation: u32,
@@ -96,7 +96,7 @@ pub(super) enum TimerState {
     Now,
     /// The timer was set to a later time.
     Later(Instant),
-    /// The timer was canceled, or a newer event checks it.
+    /// The timer was canceled, or a newer event has replaced this one.
     Never,
 }
 
@@ -114,8 +114,8 @@ impl<T: Copy + Ord> ProcessAlarms<T> {
         self.alarms.clear();
     }
 
-    /// Sets a timer that expires at the simulated time `due`. Returns the generation of a new event, which the caller
-    /// must push for `due`. Returns `None` if an earlier event already checks the timer.
+    /// Sets a timer to expire at the simulated time `due`. Returns a generation number if the caller must push
+    /// a new event for `due`. Returns `None` if an event for this timer is already queued for `due` or earlier.
     #[inline]
     pub(super) fn set(&mut self, timer: T, at: Instant, due: u64) -> Option<u32> {
         let position = self.find(timer).unwrap_or_else(|position| {
@@ -153,8 +153,8 @@ impl<T: Copy + Ord> ProcessAlarms<T> {
         if alarm.event.is_none_or(|(number, _)| number != generation) {
             return TimerState::Never;
         }
-        // This event has left the queue, so clear it. The next `set` then asks for a new event. After
-        // `Later`, the caller relies on this to reschedule the timer.
+        // This event has left the queue, so clear it. The next `set` then asks for a new event. The caller
+        // relies on this when it reschedules the timer after a `Later` result.
         alarm.event = None;
         match alarm.at {
             Some(at) if at <= now => {

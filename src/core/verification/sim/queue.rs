@@ -1,4 +1,4 @@
-//! The event queue, in a total order: by time, and for equal times in the order in which the events were pushed.
+//! The event queue. Events are totally ordered: first by time, then by the order in which they were pushed.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -27,7 +27,7 @@ impl<T> EventQueue<T> {
         Self { soon: Vec::new(), later: BinaryHeap::new(), slots: Vec::new(), free: Vec::new(), pushed: 0 }
     }
 
-    /// Adds `item` for the time `at`, behind the other items with that time.
+    /// Schedules `item` at the time `at`, after any other items with the same time.
     #[inline]
     pub(super) fn push(&mut self, at: u64, item: T) {
         let slot = self.free.pop().unwrap_or_else(|| {

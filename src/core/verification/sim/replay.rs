@@ -1,5 +1,5 @@
-//! Runs a simulation twice to check that it is deterministic: the first step that differs shows where the
-//! cause is.
+//! Runs a simulation twice to check that it is deterministic. If it is not, the first step that differs
+//! points to the cause.
 
 use std::time::Duration;
 
@@ -24,8 +24,8 @@ fn words(row: Option<&Row>) -> String {
     row.map_or_else(|| "nothing".to_owned(), ToString::to_string)
 }
 
-/// Runs the simulation that `build` creates twice, side by side, for `length`. Returns the common digest, or
-/// the first difference.
+/// Creates two copies of a simulation with `build`, and runs them side by side for `length`. Returns their
+/// digest if they agree, or else the first difference.
 pub fn replay<P, H, W, L, M>(
     mut build: impl FnMut() -> World<P, H, W, L, M>,
     length: Duration,

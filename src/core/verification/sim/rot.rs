@@ -1,5 +1,5 @@
 //! Adds random bit rot to a fault plan. This is separate from [`Swarm`](super::Swarm), because only
-//! simulations that run through bytes have bit rot.
+//! simulations that use `ByteMedium` have bit rot.
 
 use std::time::Duration;
 
@@ -15,10 +15,10 @@ const DOWN: Duration = Duration::from_millis(300);
 impl FaultPlan {
     /// Adds bit rot to a plan for `members` processes. The *core* is the set of processes that the plan heals.
     ///
-    /// A process with a corrupt write-ahead log never starts again, and the core must make progress in the end. So only
-    /// processes outside the core are affected, each with a probability of one half. Half of the time a crash follows
-    /// soon, because only a restart detects the damage. A plan stays unchanged if it heals no core, or if it heals all
-    /// processes.
+    /// A process with a corrupt write-ahead log never starts again, and the core must make progress in the
+    /// end. So only processes outside the core are affected, each with a probability of one half. Only a
+    /// restart detects the damage, so half of them also crash soon afterwards. A plan stays unchanged if it
+    /// heals no core, or if it heals all processes.
     pub fn add_rot(&mut self, members: u64, horizon: Duration, seed: u64) {
         let core = self.faults.iter().find_map(|fault| match &fault.kind {
             FaultKind::Heal { core } if !core.is_empty() => Some(core.clone()),

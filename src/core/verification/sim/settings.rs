@@ -21,16 +21,16 @@ pub struct WorldSettings {
     pub skew_max: Duration,
     /// The maximum drift of a clock in parts per million, fast or slow; each clock draws its own. Default 0.
     pub drift_ppm_max: i64,
-    /// The time from an event to the requests that the application makes because of it. Default: zero.
+    /// The delay between an event and the requests that the application makes in response. Default: zero.
     pub apply: Latency,
-    /// The interval at which a process polls for inputs, rounded up to a power of two in nanoseconds. Polling lets
-    /// several inputs be due at the same time. If zero, each input is handled immediately. Default 16 µs.
+    /// The interval at which a process polls for inputs, rounded up to a power of two in nanoseconds. Polling
+    /// can make several inputs due at the same time. If zero, each input is handled immediately. Default 16 µs.
     pub poll: Duration,
     /// The planned faults.
     pub faults: FaultPlan,
     /// The number of recent events that the trace keeps. Default 256.
     pub trace_rows: usize,
-    /// Whether the trace keeps all events, with their texts. Slow.
+    /// Whether the trace keeps all events, including their text. This is slow.
     pub record: bool,
 }
 

@@ -1,10 +1,10 @@
 //! Shrinks a failing run: fewer faults, a shorter time and rounder numbers, but still the *same* failure.
 //!
-//! A run depends only on its fault plan, so this module needs to know no protocol. The caller's `trial` says whether a
-//! plan still fails in the same way, and when. The passes come in the same order as in the Hypothesis
-//! library (`MacIver` and Donaldson, "Test-case reduction via test-case generation", ECOOP 2020): delete
-//! first, by halves (Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input", 2002), then
-//! reduce the remaining values.
+//! A run depends only on its fault plan, so this module is independent of the protocol. The caller's `trial`
+//! says whether a plan still fails in the same way, and when. The passes come in the same order as in the
+//! Hypothesis library (`MacIver` and Donaldson, "Test-case reduction via test-case generation", ECOOP 2020):
+//! delete first, by halves (Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input",
+//! 2002), then reduce the remaining values.
 //!
 //! A change is kept only if the run fails no later than before, so the time to the failure only decreases. Some passes
 //! shorten that time directly, by moving all faults earlier together. Faults that begin after the failure are removed.
@@ -43,9 +43,9 @@ pub struct Shrunk {
     pub exhausted: bool,
 }
 
-/// Shrinks a run that fails `length` after its beginning under `plan`. `trial` runs a plan for at most the
-/// given time. Returns `None` if the unchanged plan does not fail again, which means that the run is not
-/// deterministic.
+/// Shrinks a failing run. `plan` holds the run's faults, and `length` is its time to failure. `trial` runs a
+/// plan for at most the given time. Returns `None` if the unchanged plan does not fail again, which means
+/// that the run is not deterministic.
 pub fn shrink(
     plan: &FaultPlan,
     length: Duration,
@@ -80,14 +80,14 @@ struct Shrinker<T> {
     trial: T,
     trials: u64,
     stopped: bool,
-    /// A digest of each plan, with its time limit, that did not give the same failure.
+    /// The digests of the `(plan, time limit)` pairs that did not reproduce the failure.
     tried: BTreeSet<u64>,
     random: Random,
 }
 
 /// Plans with at most this many faults also go through the more thorough passes.
 const FEW: usize = 24;
-/// Runs shorter than this are not shortened any further.
+/// The shrinker does not try to shorten a run that is already shorter than this.
 const AT_ONCE: Duration = Duration::from_millis(2);
 /// The number of trials in a randomised pass.
 const RANDOM_TRIALS: u32 = 96;
@@ -166,14 +166,14 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
             while end > 0 {
                 let start = end.saturating_sub(size);
                 self.tries(|faults| drop(faults.drain(start..end)));
-                // Blocks are tried from the back, so that a removal does not shift the remaining ones.
+                // Work backwards, so that removing a block does not shift the blocks that are still to be tried.
                 end = start.min(self.plan.faults.len());
             }
             size /= 2;
         }
     }
 
-    /// Moves all faults earlier by the same factor, so that the run takes only a fraction of its time.
+    /// Scales down all start times by the same factor, so that the run fails in a fraction of the time.
     fn bisect(&mut self) {
         for eighths in 1..8 {
             if self.stopped || self.length < AT_ONCE {
@@ -183,8 +183,8 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
             for fault in &mut plan.faults {
                 fault.start = Instant::from_nanos(part(fault.start.as_nanos(), eighths));
             }
-            // Scale the time limit like the faults, and add an eighth of the run as slack. Cap it at 7/8 of
-            // the run, so that an accepted plan always fails sooner.
+            // Scale the time limit by the same factor, and add 1/8 of the run's length as slack. Cap the
+            // limit at 7/8 of that length, so that an accepted plan always fails sooner.
             let within = Duration::from_nanos(part(nanos(self.length), (eighths + 1).min(7)));
             self.try_plan(plan, within);
         }
@@ -192,7 +192,7 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
 
     /// Shortens the gaps between the starts of faults.
     fn close_gaps(&mut self) {
-        // `shuffle` leaves the starts in any order, and the gaps below must not be negative.
+        // Sort first, because `shuffle` leaves the start times unordered and the gaps must not be negative.
         self.plan.faults.sort_by_key(|fault| fault.start);
         for index in 0..self.plan.faults.len() {
             let before = index.checked_sub(1).map_or(0, |last| self.plan.faults[last].start.as_nanos());
@@ -216,15 +216,15 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
             if self.stopped || self.plan.faults.len() <= FEW {
                 return;
             }
-            // Alternately keep about a half and three quarters of the faults.
+            // Alternate between keeping about 1/2 and about 3/4 of the faults.
             let kept = if attempt % 2 == 0 { 2 } else { 3 };
             let faults = self.plan.faults.iter().filter(|_| self.random.below(4) < kept).cloned().collect();
             self.tries(|all| *all = faults);
         }
     }
 
-    /// Draws new start times. Most failures need certain faults plus unlucky timing, and with other start times such
-    /// timing may occur sooner. Each trial must fail within three quarters of the current time to failure.
+    /// Draws new start times. Most failures need both specific faults and unlucky timing, and new start times may
+    /// produce that timing sooner. Each trial must fail within three quarters of the current time to failure.
     fn shuffle(&mut self) {
         for attempt in 0..RANDOM_TRIALS {
             if self.stopped || self.length < AT_ONCE {
@@ -258,8 +258,8 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
         for index in 0..self.plan.faults.len() {
             loop {
                 let fault = &self.plan.faults[index];
-                // Cap the length at the time of the failure, since later time is irrelevant. That way even an endless
-                // fault is short after one step.
+                // Cut the fault off at the time of the failure, since nothing after that matters. That way
+                // even an endless fault is short after one step.
                 let left = (Instant::ZERO + self.length).since(fault.start);
                 let shorter = fault.length.min(left) / 2;
                 if shorter < Duration::from_millis(1) || !self.tries(|faults| faults[index].length = shorter)
@@ -305,7 +305,7 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
         }
     }
 
-    /// Resets each fault's key to the default, its position in the plan, so that a printed plan can omit the keys.
+    /// Resets each fault's key to the default (the fault's position), so that a printed plan can omit the keys.
     fn rename(&mut self) {
         // A new key changes a fault's random draws, so the failure may disappear. Try all keys at once, and
         // fall back to one key at a time.
@@ -328,8 +328,8 @@ const fn part(of: u64, eighths: u64) -> u64 {
     (of as u128 * eighths as u128 / 8) as u64
 }
 
-/// Returns simpler versions of a kind: one process instead of several, all messages instead of some, all
-/// links instead of one.
+/// Returns simpler versions of a fault, which affect one process instead of several, or all messages instead
+/// of some.
 fn simpler_kinds(kind: &FaultKind) -> Vec<FaultKind> {
     let singles = |nodes: &[NodeId]| {
         let several = if nodes.len() > 1 { nodes.to_vec() } else { Vec::new() };

@@ -2,8 +2,8 @@
 //! contains Raft.
 //!
 //! There are five members, three clients, ten keys, and a hundred operations per second in total. The seed switches
-//! each kind of fault and each kind of operation on or off. At the horizon a random quorum heals permanently while the
-//! other members stay broken, and the quorum must make progress. `tests/scenarios` draws the settings from a seed.
+//! each kind of fault and each kind of operation on or off. At [`HORIZON`], a random quorum heals permanently and
+//! must then make progress. The other members stay broken. `tests/scenarios` draws the settings from a seed.
 
 mod keys;
 mod load;
@@ -25,7 +25,7 @@ use crate::base::id::NodeId;
 
 /// The time after which no more faults begin.
 pub const HORIZON: Duration = Duration::from_secs(50);
-/// The time for which the healed quorum is watched after the horizon.
+/// How long the healed quorum is watched after the horizon.
 pub const EPILOGUE: Duration = Duration::from_secs(10);
 /// The longest time for which the healed quorum may go without an acknowledged write.
 pub const PROGRESS_BOUND: Duration = Duration::from_secs(6);

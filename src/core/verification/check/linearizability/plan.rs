@@ -1,4 +1,4 @@
-//! The history of one object, prepared for the search: the operations that are pending at each answer.
+//! The history of one object, prepared for the search. It lists the pending operations at each answer.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +11,8 @@ pub(super) const NONE: u32 = u32::MAX;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct AnsweredOperation<A> {
     pub(super) action: A,
-    /// The operation's bit in the sets of the search. Pure and impure operations have separate sets. Within one set,
-    /// overlapping operations have different slots.
+    /// The operation's position in the search's bit sets. Pure and impure operations have separate sets.
+    /// Within one set, operations that overlap in time have different slots.
     pub(super) slot: u32,
     pub(super) is_pure: bool,
     call: u32,
@@ -41,7 +41,7 @@ struct PendingOperation {
     unknown: u32,
 }
 
-/// The history of one object. An event is an answer; events count from 0 in the order of the answers.
+/// The history of one object. Each answer is an *event*. Events are numbered from 0, in history order.
 #[derive(Clone, Debug)]
 pub(super) struct HistoryPlan<A> {
     /// The answered operations, in the order of their answers.
@@ -50,7 +50,7 @@ pub(super) struct HistoryPlan<A> {
     pub(super) unknown: Vec<UnansweredOperation<A>>,
     pending: Vec<PendingOperation>,
     others: Vec<u32>,
-    /// The number of bits that the sets of the search need.
+    /// The number of bits needed in each of the search's bit sets.
     pub(super) width: usize,
     foresight: Option<Foresight>,
 }
@@ -58,12 +58,12 @@ pub(super) struct HistoryPlan<A> {
 /// The reads that come after each event, for models whose states grow.
 #[derive(Clone, Debug)]
 struct Foresight {
-    /// The pure operations in the order of their answers, as `(read, clear)`. From event `clear` on, every
-    /// [reset](Model::resets) that could precede `read` has completed.
+    /// The pure operations as `(read, clear)` pairs, in the order of their answers. `clear` is the first
+    /// event by which every [reset](Model::resets) that could precede `read` has completed.
     reads: Vec<(u32, u32)>,
     /// By event: the index in `reads` of the first read that is answered at that event or later.
     from: Vec<u32>,
-    /// By event: the read that saw the smallest state, among the reads that begin after the event.
+    /// By event: of the reads that begin after the event, the one that saw the smallest state.
     least: Vec<u32>,
     /// The first event after which no operation resets the state.
     clear: u32,
@@ -146,17 +146,17 @@ impl<A: Copy + Ord> HistoryPlan<A> {
         Foresight { reads, from, least, clear }
     }
 
-    /// Returns the upcoming reads that the state at `event` must be able to grow into. These are the next few reads,
-    /// plus the read of the smallest state among those that have not begun. Omits any read that a future reset could
-    /// precede. A read that has begun may already be placed, so it is returned with its slot.
+    /// Returns upcoming reads whose results the state at `event` must be able to grow into: the next few
+    /// reads, plus the not-yet-begun read that saw the smallest state. A read is omitted if a future reset
+    /// could precede it. A read that has begun may already be placed, so it is returned with its slot.
     #[inline]
     pub(super) fn ahead(&self, event: u32) -> impl Iterator<Item = (A, Option<u32>)> + '_ {
         let now = self.known[event as usize].end;
         self.foresight.iter().flat_map(move |foresight| {
             let from = foresight.from[event as usize] as usize;
             let next = foresight.reads[from..].iter().take(LOOK_AHEAD);
-            // Stop at the first read that a future reset could precede: `clear` never decreases along the
-            // reads.
+            // Stop at the first read that a future reset could precede. The same holds for all later reads,
+            // because `clear` never decreases.
             let next = next.take_while(move |&&(_, clear)| clear <= event).map(|&(read, _)| read);
             let least = foresight.least[event as usize];
             let least = (least != NONE && foresight.clear <= event).then_some(least);
@@ -201,8 +201,8 @@ impl<A: Copy + Ord> HistoryPlan<A> {
             let impure = self.others.len();
             let pure = impure + waiting[0].len();
             let last = pure + waiting[1].len();
-            // The size of the lists is the number of events times the number of overlapping operations, which
-            // can be quadratic.
+            // The total size of the lists can be quadratic: it is the number of events times the number of
+            // overlapping operations.
             if last > pending_max {
                 return false;
             }
@@ -211,7 +211,7 @@ impl<A: Copy + Ord> HistoryPlan<A> {
             let [impure, pure, end, unknown] = [impure, pure, last, begun].map(|index| index as u32);
             self.pending.push(PendingOperation { impure, pure, end, unknown });
         }
-        // The search keeps impure, pure and unknown operations in separate bit sets, so the widest set decides.
+        // The search keeps impure, pure and unknown operations in separate bit sets, so use the largest width.
         self.width = self.width.max(slots[0].max(slots[1]) as usize);
         true
     }

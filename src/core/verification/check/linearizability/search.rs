@@ -1,29 +1,29 @@
-//! The search for an order: Wing and Gong's algorithm, with Lowe's memoization and just-in-time
-//! linearization.
+//! Searches for a valid order of the operations. This is Wing and Gong's algorithm, with Lowe's memoization
+//! and just-in-time linearization.
 //!
-//! The search places one operation after the other. A *configuration* describes its progress: the next answer to
+//! The search places operations one at a time. A *configuration* describes its progress: the next answer to
 //! explain (all earlier ones are explained), the pending operations that are already placed, and the state. An
 //! operation is placed only when an answer needs it (Lowe, "Testing for linearizability", 2017, "just-in-time"), and no
 //! configuration is visited twice (Wing and Gong, 1993, with Lowe's memoization). There are seven further reductions.
-//! Each drops an order only if another order that is at least as good remains:
+//! Each one discards an order only if the search keeps another order that is at least as good:
 //!
 //! 1. **Pure operations first.** A pending operation that changes no state is placed as soon as its answer fits.
 //!    An order that places it later explains nothing more, so nothing is lost. Pure operations never branch.
 //! 2. **A pure answer ends the branching.** If (1) explains the next answer at once, all other pending
 //!    operations can wait: they are placed just in time.
-//! 3. **Domination.** Take two configurations with the same next answer, state and placed impure operations. If the
-//!    first has used a subset of the second's unknown operations and placed a superset of its pure operations, then the
-//!    first can do whatever the second can.
+//! 3. **Domination.** Let configurations A and B have the same next answer, state and placed impure operations.
+//!    Suppose that A has used a subset of B's unknown operations, and has placed a superset of B's pure operations.
+//!    Then A can do whatever B can.
 //! 4. **The earlier of two equal operations.** If two pending operations do the same thing, the one with the earlier
 //!    end goes first; an unknown outcome counts as the latest end. This loses nothing: both have begun, so they can be
 //!    swapped in any order that has them the other way round. For the same reason, of two equal unknown operations, the
 //!    one that began earlier goes first.
-//! 5. **An unknown operation must matter to the next operation.** If the next operation leads to the same state without
-//!    the unknown operation, and no pure operation was placed in between, then the configuration that omits the unknown
-//!    operation dominates.
+//! 5. **An unknown operation must matter to the next operation.** Suppose that the next operation leads to the same
+//!    state with or without the unknown operation, and that no pure operation was placed between the two. Then the
+//!    configuration that omits the unknown operation dominates.
 //! 6. **Unknown operations whose effect nobody can have seen** are removed beforehand: [`Model::prune`].
-//! 7. **Looking ahead.** If states only grow (as text does by appends), a state that is not a prefix of what
-//!    an upcoming read saw is a dead end, unless an operation that resets the state can come in between.
+//! 7. **Looking ahead.** If states only grow (like append-only text), the state must be a prefix of what an upcoming
+//!    read saw. Any other state is a dead end, unless an operation can reset the state before that read.
 //!
 //! `tests/rust/linearizability.rs` compares the search with a naive implementation.
 
@@ -105,7 +105,7 @@ impl<const N: usize> Search<N> {
             if node.event & DEAD != 0 {
                 continue;
             }
-            // The node goes back on the stack, so that the next slice begins with it.
+            // Put the node back on the stack, so that the next call to `advance` begins with it.
             if *steps == 0 || model.has_failed() {
                 self.stack.push(index);
                 return None;
@@ -115,11 +115,11 @@ impl<const N: usize> Search<N> {
                 return Some(Verdict::Linearizable);
             }
         }
-        // A model that has raised an error refuses every action, so an empty stack then proves no violation.
+        // After an error, the model rejects every action, so an empty stack does not prove a violation.
         (!model.has_failed()).then(|| Verdict::Violation { position: Some(plan.position(self.deepest)) })
     }
 
-    /// Places one more operation after `node`, in every possible way. Returns whether all answers are explained.
+    /// Tries every way to place one more operation after `node`. Returns whether all answers are explained.
     #[inline]
     fn expand<M: Model>(
         &mut self,
@@ -130,7 +130,7 @@ impl<const N: usize> Search<N> {
     ) -> bool {
         let due = plan.known[node.event as usize];
         let impure = plan.impure(node.event);
-        // Whether `due`, or an operation in `others` that is not placed yet, has this action.
+        // Returns whether `action` is the action of `due` or of any unplaced operation in `others`.
         let can_place = |action, others: &[u32]| {
             let mut others = others.iter().map(|&other| &plan.known[other as usize]);
             due.action == action || others.any(|other| other.action == action && !node.placed.has(other.slot))
@@ -170,7 +170,7 @@ impl<const N: usize> Search<N> {
                 }
             }
         }
-        // If `due` is pure, it cannot be placed in this state, or `reach` would have placed it already.
+        // Skip `due` if it is pure: `reach` would already have placed it if it fit this state.
         if !due.is_pure
             && let Some(state) = node.step(model, due.action)
         {
@@ -263,8 +263,8 @@ impl<const N: usize> Search<N> {
                     other.event |= DEAD;
                 }
             }
-            // Lists can get long, so walking them counts as work. Otherwise a slice could take far longer than its step
-            // count suggests.
+            // Lists can get long, so count each visited node as a step. Otherwise a call to `advance` could
+            // take far longer than its step count suggests.
             *steps = steps.saturating_sub(1);
             if other.next == NONE {
                 break;

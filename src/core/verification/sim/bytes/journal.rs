@@ -1,4 +1,4 @@
-//! The write-ahead log of a process as files on a simulated disk, with lost writes, torn writes and bit rot.
+//! Stores a process's write-ahead log in files on a simulated disk, with lost writes, torn writes and bit rot.
 
 use std::marker::PhantomData;
 
@@ -16,9 +16,9 @@ use crate::verification::check::{Checked, Violation, ensure};
 
 /// The real [write-ahead log](crate::base::wal), on files in memory.
 ///
-/// The file operations of a sync are performed when the sync ends. If a crash comes first, only a random
-/// number of them are performed. The recovered records are compared with those that were written: they must
-/// be exactly the durable records, followed by a prefix of the others.
+/// A sync performs its file operations when it ends. If the process crashes before then, only a random number
+/// of the operations are performed. Recovery must return exactly the durable records, followed by a prefix of
+/// the other written records. The journal checks this.
 #[derive(Debug)]
 pub struct ByteJournal<R> {
     files: MemoryFiles,
@@ -45,13 +45,13 @@ enum EndFault {
     Lost,
 }
 
-/// One in this many crashes kills only the process, so its unsynced writes survive. The others are power failures.
+/// One in this many crashes kills only the process, so unsynced writes survive. The rest are power failures.
 const KILL_ONE_IN: u64 = 4;
 /// One in this many recoveries is interrupted by another crash.
 const INTERRUPT_ONE_IN: u64 = 8;
 
 impl<R> ByteJournal<R> {
-    /// Creates an empty write-ahead log, whose segment size is derived from the random `word`.
+    /// Creates an empty write-ahead log. The random number `word` determines its segment size.
     pub fn new(word: u64) -> Self {
         // Use both kinds of files, because the log must recover from files that grow and from files with preallocated
         // space.
@@ -82,17 +82,17 @@ impl<R> ByteJournal<R> {
     }
 
     /// Makes a `Rot` fault [destroy the end of the log](MemoryFiles::lose_end) at the next crash, instead of
-    /// flipping a bit. That crash kills only the process. If the power failed instead, the log's
-    /// high-water mark might lag behind, so the loss could go unnoticed.
+    /// flipping a bit. That crash kills only the process. A power failure could also roll back the log's
+    /// high-water mark, and then the loss could go unnoticed.
     pub const fn rot_at_the_end(&mut self) {
         self.end = EndFault::AfterRot;
     }
 
-    /// Opens the write-ahead log. Sometimes a crash interrupts a first attempt.
+    /// Opens the write-ahead log. Sometimes simulates a crash during the first attempt, and then tries again.
     fn open(&mut self, random: &mut Random) -> Result<(Wal, Recovery), WalError> {
         if random.below(INTERRUPT_ONE_IN) == 0 {
-            // Recovery changes files, too, so a crash after any of its first operations must leave a
-            // write-ahead log that can be recovered.
+            // Recovery also modifies files. Crash after one of its first few file operations, to check that
+            // the write-ahead log can still be recovered.
             self.files.halt_after(random.below(8));
             let attempt = Wal::open(&mut self.files, self.settings);
             self.files.resume();
@@ -160,8 +160,8 @@ impl<P: Protocol<Record: Encode + Decode>> SimulatedJournal<P> for ByteJournal<P
 
     fn crash(&mut self, random: &mut Random) {
         if let Some(mut sync) = self.sync_plan.take() {
-            // Run a random number of the operations, from none to all. A crash may also come after the last operation,
-            // before its completion is reported.
+            // Run a random number of the sync's operations, from none to all. All of them may have run,
+            // because a crash can come after the last operation but before its completion is reported.
             let done = random.below(sync.operations().len() as u64 + 1);
             let _ = (0..done).try_for_each(|_| sync.step(&mut self.files).map(drop));
         }
@@ -182,13 +182,13 @@ impl<P: Protocol<Record: Encode + Decode>> SimulatedJournal<P> for ByteJournal<P
             return true;
         }
         let flipped = self.files.rot(|bound| random.below(bound));
-        // The file is recorded, so that `unreadable` can tell this damage from a bug of the log.
+        // Remember the file, so that `unreadable` can distinguish this damage from a bug in the log.
         self.rotten.extend(flipped.iter().map(|(file, _)| file.clone()));
         flipped.is_some()
     }
 
     fn recover(&mut self, random: &mut Random) -> Result<Vec<P::Record>, Damage> {
-        // A record that cannot be decoded makes the write-ahead log unreadable, like a wrong checksum.
+        // An undecodable record makes the write-ahead log unreadable, just as a wrong checksum does.
         let opened = self.open(random).and_then(|(wal, recovery)| Ok((wal, recovery.decode()?, recovery)));
         let (wal, records, recovery) = opened.map_err(|error| self.unreadable(&error))?;
         if let Some(written) = &mut self.written {
@@ -200,7 +200,7 @@ impl<P: Protocol<Record: Encode + Decode>> SimulatedJournal<P> for ByteJournal<P
     }
 }
 
-/// Runs a sync up to a random operation, which fails with an error or because the disk is full.
+/// Runs a sync and makes one random operation fail, with either an injected error or a full disk.
 fn fail(mut sync: SyncPlan, files: &mut MemoryFiles, word: u64) -> Result<(), FileError> {
     let successful = scale(word, sync.operations().len() as u64);
     for _ in 0..successful {

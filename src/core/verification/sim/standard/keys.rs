@@ -36,7 +36,7 @@ impl PutKey {
     }
 }
 
-/// The replicated state, which is the last operation on each key, and the snapshots on its disk.
+/// Holds the replicated state (the last operation on each key) and the snapshots on disk.
 #[derive(Clone, Debug, Default)]
 pub struct KeyWrites {
     id: NodeId,
@@ -83,8 +83,8 @@ impl Application<Raft> for KeyWrites {
             RaftEvent::MakeSnapshot => return vec![self.make_snapshot()],
             RaftEvent::Write { snapshot, offset, data } => {
                 let stored = self.snapshots.entry(snapshot.id).or_default();
-                // A chunk that is repeated or leaves a gap is ignored. The answer names the offset from which to
-                // continue.
+                // Ignore a chunk that is a duplicate or would leave a gap. The reply gives the offset from
+                // which to continue.
                 if offset == stored.len() as u64 {
                     stored.extend_from_slice(&data);
                 }
@@ -118,7 +118,7 @@ where
     }
 
     fn crash(self, _random: &mut Random) -> KeySnapshots {
-        // Snapshots are durable at once here, so a crash loses none.
+        // In this simulation, snapshots become durable immediately, so a crash loses none.
         self.snapshots
     }
 }

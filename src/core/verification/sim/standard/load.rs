@@ -1,4 +1,4 @@
-//! The load of a simulated cluster: clients with one request in progress each, and an operator.
+//! Load generation for a simulated cluster: an operator, plus clients that each make one request at a time.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ pub trait SimulatedClient {
     type Answer;
     /// The errors of the client's protocol.
     type Error;
-    /// The purpose of a request, which is kept until the answer arrives.
+    /// The purpose of a request. This value is kept until the answer arrives.
     type Intent;
     /// The state that all clients of a simulation share.
     type Shared;
@@ -33,7 +33,7 @@ pub trait SimulatedClient {
         Duration::from_nanos(timeout / 4 + self.random().below((timeout / 4 * 7).max(1)))
     }
 
-    /// Called when the simulation begins, for clients that also act outside of their regular requests.
+    /// Called when the simulation begins. Clients can use it to start work other than their regular requests.
     fn begin<P: Serves<Self>>(&mut self, _shared: &mut Self::Shared, _asks: &mut LoadRequests<'_, P>) {}
 
     /// Makes the next request. Returns `None` if there is no answer to wait for.
@@ -54,7 +54,7 @@ pub trait SimulatedClient {
         asks: &mut LoadRequests<'_, P>,
     );
 
-    /// Called with an answer that may belong to an extra request, one that the client made outside
+    /// Offers the client an answer, in case it is for an extra request that the client made outside
     /// [`Self::ask`]. Returns whether the answer belongs to this client.
     fn answered_beside<P: Serves<Self>>(
         &mut self,
@@ -66,7 +66,7 @@ pub trait SimulatedClient {
         false
     }
 
-    /// Called at a wake-up that the client requested with a token of [`own_alarm`].
+    /// Called when one of the client's own alarms fires. The client sets these with an [`own_alarm`] token.
     fn woken<P: Serves<Self>>(
         &mut self,
         _alarm: u64,
@@ -128,7 +128,7 @@ pub const fn own_alarm(client: u64, alarm: u64, id: RequestId) -> u64 {
 }
 
 impl<C: SimulatedClient> LoadGenerator<C> {
-    /// Creates a load of these clients, for a cluster of `members` members.
+    /// Creates a load generator with these clients. `members` is the size of the cluster.
     pub fn new(
         clients: impl Iterator<Item = C>,
         shared: C::Shared,
@@ -140,8 +140,8 @@ impl<C: SimulatedClient> LoadGenerator<C> {
         Self { each, shared, interval, members, operator }
     }
 
-    /// Schedules a client's next request. With `soon`, as after an error, the mean wait is an eighth of the
-    /// usual one.
+    /// Schedules a client's next request. If `soon` is set (for example, after an error), the mean wait is an
+    /// eighth of the usual one.
     fn schedule<P: Protocol>(&mut self, number: usize, soon: bool, asks: &mut LoadRequests<'_, P>) {
         // The wait is uniform from zero to twice its mean.
         let wait = (self.interval.as_nanos() as u64).saturating_mul(2) / if soon { 8 } else { 1 };

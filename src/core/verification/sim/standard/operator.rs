@@ -9,7 +9,7 @@ use crate::base::random::{Random, mix};
 use crate::base::time::Instant;
 use crate::raft::{MembershipChange, RaftRequest, WEIGHT};
 
-/// The kinds of orders that an operator gives, and how often.
+/// Which admin commands (*orders*) an operator issues, and how often.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Orders {
     /// Whether leadership is transferred.
@@ -22,7 +22,7 @@ pub struct Orders {
     pub interval: Duration,
 }
 
-/// Gives random orders until the horizon.
+/// Issues random admin commands (orders) until [`HORIZON`].
 #[derive(Clone, Debug)]
 pub struct Operator {
     random: Random,
@@ -30,18 +30,18 @@ pub struct Operator {
     orders: Orders,
     /// The current leader, as far as the operator knows.
     leader: Option<NodeId>,
-    /// The id of the latest request, and its order if that may still be redirected to the leader.
+    /// The id of the latest request. Also holds the request's order, if it can still be redirected to the leader.
     latest: Option<(RequestId, Option<OperatorOrder>)>,
 }
 
 /// An order of the operator.
 #[derive(Clone, Copy, Debug)]
 enum OperatorOrder {
-    /// The leader is to transfer its leadership to this member.
+    /// Tells the leader to transfer leadership to this member.
     Transfer(NodeId),
-    /// The leader is to change the membership.
+    /// Tells the leader to change the membership.
     Change(MembershipChange),
-    /// This member is to start an election.
+    /// Tells this member to start an election.
     Campaign(NodeId),
 }
 
@@ -66,15 +66,15 @@ impl OperatorOrder {
 impl Operator {
     /// Creates an operator that gives `orders` to a cluster of `members` members.
     pub fn new(seed: u64, members: u64, orders: Orders) -> Self {
-        // The constant ("oper" in ASCII) keeps this stream apart from others of the same seed.
+        // The constant ("oper" in ASCII) makes this random stream differ from others with the same seed.
         let random = Random::new(mix(seed ^ 0x6f70_6572));
         Self { random, members, orders, leader: None, latest: None }
     }
 
     /// Gives an order unless the horizon has passed, and requests the next wake-up with `token`.
     pub(super) fn operate<P: RaftInside>(&mut self, token: u64, asks: &mut LoadRequests<'_, P>) {
-        // Stop giving orders after the horizon, because orders disturb the cluster as faults do, and the cluster must
-        // then make progress.
+        // Stop giving orders after the horizon. The cluster must make progress from then on, and orders
+        // disturb it just as faults do.
         if asks.now().since(Instant::ZERO) > HORIZON {
             return;
         }
@@ -86,8 +86,8 @@ impl Operator {
         }
     }
 
-    /// Handles an answer that may belong to an order. Only the leader carries out orders; other members may
-    /// name the leader.
+    /// Handles an answer, if it is for the latest order. Only the leader carries out orders. Another member
+    /// may reply with the leader's id.
     pub(super) fn answered<P: RaftInside>(
         &mut self,
         id: RequestId,
@@ -105,7 +105,7 @@ impl Operator {
 
     fn draw(&mut self, drawn: NodeId) -> Vec<OperatorOrder> {
         let to = NodeId(1 + self.random.below(self.members));
-        // Sometimes there are two changes at once, as from an impatient operator or from two operators.
+        // Sometimes issue two changes at once, as an impatient operator or two separate operators might.
         let times = if self.random.below(3) == 0 { 2 } else { 1 };
         match self.random.below(3) {
             0 if self.orders.transfers => vec![OperatorOrder::Transfer(to)],
@@ -115,7 +115,7 @@ impl Operator {
         }
     }
 
-    /// Draws a change of one member. Half of the changes add a voter, so that the cluster keeps some voters.
+    /// Draws a membership change for one member. Half of the changes add a voter, so that voters do not run out.
     fn change(&mut self) -> OperatorOrder {
         let of = NodeId(1 + self.random.below(self.members));
         OperatorOrder::Change(match self.random.below(8) {
