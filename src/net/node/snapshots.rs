@@ -1,8 +1,8 @@
-//! Snapshot files, which a thread of their own reads and writes.
+//! Snapshot files, and the dedicated thread that reads and writes them.
 //!
-//! A complete snapshot has the extension `.snap`, and an incomplete one has `.part`. The name consists of the last log
-//! position and the member that made the snapshot. To complete a snapshot, the thread syncs and renames its file, syncs
-//! the directory, and only then tells the replica. Incomplete files are removed when the member starts.
+//! A complete snapshot has the extension `.snap`, and an incomplete one has `.part`. The file name holds the last log
+//! position and the id of the member that made the snapshot. To complete a snapshot, the thread syncs and renames the
+//! file, syncs the directory, and only then tells the replica. Incomplete files are removed when the member starts.
 
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::fs::{self, File};
@@ -34,7 +34,7 @@ pub(super) enum SnapshotJob {
     Write { id: SnapshotId, length: u64, offset: u64, data: Bytes },
     /// Appends a part to this member's own snapshot.
     Append { id: SnapshotId, data: Vec<u8>, last: bool },
-    /// Reads a range for another member, which can read versions up to `version`.
+    /// Reads a byte range for the member `to`. `version` is the newest snapshot version that `to` supports.
     Read { id: SnapshotId, offset: u64, length: u64, to: NodeId, version: u16 },
     /// Deletes a snapshot that is not needed any more.
     Discard(SnapshotId),
@@ -67,7 +67,7 @@ pub(super) fn run(mut snapshots: SnapshotFiles, jobs: &Receiver<SnapshotJob>, sh
             Err(failure) => return inbox.push(MemberInput::Snapshots(Err(failure))),
         }
     }
-    // The member has ended. If this sync fails, the member's next start writes the audit lines again.
+    // The member has stopped. If this sync fails, the member writes the audit lines again when it restarts.
     let _ = snapshots.audit.as_ref().map(AuditFile::sync);
 }
 
@@ -174,17 +174,17 @@ impl SnapshotFiles {
         }
     }
 
-    /// Writes a part and returns the number of contiguous bytes received so far. A part that leaves a gap,
-    /// exceeds the end or repeats earlier bytes adds nothing.
+    /// Writes a part and returns the number of contiguous bytes received so far. The part is ignored if it
+    /// would leave a gap, extends past the end of the snapshot, or contains no new bytes.
     fn write(&mut self, id: SnapshotId, whole: u64, offset: u64, data: &[u8]) -> io::Result<u64> {
-        // The leader sends a part again if the answer to the last one was lost.
+        // The snapshot may already be complete: the leader resends the last part if the reply to it was lost.
         if fs::metadata(self.path.join(name(id, FINISHED))).is_ok_and(|finished| finished.len() == whole) {
             return Ok(whole);
         }
         let (_, there) = self.part(id)?;
         let (mut there, end) = (*there, offset.saturating_add(data.len() as u64));
         if offset <= there && there < end && end <= whole {
-            // A part may overlap the bytes already written; only its new end is appended.
+            // A part may overlap the bytes already written. Append only the new bytes.
             there = self.append(id, &data[(there - offset) as usize..])?;
         }
         if there == whole {
@@ -193,9 +193,9 @@ impl SnapshotFiles {
         Ok(there)
     }
 
-    /// Appends to an incomplete snapshot and returns its length. Syncs every [`SYNC_BYTES`], only because one large
-    /// sync at the end would hold up the write-ahead log. An incomplete file need not be durable, because a restart
-    /// removes it.
+    /// Appends to an incomplete snapshot and returns its length. The file is synced every [`SYNC_BYTES`],
+    /// because one large sync at the end would delay the write-ahead log. These syncs are not needed for
+    /// durability, since a restart removes incomplete files.
     fn append(&mut self, id: SnapshotId, data: &[u8]) -> io::Result<u64> {
         let reserve = Arc::clone(&self.reserve);
         let (file, length) = self.part(id)?;
@@ -224,7 +224,7 @@ impl SnapshotFiles {
         sync_directory(&self.path)
     }
 
-    /// Returns the version of a snapshot, which its first bytes contain, and a range of its bytes.
+    /// Returns a snapshot's version and the requested byte range. The version is stored at the start of the file.
     fn read(&self, id: SnapshotId, offset: u64, length: u64) -> io::Result<(u16, Bytes)> {
         let file = File::open(self.path.join(name(id, FINISHED)))?;
         let mut version = [0; size_of::<u16>()];

@@ -45,7 +45,7 @@ pub(super) fn run_journal(mut files: WalFiles, syncs: &Receiver<SyncPlan>, inbox
         if failed {
             return;
         }
-        // The high-water marks are written after the report, because no acknowledgement depends on them.
+        // Write the high-water marks after reporting the sync, because no acknowledgement depends on them.
         let _ = sync.run(&mut files);
     }
 }
@@ -57,7 +57,7 @@ pub(super) fn run_member(shared: &MemberShared, run: impl FnOnce() -> Result<(),
         let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("without a message");
         Err(MemberFailure::internal(format!("the member's thread panicked: {text}")))
     });
-    // After a panic, the driver has not answered the requests that were still queued.
+    // Refuse any requests that are still queued. A panic in the driver leaves them unanswered.
     for input in shared.inbox.close() {
         input.refuse(outcome.as_ref().err());
     }
@@ -76,8 +76,8 @@ pub(super) fn run_tasks<F: Future<Output = Result<(), MemberFailure>> + 'static>
     let outcome = tasks.block_on(&runtime, async {
         let listener = TcpListener::from_std(listener).map_err(MemberFailure::internal)?;
         let _mark = MarkedDescriptor::of(&listener);
-        // Spawn the driver as a task. The runtime switches between tasks without polling for network events,
-        // which saves a system call.
+        // Spawn the driver as a task to save a system call: the runtime can switch between tasks without
+        // polling for network events.
         spawn_local(drive(listener)).await.unwrap_or_else(|panicked| resume_unwind(panicked.into_panic()))
     });
     // Dropping the tasks closes their connections. The shutdown does not wait for blocking work, such as the

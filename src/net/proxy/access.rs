@@ -1,4 +1,4 @@
-//! The access log: a line for each request, in the Common Log Format, followed by backend and duration.
+//! The access log. Each request gets one line: the Common Log Format fields, then the backend and the duration.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -45,8 +45,8 @@ struct PendingLines {
     is_closed: bool,
 }
 
-/// The access log's line about a client's current request, filled in as the request progresses. An unwritten record
-/// is written when it is dropped, so that requests cut off by a closing proxy are logged too.
+/// The access log entry for a client's current request, filled in as the request progresses. Dropping the
+/// entry writes it if it has not been written yet, so requests that are cut off by a shutdown are logged too.
 pub(super) struct AccessRecord<'a> {
     log: Option<&'a AccessLog>,
     peer: Arc<str>,
@@ -57,7 +57,7 @@ pub(super) struct AccessRecord<'a> {
     pub(super) began: Instant,
     /// The status to log. `None` before the request has begun, and after it was logged.
     pub(super) status: Option<u16>,
-    /// The number of bytes that the client got. `head_bytes` of them are not part of the body.
+    /// The number of bytes sent to the client. This includes `head_bytes`, which are not part of the body.
     pub(super) bytes: u64,
     pub(super) head_bytes: u64,
     pub(super) backend: Option<Arc<str>>,
@@ -221,7 +221,7 @@ fn append(file: &mut File, mut lines: &[u8], is_torn: &mut bool) -> io::Result<(
     Ok(())
 }
 
-/// Writes seconds since 1970 as `24/Dec/2026:23:59:01 +0000`.
+/// Formats a Unix timestamp, for example as `24/Dec/2026:23:59:01 +0000`.
 fn timestamp(seconds: u64) -> String {
     const MONTHS: [&str; 12] =
         ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];

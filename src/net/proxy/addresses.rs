@@ -18,7 +18,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use super::endpoints::{authority, within};
 use super::{Choice, Chooser, locked};
 
-/// The result of the last successful lookup of each host name. All routes share it, so it outlasts a reload.
+/// Maps each host name to the result of its last successful lookup. All routes share the map, so it survives a reload.
 pub(super) type Names = Mutex<BTreeMap<Arc<str>, Vec<IpAddr>>>;
 
 pub(super) struct Addresses {
@@ -29,7 +29,7 @@ pub(super) struct Addresses {
 
 /// One address of a name.
 struct Host {
-    /// The balancer's slot and host name that this address belongs to.
+    /// The host name that this address belongs to, with the name's slot in the balancer.
     name: Choice,
     /// The host name combined with this IP address, as in `web:80@10.0.0.1`.
     address: Arc<str>,
@@ -46,7 +46,7 @@ impl Host {
     }
 }
 
-/// Returns the value of the proxy's own cookie for a backend. All proxies agree on it.
+/// Returns the cookie value that pins a session to the backend at `address`. All proxies compute the same value.
 pub(super) fn session_id(address: &str) -> u64 {
     xxh3_64(address.as_bytes())
 }
@@ -94,7 +94,7 @@ impl Addresses {
         self.chooser.done(own, outcome);
     }
 
-    /// Returns the backends in service, and forgets the addresses of names that were removed.
+    /// Returns the backends in service. Also forgets the addresses of any host names that were removed.
     pub(super) fn all(&self) -> Vec<Choice> {
         let (names, mut hosts) = (self.chooser.addresses(), locked(&self.hosts));
         for host in hosts.iter_mut() {

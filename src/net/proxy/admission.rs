@@ -36,8 +36,8 @@ impl Admission {
         }
     }
 
-    /// Returns the permit for a new client. At the limit, evicts a connection that is between two requests, and waits
-    /// for a permit.
+    /// Returns a permit for a new client. If the connection limit is reached, this evicts a connection that
+    /// is between requests, and waits until a permit is free.
     pub(super) async fn admit(&self, client: &TcpStream) -> Option<OwnedSemaphorePermit> {
         if let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() {
             return Some(permit);

@@ -1,4 +1,4 @@
-//! The backends of one balancer: which one a request gets, and which are unhealthy.
+//! Chooses among a balancer's backends for each request, and tracks which backends are unhealthy.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -24,7 +24,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a backend is avoided after it has left a request unanswered. A fixed pause is needed because such
 /// a backend still accepts connections, so connecting does not show whether it has recovered.
 const SILENT_PAUSE: Duration = Duration::from_secs(10);
-/// The number of consecutive unanswered requests after which a backend is down, and its sticky sessions move.
+/// After this many consecutive unanswered requests, a backend is marked down and its sticky sessions move elsewhere.
 const UNANSWERED_MAX: u32 = 3;
 /// How often a host name is resolved. The interval is fixed, because the system's resolver does not report the TTL.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
@@ -55,13 +55,13 @@ pub(super) struct Backends {
     lookup_due: Mutex<Instant>,
     lookup_warnings: Throttle,
     is_checking: AtomicBool,
-    /// The backends that replace these, set when no route uses these any more. Requests that have not been
-    /// assigned a backend yet go to the successor.
+    /// The `Backends` that replaces this one. It is set once no route uses this one any more. Requests that
+    /// have not been assigned a backend yet go to the successor.
     successor: OnceLock<Arc<Self>>,
     /// The backends that have been used, by slot.
     table: Mutex<Vec<Option<Arc<Backend>>>>,
     doubts: Mutex<Doubts>,
-    /// The number of entries in `doubts`, so that most requests need not lock it.
+    /// The number of entries in `doubts`. It lets most requests skip locking `doubts`.
     doubt_count: AtomicUsize,
     /// The number of open requests of each backend. Counted only if there is a limit.
     busy: Mutex<Vec<u32>>,
@@ -75,12 +75,12 @@ pub(super) struct Backends {
 pub(super) struct BackendDemand<'a> {
     /// The key for balancers that use one.
     pub(super) key: &'a str,
-    /// The backend that the proxy's own cookie names, by its [`session_id`].
+    /// The [`session_id`] of the backend that the request is pinned to by the proxy's cookie.
     pub(super) pinned: Option<u64>,
     pub(super) greeting: Greeting<'a>,
-    /// How long the connection may have been idle.
+    /// An existing connection is reused only if it has been idle for less than this.
     pub(super) age_max: Duration,
-    /// The backends that have failed this request.
+    /// The backends on which this request has already failed.
     pub(super) failed: Vec<BackendIndex>,
 }
 
@@ -118,14 +118,14 @@ impl Backends {
         self.addresses.chooser.addresses().into_iter().filter(|(_, address)| is_name(address))
     }
 
-    /// Updates each host name to the addresses from its latest lookup.
+    /// Updates the addresses of each host name from its latest lookup.
     pub(super) fn follow_names(&self) {
         for name in self.names() {
             self.addresses.follow(&name);
         }
     }
 
-    /// Returns whether the backend that the proxy's cookie names is in service, and not down.
+    /// Returns whether the backend with the session id `id` is in service and not down.
     pub(super) fn keeps_session(&self, id: u64) -> bool {
         let all = self.addresses.all();
         all.iter().any(|(slot, address)| session_id(address) == id && !self.has(*slot, Doubt::Down))
@@ -194,7 +194,7 @@ impl Backends {
                     open.excuse();
                     return Err(Failure::new(503, format!("cannot connect to {}: {error}", open.address())));
                 }
-                // Nothing was sent, so any request may go to the next backend, without cost to the budget.
+                // Nothing was sent, so any request can safely try the next backend. This costs no retry budget.
                 Err(error) => {
                     open.end(RequestOutcome::Failed);
                     this.avoid(slot, &open.backend, &error, Doubt::Down);
@@ -239,9 +239,9 @@ impl Backends {
                 _ => *entry = None,
             }
         }
-        // Forget the doubts about removed backends. Otherwise a new backend that reuses the slot would be avoided.
+        // Drop the `doubts` entries of removed backends. Otherwise a new backend in the same slot would be avoided.
         self.update_doubts(|doubts| doubts.retain(|key, address| is_same(in_service.get(&key.0), address)));
-        // Waiting requests must also be woken for a backend that was added or has recovered.
+        // Wake the waiting requests, because a backend may have been added or may have recovered.
         self.freed.notify_waiters();
     }
 
@@ -270,7 +270,7 @@ impl Backends {
         self.is_checking.store(false, Ordering::Relaxed);
     }
 
-    /// Checks a backend. A host name passes if it resolves, and its addresses then take its place.
+    /// Checks a backend. A host name passes the check if it resolves, and is then replaced by its IP addresses.
     async fn probe(&self, slot: BackendIndex, backend: &Backend) -> io::Result<()> {
         if !is_name(&backend.address) {
             return backend.check(&self.dialer, self.check.as_ref()).await;
@@ -298,8 +298,8 @@ impl Backends {
         (backend, is_on_probation)
     }
 
-    /// Chooses a backend that has not failed this request, and has room for it. Returns `None` if the request should
-    /// wait, because a backend may become available when another request or a first health check finishes.
+    /// Chooses a backend that has spare capacity and on which this request has not failed yet. Returns `None` if the
+    /// request should wait: a backend may become available when another request or an initial health check finishes.
     fn choose(&self, demand: &BackendDemand<'_>) -> Option<Result<Choice, Failure>> {
         let (BackendDemand { key, failed, .. }, limit) = (demand, self.dialer.settings.requests_max);
         let mut avoided = failed.clone();
@@ -323,8 +323,8 @@ impl Backends {
         (!must_wait).then(|| choice.map_err(|reason| Failure::new(503, reason)))
     }
 
-    /// Chooses the backend that the proxy's cookie names. Returns an error if that backend is busy, so that the request
-    /// waits for it, and `None` if it is down or removed.
+    /// Chooses the backend that the request is pinned to by the proxy's cookie. Returns `None` if that
+    /// backend is down or removed. Returns an error if it is busy, which makes the request wait for it.
     fn choose_pinned(
         &self,
         demand: &BackendDemand<'_>,
@@ -344,8 +344,8 @@ impl Backends {
         self.addresses.pick(demand.key, &others, false).ok().map(Ok)
     }
 
-    /// Chooses a backend while some are being avoided. The order of preference is: healthy, silent, ejected but passing
-    /// the health check, and down. A request waits for a busy backend rather than use one of a worse class.
+    /// Chooses a backend when `doubts` is not empty. The order of preference is: healthy, silent, ejected but passing
+    /// the health check, and down. A request waits for a busy backend rather than fall back to a later category.
     fn choose_in_doubt(&self, demand: &BackendDemand<'_>, full: &[BackendIndex]) -> Result<Choice, String> {
         let (key, failed) = (demand.key, &demand.failed[..]);
         let [silent, down, new] = [Doubt::Silent, Doubt::Down, Doubt::New].map(|doubt| self.with(doubt));
@@ -579,7 +579,7 @@ impl OpenRequest<'_> {
     }
 
     pub(super) fn end(&mut self, outcome: fn(Duration) -> RequestOutcome) {
-        // `drop` calls this, too, and the balancer must learn of each request only once.
+        // Report each request to the balancer only once, even though `drop` also calls this method.
         if !std::mem::replace(&mut self.is_open, false) {
             return;
         }

@@ -45,7 +45,7 @@ enum ChunkState {
     Over,
 }
 
-/// The maximum number of bytes between two chunks, and after the last one.
+/// The maximum number of framing bytes between two chunks, or after the last chunk.
 const BETWEEN_MAX: usize = 16 * 1024;
 
 /// The body does not have the framing that its head announced.
@@ -53,7 +53,7 @@ const BETWEEN_MAX: usize = 16 * 1024;
 pub struct MalformedBody;
 
 impl Body {
-    /// Returns a chunked body at its start.
+    /// Returns a chunked body of which nothing has been read yet.
     pub fn chunked() -> Self {
         Self::Chunked(Chunks { state: ChunkState::Length(false), left: 0, between: 0 })
     }
@@ -111,10 +111,10 @@ pub enum Recoding {
     /// The bytes pass as they are.
     #[default]
     Unchanged,
-    /// A body that ends with its connection is sent in chunks, so that the receiver can tell whether it is
-    /// complete.
+    /// Adds chunked encoding to a body that the sender ends by closing the connection. The receiver can then
+    /// tell whether the body is complete.
     IntoChunks,
-    /// Chunks lose their framing, for a client of HTTP/1.0.
+    /// Removes the chunked encoding, for an HTTP/1.0 client.
     OutOfChunks,
 }
 
@@ -135,7 +135,7 @@ impl Recoding {
         let kept = if self == Self::OutOfChunks { data } else { taken };
         surplus.extend_from_slice(&bytes[start + taken..]);
         bytes.truncate(start + kept);
-        // Write no empty chunk, because it would end the body.
+        // Never write an empty chunk, because it would end the body.
         if self == Self::IntoChunks && kept > 0 {
             bytes.splice(start..start, format!("{kept:x}\r\n").into_bytes());
             bytes.extend_from_slice(b"\r\n");
@@ -143,7 +143,7 @@ impl Recoding {
         Ok(data)
     }
 
-    /// Returns the bytes that the receiver gets at the end of a body without a length.
+    /// Returns the terminator to send after a body of unknown length.
     pub fn end(self) -> &'static [u8] {
         if self == Self::IntoChunks { b"0\r\n\r\n" } else { b"" }
     }
@@ -155,11 +155,11 @@ fn is_token(byte: u8) -> bool {
 }
 
 impl Chunks {
-    /// Skips framing from `at` on, and returns the range of the next chunk data. Returns `None` at the end of `bytes`
-    /// or of the body.
+    /// Skips any framing that starts at offset `at`, and returns the range of the chunk data that follows.
+    /// Returns `None` at the end of `bytes` or of the body.
     fn next_data(&mut self, bytes: &[u8], at: &mut usize) -> Result<Option<Range<usize>>, MalformedBody> {
         while *at < bytes.len() && self.state != ChunkState::Over {
-            // Data is skipped as a whole; only the bytes between chunks are examined.
+            // Skip chunk data in one step. Only the bytes between chunks are examined.
             if self.state == ChunkState::Data {
                 let length = self.left.min((bytes.len() - *at) as u64);
                 self.left -= length;

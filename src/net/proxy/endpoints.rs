@@ -1,4 +1,4 @@
-//! One backend: new connections to it, the idle ones, and its health check.
+//! Connects to a single backend, keeps its idle connections, and runs its health check.
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,8 +15,8 @@ use super::addresses::Names;
 use super::stream::Stream;
 use super::{HealthCheck, ProxySettings, head, locked, preface, tls};
 
-/// A request that cannot be retried reuses only connections that were idle for less than this. A backend may close an
-/// idle connection at any moment, and the proxy could not tell whether the backend had seen the request.
+/// A non-retryable request reuses a connection only if it has been idle for less than this. A backend may close
+/// an idle connection at any moment, and the proxy then cannot tell whether the backend received the request.
 pub(super) const FRESH: Duration = Duration::from_millis(500);
 /// How long an idle connection is kept. Most servers close theirs earlier.
 pub(super) const IDLE_MAX: Duration = Duration::from_secs(60);
@@ -59,7 +59,7 @@ pub(super) fn is_blameless(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE)) || tls::refuses_protocol(error)
 }
 
-/// Returns the path of an address `unix:/path`.
+/// Returns the socket path if `address` has the form `unix:/path`.
 fn socket_path(address: &str) -> Option<&str> {
     // An address such as `unix:80` is a host named "unix" with a port, not a path.
     address.strip_prefix("unix:").filter(|path| path.trim_end_matches('/').parse::<u16>().is_err())
@@ -139,7 +139,7 @@ impl Backend {
         within(dialer.settings.connect_timeout, "no connection in time", connecting).await
     }
 
-    /// Succeeds if the backend accepts a connection, and passes the HTTP health check if there is one.
+    /// Checks that the backend accepts a connection and, if `check` is set, that it passes the HTTP health check.
     pub(super) async fn check(&self, dialer: &Dialer, check: Option<&HealthCheck>) -> io::Result<()> {
         let mut stream = self.connect(dialer, Greeting::default()).await?;
         let Some(HealthCheck { path, host, status: expected, .. }) = check else { return Ok(()) };

@@ -53,8 +53,8 @@ impl Alarm {
             if Instant::now() >= until {
                 return Poll::Ready(());
             }
-            // The alarm was restarted meanwhile. The next round polls the timer again, which registers the
-            // waker.
+            // The alarm has been restarted since the timer was set. The next iteration polls the timer again,
+            // which registers the waker.
             self.sleep.as_mut().reset(until);
         }
     }
@@ -73,8 +73,8 @@ pub(super) enum FlowError {
 
 type FlowResult = Result<(), FlowError>;
 
-/// A receiver that accepts no bytes for this long counts as stalled. A sender that gives up after a stall is not
-/// blamed, because its own timeout may be shorter than the proxy's.
+/// A receiver counts as stalled if it accepts no bytes for this long. If the sender gives up after a stall,
+/// the proxy does not blame it, because the sender's timeout may be shorter than the proxy's.
 const STALL: Duration = Duration::from_secs(1);
 
 /// A body that is being forwarded, with the bytes that are waiting to be written.
@@ -84,16 +84,16 @@ pub(super) struct Flow {
     written: usize,
     body: Body,
     recoding: Recoding,
-    /// The spool from which the body is read instead of the sender.
+    /// If set, the body is read from this spool rather than from the sender.
     spool: Option<Arc<Spool>>,
     outcome: Option<FlowResult>,
     /// The number of bytes that have been written.
     pub(super) passed: u64,
-    /// The number of bytes of the body that were read, without the framing of chunks.
+    /// The number of body bytes read so far, excluding chunk framing.
     data: u64,
     /// When the receiver stopped accepting bytes.
     blocked: Option<Instant>,
-    /// Whether the receiver has ever accepted no bytes for as long as [`STALL`].
+    /// Whether the receiver has ever been blocked for [`STALL`] or longer.
     pub(super) has_stalled: bool,
 }
 
@@ -201,8 +201,8 @@ impl Flow {
             self.passed += count as u64;
             self.unblock(alarm);
         }
-        // Flush, because TLS buffers the bytes that the socket did not accept until the next write or flush.
-        // There may be no next write, as the sender may be waiting for the answer to these bytes.
+        // TLS buffers any bytes that the socket did not accept, and sends them only on the next write or flush.
+        // Flush now, because there may be no next write: the sender may be waiting for a reply to these bytes.
         ready!(Pin::new(to).poll_flush(context)).map_err(|_| FlowError::To)?;
         self.unblock(alarm);
         self.waiting.clear();
@@ -229,16 +229,16 @@ pub(super) async fn tunnel(
 ) -> bool {
     let mut up = Flow::new(to_backend, Body::UntilClose);
     let mut down = Flow::new(to_client, Body::UntilClose);
-    // When a stream is dropped, its peer gets a TCP reset, unless the flow to that peer has ended cleanly. So a
-    // stream's `resets` stays true for as long as the flow to it is open.
+    // Dropping a stream must send its peer a TCP reset, unless the flow to that peer has ended cleanly. The
+    // `resets` flag of each stream therefore stays true while the flow to that stream is open.
     (client.resets, backend.resets) = (true, true);
     let (mut none, mut backend_ended_first) = (StreamBuffer::default(), false);
     alarm.restart();
     poll_fn(|context| {
         if backend.resets {
             match up.poll(client, backend, &mut none, alarm, context) {
-                // Only this direction is closed: the backend may still answer. If the last TLS record has to
-                // wait for room in the socket, the next poll of the finished flow retries the shutdown.
+                // Close only this direction, because the backend may still reply. If the socket has no room
+                // for the last TLS record yet, the next poll retries the shutdown.
                 Poll::Ready(Ok(())) => {
                     backend.resets = Pin::new(&mut *backend).poll_shutdown(context).is_pending();
                 }
@@ -252,8 +252,8 @@ pub(super) async fn tunnel(
         *passed = down.passed;
         if let Poll::Ready(outcome) = polled {
             backend_ended_first |= !up.is_over();
-            // Check `up` too, because the kernel reports a reset only once. If a write to the backend got the
-            // error, the read sees a normal end of stream.
+            // Check `up` too, because the kernel reports a reset only once. If a write to the backend has
+            // already failed with that error, reading from the backend returns a normal end of stream.
             if outcome.is_err() || up.is_broken() {
                 return Poll::Ready(());
             }

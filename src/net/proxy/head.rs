@@ -1,7 +1,7 @@
 //! Parses the heads of HTTP requests and responses, and rewrites them for forwarding.
 //!
-//! Two servers that parse the same bytes differently allow request smuggling. So ambiguous input is refused
-//! rather than repaired: two lengths, a length together with chunked encoding, bare line feeds, folded lines.
+//! Request smuggling is possible when two servers parse the same bytes differently. So ambiguous input is refused
+//! rather than repaired: two lengths, a length together with chunked encoding, bare line feeds, and folded lines.
 #![expect(
     clippy::large_stack_arrays,
     reason = "the room for fields is not initialized, so it costs less than an allocation"
@@ -35,7 +35,7 @@ fn malformed_host() -> Failure {
 pub struct RequestHead {
     /// The length of the head in bytes.
     pub length: usize,
-    /// How long the body is.
+    /// How the body is framed, including its length if that is known.
     pub body: Body,
     /// Whether the client wants to send more requests on this connection.
     pub keeps: bool,
@@ -58,13 +58,13 @@ pub struct RequestHead {
 /// The parsed head of a response.
 #[derive(Clone, Debug)]
 pub struct ResponseHead {
-    /// The number of bytes of empty lines before the head.
+    /// The offset at which the head starts, after any leading empty lines.
     pub start: usize,
     /// The length of the head in bytes, including the empty lines before it.
     pub length: usize,
     /// The status.
     pub status: u16,
-    /// How long the body is.
+    /// How the body is framed, including its length if that is known.
     pub body: Body,
     /// Whether the backend accepts more requests on this connection.
     pub keeps: bool,
@@ -85,7 +85,7 @@ struct Framing {
     close: bool,
     keep_alive: bool,
     upgrade: bool,
-    /// Whether there is a field `Upgrade`.
+    /// Whether an `Upgrade` field is present.
     names_protocol: bool,
     /// Whether the client asks to upgrade to HTTP/2. The upgrade is not forwarded, because the proxy could
     /// not check the requests that follow it.
@@ -94,7 +94,7 @@ struct Framing {
 }
 
 impl Framing {
-    /// Reads a field. Returns the reason as an error if the field is ambiguous.
+    /// Reads a field. If the field is ambiguous, returns an error that says why.
     fn read(&mut self, name: &str, value: &[u8]) -> Result<(), &'static str> {
         let is = |other: &str| name.eq_ignore_ascii_case(other);
         // Matching on the length of the name rules out most fields without a string comparison.
@@ -114,7 +114,7 @@ impl Framing {
                     self.keep_alive |= word.eq_ignore_ascii_case(b"keep-alive");
                     self.upgrade |= word.eq_ignore_ascii_case(b"upgrade");
                 }
-                // `keep-alive` alone is the default of HTTP/1.1, so passing it on changes nothing.
+                // `Connection: keep-alive` is the default in HTTP/1.1, so forwarding it changes nothing.
                 self.plain &= value.eq_ignore_ascii_case(b"keep-alive");
             }
             10 if is("keep-alive") => self.plain = false,
@@ -233,7 +233,7 @@ pub fn request(bytes: &[u8]) -> Result<Option<RequestHead>, Failure> {
     if hosts > 1 || hosts == 0 && !is_old {
         return Err(Failure::new(400, "the request must name one host"));
     }
-    // HTTP/1.0 has no chunks, so a backend might ignore the field (RFC 9112, section 6.1).
+    // HTTP/1.0 has no chunks, so a backend might ignore `Transfer-Encoding` (RFC 9112, section 6.1).
     if framing.chunked && (framing.length.is_some() || is_old) {
         return Err(Failure::new(400, "the length of the body is ambiguous"));
     }
@@ -311,8 +311,8 @@ pub fn response(bytes: &[u8], to_head: bool) -> Result<Option<ResponseHead>, &'s
     Ok(Some(ResponseHead { start, length, status, body, keeps, is_plain, is_chunked: framing.chunked }))
 }
 
-/// Returns whether `name` begins with the lower-case `start`, ignoring case and treating `_` as `-`. WSGI
-/// servers do the same, so a client could otherwise forge a field by spelling it with `_`.
+/// Returns whether `name` begins with `start`, which must be lower case. Like WSGI servers, this ignores case
+/// and treats `_` as `-`. Otherwise a client could forge a field by spelling its name with `_`.
 fn begins_like(name: &str, start: &str) -> bool {
     name.len() >= start.len()
         && name.bytes().zip(start.bytes()).all(|(a, b)| a.to_ascii_lowercase() == b || a == b'_' && b == b'-')
@@ -334,7 +334,7 @@ const HOP_BY_HOP: [&str; 5] = ["connection", "keep-alive", "proxy-connection", "
 /// `Connection`.
 const KEPT: [&str; 4] = ["host", "content-length", "transfer-encoding", "authorization"];
 
-/// Copies the fields that `keep` accepts, except for hop-by-hop fields, which include those named in `Connection`.
+/// Copies the fields that `keep` accepts. Skips hop-by-hop fields, including any that are listed in `Connection`.
 fn copy_fields(fields: &[Header<'_>], out: &mut Vec<u8>, mut keep: impl FnMut(&str, &[u8]) -> bool) {
     let named: Vec<&[u8]> = fields
         .iter()
@@ -372,7 +372,7 @@ fn append(out: &mut Vec<u8>, parts: &[&[u8]]) {
 pub struct Peer {
     /// The IP address.
     pub(super) address: Arc<str>,
-    /// Whether the client has connected to a port for TLS.
+    /// Whether the client connected to a TLS port.
     pub(super) is_encrypted: bool,
     /// Whether the client is a trusted proxy; `None` if no trusted proxies are configured.
     pub(super) is_trusted: Option<bool>,
@@ -405,7 +405,7 @@ impl Peer {
 }
 
 impl RequestHead {
-    /// Returns the host without its port, and the path with its query.
+    /// Returns the request's host (without the port) and its path (including the query).
     pub fn destination<'a>(&self, head: &'a [u8]) -> (&'a [u8], &'a [u8]) {
         let mut parts = head[self.path..].split(|&byte| byte == b' ');
         let (authority, target) = match self.path {
@@ -481,7 +481,7 @@ impl ResponseHead {
     pub fn recoding(&self, request: &RequestHead) -> Recoding {
         match self.body {
             _ if request.is_old && self.is_chunked => Recoding::OutOfChunks,
-            // Drop the chunked framing, or Python's `http.client` would wait for a body that 204 and 304 never have.
+            // A 204 or 304 has no body. Drop the chunked framing, or Python's `http.client` would wait for one.
             _ if self.is_chunked && matches!(self.status, 204 | 304) => Recoding::OutOfChunks,
             Body::UntilClose if !request.is_old => Recoding::IntoChunks,
             _ => Recoding::Unchanged,

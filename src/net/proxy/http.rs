@@ -1,4 +1,4 @@
-//! A client's connection: requests in, responses out, each through the backend that the balancer chooses.
+//! Serves a client's HTTP connection. Each request is forwarded to the backend that the balancer chooses.
 //!
 //! Only a backend's own failures count against it. A timeout is blamed on the side that the proxy was waiting
 //! for. A backend that aborts a request is not blamed if the client was too slow, either in sending the
@@ -28,8 +28,8 @@ use super::spool::Spool;
 use super::stream::{LARGE, SMALL, Stream, StreamBuffer};
 use super::{Counted, Failure, ProxyState};
 
-/// How long a client may keep sending after its last response. `LINGER_PAUSE` is how long it may pause during that
-/// time. Both values are the same as in nginx.
+/// How long a client may keep sending data after the proxy has sent the last response. `LINGER_PAUSE` is the
+/// longest that the client may pause during that time. Both values are the same as in nginx.
 const LINGER: Duration = Duration::from_secs(30);
 const LINGER_PAUSE: Duration = Duration::from_secs(5);
 /// How many times a request is retried after a backend accepted it but did not answer. The limit is low because the
@@ -65,7 +65,7 @@ enum Next {
     Drop,
 }
 
-/// A request as a backend gets it.
+/// A request in the form in which it is sent to a backend.
 struct Upload {
     /// The head, and the part of the body that is in memory.
     message: StreamBuffer,
@@ -183,8 +183,8 @@ impl Conversation<'_> {
                 if let Some(head) = head::request(&self.input)? {
                     return Ok(Some(head));
                 }
-                // Restart the timeout only at the first bytes, so that a client cannot hold the connection
-                // open by sending its head byte by byte.
+                // Restart the timeout only when the first bytes arrive. Otherwise a client could hold the
+                // connection open by sending the request head one byte at a time.
                 if is_first {
                     self.alarm.restart();
                 }
@@ -231,7 +231,7 @@ impl Conversation<'_> {
         .await
     }
 
-    /// Returns whether the whole body is read before a backend gets the request.
+    /// Returns whether the proxy should buffer the whole body before it forwards the request.
     fn collects(&self, request: &RequestHead) -> bool {
         // Small bodies of idempotent requests are buffered, so that these requests can be retried.
         let is_small = matches!(request.body, Body::Known(length) if length <= LARGE as u64);
@@ -287,7 +287,7 @@ impl Conversation<'_> {
         Ok(Upload { message, body, spool: (!is_in_memory).then(|| Arc::new(spool)) })
     }
 
-    /// Sends a request to a backend, and to others if that is safe, until one begins its response.
+    /// Sends a request to a backend and waits for the response to begin. Retries on other backends if that is safe.
     async fn ask<'b>(
         &mut self,
         request: &RequestHead,
@@ -372,8 +372,8 @@ impl Conversation<'_> {
                 attempt.open.answered();
                 return Ok(response);
             }
-            // An interim response, such as 100 Continue. HTTP/1.0 clients must not get one (RFC 9110, section
-            // 15.2).
+            // This is an interim response, such as 100 Continue. It must not be forwarded to an HTTP/1.0
+            // client (RFC 9110, section 15.2).
             if !request.is_old {
                 let mut interim = Vec::new();
                 response.pass_on(&attempt.reply, true, Recoding::Unchanged, &mut interim);
@@ -442,8 +442,8 @@ impl Conversation<'_> {
         if has_left { Err(Failure::gone()) } else { Ok(()) }
     }
 
-    /// Returns whether the client has closed its connection after a complete request. The only way to notice that is to
-    /// keep reading. Reading stops at `HEAD_MAX` bytes, so that further requests cannot fill the memory.
+    /// Returns whether the client has closed its connection after a complete request. The proxy can detect this
+    /// only by reading. It stops at `HEAD_MAX` bytes, so that pipelined requests cannot exhaust its memory.
     fn has_left(&mut self, context: &mut Context<'_>) -> bool {
         while self.input.len() < HEAD_MAX {
             match self.client.poll_fill(&mut self.input, SMALL, context) {
@@ -479,16 +479,16 @@ impl Conversation<'_> {
             self.state.warn_of_chunks(&reply[..response.length], open.address());
         }
         let (mut body, recoding) = (response.body.clone(), response.recoding(request));
-        // A backend connection with bytes after the response is not reused. Those bytes would be mistaken for the
-        // response to the next request, possibly another client's.
+        // If the backend sends extra bytes after the response, its connection is not reused. Those bytes
+        // would be mistaken for the response to the next request, which may come from another client.
         let mut surplus = StreamBuffer::default();
         let Ok(data) = recoding.apply(&mut body, &mut reply, response.length, &mut surplus) else {
             open.end(RequestOutcome::Failed);
             let reason = format!("{}: the body of the response is malformed", open.address());
             return Err(Failure::new(502, reason));
         };
-        // If the response arrives before the whole request was forwarded, the start of the client's next request is
-        // unknown, so the connection is not kept.
+        // Do not keep the client's connection open if the response arrives before the whole request has been
+        // forwarded. In that case the proxy does not know where the next request starts.
         let keeps = request.keeps
             && up.is_over()
             && !self.state.is_closing.load(Ordering::Relaxed)
@@ -499,8 +499,8 @@ impl Conversation<'_> {
             passed.extend_from_slice(&reply[response.length..]);
             reply = passed;
         }
-        // An HTTP/1.0 client reads a body without a length until the connection closes, so only a TCP reset can tell
-        // it that the body was truncated.
+        // If a body has no length, an HTTP/1.0 client reads until the connection closes. Only a TCP reset can
+        // then tell the client that the body was truncated.
         self.client.resets = request.is_old && !matches!(body, Body::Known(_));
         self.client.is_ending = !keeps && body.is_over();
         // Do not blame the backend for a 5xx status while the client is still sending, because the backend may have
@@ -515,7 +515,7 @@ impl Conversation<'_> {
         })
         .await;
         match outcome {
-            // A status of 5xx is a failure for the balancer, whose layers can then avoid the backend.
+            // Report a 5xx status as a failure, so that the balancer's layers can avoid the backend.
             _ if is_failure => open.end(RequestOutcome::Failed),
             Ok(()) if response.status < 500 => open.end(RequestOutcome::Answered),
             Err(Cut::Backend(_)) if !down.has_stalled && !up.is_starved() => open.end(RequestOutcome::Failed),
@@ -574,8 +574,8 @@ impl Conversation<'_> {
         timeout(limit, sending).await.ok().and_then(Result::ok).ok_or_else(Failure::gone)
     }
 
-    /// Sends the proxy's own error response. The connection cannot be reused, because the start of the next
-    /// request may be unknown.
+    /// Sends the proxy's own error response. The connection cannot be reused, because the proxy may not know
+    /// where the next request starts.
     async fn refuse(&mut self, failure: Failure) -> Next {
         let status = failure.status;
         self.record.status = Some(status);

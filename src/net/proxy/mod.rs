@@ -63,8 +63,8 @@ pub type Choice = (BackendIndex, Arc<str>);
 /// A backend's address must stay the same `Arc` allocation while the backend is in service. A backend that is
 /// removed and added again must get a new allocation, because the proxy compares addresses by pointer.
 pub trait Chooser: Send + Sync {
-    /// Chooses a backend for a request from the client `key`. An error says why no backend is available.
-    /// If `ejected` is set, backends that are ejected or warming up are candidates too.
+    /// Chooses a backend for a request whose balancing key is `key`, or returns an error that says why none
+    /// is available. If `ejected` is set, backends that are ejected or warming up are candidates too.
     fn pick(&self, key: &str, exclude: &[BackendIndex], ejected: bool) -> Result<Choice, String>;
 
     /// Returns whether the same key gets the same backend.
@@ -102,7 +102,7 @@ pub struct Routing {
 pub struct Listener {
     /// The address to listen at. With port 0 the system chooses a port.
     pub address: SocketAddr,
-    /// Whether the connections are not encrypted, even if the proxy has a certificate.
+    /// Whether this listener serves plain text even if the proxy has a certificate.
     pub is_plain: bool,
 }
 
@@ -117,7 +117,7 @@ pub struct ProxySettings {
     pub connect_timeout: Duration,
     /// The maximum number of client connections. At the limit, a new client replaces an idle connection, or waits.
     pub connections_max: usize,
-    /// The number of requests that a backend may have at once.
+    /// The maximum number of concurrent requests per backend.
     pub requests_max: Option<u32>,
     /// How long a request waits for a backend when all have reached `requests_max`.
     pub queue_timeout: Duration,
@@ -129,8 +129,8 @@ pub struct ProxySettings {
     pub stickiness: Option<Stickiness>,
     /// The certificate for clients. Without one, connections are not encrypted.
     pub certificate: Option<CertificateFiles>,
-    /// The files and directories of the authorities that sign the certificates of backends with `https://`
-    /// addresses.
+    /// The files and directories that hold the CA certificates. These are used to verify backends with
+    /// `https://` addresses.
     pub authorities: Vec<PathBuf>,
     /// The name expected in a backend's certificate, for backends that are configured by IP address.
     pub server_name: Option<String>,
@@ -138,9 +138,9 @@ pub struct ProxySettings {
     pub needs_authorities: bool,
     /// The protocols (ALPN) offered to TLS backends if the client offers none. Only for TCP.
     pub backend_protocols: Vec<Vec<u8>>,
-    /// Whether connections of clients begin with the PROXY protocol.
+    /// Whether client connections begin with a PROXY protocol preface.
     pub reads_preface: bool,
-    /// The version of the PROXY protocol that backends get. Only for TCP.
+    /// The PROXY protocol version of the preface that is sent to backends. Only for TCP.
     pub writes_preface: Option<u8>,
     /// The file for the access log.
     pub access_log: Option<PathBuf>,
@@ -153,7 +153,7 @@ pub struct HealthCheck {
     pub path: String,
     /// The `Host` header; by default the backend's address.
     pub host: Option<String>,
-    /// The status of a healthy backend; by default any below 400.
+    /// The HTTP status that a healthy backend returns. By default, any status below 400 passes.
     pub status: Option<u16>,
     /// The number of failures in a row after which a backend is down.
     pub failures: u32,
@@ -172,7 +172,7 @@ pub struct ProxyCounters {
     pub requests: AtomicU64,
     /// The number of requests in progress.
     pub requests_open: AtomicU64,
-    /// The number of retries on another backend after a backend did not answer.
+    /// The number of times that an unanswered request was retried on another backend.
     pub repeated: AtomicU64,
     /// The number of requests that the proxy has answered itself, because they were invalid or no backend
     /// answered.
@@ -223,7 +223,7 @@ impl Proxy {
         let (stop, mut stopped) = watch::channel(Stage::Serving);
         let thread = thread::Builder::new().name("coterie-proxy".to_owned()).spawn(move || {
             let _ = runtime.block_on(stopped.wait_for(|stage| *stage != Stage::Serving));
-            // This closes the listeners. The tasks of the connections go on while the runtime runs.
+            // Abort the accept loops to close the listeners. Connection tasks continue until the runtime stops.
             accepting.iter().for_each(tokio::task::JoinHandle::abort);
             let _ = runtime.block_on(stopped.wait_for(|stage| *stage == Stage::Over));
             // Does not wait for blocking work, such as the lookup of a host name.
@@ -232,8 +232,8 @@ impl Proxy {
         Ok(Self { addresses, state, stop, thread: Some(thread) })
     }
 
-    /// Replaces the routes for all further requests, and reads the certificate and the authorities again.
-    /// After an error, the routes and the certificate are unchanged.
+    /// Replaces the routes for all future requests, and reloads the proxy's certificate and the CA
+    /// certificates. On error, the routes and the proxy's certificate are left unchanged.
     pub fn reload(&self, routing: Routing, files: Option<CertificateFiles>) -> io::Result<()> {
         self.state.dialer.reload_authorities()?;
         if let (Some(identity), Some(files)) = (&self.state.identity, files) {
@@ -253,7 +253,7 @@ impl Proxy {
         self.state.newcomers.load(Ordering::Relaxed)
     }
 
-    /// Stops accepting connections, and further requests on the open connections.
+    /// Stops accepting new connections, and stops accepting new requests on open connections.
     pub fn refuse_more(&self) {
         self.state.is_closing.store(true, Ordering::Relaxed);
         let _ = self.stop.send(Stage::Ending);
@@ -383,7 +383,7 @@ impl ProxyState {
     }
 }
 
-/// Counts a connection or a request as open until it is dropped.
+/// A guard that counts a connection or a request as open until the guard is dropped.
 struct Counted<'a>(&'a AtomicU64);
 
 impl<'a> Counted<'a> {
@@ -414,7 +414,7 @@ impl Throttle {
     }
 }
 
-/// Why a request gets no response from a backend: the status of the proxy's own answer, and the reason in words.
+/// A failure to get a response from a backend. It holds the status that the proxy returns instead, and a message.
 #[derive(Debug)]
 pub struct Failure {
     status: u16,
@@ -422,7 +422,7 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// The status in the access log of a request whose client has left, as in nginx.
+    /// The access log status for a request whose client has disconnected, as in nginx.
     const GONE: u16 = 499;
 
     fn new(status: u16, reason: impl Into<Cow<'static, str>>) -> Self {

@@ -11,10 +11,10 @@ const TEXT_MAX: usize = 107;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MalformedPreface;
 
-/// The addresses of a client, and of the server that it has dialled.
+/// The client's address, and the server address that the client connected to.
 pub type Ends = (SocketAddr, SocketAddr);
 
-/// The length of a preface, and the ends of the connection if the sender knew them.
+/// The length of a preface, and the client and server addresses if the sender knew them.
 pub type Preface = (usize, Option<Ends>);
 
 /// Reads the preface at the start of `bytes`; `None` if it is not complete yet.

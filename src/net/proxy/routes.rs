@@ -1,4 +1,4 @@
-//! Derives a request's route, its balancing key, and its client behind trusted proxies.
+//! Determines a request's route, its balancing key, and its original client if it came through trusted proxies.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -10,12 +10,12 @@ use super::head::{values, words};
 pub struct ProxyRoute {
     /// The host, without a port; `*.example.com` for all its subdomains; empty for any host.
     pub host: String,
-    /// Whole segments at the start of the path; empty for any path.
+    /// The path prefix, which must match whole segments. An empty prefix matches any path.
     pub prefix: String,
 }
 
 impl ProxyRoute {
-    /// Returns the sort key of routes. The matching route with the greatest key gets the request.
+    /// Returns this route's sort key. If several routes match a request, the one with the greatest key wins.
     pub(super) fn precedence(&self) -> (bool, usize, usize) {
         (!self.host.is_empty() && !self.host.starts_with('*'), self.host.len(), self.prefix.len())
     }
@@ -66,11 +66,11 @@ pub fn normalized(target: &[u8]) -> Vec<u8> {
 /// The part of a request that keeps a session on one backend.
 #[derive(Clone, Debug)]
 pub enum Stickiness {
-    /// The cookie of this name.
+    /// The cookie with this name.
     Cookie(String),
-    /// The header of this name.
+    /// The header with this name.
     Header(String),
-    /// A cookie of this name that the proxy sets, and that names the backend.
+    /// The proxy sets its own cookie with this name. The cookie's value identifies the backend.
     OwnCookie(String),
 }
 
@@ -94,7 +94,7 @@ impl Stickiness {
     }
 }
 
-/// Returns the values of a request's cookies of one name, except empty ones.
+/// Returns the non-empty values of the request's cookies called `name`.
 pub(super) fn cookies<'a>(head: &'a [u8], name: &'a str) -> impl Iterator<Item = String> {
     let all = values(head, "cookie").flat_map(|cookies| cookies.split(|&byte| byte == b';'));
     all.filter_map(|cookie| text(cookie.trim_ascii().strip_prefix(name.as_bytes())?.strip_prefix(b"=")?))
@@ -104,7 +104,7 @@ fn text(value: &[u8]) -> Option<String> {
     (!value.is_empty()).then(|| String::from_utf8_lossy(value).into_owned())
 }
 
-/// The networks of the proxies in front of this one: each an address, and the length of its prefix in bits.
+/// The networks of the proxies in front of this one. Each entry is an address and a prefix length in bits.
 #[derive(Clone, Debug)]
 pub struct TrustedProxies(pub Vec<(IpAddr, u8)>);
 

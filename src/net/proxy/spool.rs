@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::stream::LARGE;
 use crate::descriptors::OwnedSocket;
 
-/// Bytes in memory, or in a file without a name once they exceed [`LARGE`].
+/// A buffer that starts in memory and moves to an anonymous file once it exceeds [`LARGE`] bytes.
 #[derive(Debug, Default)]
 pub(super) struct Spool {
     memory: Vec<u8>,

@@ -18,8 +18,8 @@ use crate::descriptors::{MarkedDescriptor, OwnedSocket};
 #[derive(Debug)]
 pub(super) struct Stream {
     socket: Socket,
-    /// Whether dropping the connection resets it. Set while a normal close would make truncated data look
-    /// complete.
+    /// Whether dropping the stream sends a TCP reset. This is true whenever a normal close would make
+    /// truncated data look complete.
     pub(super) resets: bool,
     /// Whether the connection is closed right after the current write. The FIN then shares a packet with the
     /// data.
@@ -111,8 +111,8 @@ impl Stream {
         read.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
     }
 
-    /// Appends the available bytes to `buffer`. An empty buffer is given the capacity `room` for the read. If
-    /// nothing arrives, its memory is released again, so that idle connections hold no buffer.
+    /// Appends the available bytes to `buffer`. If `buffer` is empty, it is first given a capacity of `room`.
+    /// That memory is released again if nothing arrives, so that idle connections hold no buffer.
     pub(super) fn poll_fill(
         &mut self,
         buffer: &mut StreamBuffer,
@@ -187,10 +187,10 @@ impl StreamBuffer {
 impl Drop for StreamBuffer {
     fn drop(&mut self) {
         let room = self.0.capacity();
-        // `2 * LARGE` is reused too, because a full buffer doubles its capacity when chunk framing is added.
+        // Reuse buffers of size `2 * LARGE` too: a full buffer doubles its capacity when chunk framing is added.
         if room == SMALL || room == LARGE || room == 2 * LARGE {
             self.0.clear();
-            // This fails only while the thread ends.
+            // `try_with` fails only while the thread is exiting.
             let _ = SPARE.try_with(|spare| {
                 let spare = &mut spare.borrow_mut()[usize::from(room >= LARGE)];
                 if spare.len() < SPARE_MAX {

@@ -78,7 +78,7 @@ enum Opening {
     Secure(StartedTls),
 }
 
-/// Returns the offered protocol that a backend without TLS most likely speaks. HTTP/1.1 is preferred, because
+/// Guesses which of the offered protocols a backend without TLS speaks. HTTP/1.1 is preferred, because
 /// browsers offer HTTP/2 to every server. A gRPC client still gets HTTP/2, as it does not offer HTTP/1.1.
 fn likeliest(offered: &[Vec<u8>]) -> Option<&[u8]> {
     let named = |name: &[u8]| offered.iter().find(|protocol| *protocol == name);

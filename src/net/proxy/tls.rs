@@ -1,5 +1,5 @@
-//! Encrypted connections: the certificate that the proxy shows to clients, and the authorities that sign the backends'
-//! certificates.
+//! TLS support. Loads the certificate that the proxy presents to clients, and the CA certificates that it
+//! uses to verify backends.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -120,8 +120,8 @@ impl Identity {
         }
     }
 
-    /// Performs the TLS handshake with an HTTP client. A client that sends a plain request instead gets a
-    /// plain stream, so that it can be sent an HTTP error.
+    /// Performs the TLS handshake with an HTTP client. If the client sends a plain HTTP request instead, this
+    /// returns an unencrypted stream, so that the proxy can reply with an HTTP error.
     pub(super) async fn accept(&self, stream: TcpStream) -> io::Result<Stream> {
         let mut first = [0];
         stream.peek(&mut first).await?;
@@ -167,7 +167,7 @@ impl Dialer {
         }))
     }
 
-    /// Reads the authorities again, if they have been read before.
+    /// Reloads the CA certificates if they have been loaded before.
     pub(super) fn reload_authorities(&self) -> io::Result<()> {
         if locked(&self.tls).is_some() {
             let config = client_config(&self.settings.authorities)?;
@@ -176,7 +176,7 @@ impl Dialer {
         Ok(())
     }
 
-    /// Performs the TLS handshake with `host`, and checks its certificate. `offered` has the client's protocols (ALPN).
+    /// Performs the TLS handshake with `host`, and checks its certificate. `offered` lists the client's ALPN protocols.
     pub(super) async fn secure(&self, host: &str, offered: &[Vec<u8>], tcp: TcpStream) -> io::Result<Stream> {
         let mut config = self.tls_config()?;
         if self.settings.is_tcp {
@@ -201,8 +201,8 @@ pub(super) fn refuses_protocol(error: &io::Error) -> bool {
     matches!(cause, Some(rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol)))
 }
 
-/// Returns `path` itself if it is a file. For a directory, returns the files that OpenSSL would read, which
-/// `openssl rehash` gives names like `1a2b3c4d.0`.
+/// Returns `path` itself if it is a file. For a directory, returns the files that OpenSSL would read. These
+/// have names like `1a2b3c4d.0`, as created by `openssl rehash`.
 fn authority_files(path: &Path) -> Vec<PathBuf> {
     let Ok(entries) = std::fs::read_dir(path) else { return vec![path.to_owned()] };
     let is_hashed = |file: &PathBuf| {

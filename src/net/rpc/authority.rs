@@ -1,5 +1,5 @@
-//! A certificate authority for tests, and for clusters that have no other: it issues the certificates by
-//! which members and clients authenticate each other.
+//! A certificate authority for tests, and for clusters that do not already have one. It issues the
+//! certificates that members and clients use to authenticate each other.
 //!
 //! Its certificates do not expire in practice. Nothing renews them automatically, so an expiry could stop a
 //! cluster unexpectedly. Users who need revocation bring their own certificate authority.
@@ -74,11 +74,11 @@ impl Authority {
         }
         let key = KeyPair::generate()?;
         let mut params = CertificateParams::new(names.to_vec())?;
-        // The organization lets `owner_of` tell these certificates from those of earlier releases, whose
-        // common name identifies no user.
+        // `owner_of` uses the organization field to distinguish these certificates from those of earlier
+        // releases. In those, the common name does not identify a user.
         params.distinguished_name.push(DnType::OrganizationName, ORGANIZATION);
         params.distinguished_name.push(DnType::CommonName, name);
-        // A member both accepts and dials with the same certificate.
+        // A member uses the same certificate for incoming and outgoing connections.
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         // RFC 5280 §4.2.1.1 requires this extension, and strict verifiers check it.
@@ -90,8 +90,8 @@ impl Authority {
         Ok(IssuedCertificate { certificate: certificate.pem(), key: key.serialize_pem() })
     }
 
-    /// Checks that an issued certificate can be verified: the caller may have mixed up the files of two
-    /// authorities.
+    /// Verifies an issued certificate against this authority's certificate, in case the caller has mixed up
+    /// the files of two authorities.
     fn verify_issued(&self, certificate: &CertificateDer<'_>) -> Result<(), Box<dyn std::error::Error>> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(self.certificate.as_bytes())?)?;

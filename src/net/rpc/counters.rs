@@ -35,7 +35,7 @@ macro_rules! counters {
 counters! {
     /// Connections that were accepted.
     accepted
-    /// Connections to peers that were made.
+    /// Connections that were made to peers.
     connected
     /// Bytes that were received.
     bytes_received
@@ -43,12 +43,12 @@ counters! {
     bytes_sent
     /// Connections that failed to authenticate, or whose other end refused this member.
     strangers
-    /// Connections that were refused because they wanted another cluster.
+    /// Connections that were refused because they were meant for another cluster.
     other_clusters
     /// Connections that were refused because there is no version that both ends know, or because the peer's
     /// release is too old.
     other_versions
-    /// Connections that were refused because another member has the name.
+    /// Connections that were refused because another member already has the peer's name.
     names_taken
     /// Connections that did not use this protocol.
     garbage

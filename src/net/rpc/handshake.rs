@@ -14,7 +14,7 @@ use super::stream::ByteStream;
 use super::tls::explained;
 use super::{HANDSHAKE_TIMEOUT, NetworkStream, Secret, random_bytes};
 
-/// The kind of an end of a connection.
+/// The kind of process at one end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Wire)]
 pub enum ConnectionParty {
     /// A member of the cluster, or one that wants to be.
@@ -32,7 +32,7 @@ pub struct Hello {
     pub party: ConnectionParty,
     /// The name of the cluster that this end belongs to, or wants to reach.
     pub cluster: String,
-    /// A member's id; a client has 0.
+    /// The member's id, or 0 for a client.
     pub id: NodeId,
     /// The name of the member or the client.
     pub name: String,
@@ -56,12 +56,12 @@ pub struct Agreement {
     pub version: u16,
     /// Whether the other end can read large frames in parts. Members and clients of earlier releases cannot.
     pub reads_parts: bool,
-    /// Whether the other end, as a client, reads replies of up to
-    /// [`REPLY_PAYLOAD_MAX`](super::REPLY_PAYLOAD_MAX) bytes, and the events of a watch in pieces. Clients of
-    /// earlier releases do not.
+    /// Whether the other end can read client replies of up to
+    /// [`REPLY_PAYLOAD_MAX`](super::REPLY_PAYLOAD_MAX) bytes, and can receive watch events in pieces. Clients of
+    /// earlier releases cannot.
     pub reads_large_replies: bool,
-    /// Whether the other end is a member that can act as a witness: it can watch one of the two connections
-    /// that a client's leases are attached to. Members of earlier releases cannot.
+    /// Whether the other end is a member that can act as a witness. A client's leases are attached to two
+    /// connections, and the witness monitors one of them. Members of earlier releases cannot do this.
     pub can_witness: bool,
     /// Whether both ends see the same two addresses, which shows that no proxy is between them. Earlier
     /// releases do not report their addresses.
@@ -75,8 +75,8 @@ impl Agreement {
     }
 }
 
-/// A member's name and address. They help to find the member, and to distinguish it from a process that runs on a copy
-/// of its directory.
+/// A member's name and address. They are used to find the member, and to tell it apart from a process that
+/// was started from a copy of the member's directory.
 #[derive(Clone, Debug, PartialEq, Eq, Wire)]
 pub struct KnownMember {
     /// The member's id.
@@ -90,7 +90,7 @@ pub struct KnownMember {
     pub life: u64,
 }
 
-/// Why an end refuses a connection. It sends this to the other end.
+/// The reason for refusing a connection. The refusing end sends it to the other end.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Wire)]
 pub enum HandshakeRefusal {
     /// The end that refuses belongs to another cluster.
@@ -106,7 +106,7 @@ pub enum HandshakeRefusal {
         /// The newest version that the refusing end knows.
         max: u16,
     },
-    /// The proof of the secret is missing or wrong.
+    /// The proof that an end knows the secret is missing or wrong.
     #[error(
         "the secret differs from the cluster's: pass it as `secret`; `connect` reads COTERIE_SECRET except on loopback"
     )]
@@ -131,7 +131,7 @@ pub enum HandshakeRefusal {
     #[error("the refusing end is about to stop")]
     #[tag(6)]
     Stopping,
-    /// Roles are on, and the other end wants to be a member, but has the certificate of a client.
+    /// Roles are enabled, and the other end is trying to connect as a member with a client's certificate.
     #[error(
         "roles are on, and the name in this certificate is not that of a member: give the member a certificate with \
          its own name, and add it to the cluster"
@@ -187,12 +187,12 @@ impl HandshakeError {
 /// The first bytes of each handshake message. They are the same in all versions, because both older and newer builds
 /// must understand them.
 const MAGIC: &[u8; 8] = b"coterie\x01";
-/// The first bytes that a TLS server sends in reply to a client without TLS: the record type of an alert, and the first
-/// byte of the version, which is always 3 (RFC 8446, section 5.1).
+/// The first two bytes that a TLS server sends to a client that does not use TLS. 21 is the record type of an
+/// alert, and 3 is always the first byte of the version (RFC 8446, section 5.1).
 const TLS_ALERT: &[u8] = &[21, 3];
-/// The greatest length of a part of a handshake (a hello or a verdict), in bytes.
+/// The maximum length of a handshake message (a hello or a verdict), in bytes.
 const PART_MAX: usize = 256 << 10;
-/// The version of the encoding of the parts. Later builds may only append fields to a part.
+/// The encoding version of handshake messages. Later builds may only append fields to a message.
 const ENCODING: u16 = 1;
 const CHALLENGE: usize = 32;
 
@@ -232,14 +232,14 @@ impl<T: Decode + Default> Decode for LaterField<T> {
     }
 }
 
-/// The last part that each end sends: its proof, or the reason for a refusal.
+/// The last handshake message that each end sends: its proof, or the reason for a refusal.
 #[derive(Wire)]
 struct HandshakeVerdict {
     proof: Bytes,
     refusal: Option<HandshakeRefusal>,
 }
 
-/// Performs the handshake of the end that has dialled. `version` is the newest version that this end knows.
+/// Performs the dialling end's handshake. `version` is the newest version that this end knows.
 pub async fn dial_in(
     stream: &mut NetworkStream,
     hello: &Hello,
@@ -258,8 +258,8 @@ pub async fn dial_in(
         send(stream.io(), &ours).await?;
         let theirs = receive(stream.io()).await?;
         let opening: WireHello = decode(theirs.clone())?;
-        // Both hellos hold a fresh challenge, so a recorded proof is useless on another connection. The proofs cover
-        // the raw bytes of the hellos, because these may have fields that this build does not know.
+        // Each hello holds a fresh challenge, so a recorded proof is useless on another connection. The proofs
+        // cover the raw bytes of the hellos, because a hello may have fields that this build does not know.
         let binding = stream.binding()?;
         let said = &transcript(&ours, &theirs, binding.as_ref());
         let refusal = opening.refusal(&hello.cluster, version, secret);
@@ -271,13 +271,13 @@ pub async fn dial_in(
             return Err(HandshakeError::Here(refusal));
         }
         let verdict: HandshakeVerdict = decode(receive(stream.io()).await?)?;
-        // The accepting end must prove the secret too, because any process could be listening on that port.
+        // The accepting end must also prove that it knows the secret, because any process could be on that port.
         let is_proved = secret.is_none_or(|secret| secret.verify(ACCEPTS, said, &verdict.proof));
         match verdict.refusal {
             None if is_proved => Ok(opening.agree(version, route)),
             None => Err(HandshakeError::Here(HandshakeRefusal::Secret)),
-            // `NameTaken` makes a new member stop, so require a proof with this refusal. That is possible only with a
-            // channel binding, because refusals on other connections carry no proof.
+            // `NameTaken` makes a new member stop, so this refusal must come with a proof. The check applies
+            // only to connections with a channel binding, because refusals on other connections carry no proof.
             Some(HandshakeRefusal::NameTaken { .. }) if binding.is_some() && !is_proved => {
                 Err(HandshakeError::Here(HandshakeRefusal::Secret))
             }
@@ -306,8 +306,8 @@ pub(crate) async fn accept(
         accepted = accepted.iter().map(|secret| Secret::new(secret.named(user).as_bytes())).collect();
     }
     let hello_refusal = opening.refusal(&hello.cluster, version, secret);
-    // An end that is refused because of its hello does not learn the members and their addresses. An end with a
-    // wrong secret does learn them, because its proof arrives only later.
+    // Hide the members and their addresses if the other end's hello is refused. An end with the wrong secret
+    // still learns them, because its proof arrives only after this reply.
     let shown = if hello_refusal.is_some() { hello.anonymous() } else { hello.clone() };
     let route = stream.route();
     let ours = WireHello::new(shown, version, secret, route)?.to_bytes();
@@ -321,9 +321,9 @@ pub(crate) async fn accept(
     let refusal = hello_refusal
         .or_else(|| unproved.map(|_| HandshakeRefusal::Secret))
         .or_else(|| judge(&opening.hello, version.min(opening.version_max)));
-    // Send no proof to an end without the secret, which could use it to test guesses of the secret.
-    // Attach a proof to a refusal only if there is a channel binding, because in plain text a relay could
-    // remove the refusal and keep the proof.
+    // Send no proof to an end that lacks the secret, because that end could use the proof to test guesses.
+    // Attach a proof to a refusal only if there is a channel binding. On an unencrypted connection, a relay
+    // could remove the refusal and keep the proof.
     let proof = match proved {
         Some(secret) if refusal.is_none() || binding.is_some() => secret.prove(ACCEPTS, said),
         _ => Bytes::new(),
@@ -383,8 +383,8 @@ impl WireHello {
 }
 
 impl Hello {
-    /// Returns the user name of a client with a named secret. It is authenticated only if the accepting end
-    /// has a secret.
+    /// Returns the user name of a client that has a named secret. The name is authenticated only if the
+    /// accepting end has a secret.
     pub fn user(&self) -> Option<&str> {
         self.name.strip_prefix(USER).filter(|_| self.party == ConnectionParty::Client)
     }
@@ -429,7 +429,7 @@ async fn receive(stream: &mut dyn ByteStream) -> Result<Bytes, HandshakeError> {
     let (length, checksum) = (stream.read_u32_le().await? as usize, stream.read_u32_le().await?);
     // The other end is not authenticated yet, so limit how much memory it can make this end allocate.
     ensure(length <= PART_MAX, "its handshake is too long")?;
-    // The buffer grows with the bytes that arrive, so that a false length alone allocates nothing.
+    // Grow the buffer as bytes arrive, so that a bogus length cannot cause an allocation by itself.
     let mut part = Vec::new();
     if stream.take(length as u64).read_to_end(&mut part).await? < length {
         return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
@@ -438,7 +438,7 @@ async fn receive(stream: &mut dyn ByteStream) -> Result<Bytes, HandshakeError> {
     Ok(part.into())
 }
 
-/// Decodes a part, and ignores fields that a later build has appended.
+/// Decodes a handshake message, and ignores any fields that a later build has appended.
 fn decode<T: Decode>(part: Bytes) -> Result<T, HandshakeError> {
     T::decode(&mut WireReader::new(part, ENCODING)).map_err(|error| HandshakeError::Garbage(error.what))
 }
@@ -465,7 +465,7 @@ mod tests {
 
     type Outcome = Result<Agreement, HandshakeError>;
 
-    /// Returns the results of a handshake at the dialling end, which sends `dialler`, and at the accepting end "b".
+    /// Runs a handshake and returns each end's result. The dialling end sends `dialler`; the accepting end is "b".
     async fn meet(
         dialler: &Hello,
         versions: [u16; 2],
