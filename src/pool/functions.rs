@@ -27,8 +27,8 @@ pub struct FunctionTable {
 }
 
 impl FunctionTable {
-    /// Returns an empty table. With `remembers_freed`, it keeps unreferenced definitions for
-    /// [`FunctionTable::freed`].
+    /// Returns an empty table. If `remembers_freed` is true, the table keeps unreferenced definitions until
+    /// [`FunctionTable::freed`] returns them.
     pub fn new(remembers_freed: bool) -> Self {
         Self { freed: remembers_freed.then(Vec::new), ..Self::default() }
     }
@@ -109,7 +109,7 @@ impl KnownFunctions {
         self.sent.push((position, number as u32));
     }
 
-    /// Records that the ring was rewound to `position`, so the definitions from there on did not reach the worker.
+    /// Records that the ring was rewound to `position`. The worker never received the definitions from that point on.
     pub fn forget_sent_after(&mut self, position: u64) {
         while let Some((_, number)) = self.sent.pop_if(|(at, _)| *at >= position) {
             self.versions[number as usize] = 0;

@@ -1,7 +1,7 @@
-//! Keeps the pool's threads out of Python for a moment, so that a user thread can fork. A thread that is
-//! inside Python might own a lock (a module's, a logger's) that would never be released in the child.
+//! Briefly stops the pool's threads from running Python code, so that a user thread can fork. A thread that is
+//! inside Python might hold a lock, such as a module's or a logger's, that would never be released in the child.
 //!
-//! The state is one word, so that the child of a fork never finds it half changed.
+//! The state is a single atomic word, so a forked child never sees a partial update.
 #![forbid(unsafe_code)]
 
 use std::cell::Cell;
@@ -17,30 +17,30 @@ const HELD: u32 = 1 << 31;
 static WORD: AtomicU32 = AtomicU32::new(0);
 
 thread_local! {
-    /// How many nested calls of `enter` this thread is in.
+    /// The nesting depth of this thread's `enter` calls.
     static DEPTH: Cell<u32> = const { Cell::new(0) };
-    /// How many calls of `hold` this thread has not released. The child of a fork keeps the count.
+    /// The number of this thread's `hold` calls that have not been released. A forked child inherits the count.
     static HOLDS: Cell<u32> = const { Cell::new(0) };
 }
 
-/// Marks this thread as being inside Python, until it is dropped.
+/// A guard that marks this thread as being inside Python until the guard is dropped.
 #[derive(Debug)]
 pub struct ThreadInside(());
 
-/// Marks this thread as being inside Python. Waits first while another thread forks.
+/// Marks this thread as being inside Python. If another thread is forking, waits for it to finish first.
 pub fn enter() -> ThreadInside {
     let depth = DEPTH.get();
     DEPTH.set(depth + 1);
-    // A thread that is already inside need not wait at the gate, because a thread that wants to fork is waiting for it
-    // to leave.
+    // Only the outermost call waits at the gate. In a nested call this thread is already inside Python, so
+    // any thread that wants to fork is waiting for it to leave.
     if depth == 0 {
         update_when(|seen| (seen & HELD == 0).then_some(seen + 1), Instant::NEVER);
     }
     ThreadInside(())
 }
 
-/// Waits until `change` accepts the value of `WORD`, and stores the value that it returns. Returns false if
-/// `deadline` passes first.
+/// Waits until `change` returns `Some` for the current value of `WORD`, then stores the new value. Returns
+/// false if `deadline` passes first.
 fn update_when(change: fn(u32) -> Option<u32>, deadline: Instant) -> bool {
     while let Err(seen) = WORD.fetch_update(Ordering::SeqCst, Ordering::SeqCst, change) {
         if system::wait_here(&WORD, seen, deadline) == WaitResult::TimedOut {
@@ -54,7 +54,7 @@ impl Drop for ThreadInside {
     fn drop(&mut self) {
         let depth = DEPTH.get() - 1;
         DEPTH.set(depth);
-        // Only a thread that wants to fork waits for the count, so a wake-up is needed only if `HELD` is set.
+        // Wake sleepers only if `HELD` is set, because only a thread that wants to fork waits for the count to drop.
         if depth == 0 && WORD.fetch_sub(1, Ordering::SeqCst) & HELD != 0 {
             system::wake_here(&WORD);
         }
@@ -64,7 +64,7 @@ impl Drop for ThreadInside {
 /// Waits until all other threads have left Python, and keeps them outside. Returns false if they have not left by
 /// `deadline`, or if the calling thread is itself inside Python. Calls may be nested.
 pub fn hold(deadline: Instant) -> bool {
-    // A thread that is inside Python must not try, because it would wait for itself to leave.
+    // A thread that is inside Python must not close the gate, because it would wait for itself to leave.
     let held = HOLDS.get() > 0 || DEPTH.get() == 0 && hold_first(deadline);
     HOLDS.set(HOLDS.get() + u32::from(held));
     held
@@ -83,7 +83,7 @@ fn hold_first(deadline: Instant) -> bool {
     is_empty
 }
 
-/// Undoes one successful call of [`hold`], in the child of a fork too. Does nothing if there is none.
+/// Undoes one successful call to [`hold`], if there was one. Also works in a forked child.
 pub fn release() {
     let holds = HOLDS.get();
     HOLDS.set(holds.saturating_sub(1));
@@ -96,8 +96,8 @@ pub fn release() {
 pub fn renew() {
     system::wake_nobody_here();
     let held = if HOLDS.get() > 0 { HELD } else { 0 };
-    // Other threads that were inside do not exist in the child, and would never leave. This thread counts
-    // once, however often it has entered.
+    // Stop counting the other threads that were inside: they do not exist in the child, so they would never
+    // leave. Count this thread once, no matter how many times it has entered.
     WORD.store(held + DEPTH.get().min(1), Ordering::SeqCst);
 }
 

@@ -75,14 +75,14 @@
 //!
 //! # Modules
 //!
-//! - [`scheduler`]: decides which worker runs which items, and when; a pure state machine that is passed the
-//!   time.
+//! - [`scheduler`]: decides which worker runs which items, and when; a pure state machine that takes the
+//!   current time as an argument.
 //! - [`message`], [`ring`], `channel`: the message format, ring buffers in shared memory, and the protocol
 //!   between the pool and a worker.
-//! - [`arena`], [`parcel`]: shared memory for large buffers, which are written once and read in place;
-//!   messages that refer to them.
-//! - [`store`], [`functions`], [`backlog`]: a job's items and results; the functions that tasks call; offers
-//!   that wait until there is room.
+//! - [`arena`], [`parcel`]: shared memory for large buffers, which are written once and read in place,
+//!   and the messages that refer to those buffers.
+//! - [`store`], [`functions`], [`backlog`]: a job's items and results; the functions that tasks call; offered
+//!   items that are waiting for room in the pool.
 //! - `outgoing`, `driver`: connect the scheduler to real rings, threads and processes.
 //! - `gate`: keeps the pool's threads out of Python while a user thread forks.
 //! - `system`: calls to the operating system. All platform-specific code is there.

@@ -7,10 +7,10 @@
 //!  └───────────┴──────┴───────┴───────────────────┘
 //! ```
 //!
-//! `function` is the function that a task calls (an index into the table that both sides keep); in a result
-//! it is zero. `more` marks a fragment: the body continues in the next message of the ring, because a message
-//! is never larger than a quarter of its ring. Kinds from [`BodyKind::Function`] on are not items: they are
-//! neither claimed nor counted.
+//! `function` is the function that a task calls, as an index into the table that both sides keep. It is zero
+//! in a result. A message is never larger than a quarter of its ring, so a longer body is split into
+//! fragments. `more` means that the body continues in the next message. [`BodyKind::Function`] and the kinds
+//! after it are not items, so they are neither claimed nor counted.
 #![forbid(unsafe_code)]
 
 /// The size of a header in bytes.
@@ -40,7 +40,7 @@ pub enum BodyKind {
     Object = 7,
     /// A result that is an exception, pickled.
     Error = 8,
-    /// A result that is an exception in the same process: a handle.
+    /// A result that is an exception, passed as a handle to an object in the same process.
     ObjectError = 9,
     /// The worker died while it ran the item. The body is its process id and the signal that killed it.
     Died = 10,
@@ -52,7 +52,7 @@ pub enum BodyKind {
     Nested = 13,
     /// Not an item: defines the function that the header names.
     Function = 16,
-    /// Not an item: the worker cannot work, and its body says why (a pickled exception).
+    /// Not an item: reports that the worker cannot run tasks. The body is a pickled exception that says why.
     Broken = 17,
 }
 
@@ -140,7 +140,7 @@ impl Number {
         Header::new(self.kind, function, if matches!(self.kind, BodyKind::None) { 0 } else { HEADER })
     }
 
-    /// Returns the kind and the size in bytes of the message with this first word, if the message is a number.
+    /// Given a message's first word, returns its kind and size in bytes, or `None` if it is not a number.
     #[inline]
     pub const fn kind_of(word: u64) -> Option<(BodyKind, usize)> {
         // Compare all bits except the function's number.
@@ -193,8 +193,8 @@ pub fn append(bytes: &mut Vec<u8>, kind: BodyKind, function: u32, body: &[u8]) {
     bytes.truncate(end);
 }
 
-/// Splits off the first message of `bytes`, which [`append`] wrote: returns its header, its body, and the
-/// rest.
+/// Splits the first message off `bytes`, which must have been written by [`append`]. Returns the header, the
+/// body and the remaining bytes.
 #[inline]
 pub fn split(bytes: &[u8]) -> Option<(Header, &[u8], &[u8])> {
     let word = bytes.first_chunk::<HEADER>()?;

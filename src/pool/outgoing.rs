@@ -46,8 +46,8 @@ impl WorkerLink {
         }
     }
 
-    /// Hands over up to `most` items of a batch, from `offset` on, and returns how many. A large item is handed
-    /// over alone, and its fragments are written as soon as there is room.
+    /// Hands the worker up to `most` items of a batch, starting at `offset`. Returns the number handed over.
+    /// A large item is handed over alone, and its fragments are written as soon as there is room.
     fn hand_run(&mut self, functions: &FunctionTable, batch: &ItemBatch, offset: usize, most: u64) -> u64 {
         let (bytes, starts) = batch.run(offset, most);
         let definition = self.known.missing(functions, batch.function).cloned();
@@ -55,8 +55,8 @@ impl WorkerLink {
         let is_large = starts.len() == 1 && bytes.len() - starts[0] as usize > HEADER + BODY_MAX;
         if is_large || definition.as_ref().is_some_and(|definition| definition.len() > BODY_MAX) {
             let Some((header, body, _)) = split(&bytes[starts[0] as usize..]) else { return 0 };
-            // Record the position before the definition, so that taking the item back also removes the definition's
-            // fragments.
+            // Use the position where the definition starts, so that taking the item back also removes the
+            // definition's fragments.
             let position = self.lane.task_tail;
             if let Some(definition) = definition {
                 self.known.record_sent(functions, batch.function, position, self.lane.head());
@@ -102,7 +102,7 @@ impl WorkerLink {
                 back_to = mark.position;
                 marks.pop_back();
             }
-            // The worker has claimed a part of this run: the tail goes back to the end of that part.
+            // If the worker keeps the first part of this run, rewind the tail to the end of that part.
             if let Some(mark) = marks.back_mut().filter(|mark| mark.number + mark.count > first) {
                 mark.count = first - mark.number;
                 back_to = ring.skip(mark.position, mark.count);
@@ -117,7 +117,7 @@ impl WorkerLink {
     }
 }
 
-/// The rings of all workers, and the data to be written to them. Carries out the scheduler's effects.
+/// The rings of all workers, and the data to be written to them. Carries out the scheduler's requests.
 #[derive(Default)]
 pub(super) struct RingLanes {
     pub(super) links: Vec<WorkerLink>,

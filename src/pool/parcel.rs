@@ -18,13 +18,13 @@ use super::message::{BodyKind, HEADER};
 pub enum PartMode {
     /// The reader takes over the part's extent.
     Owned,
-    /// The reader copies the part, because the item may be retried.
+    /// The reader copies the part, so that the original stays intact in case the item is retried.
     Kept,
     /// The reader uses the part in place and does not write to it.
     Shared,
 }
 
-/// The mode that a message gives to a part that is not in the arena.
+/// The mode value for a part that is stored in the message itself rather than in the arena.
 const INLINE: u64 = 3;
 /// The number of words that describe a part.
 const WORDS: usize = 4;
@@ -84,7 +84,7 @@ impl<'a> Parcel<'a> {
     pub fn read(bytes: &'a [u8]) -> Option<Self> {
         let word = |index: usize| bytes.as_chunks().0.get(index).copied().map(u64::from_le_bytes);
         let size = |index| usize::try_from(word(index)?).ok();
-        // The number of parts comes from another process, so the message may be too short for that many.
+        // The part count comes from another process, so check that the message is long enough for that many parts.
         let end = 2 + WORDS * (word(0)? >> 32) as usize;
         let mut rest = bytes.get(HEADER * end..)?;
         let mut inline = |length: usize| {

@@ -1,9 +1,9 @@
 //! A ring buffer of bytes with one writer and one reader, in memory that they share.
 //!
-//! Positions only grow; a position modulo the size is the offset in the ring. A message is contiguous, so a
-//! writer that reaches the end of the ring fills the rest with a *pad* (a message that readers skip), and continues
-//! at the beginning. The ring stores no positions: the two ends publish theirs (see `channel.rs`), and each end passes
-//! in the other's last known position. The writer's position is the `tail`, and the reader's is the `head`.
+//! The writer's position is the `tail`, and the reader's is the `head`. Positions only grow; a position modulo the
+//! size is the offset in the ring. The ring does not store them. Each side publishes its own position (see
+//! `channel.rs`), and passes in the other side's last known position. Messages never wrap around. At the end of the
+//! ring, the writer fills the remaining space with a *pad* (a message that readers skip) and continues at the start.
 
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -88,8 +88,8 @@ impl ByteRing {
         at + header.span() as u64
     }
 
-    /// If the message at `at` is a number, returns the number, its function and the next position. As for
-    /// [`ByteRing::message`], all of the message's bytes must be published.
+    /// If the message at `at` is a number, returns the number, its function and the next position. The writer
+    /// must have published all of the message's bytes, as with [`ByteRing::message`].
     #[inline]
     pub fn number(&self, at: u64) -> Option<(Number, u32, u64)> {
         let word = self.load(at);
@@ -129,8 +129,8 @@ impl ByteRing {
 
     #[inline]
     fn free(&self, tail: u64, head: u64) -> usize {
-        // A reader that died half-way or published a corrupt position must not cause a write out of bounds.
-        // `put` checks the bounds again.
+        // The reader may have died midway or published a corrupt position. That must not cause an
+        // out-of-bounds write, so the subtractions saturate. `put` checks the bounds again.
         self.size.saturating_sub(tail.saturating_sub(head) as usize)
     }
 
@@ -152,7 +152,8 @@ impl ByteRing {
         unsafe { self.word(at).write(word) };
     }
 
-    /// Returns an aligned pointer: the base is a multiple of 8, and so is every position that a pool writes.
+    /// Returns an aligned pointer to the word at `at`. The base and every position that a pool writes are
+    /// multiples of 8.
     #[inline]
     fn word(&self, at: u64) -> *mut u64 {
         self.address(at & !7).cast()
@@ -223,8 +224,8 @@ impl FragmentReader {
     /// Reads the next message if it is a number; returns the number and its function.
     #[inline]
     pub fn next_number(&mut self, ring: &ByteRing, tail: u64) -> Option<(Number, u32)> {
-        // Leave the read to `next` while `parts` is not empty. The last fragment of a message must not be mistaken for
-        // a number, and only `next` clears the previous message.
+        // If `parts` is not empty, the caller must use `next` instead. The last fragment of a message could
+        // be mistaken for a number here, and only `next` clears the previous message.
         if !self.parts.is_empty() || self.head >= tail {
             return None;
         }
@@ -267,7 +268,7 @@ impl FragmentReader {
     }
 }
 
-/// Publishes a position: the bytes before it were written, or were read and may be overwritten.
+/// Publishes a position. The bytes before it have been written (for a tail) or may be overwritten (for a head).
 #[inline]
 pub fn publish(word: &AtomicU64, position: u64) {
     // With `Release`, a thread that sees the position also sees the bytes before it.

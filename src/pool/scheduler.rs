@@ -1,16 +1,16 @@
-//! Decides which worker runs which items, and when: a state machine that is passed the time and has no
-//! effects of its own.
+//! Decides which worker runs which items, and when. The scheduler is a state machine with no side effects.
+//! The caller passes in the current time.
 //!
 //! Items are assigned to workers in the order in which they were offered, whatever their job, as in multiprocessing.
 //!
-//! A job's items are handed to a worker in runs that take about a millisecond, because one wake-up is more expensive
-//! than a hundred messages. The last runs of a job are shorter, so that all workers finish together. No item waits
-//! behind an item that has run for longer than a millisecond: the items queued at a slow worker are taken back and
-//! given to another worker. If a job keeps its chunks together, each chunk is handed over and taken back only as a
-//! whole.
+//! A job's items are handed to a worker in groups called *runs*, because one wake-up costs more than a
+//! hundred messages. A run takes about a millisecond. The last runs of a job are shorter, so that all workers
+//! finish together. If an item runs for longer than a millisecond, the items queued behind it are taken back
+//! and given to another worker. If a job keeps its chunks together, each chunk is handed over and taken back
+//! only as a whole.
 //!
-//! The driver reports claims, results and deaths, and implements [`Lanes`]. The scheduler returns an
-//! [`ItemVerdict`] for each item that fails because of its worker.
+//! The driver reports claims, results and worker deaths to the scheduler, and implements [`Lanes`]. The
+//! scheduler returns an [`ItemVerdict`] for each item that fails because its worker died or was killed.
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
@@ -26,7 +26,7 @@ use job::PoolJob;
 use worker::PoolWorker;
 pub use worker::{HandedItems, WorkerStage};
 
-/// The number of a job: a map, a lazy map, or the stream of single calls.
+/// Identifies a job. A job is a map, a lazy map, or the stream of single calls.
 pub type JobId = u64;
 
 /// The target duration of a run of items. Also the time that one item may run before the items queued behind
@@ -39,7 +39,7 @@ const DEATHS_SPAN: Duration = Duration::from_secs(10);
 /// The maximum number of items in one run.
 const RUN_MAX: u64 = 1 << 15;
 
-/// The settings of a pool that users choose.
+/// A pool's user-configurable settings.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PoolSettings {
     /// The number of workers.
@@ -78,10 +78,10 @@ impl PoolMutant {
 
 /// The effects that the scheduler requests. The driver carries them out at once.
 pub trait Lanes {
-    /// Hands items to a worker; returns how many of them there was room for.
+    /// Hands items to a worker, and returns how many of them fit.
     fn hand(&mut self, worker: usize, job: JobId, items: Range<u64>) -> u64;
-    /// Takes back items from the end of a worker's queue, and returns how many. `spare` receives the number of
-    /// unclaimed items and returns how many to take back.
+    /// Takes back items from the end of a worker's queue, and returns how many were taken. `spare` is called
+    /// with the number of unclaimed items, and decides how many to take back.
     fn recall(&mut self, worker: usize, spare: impl Fn(u64) -> u64) -> u64;
     /// Kills a worker whose item ran too long.
     fn kill(&mut self, worker: usize);
@@ -122,7 +122,7 @@ impl Scheduler {
         Self { settings, workers, ..Self::default() }
     }
 
-    /// Adds a job. Its items are counted in chunks of `chunk`, for `tasks_max` and `keep_together`.
+    /// Adds a job. `chunk` is the number of items per chunk, which matters for `tasks_max` and `keep_together`.
     pub fn open(&mut self, job: JobId, chunk: u64) {
         self.jobs.insert(job, PoolJob::new(chunk));
     }
@@ -194,7 +194,7 @@ impl Scheduler {
         self.jobs.remove(&job);
     }
 
-    /// Marks the worker as started. Until it is ready, it is handed items only if no other worker is ready.
+    /// Marks the worker as started. Before it becomes ready, it gets items only if no other worker is ready.
     pub fn start(&mut self, worker: usize, now: Instant) {
         self.workers[worker] = PoolWorker::started(self.settings.tasks_max, now);
     }
@@ -214,7 +214,7 @@ impl Scheduler {
         self.workers[worker].stage
     }
 
-    /// Sets the stage of a worker, which decides how [`Scheduler::died`] treats its end.
+    /// Sets a worker's stage. The stage determines how [`Scheduler::died`] treats the worker's exit.
     pub fn set_stage(&mut self, worker: usize, stage: WorkerStage) {
         self.workers[worker].stage = stage;
     }
@@ -224,7 +224,7 @@ impl Scheduler {
         self.workers[worker].claim(claims, now);
     }
 
-    /// Returns the piece (items that were handed over together) that the worker's next result belongs to.
+    /// Returns the piece that the worker's next result belongs to. A piece is a group of items handed over together.
     pub fn front(&self, worker: usize) -> Option<HandedItems> {
         self.workers[worker].pieces.front().copied()
     }
@@ -255,8 +255,8 @@ impl Scheduler {
         }
     }
 
-    /// Registers that the worker has ended. Its results must be reported first. Returns the outcome of the item that it
-    /// was running, and counts that item as finished. Returns `None` if the item will be retried.
+    /// Records that the worker has exited. Report its results before calling this. Returns `None` if the item
+    /// it was running will be retried. Otherwise counts that item as finished and returns its outcome.
     pub fn died(&mut self, worker: usize, now: Instant) -> Option<ItemVerdict> {
         let mut gone = std::mem::take(&mut self.workers[worker]);
         #[cfg(feature = "mutants")]
@@ -362,21 +362,21 @@ impl Scheduler {
         }
     }
 
-    /// Returns the latest time at which to call `poll`, even if nothing happens before then.
+    /// Returns the time by which `poll` must be called again, even if nothing else happens.
     pub fn deadline(&self, now: Instant) -> Instant {
         let mut deadline = Instant::NEVER;
         for worker in self.workers.iter().filter(|worker| worker.stage == WorkerStage::Working) {
             if worker.is_ready && worker.has_stealable_items() {
-                // This worker's queued items may have to move to another worker. A worker that claims nothing may be
-                // suspended, so it is checked at growing intervals.
+                // This worker's queued items may have to move to another worker. If it has not claimed an
+                // item, its process may be suspended, so check it at increasing intervals.
                 let waited = now - worker.since;
                 let until_slow = SLICE.saturating_sub(waited).max(SLICE / 4);
                 let delay = if worker.is_running() { until_slow } else { SLICE.max(waited / 4) };
                 deadline = deadline.min(now + delay);
             }
             if let Some(limit) = self.settings.task_timeout.filter(|_| worker.open() > 0) {
-                // A worker need not ring the bell when it claims an item, so the pool checks again soon to
-                // learn when the item began.
+                // A worker does not always notify the pool when it claims an item. So check again soon, to
+                // find out when the item started.
                 let end =
                     if worker.is_running() { worker.since + limit } else { now + limit.min(SLICE * 10) };
                 deadline = deadline.min(end);
@@ -396,8 +396,8 @@ impl Scheduler {
             lanes.kill(worker);
             return;
         }
-        // A worker that has items but claims none may be suspended. Taking its items back helps only if another
-        // worker is idle.
+        // If a worker has items but does not claim any, its process may be suspended. Taking its items back
+        // helps only if another worker is idle.
         let has_idle = || self.ready_workers().any(|worker| worker.open() == 0);
         let is_slow = waited >= SLICE && state.has_stealable_items() && (state.is_running() || has_idle());
         let loses_items = if state.is_ready { is_slow } else { self.ready_workers().next().is_some() };
@@ -483,8 +483,8 @@ impl Scheduler {
             return false;
         }
         let workers = self.settings.workers as u64;
-        // Hand out at most half of an even share of the remaining items: the last runs get shorter, so that
-        // all workers finish together. While more items are expected, shorter runs would only cost wake-ups.
+        // Give a worker at most half of its fair share of the remaining items. This shortens the last runs, so
+        // that all workers finish together. Do not halve if more items are expected: that would only add wake-ups.
         let share = if job.expects_more {
             (job.offered - job.finished).div_ceil(workers)
         } else {
@@ -504,8 +504,8 @@ impl Scheduler {
         if count == 0 {
             return false;
         }
-        // A chunk that stays together is removed from the queue as a whole, even if not all of it fit into
-        // the ring, so that no other worker gets the rest.
+        // If a chunk is kept together, remove all of it from the queue, even if only part of it fit into the
+        // ring. Otherwise another worker could get the rest.
         let (first, together) = (run.start, job.together(run.start));
         let taken = (first + count).next_multiple_of(together).min(run.end) - first;
         job.take(taken);

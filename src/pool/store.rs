@@ -8,10 +8,10 @@ use super::arena::{ExtentKeeper, OwnedExtent};
 use super::message::{BodyKind, append, split};
 use super::parcel::Parcel;
 
-/// The size up to which a batch grows, in bytes.
+/// The maximum size in bytes that a batch may grow to.
 const BATCH_BYTES: usize = 1 << 16;
-/// Offers of fewer bytes are appended to the last batch. Single calls arrive one by one, and a separate batch
-/// for each would cost more than the call itself.
+/// Offers smaller than this are appended to the last batch. Single calls arrive one by one, and a separate
+/// batch for each would cost more than the call itself.
 const SMALL_OFFER_BYTES: usize = 1 << 12;
 
 /// Encoded items that are offered together.
@@ -21,7 +21,7 @@ pub struct ItemOffer {
     pub bytes: Vec<u8>,
     /// The offset of each item in `bytes`.
     pub starts: Vec<u32>,
-    /// The arena extents that belong to items, by the item's position in this offer.
+    /// The items' arena extents, each paired with its item's position in this offer.
     pub kept: Vec<(u32, Vec<ExtentKeeper>)>,
 }
 
@@ -58,7 +58,7 @@ impl ItemBatch {
 pub struct PendingItems {
     batches: VecDeque<ItemBatch>,
     count: u64,
-    /// The arena extents of items, by index.
+    /// Each item's arena extents, keyed by item index.
     extents: BTreeMap<u64, Vec<ExtentKeeper>>,
 }
 
@@ -68,18 +68,18 @@ impl PendingItems {
         self.count
     }
 
-    /// Appends items, and keeps their arena extents until they are finished. An item that is larger than
-    /// `body_max` must be pushed alone. Returns whether the items start a new batch. Each batch holds one
-    /// reference to its function. The caller must release that reference when [`PendingItems::finished`] or
-    /// [`PendingItems::functions`] reports the function.
+    /// Appends items, and keeps their arena extents until the items finish. An item larger than
+    /// `ByteRing::body_max` must be pushed alone. Returns whether the items start a new batch. Each batch
+    /// holds one reference to its function. The caller must release that reference when
+    /// [`PendingItems::finished`] or [`PendingItems::functions`] reports the function.
     pub fn push(&mut self, function: u32, ItemOffer { bytes, starts, kept }: ItemOffer) -> bool {
         let (first, unfinished) = (self.count, starts.len() as u64);
         self.extents.extend(kept.into_iter().map(|(offset, extents)| (first + u64::from(offset), extents)));
         self.count += unfinished;
         if let Some(last) = self.batches.back_mut() {
             let fits = bytes.len() < SMALL_OFFER_BYTES && last.bytes.len() + bytes.len() <= BATCH_BYTES;
-            // Do not extend a finished batch, which has released its bytes and its function. Nor can a batch span the
-            // gap that a skipped item leaves.
+            // Do not extend a finished batch, because it has released its bytes and its function. Also start
+            // a new batch after a skipped item, because the indexes in a batch must be consecutive.
             if last.function == function && fits && last.unfinished > 0 && last.end() == first {
                 let base = last.bytes.len() as u32;
                 last.bytes.extend_from_slice(&bytes);
@@ -115,8 +115,8 @@ impl PendingItems {
         Some((batch, (index - batch.first) as usize))
     }
 
-    /// Registers that items are finished, and frees batches and extents that are no longer needed. Calls
-    /// `release` with the function of each batch that is finished now.
+    /// Marks items as finished, and frees batches and extents that are no longer needed. For each batch that
+    /// this completes, calls `release` with the batch's function.
     pub fn finished(&mut self, first: u64, count: u64, mut release: impl FnMut(u32)) {
         let end = first + count;
         while let Some((&index, _)) = self.extents.range(first..end).next() {
@@ -191,8 +191,8 @@ impl PendingResults {
             ResultOrder::Arrival | ResultOrder::Calls => self.arrived.push_back(run),
             ResultOrder::Sorted => _ = self.sorted.insert(run.first, run),
             ResultOrder::Single => {
-                // Each call is fetched or forgotten by itself, so the run is split, and each result takes its
-                // own extents.
+                // Each result is fetched or discarded separately, so split the run into single results, each
+                // with its own extents.
                 let mut bytes = &run.bytes[..];
                 for index in run.first..run.first + run.count {
                     let Some((header, body, rest)) = split(bytes) else { return };
@@ -210,7 +210,7 @@ impl PendingResults {
         }
     }
 
-    /// Removes and returns all results that may be fetched now, or only the result of `call`.
+    /// Removes and returns the result of `call`, or all results that are ready if `call` is `None`.
     pub fn fetch(&mut self, call: Option<u64>) -> Vec<ResultRun> {
         if let Some(index) = call {
             return self.sorted.remove(&index).into_iter().collect();
@@ -232,7 +232,7 @@ impl PendingResults {
         matches!(self.order, ResultOrder::Single | ResultOrder::Calls)
     }
 
-    /// Returns whether any result, or the result of `call`, may be fetched now.
+    /// Returns whether the result of `call` is ready to fetch. If `call` is `None`, any result counts.
     pub fn has(&self, call: Option<u64>) -> bool {
         call.map_or(!self.arrived.is_empty(), |index| self.sorted.contains_key(&index))
             || self.order == ResultOrder::Sorted && self.sorted.contains_key(&self.fetched)
@@ -248,7 +248,7 @@ impl PendingResults {
         self.arrived.iter().chain(self.sorted.values()).map(|run| &run.bytes[..])
     }
 
-    /// Discards the result of a single call, now or when it arrives. Returns it if it has arrived.
+    /// Discards the result of a single call, now or when it arrives. Returns the result if it has already arrived.
     pub fn forget(&mut self, index: u64) -> Option<ResultRun> {
         let arrived = self.sorted.remove(&index);
         if arrived.is_none() {

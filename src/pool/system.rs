@@ -86,7 +86,7 @@ pub type SleepWords<'a> = (&'a AtomicU32, &'a AtomicU32);
 /// How a wait ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WaitResult {
-    /// The thread was woken, or the word had changed before.
+    /// The thread was woken, or the word had already changed before the wait.
     Woken,
     /// The deadline has passed.
     TimedOut,
@@ -94,7 +94,7 @@ pub enum WaitResult {
     Interrupted,
 }
 
-/// Memory that processes, or threads, share.
+/// Memory shared between processes or between threads.
 #[derive(Debug)]
 pub struct Mapping {
     base: NonNull<u8>,
@@ -111,10 +111,10 @@ unsafe impl Send for Mapping {}
 unsafe impl Sync for Mapping {}
 
 impl Mapping {
-    /// Returns new, zeroed, anonymous memory, which is freed when the last process stops using it. It is not mapped in
-    /// forked children, so a child of the user's program can neither keep it alive nor disturb it. Workers open it by
-    /// its descriptor. The part from offset `buffers` on holds large buffers, whose pages are allocated when they are
-    /// first touched.
+    /// Returns new, zeroed, anonymous memory, which is freed when the last process stops using it. Forked
+    /// children do not inherit the mapping, so a child of the user's program can neither keep it alive nor
+    /// disturb it. Workers open the memory through its descriptor. Large buffers are stored starting at
+    /// offset `buffers`, and their pages are allocated on first access.
     pub fn shared(length: usize, buffers: usize) -> io::Result<Self> {
         let file = native::memory_file()?;
         rustix::fs::ftruncate(&file, length as u64)?;
@@ -152,8 +152,8 @@ impl Mapping {
         Ok(mapping)
     }
 
-    /// Prepares a fork: the child will see these pages as they are now, and each process sees only its own
-    /// writes from now on. The pages must not be reused for anything else.
+    /// Prepares these pages for a fork. The child will see them as they are now. From now on, each process
+    /// sees only its own writes. The pages must not be reused for anything else.
     pub fn keep_for_children(&self, memory: NonNull<u8>, length: usize) -> io::Result<()> {
         let offset = memory.as_ptr().addr() - self.base.as_ptr().addr();
         let Some(file) = &self.file else { return Ok(()) };
@@ -186,7 +186,7 @@ impl Mapping {
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        // A forked child also drops this value, but may have other memory at this address by now.
+        // A forked child also drops this value. It must not unmap the range, which may hold other memory by now.
         if self.is_ours() {
             // SAFETY: the range is the mapping, and no borrower outlives it.
             let _ = unsafe { mm::munmap(self.base.as_ptr().cast(), self.length) };
@@ -194,7 +194,7 @@ impl Drop for Mapping {
     }
 }
 
-/// Maps `file` as shared memory, or private memory if `file` is `None`, at an address that the system chooses.
+/// Maps `file` as shared memory. If `file` is `None`, maps private memory instead. The system chooses the address.
 fn map_anywhere(length: usize, file: Option<BorrowedFd<'_>>) -> io::Result<NonNull<u8>> {
     // SAFETY: the system chooses an address that is not in use.
     non_null(unsafe {
@@ -227,9 +227,9 @@ pub fn process_id() -> i32 {
     process::getpid().as_raw_pid()
 }
 
-/// A handle to a process. On Linux this is normally a descriptor (pidfd) that becomes readable when the process ends
-/// in any way. Only the process id is used on macOS, on Linux before 5.3, and if a sandbox or a limit prevents opening
-/// a descriptor.
+/// A handle to a process. On Linux this is normally a descriptor (pidfd) that becomes readable when the
+/// process ends for any reason. The handle falls back to the process id on macOS, on Linux before 5.3, and
+/// when a sandbox or a limit prevents opening a descriptor.
 #[derive(Debug)]
 pub struct Process {
     /// The process id; 0 once the process has ended. The process is not reaped until the pool has seen it exit, so the
@@ -272,7 +272,7 @@ impl Process {
     }
 }
 
-/// A non-blocking eventfd or pipe that wakes a thread which waits for it to become readable, as [`ended`] does.
+/// A non-blocking eventfd or pipe for waking a thread. The thread waits for it to become readable, as in [`ended`].
 #[derive(Debug)]
 pub struct SleepBell {
     file: OwnedFd,
@@ -286,7 +286,7 @@ impl SleepBell {
         native::bell()
     }
 
-    /// Rings the bell until [`SleepBell::reset`] is called.
+    /// Rings the bell. It stays readable until [`SleepBell::reset`] is called.
     pub fn ring(&self) {
         // The write fails if the counter or the pipe is full, in which case the bell is already ringing.
         let _ = rustix::io::write(self.writer.as_ref().unwrap_or(&self.file), &1_u64.to_ne_bytes());

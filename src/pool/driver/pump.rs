@@ -14,12 +14,12 @@ use crate::store::ResultRun;
 use crate::system;
 
 impl Pool {
-    /// Pumps once: reads new results, and tells the host if waiting offers may enter.
+    /// Runs `pump` once. This reads new results, and tells the host if there is now room for pending offers.
     pub fn pump_once(&self) {
         drop(self.pumped());
     }
 
-    /// Takes the lock and pumps, so that the caller sees the newest state.
+    /// Takes the lock and calls `pump`, so that the caller sees the latest state.
     pub(super) fn pumped(&self) -> MutexGuard<'_, LockedPool> {
         let mut core = self.lock();
         self.pump(&mut core);
@@ -36,7 +36,7 @@ impl Pool {
         if std::mem::take(&mut core.has_adopted) {
             self.arena_is_used();
         }
-        // Schedule after reading: the results show which workers are idle, and make room for waiting offers.
+        // Read the results before scheduling. They show which workers are idle, and free up room for pending offers.
         core.schedule(now);
         core.announce_room();
         if arrived || !core.notices.is_empty() {
@@ -63,7 +63,7 @@ impl LockedPool {
             arrived = true;
         }
         if arrived {
-            // Release the space once for all results, because each release may have to wake the worker.
+            // Release the ring space once for all results, because each release may have to wake the worker.
             self.rings.links[worker].lane.release();
             self.scheduler.measure(worker, now);
         }
@@ -78,8 +78,8 @@ impl LockedPool {
     }
 
     fn read(&mut self, worker: usize) -> bool {
-        // Results carry no index: a worker answers in order, so they belong to the oldest items that it was
-        // handed.
+        // Results carry no index. A worker returns them in order, so they belong to the oldest unfinished
+        // items that it was given.
         let piece = self.scheduler.front(worker);
         let mut bytes = Vec::new();
         let lane = &mut self.rings.links[worker].lane;
@@ -141,7 +141,7 @@ impl LockedPool {
         if self.failure.is_none() {
             self.scheduler.poll(now, &mut self.rings);
         }
-        // The scheduler has access only to the rings, so the kills that it requests are carried out here.
+        // The scheduler can access only the rings, so it cannot kill workers itself. Kill them here on its behalf.
         for worker in std::mem::take(&mut self.rings.overdue) {
             self.kill(worker);
         }

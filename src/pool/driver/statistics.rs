@@ -24,7 +24,7 @@ pub struct PoolStatistics {
     pub pumping: u64,
     /// Bytes of shared memory for large buffers: the limit, and the amount in use.
     pub memory: [usize; 2],
-    /// For each running worker: its process id, and nanoseconds as in `spent`.
+    /// For each running worker: its process id, and its own times in the same format as `spent`.
     pub workers: Vec<(i32, [u64; 3])>,
 }
 

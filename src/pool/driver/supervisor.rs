@@ -1,5 +1,5 @@
-//! Detects that workers have ended, cleans up after them and starts replacements; ends all workers when the
-//! pool stops.
+//! The supervisor thread detects worker exits, cleans up after those workers and starts replacements. It also
+//! shuts down all workers when the pool stops.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -16,19 +16,19 @@ use super::{Pool, PoolFailure, PoolState, WorkerProcess};
 use crate::locked;
 use crate::system::{self, Signal};
 
-/// How often an arena in use returns its free memory to the operating system. Until then, freed memory can be
-/// reused without allocating new pages.
+/// How often an active arena returns its free memory to the operating system. In between, the arena can reuse
+/// freed memory without allocating new pages.
 const TICK: Duration = Duration::from_secs(5);
 
 thread_local! {
-    /// Whether this is the supervisor or the dispatcher of a pool.
+    /// Whether the current thread is one of a pool's own threads (the supervisor or the dispatcher).
     static IS_POOL_THREAD: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Decides when to return the arena's free memory to the operating system.
 #[derive(Default)]
 struct MemoryTrimmer {
-    /// The arena's count of changes when it was last trimmed.
+    /// The arena's change count at the time of the last trim.
     trimmed: u64,
     due: Option<Instant>,
 }
@@ -61,7 +61,7 @@ impl MemoryTrimmer {
 const GRACE: Duration = Duration::from_secs(30);
 
 impl Pool {
-    /// Starts the missing workers among the first `size`.
+    /// Starts a worker in each of the first `size` slots that is empty.
     pub fn populate(&self, size: usize) -> Result<(), String> {
         while let Some(worker) = self.claim_absent(size) {
             self.register_started(worker, self.start(worker)?);
@@ -105,8 +105,8 @@ impl Pool {
         })
     }
 
-    /// Stops the pool after the supervisor has panicked. Kills all workers and wakes all waiting threads,
-    /// because nothing is left to detect that the workers have exited.
+    /// Stops the pool after the supervisor has panicked. Without the supervisor, no thread would detect
+    /// worker exits, so this kills all workers and wakes all waiting threads.
     fn give_up(&self) {
         let mut core = self.lock();
         core.rings.quit();
@@ -117,8 +117,8 @@ impl Pool {
     }
 
     fn supervise(&self) {
-        // Get the workers' process ids on this thread, so that creating the pool does not block until the
-        // workers are forked.
+        // Get the workers' process ids on this thread, so that the thread that creates the pool does not have
+        // to wait for the workers to be forked.
         for worker in self.workers_where(|process| process.is_unidentified) {
             if let Ok(id) = self.start(worker) {
                 self.register_pid(worker, id);
@@ -135,7 +135,7 @@ impl Pool {
             self.bell.reset();
             let ended = workers.into_iter().zip(ended).filter_map(|(worker, ended)| ended.then_some(worker));
             let mut gone: BTreeSet<usize> = ended.collect();
-            // Threads, and processes that were gone before they could be opened, have no handle to watch.
+            // Add workers that have no handle to watch: threads, and processes that exited before a handle was opened.
             gone.extend(self.workers_where(|process| process.ended && !process.is_claimed));
             for worker in gone {
                 self.report_exit(worker);
@@ -174,14 +174,14 @@ impl Pool {
             // Send the process no more signals: once it is reaped, its id may be given to another process.
             handle.mark_ended();
         }
-        // When all workers are ending, none is reaped here: the host reaps them all when it stops.
+        // If the pool is shutting down, do not reap the worker here. The host reaps all workers when it stops.
         let is_ending = core.is_ending();
         drop(core);
         // Reap without the lock, because the host calls Python.
         let status = if is_ending { None } else { self.host.reap(worker) };
         let mut core = self.lock();
-        // The channel is reset only after its last results were read. The pump then gives the dead worker's
-        // items to the others.
+        // Read the dead worker's last results before resetting its channel. `pump` then gives its remaining
+        // items to other workers.
         core.handle_exit(worker, status, system::now());
         self.clear(&mut core, worker);
         self.pump(&mut core);
@@ -202,13 +202,13 @@ impl Pool {
             core.terminated_at = Some(now);
             (0..core.processes.len()).for_each(|worker| core.signal(worker, signal));
         }
-        // Threads cannot be killed: those that still run an item exit when it is finished.
+        // Worker threads cannot be killed. A thread that is still running an item exits after finishing it.
         let is_thread = |process: &WorkerProcess| process.handle.is_none() && process.id == 0;
         let is_over = core.processes.iter().flatten().all(|process| is_terminating && is_thread(process));
         if is_over {
             core.state = PoolState::Stopped;
             drop(core);
-            // Return the free pages now, because results that users hold may keep the mapping alive for a long time.
+            // Return the free pages now. Users may hold results for a long time, which keeps the mapping alive.
             if let Some(arena) = self.arena() {
                 arena.retire();
             }

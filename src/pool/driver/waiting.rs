@@ -1,8 +1,8 @@
-//! How the pool's threads, and those of the user, sleep and are woken.
+//! Sleep and wake-up logic for the pool's own threads and for user threads.
 //!
-//! A worker notifies the pool by ringing the bell. No thread is woken if one is counted in `awake`, because
-//! that thread checks the bell again before it sleeps. Otherwise the helper is woken if it sleeps, or else
-//! the dispatcher.
+//! A worker notifies the pool by ringing the bell (incrementing a shared counter). If `awake` is nonzero, the
+//! worker wakes no thread, because an awake thread checks the bell again before sleeping. Otherwise it wakes
+//! the *helper*, the one user thread that sleeps on the bell. If no helper is asleep, it wakes the dispatcher.
 
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
@@ -15,12 +15,12 @@ use crate::channel::Spinner;
 use crate::scheduler::JobId;
 use crate::system::{self, Sleeper, WaitResult};
 
-/// How often a waiting thread checks for a signal that did not wake it.
+/// How often a waiting thread checks for signals, in case one arrived without waking it.
 pub const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Pool {
-    /// Waits until the result of a single `call` may be fetched. Without `call`, waits until any result may be
-    /// fetched, or until all items that were offered are finished.
+    /// Waits until the result of `call` is ready to fetch. If `call` is `None`, waits until any result is
+    /// ready or all offered items have finished.
     pub fn wait_results<E>(
         &self,
         job: JobId,
@@ -30,8 +30,8 @@ impl Pool {
     ) -> Result<WaitEnd, E> {
         let has_arrived = |core: &LockedPool| {
             let Some(state) = core.jobs.get(&job) else { return true };
-            // With nothing in flight no result can come: the caller has to offer more items, or the job is
-            // over.
+            // If no items are in flight, no result can arrive. Either the caller must offer more items, or
+            // the job is done.
             state.results.has(call) || call.is_none() && core.scheduler.unfinished(job) == 0
         };
         self.wait(|core| core.outcome(has_arrived(core)), deadline, check)
@@ -50,12 +50,12 @@ impl Pool {
             let bell = self.memory.pool().bell.load(Ordering::SeqCst);
             let mut core = self.pumped();
             let notices = std::mem::take(&mut core.notices);
-            // Exit only after the last notices are delivered, because they fail the futures and callbacks that are
-            // still waiting.
+            // Deliver the last notices before exiting. They report the failure to any futures and callbacks
+            // that are still pending.
             if notices.is_empty() && core.state == PoolState::Stopped {
                 return;
             }
-            // A helper (a user thread in `wait`) watches the deadline itself, and wakes this thread when it leaves.
+            // The helper (a user thread in `wait`) watches the deadline, and wakes this thread when it stops waiting.
             let until = if self.has_helper.load(Ordering::SeqCst) { Instant::NEVER } else { core.deadline };
             self.dispatcher_until.store(until.as_nanos(), Ordering::SeqCst);
             // Release the lock, because the host runs Python code, which may call the pool.
@@ -68,8 +68,8 @@ impl Pool {
         }
     }
 
-    /// Waits until `outcome` returns a result, and pumps meanwhile. `check` is called after a signal, and
-    /// twenty times a second.
+    /// Waits until `outcome` returns `Some`, calling `pump` in the meantime. Calls `check` after each signal,
+    /// and also twenty times a second.
     pub(super) fn wait<E>(
         &self,
         outcome: impl Fn(&LockedPool) -> Option<WaitEnd>,
@@ -128,8 +128,8 @@ impl Pool {
         let words = self.memory.pool();
         words.awake.fetch_sub(1, Ordering::SeqCst);
         self.has_helper.store(false, Ordering::SeqCst);
-        // Check after decrementing `awake`: a worker that rings the bell from now on wakes the dispatcher
-        // itself.
+        // Do this check after decrementing `awake`. From that point on, a worker that rings the bell wakes
+        // the dispatcher itself.
         let until = self.dispatcher_until.load(Ordering::SeqCst);
         if words.bell.load(Ordering::SeqCst) != bell || core.deadline.as_nanos() < until {
             self.poke_dispatcher();
@@ -143,20 +143,20 @@ impl Pool {
     fn listen(&self, bell: u32, until: Instant) -> WaitResult {
         static SPINNER: Spinner = Spinner::new();
         let words = self.memory.pool();
-        // The result of a short task arrives sooner than a sleeping thread wakes. A relaxed load is enough,
-        // because the caller reads the bell again before it reads the rings.
+        // Spin first, because a short task can finish in less time than it takes to wake a thread. A relaxed
+        // load is enough, because the caller reads the bell again before it reads the rings.
         if SPINNER.spin(|| words.bell.load(Ordering::Relaxed) != bell) {
             return WaitResult::Woken;
         }
-        // A worker that rang the bell while this thread counted as awake woke no thread. But it changed the
-        // bell, so the sleep ends at once.
+        // If a worker rang the bell while `awake` included this thread, it did not wake any thread. But the
+        // value of the bell has changed, so the sleep below returns at once.
         words.awake.fetch_sub(1, Ordering::SeqCst);
         let waited = self.memory.sleep(Sleeper::Helper, bell, until);
         words.awake.fetch_add(1, Ordering::SeqCst);
         waited
     }
 
-    /// Wakes the waiting threads, and the dispatcher if it has notices to deliver.
+    /// Wakes the waiting threads. Also wakes the dispatcher if it has notices to deliver.
     pub(super) fn wake_waiters(&self, core: &LockedPool) {
         // Skip the notification when no thread waits, because it costs a system call.
         if core.waiting > 0 {
@@ -167,8 +167,8 @@ impl Pool {
         }
     }
 
-    /// Wakes the dispatcher if it would sleep past the deadline. Does nothing if the caller (`waits`) or a
-    /// helper is watching the deadline.
+    /// Wakes the dispatcher if it would sleep past the deadline. Does nothing if there is a helper or if
+    /// `waits` is true, because then the helper or the caller watches the deadline.
     pub(super) fn wake_dispatcher_if_due(&self, core: &LockedPool, waits: bool) {
         let until = self.dispatcher_until.load(Ordering::SeqCst);
         if !waits && core.deadline.as_nanos() < until && !self.has_helper.load(Ordering::SeqCst) {
@@ -195,8 +195,8 @@ impl LockedPool {
     /// Returns the outcome of a wait for a result, or `None` if the wait must continue.
     pub(super) fn outcome(&self, has_arrived: bool) -> Option<WaitEnd> {
         if has_arrived {
-            // The wait is also over if `terminate` has dropped the job. A job that had finished before `terminate`
-            // keeps its results.
+            // `has_arrived` is also true if `terminate` has dropped the job. If the job finished before
+            // `terminate` was called, it keeps its results.
             return Some(WaitEnd::Over);
         }
         if let Some(failure) = &self.failure {

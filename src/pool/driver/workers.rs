@@ -1,4 +1,4 @@
-//! Registers the start and the end of workers, and sends them signals.
+//! Records worker starts and exits, and sends signals to workers.
 
 use coterie_core::base::time::Instant;
 
@@ -11,8 +11,8 @@ use crate::store::single;
 use crate::system::{self, Signal};
 
 impl Pool {
-    /// Sends SIGINT to the workers that are running this job, or only `item` if it is given. Without `item`,
-    /// also cancels the job's remaining items. Returns the number of processes interrupted.
+    /// Sends SIGINT to the worker that is running `item`. If `item` is `None`, signals every worker that is
+    /// running this job, and cancels the job's remaining items. Returns the number of processes interrupted.
     pub fn interrupt(&self, job: JobId, item: Option<u64>) -> usize {
         let core = &mut *self.lock();
         if item.is_none() {
@@ -21,8 +21,8 @@ impl Pool {
         self.pump(core);
         let runners = core.runners(job, item);
         for &(worker, claim) in &runners {
-            // Record which item is meant before sending the signal, because the worker ignores a SIGINT that is
-            // not meant for its current item.
+            // Record the target item before sending the signal. The worker ignores SIGINT unless the target
+            // is its current item.
             core.rings.links[worker].lane.interrupt(claim);
             core.signal(worker, Signal::INT);
         }
@@ -59,15 +59,15 @@ impl Pool {
         Some(unfinished).filter(|&count| count > core.size)
     }
 
-    /// Picks a missing worker among the first `size` and marks it as being started. Returns its index, or `None` if no
-    /// worker should be started.
+    /// Picks an empty slot among the first `size` worker slots and marks it as starting. Returns its index,
+    /// or `None` if no worker should be started.
     pub(super) fn claim_absent(&self, size: usize) -> Option<usize> {
         let mut core = self.lock();
         if core.failure.is_some() || core.is_ending() {
             return None;
         }
-        // The scheduler counts a worker as absent until `register_started`. The entry in `processes` keeps
-        // another thread from starting it twice.
+        // The scheduler treats the worker as absent until `register_started` is called. Until then, the entry
+        // in `processes` stops another thread from starting the same worker.
         let worker =
             core.scheduler.absent().find(|&worker| worker < size && core.processes[worker].is_none())?;
         core.size = core.size.max(worker + 1);
@@ -76,18 +76,18 @@ impl Pool {
         Some(worker)
     }
 
-    /// Registers a worker from `claim_absent` once it has been started. `id` is its process id, or zero for a thread.
+    /// Records that the worker picked by `claim_absent` has started. `id` is its process id, or zero for a thread.
     pub(super) fn register_started(&self, worker: usize, id: i32) {
         let handle = if id == 0 { None } else { system::Process::open(id).ok() };
         let mut core = self.lock();
-        // The worker may have ended already: its thread has reported its end, or its process could not be
-        // opened.
+        // The worker may have exited already. A thread reports its own exit, and a process that has exited
+        // cannot be opened.
         let has_left = core.processes[worker].as_ref().is_some_and(|process| process.ended);
         let ended = has_left || id != 0 && handle.is_none();
         core.processes[worker] = Some(WorkerProcess { id, handle, ended, ..WorkerProcess::default() });
         core.scheduler.start(worker, system::now());
         self.pump(&mut core);
-        // The new worker may have made the deadline earlier, and the supervisor must begin to watch the worker.
+        // The scheduler's deadline may now be earlier. The supervisor must also start watching the new worker.
         self.wake_dispatcher_if_due(&core, false);
         self.bell.ring();
     }
@@ -105,14 +105,14 @@ impl Pool {
         }
     }
 
-    /// Registers the process id of a worker that `expect` announced.
+    /// Records the process id of a worker that `expect` registered as starting.
     pub(super) fn register_pid(&self, worker: usize, id: i32) {
         let handle = system::Process::open(id).ok();
         let ended = handle.is_none();
         let mut core = self.lock();
         let process = WorkerProcess { id, handle, ended, ..WorkerProcess::default() };
         let before = core.processes[worker].replace(process);
-        // The worker may already be running items. Send any signal that had to wait for its process id.
+        // The worker may already be running items. Send any signal that was deferred until its process id was known.
         if before.is_some_and(|before| before.is_kill_pending) {
             core.kill(worker);
         } else if self.memory.interrupted_claim(worker).is_some() {
@@ -120,8 +120,8 @@ impl Pool {
         }
     }
 
-    /// Resets the channel of a worker that has ended. This cannot wait until `register_started`, because the next
-    /// worker may already use the channel by then.
+    /// Resets the channel of a worker that has exited. Doing this in `register_started` would be too late,
+    /// because the replacement worker may already be using the channel by then.
     pub(super) fn clear(&self, core: &mut LockedPool, worker: usize) {
         add(&mut core.past.traffic, core.rings.links[worker].lane.traffic());
         add(&mut core.past.spent, core.rings.links[worker].lane.spent());
@@ -205,7 +205,7 @@ impl LockedPool {
             self.read_worker(worker, now);
         }
         let Some(process) = self.processes[worker].take() else { return };
-        // If a worker exits with an error code, and not by a signal, before it is ready, then its own startup has
+        // If a worker exits with an error code (rather than a signal) before it is ready, its startup has
         // failed. This happens, for example, when a script lacks its `__main__` guard.
         let is_starting = process.id != 0 && !self.rings.links[worker].lane.is_ready();
         if is_starting && let Some(code @ 1..) = status {

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use super::SLICE;
 
-/// How many past turns (series of consecutive offers to one job) are remembered. Items that are taken back from a
-/// worker need their turn to regain their place in the order.
+/// The number of past turns to remember. A turn is a series of consecutive offers to one job. When items are
+/// taken back from a worker, their turn determines where they rejoin the queue.
 const PAST_TURNS: usize = 1024;
 
 #[derive(Debug, Default)]
@@ -15,7 +15,7 @@ pub(super) struct PoolJob {
     pub(super) chunk: u64,
     pub(super) offered: u64,
     pub(super) finished: u64,
-    /// Whether more items will be offered, so that the waiting items are not the last ones.
+    /// Whether more items will be offered. If so, the waiting items are not the last ones.
     pub(super) expects_more: bool,
     /// For each item that is being retried, how many times its worker has died.
     pub(super) tries: BTreeMap<u64, u32>,
@@ -23,7 +23,7 @@ pub(super) struct PoolJob {
     pending: VecDeque<Range<u64>>,
     /// The number of items in `pending`.
     pub(super) waiting: u64,
-    /// The turns in which items were offered, each with the index after its last item.
+    /// The turns in which items were offered, as pairs: (turn number, index just past the turn's last item).
     turns: VecDeque<(u64, u64)>,
     /// From this item on, a chunk stays together: one worker runs all of its items, in order.
     together_from: Option<u64>,
@@ -77,7 +77,7 @@ impl PoolJob {
         self.finished += 1;
     }
 
-    /// Cancels the items that wait, which then count as finished.
+    /// Cancels the waiting items and counts them as finished.
     pub(super) fn cancel(&mut self) {
         self.cancelled = true;
         self.finished += self.waiting;
@@ -125,7 +125,7 @@ impl PoolJob {
         }
     }
 
-    /// Returns the turn of the first item that waits, if it may be handed out.
+    /// Returns the turn of the first waiting item, if that item may be handed out.
     pub(super) fn turn(&self) -> Option<u64> {
         let first = self.pending.front()?.start;
         self.turn_of(first).filter(|_| first < self.complete(self.together(first))).map(|(turn, _)| turn)
@@ -157,13 +157,13 @@ impl PoolJob {
         }
     }
 
-    /// Returns how many items can run within `SLICE`, or 1 if the time of an item is unknown.
+    /// Returns how many items can run within `SLICE`, or 1 if the time per item is unknown.
     pub(super) fn run(&self) -> u64 {
-        // The mean is at least a nanosecond, because a coarse clock may measure zero.
+        // Clamp the mean to at least one nanosecond, because a coarse clock may measure zero.
         self.mean.map_or(1, |mean| (SLICE.as_nanos() as f64 / mean.max(1.0)) as u64).max(1)
     }
 
-    /// Updates the mean time of an item: `count` items took `span` together.
+    /// Updates the mean time per item, given that `count` items took `span` in total.
     pub(super) fn measure(&mut self, count: u64, span: Duration) {
         let each = span.as_nanos() as f64 / count as f64;
         // Old measurements fade fast, because task times drift, and the first measurement includes the time that

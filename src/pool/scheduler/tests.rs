@@ -449,8 +449,8 @@ fn short_chunks_are_handed_over_ahead_and_taken_back_whole() {
 }
 
 proptest! {
-    /// However items are offered and however long they take, one worker runs each chunk, with no other item
-    /// in between.
+    /// Each chunk runs on one worker with no other item in between, no matter how the items are offered or
+    /// how long they take.
     #[test]
     fn a_chunk_that_stays_together_is_never_divided(seed in any::<u64>(), workers in 1_usize..4, chunk in 2_u64..20) {
         let mut random = Random::new(seed);
@@ -492,7 +492,7 @@ proptest! {
         }
     }
 
-    /// Whatever happens to workers, each item ends exactly once, by a result or by a verdict.
+    /// Each item finishes exactly once, with a result or an `ItemVerdict`, no matter what happens to the workers.
     #[test]
     fn every_item_ends_exactly_once(seed in any::<u64>(), workers in 1_usize..5, retries in 0_u32..3) {
         let mut random = Random::new(seed);

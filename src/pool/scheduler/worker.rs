@@ -52,7 +52,7 @@ pub(super) struct PoolWorker {
     handed: u64,
     claims: u64,
     pub(super) finished: u64,
-    /// When the worker began its item, or was handed one while it was idle.
+    /// When the worker began its current item, or when it was last given an item while idle.
     pub(super) since: Instant,
     /// The job of the last finished item, and how many items were finished since the last call of `measure`.
     unmeasured: Option<(JobId, u64)>,
@@ -60,7 +60,7 @@ pub(super) struct PoolWorker {
     pub(super) budget: Option<u64>,
     /// The chunk that the worker began last.
     chunk: Option<(JobId, u64)>,
-    /// The items of the last chunk that did not fit into the ring, if that chunk stays together.
+    /// If the last chunk is kept together, this holds any of its items that did not fit into the ring.
     pub(super) rest: Option<HandedItems>,
 }
 
@@ -154,7 +154,7 @@ impl PoolWorker {
     pub(super) fn finish(&mut self, count: u64) -> Option<JobId> {
         let job = self.take_front(count)?.job;
         self.finished += count;
-        // The driver reports results before it reports claims, and a finished item must have been claimed.
+        // Count finished items as claimed. The driver reports results before claims, so `claims` may lag behind.
         self.claims = self.claims.max(self.finished);
         self.unmeasured = Some((job, count + self.unmeasured.map_or(0, |(_, earlier)| earlier)));
         Some(job)

@@ -1,5 +1,5 @@
-//! The macOS calls for features that POSIX lacks: kqueue reports the end of processes, and `minherit` keeps
-//! memory from forked children.
+//! The macOS calls for features that POSIX lacks. kqueue reports process exits, and `minherit` stops forked
+//! children from inheriting memory.
 
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd, RawFd};
@@ -33,8 +33,8 @@ fn inherit(memory: NonNull<u8>, length: usize, how: libc::c_int) -> io::Result<(
     Ok(())
 }
 
-/// Returns the whole pages of a range of shared memory to the operating system. Their content is lost, at once
-/// or later.
+/// Gives all whole pages within a range of shared memory back to the operating system. Their contents are
+/// lost, either immediately or later.
 pub fn release(memory: NonNull<u8>, length: usize) {
     // SAFETY: the caller owns the range, and this is only advice.
     unsafe { libc::madvise(memory.as_ptr().cast(), length, libc::MADV_FREE) };

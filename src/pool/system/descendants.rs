@@ -2,15 +2,15 @@
 
 use super::{Signal, send_signal};
 
-/// The maximum number of rounds of stopping new descendants. A limit is needed because a program may start processes as
-/// fast as they are stopped.
+/// The maximum number of passes that look for new descendants and stop them. A limit is needed because a
+/// program may start processes as fast as they are stopped.
 const ROUNDS: usize = 32;
 
 /// Kills all descendants of the process `root`, which must be stopped and not reaped yet.
 ///
-/// Workers are in the main program's process group, so a signal to a group cannot reach only these descendants. All
-/// descendants are stopped before the first is killed, because a running process could start another, and the children
-/// of a dead process get a new parent.
+/// Signalling the process group would also reach the main program, because workers share its group. This
+/// function stops every descendant before it kills any. Otherwise a running process could start another, and
+/// the children of a killed process would get a new parent and be missed.
 pub fn kill_descendants(root: i32) {
     let mut family = vec![root];
     for _ in 0..ROUNDS {

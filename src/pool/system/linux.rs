@@ -47,9 +47,9 @@ pub(super) fn map(length: usize, file: Option<BorrowedFd<'_>>) -> io::Result<Non
     })
 }
 
-/// Requests huge pages, where the system has them for shared memory, and excludes the range from core dumps.
+/// Requests huge pages if the system supports them for shared memory. Also excludes the range from core dumps.
 pub(super) fn expect_buffers(memory: NonNull<u8>, length: usize) {
-    // SAFETY: the range is inside a mapping. This is advice: a system that ignores it works as well.
+    // SAFETY: the range is inside a mapping. These calls are only hints, so the system is free to ignore them.
     unsafe {
         let _ = mm::madvise(memory.as_ptr().cast(), length, Advice::LinuxHugepage);
         let _ = mm::madvise(memory.as_ptr().cast(), length, Advice::LinuxDontDump);
@@ -67,7 +67,7 @@ pub(super) fn keep_for_children(
     file: BorrowedFd<'_>,
     offset: usize,
 ) -> io::Result<()> {
-    // A new mapping replaces these pages in place. It lacks `MADV_DONTFORK`, and is copied on write.
+    // Replace these pages in place with a copy-on-write mapping that does not have `MADV_DONTFORK` set.
     let flags = MapFlags::PRIVATE | MapFlags::FIXED;
     // SAFETY: the range is ours and mapped from the same offset of the same file, so that the content stays
     // the same.
@@ -82,20 +82,20 @@ pub fn read_word(file: BorrowedFd<'_>, offset: usize) -> io::Result<u64> {
     if count == word.len() { Ok(u64::from_ne_bytes(word)) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
 }
 
-/// Returns the whole pages of a range of shared memory to the operating system. Their content is lost, at once
-/// or later.
+/// Gives all whole pages within a range of shared memory back to the operating system. Their contents are
+/// lost, either immediately or later.
 pub fn release(memory: NonNull<u8>, length: usize) {
-    // Round inwards to whole pages. The kernel would round the length up, and free bytes that are still in use.
+    // Shrink the range to whole pages. Otherwise the kernel would round the length up and free bytes still in use.
     let page = page_size();
     let skipped = memory.as_ptr().addr().next_multiple_of(page) - memory.as_ptr().addr();
     let whole = length.saturating_sub(skipped) / page * page;
     if whole > 0 {
-        // SAFETY: the caller owns the range. If the call fails, the memory is freed when no process uses it.
+        // SAFETY: the caller owns the range. If the call fails, the memory is still freed once no process uses it.
         let _ = unsafe { mm::madvise(memory.as_ptr().add(skipped).cast(), whole, Advice::LinuxRemove) };
     }
 }
 
-/// Returns how many bytes of memory this process may use: the machine's, or the lowest limit of its control groups.
+/// Returns how many bytes this process may use: the machine's total memory, or its lowest cgroup limit.
 pub fn memory() -> u64 {
     let own = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let mut limits = Vec::new();
@@ -124,12 +124,12 @@ pub fn memory() -> u64 {
 pub struct Sleepers;
 
 impl Sleepers {
-    /// Returns the sleepers for the pool's process.
+    /// Creates the `Sleepers` that the pool's own process uses.
     pub fn new(_workers: usize) -> io::Result<Self> {
         Ok(Self)
     }
 
-    /// Returns the sleepers for a worker, from the descriptors that [`Sleepers::files`] returned.
+    /// Creates a worker's `Sleepers` from the descriptors that [`Sleepers::files`] returned.
     pub fn open(_files: &[RawFd], _worker: usize) -> io::Result<Self> {
         Ok(Self)
     }
@@ -169,7 +169,7 @@ pub fn wake_one(word: &AtomicU32) {
     wake(word, ANY_SLEEPER, 1);
 }
 
-/// Does nothing: only the kernel knows the threads that sleep in [`wait_here`], and a forked child has none.
+/// Does nothing on Linux. The kernel tracks the threads sleeping in [`wait_here`], and a forked child has none.
 pub const fn wake_nobody_here() {}
 
 const ANY_SLEEPER: NonZeroU32 = NonZeroU32::MIN;
@@ -214,7 +214,7 @@ pub fn ended(bell: Option<RawFd>, processes: &[i32], deadline: Instant) -> Vec<b
     }
 }
 
-/// Returns whether a process is gone, or waits to be reaped.
+/// Returns whether a process no longer exists or is waiting to be reaped.
 fn has_ended(id: i32) -> bool {
     // The state follows the name, which is in parentheses and may contain any character.
     match std::fs::read_to_string(format!("/proc/{id}/stat")) {

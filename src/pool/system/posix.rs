@@ -51,7 +51,7 @@ pub(super) const fn expect_buffers(_memory: NonNull<u8>, _length: usize) {}
 
 /// Returns the word at `offset` of the memory behind a descriptor.
 pub fn read_word(file: BorrowedFd<'_>, offset: usize) -> io::Result<u64> {
-    // The memory is mapped, because POSIX shared memory need not be readable like a file.
+    // Map the memory to read it, because POSIX shared memory may not support ordinary file reads.
     let mapping = Mapping::inheritable(file, offset + size_of::<u64>())?;
     assert!(offset.is_multiple_of(align_of::<u64>()));
     // SAFETY: inside the mapping, and aligned.
@@ -64,7 +64,7 @@ pub fn memory() -> u64 {
 }
 
 pub(super) fn bell() -> io::Result<SleepBell> {
-    // macOS has no `pipe2`, which would set the flags at once.
+    // Set the flags separately, because macOS has no `pipe2`.
     let (read, write) = rustix::pipe::pipe()?;
     for end in [&read, &write] {
         fcntl_setfd(end, FdFlags::CLOEXEC)?;
@@ -82,14 +82,14 @@ pub struct Sleepers {
 }
 
 impl Sleepers {
-    /// Returns the sleepers for the pool's process, which has both ends of each pipe.
+    /// Creates the `Sleepers` that the pool's own process uses. That process has both ends of each pipe.
     pub fn new(workers: usize) -> io::Result<Self> {
         let workers = (0..workers).map(|worker| Ok((worker, bell()?)));
         Ok(Self { helper: bell()?, dispatcher: bell()?, workers: workers.collect::<io::Result<_>>()? })
     }
 
-    /// Returns the sleepers for a worker, from the descriptors that [`Sleepers::files`] returned. The worker
-    /// can then wake the helper and the dispatcher, and sleep on its own pipe.
+    /// Creates a worker's `Sleepers` from the descriptors that [`Sleepers::files`] returned. The worker can
+    /// then wake the helper and the dispatcher, and sleep on its own pipe.
     pub fn open(files: &[RawFd], worker: usize) -> io::Result<Self> {
         let &[helper, dispatcher, read] = files else { return Err(io::ErrorKind::InvalidInput.into()) };
         let end = |file| duplicate(file).map(|file| SleepBell { file, writer: None });
@@ -159,7 +159,8 @@ fn sleeping_threads() -> &'static SleepingThreads {
     unsafe { &*current }
 }
 
-/// Sleeps until woken or until `deadline`, unless `word` is not `expected`. Only this process may use `word`.
+/// Sleeps until woken or until `deadline`. Returns at once if `word` is not `expected`. Only this process may
+/// use `word`.
 pub fn wait_here(word: &AtomicU32, expected: u32, deadline: Instant) -> WaitResult {
     let threads = sleeping_threads();
     let guard = locked(&threads.lock);

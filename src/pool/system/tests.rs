@@ -11,7 +11,7 @@ use super::*;
 const LONG: Duration = Duration::from_secs(60);
 const SHORT: Duration = Duration::from_millis(5);
 
-/// A sleeper's two words.
+/// The word that a thread sleeps on, and the flags that say which threads are asleep.
 #[derive(Default)]
 struct SleeperWords {
     word: AtomicU32,
@@ -159,7 +159,7 @@ fn each_sleeper_is_woken_alone() {
     });
 }
 
-/// No wake-up is lost when two threads wake each other in turn. Like processes, each has its own descriptors.
+/// No wake-up is lost when two threads wake each other in turn. Each has its own descriptors, as a process would.
 #[test]
 fn no_wake_up_is_lost() {
     const ROUNDS: u32 = 5000;
