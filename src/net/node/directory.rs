@@ -111,7 +111,7 @@ impl DataDirectory {
         self.path.join("wal")
     }
 
-    /// Returns access to the files of the write-ahead log.
+    /// Returns a handle to the files of the write-ahead log.
     pub(super) fn journal_files(&self) -> WalFiles {
         WalFiles::new(self.wal(), Arc::clone(&self.reserve))
     }
@@ -156,8 +156,8 @@ impl DataDirectory {
         self.replace(QUOTA, &with_checksum(&quota.to_le_bytes()))
     }
 
-    /// Returns the initial quota, under which the log must be replayed. If there is no log yet, or an earlier
-    /// release wrote the log without recording its quota, records and returns the quota from the settings.
+    /// Returns the initial quota, under which the log must be replayed. Falls back to the quota in the
+    /// settings, and saves it, if there is no log yet or an earlier release did not record the log's quota.
     pub(super) fn settle_initial_quota(&self, records: &[RaftRecord], config: &Config) -> StorageResult<u64> {
         let has_log = records.iter().any(|record| matches!(record, Append(_) | Checkpoint(_)));
         let given = config.quota.unwrap_or_else(|| StoreLimits::default().quota);
@@ -285,8 +285,8 @@ pub(super) fn sync_directory(path: &Path) -> io::Result<()> {
 pub(super) fn sync_parent(path: &Path) -> io::Result<()> {
     let Some(parent) = path.parent() else { return Ok(()) };
     match sync_directory(if parent.as_os_str().is_empty() { Path::new(".") } else { parent }) {
-        // If this process may not read the parent directory, assume that it did not create `path` either, so that
-        // there is nothing to sync.
+        // If this process has no permission to read the parent directory, assume that it did not create
+        // `path` either. In that case there is nothing to sync.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         done => done,
     }

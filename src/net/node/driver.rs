@@ -64,7 +64,7 @@ pub(super) struct Driver {
     pub(super) work: MemberWork,
 }
 
-/// The parts of the driver's state that begin empty.
+/// The parts of the driver's state that start with their default values.
 #[derive(Default)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
 pub(super) struct MemberWork {
@@ -83,11 +83,11 @@ pub(super) struct MemberWork {
     writing: Option<SnapshotWriting<Store>>,
     /// The greatest size of the store since memory was last returned to the system, in bytes.
     largest: u64,
-    /// The snapshot that each member needs but cannot read, because its version is too new for the member.
+    /// For each member, a snapshot that it needs but cannot read because the snapshot's version is too new.
     too_new: BTreeMap<NodeId, SnapshotId>,
     /// The members of other clusters that have connected. Their messages are dropped.
     foreign: BTreeSet<NodeId>,
-    /// The peers that know an earlier member with this member's name. Used only until this member is in a cluster.
+    /// Peers that mistake this member for an earlier one with the same name. Ignored once this member is in a cluster.
     mistaken: BTreeSet<NodeId>,
     /// Whether a peer of this cluster has completed a handshake since the start.
     has_met_peer: bool,
@@ -106,17 +106,17 @@ pub(super) struct MemberWork {
     own_caller: Caller,
     /// The held requests, indexed by their [`HoldReason`].
     held: [HeldRequests; 2],
-    /// Whether the member has caught up with a majority since its start. With certificates and roles, this is
-    /// reset whenever the member has no leader.
+    /// Whether the member has caught up with a majority since its start. If certificates and roles are both
+    /// in use, this flag is reset whenever the member has no leader.
     has_caught_up: bool,
     /// The pending read, if any, whose answer tells the member that it has caught up.
     roles_probe: Option<RequestId>,
     outages: OutageWatch,
     observations: Observations,
     quota: QuotaState,
-    /// When the new lines of the audit trail are written.
+    /// The time at which to write the pending lines of the audit trail.
     audit_at: Option<Instant>,
-    /// The leader that was logged last, with its term.
+    /// The term and the leader that were last reported in a log message.
     leader: Option<(u64, NodeId)>,
 }
 
@@ -125,7 +125,7 @@ pub(super) struct MemberWork {
 pub(super) const INTERNAL_REQUEST: u64 = u64::MAX;
 /// The size by which the store must have shrunk before memory is returned to the system, in bytes.
 const SHRUNK_MIN: u64 = 16 << 20;
-/// The size of a piece of a snapshot, in bytes. One piece is made between two batches of inputs.
+/// The size of a snapshot piece, in bytes. The driver encodes one piece after each batch of inputs.
 const PIECE_BYTES: usize = 256 << 10;
 /// The greatest number of pieces that wait to be written to disk.
 const PIECES_MAX: usize = 16;
@@ -147,7 +147,7 @@ impl Driver {
         let mut alarm = ThreadAlarm::new();
         let mut batch = Vec::new();
         self.begin(random, records);
-        // Check before handling any input, so that a member that fails the check has acknowledged no write.
+        // Run this check before handling any input, so that no write has been acknowledged if it fails.
         if let Some(failure) = self.look_for_another_cluster().await {
             self.fail(failure);
         }
@@ -183,13 +183,13 @@ impl Driver {
         }
         self.end();
         listening.abort();
-        // Leaves time to send the last queued data.
+        // After a graceful shutdown, allow time for the remaining queued data to be sent.
         let in_order = self.work.failure.is_none() && !self.work.killed;
         tokio::time::sleep(if in_order { LINGER } else { Duration::ZERO }).await;
         self.work.failure.map_or(Ok(()), Err)
     }
 
-    /// Returns when the next round must run, even if no input arrives.
+    /// Returns the time at which the next round must run, even if no input arrives.
     fn next_alarm(&self) -> Instant {
         let MemberWork { reads, closing, held, audit_at, .. } = &self.work;
         let closing = closing.as_ref().map(ClosingStage::next);
@@ -219,7 +219,7 @@ impl Driver {
         match input {
             MemberInput::Message(from, _)
                 if self.work.foreign.contains(&from) || self.is_taken_for_another(from) => {}
-            // A forwarded request is trusted to name its caller, so drop it if the sender is no longer a member.
+            // The caller named in a forwarded request is taken on trust, so drop such requests from former members.
             MemberInput::Message(from, ReplicaMessage::Forward { .. } | ReplicaMessage::Transfer { .. })
                 if self.network.has_roles() && self.network.is_removed(from) => {}
             MemberInput::Message(_, ReplicaMessage::Raft(ref message))
@@ -379,15 +379,15 @@ impl Driver {
             RequestSource::Local(respond) => respond(reply),
             RequestSource::Client(connection, id) => {
                 if connection.reply(id, reply) {
-                    // List the connection only at its first reply, because a batch's replies are sent together.
+                    // Add the connection only for its first reply, because a batch's replies are sent together.
                     self.work.replied.push(connection);
                 }
             }
             // More replies follow, unless this one ends the watch.
             RequestSource::Watcher(connection, number, mut subscription) => {
                 let goes_on = subscription.hear(&reply);
-                // The watch's request is answered, so an `Unwatch` must no longer abandon it. `self.watch` below
-                // records the next request.
+                // Forget the id of the request that was just answered, so that an `Unwatch` does not try to
+                // abandon it. `self.watch` below records the id of the watch's next request.
                 locked(&connection.watches).remove(&number);
                 // The replies of a watch must keep their order, so they all have the same priority regardless of size.
                 if connection.tell(Priority::Bulk, number, reply) {
@@ -444,7 +444,7 @@ impl Driver {
         if !self.work.killed {
             self.write_audit();
         }
-        // The replica has never seen the held and the queued requests, so they certainly had no effect.
+        // Held and queued requests never reached the replica, so they certainly had no effect.
         let held = std::mem::take(&mut self.work.held).into_iter().flat_map(|held| held.requests);
         let held = held.map(|(asker, _, ask)| MemberInput::Ask(asker, Duration::ZERO, ask));
         for input in held.chain(self.shared.inbox.close()) {
@@ -460,7 +460,7 @@ impl Driver {
     }
 }
 
-/// The application: the store, its snapshots, and the state that other threads read.
+/// Methods that manage the store, its snapshots, and the state that other threads read.
 impl Driver {
     fn notify(&mut self, event: ReplicaEvent) {
         let event = match event {
@@ -555,7 +555,7 @@ impl Driver {
         }
     }
 
-    /// Returns a member's name; if it is not known, the id as `coterie status` shows it.
+    /// Returns a member's name. If the name is unknown, returns the id, formatted as in `coterie status`.
     fn name_of(&self, id: NodeId) -> String {
         self.network.find(id).map_or_else(|| format!("{:016x}", id.0), |known| known.name)
     }
@@ -572,7 +572,7 @@ impl Driver {
         // Pending audit lines are written before the snapshot replaces the store.
         self.write_audit();
         self.change_store(|machine| machine.install(snapshot, bytes));
-        // Write the audit file immediately, so that it records the gap for the lines that the snapshot has skipped.
+        // Loading a snapshot skips some audit lines. Write the audit file immediately to record that gap.
         self.work.audit_at = self.config.audit.as_ref().map(|_| Instant::ZERO);
         self.log(LogLevel::Info, format!("has loaded a snapshot up to entry {}", snapshot.id.last.index));
     }
@@ -631,7 +631,7 @@ impl Driver {
             self.shared.inbox.wake();
             return;
         }
-        // The snapshot is incomplete if one from another member has replaced the store in the meantime.
+        // This snapshot is incomplete if the store was replaced by another member's snapshot in the meantime.
         let is_whole = writing.is_whole();
         self.with_machine(|machine| machine.end_snapshot(writing));
         let last = SnapshotJob::Append { id, data, last: true };
@@ -643,8 +643,8 @@ impl Driver {
     /// Publishes the member's lease and status to other threads.
     fn publish(&self) {
         let raft = self.replica().raft();
-        // The lease allows reads only once an entry of the current term is applied, which implies that all entries
-        // acknowledged in earlier terms are applied too.
+        // Lease reads are allowed only after an entry of the current term has been applied. By then, every
+        // entry that was acknowledged in an earlier term has been applied too.
         let lease = raft.readable_until().map(|until| (raft.term(), until.as_nanos()));
         debug_assert!(lease.is_none_or(|(_, until)| until > 0) && self.work.now > Instant::ZERO);
         // The lease is stored in separate atomics, so that lease reads do not take the status lock.

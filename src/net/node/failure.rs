@@ -1,4 +1,4 @@
-//! Why a member has stopped by itself.
+//! The failures that make a member stop.
 
 use std::fmt::Display;
 use std::io;
@@ -15,7 +15,7 @@ pub(super) const REPLACE: &str = "start this member with an empty directory and 
 /// The result of an operation on the files of a member.
 pub(super) type StorageResult<T> = Result<T, MemberFailure>;
 
-/// Why a member has stopped by itself, or did not start.
+/// A failure that stopped a member or prevented it from starting.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MemberFailure {
     /// The disk has failed, or its data is damaged. The member has acknowledged only what it had stored.
@@ -58,7 +58,7 @@ impl MemberFailure {
         Self::unusable(path, format!("{what}: {error}{advice}"))
     }
 
-    /// Returns the failure for an error of the write-ahead log in `directory`.
+    /// Converts an error from the write-ahead log in `directory` into a failure.
     pub(super) fn journal(directory: &DataDirectory, error: &WalError) -> Self {
         let accept_loss = format!("coterie accept-loss {}", directory.path.display());
         let (file, offset, complaint) = match error {

@@ -42,15 +42,15 @@ struct OpenSegment {
     unwritten: u64,
 }
 
-/// How many zeros are written after a small batch that reaches unwritten space.
+/// The number of zero bytes to write after a small batch that extends into unwritten space.
 const ZEROS_BYTES: u64 = 256 << 10;
 /// The maximum size in bytes of a batch that counts as small. For larger batches, writing the space twice (zeros first,
 /// then data) costs more than it saves.
 const SMALL_BYTES: usize = 64 << 10;
 /// The greatest number of open files. Older ones are closed, and opened again when they are needed.
 const OPEN_MAX: usize = 4;
-/// The file of the high-water mark, which says how far the log has been synced. It is stored outside the log's
-/// directory, so that it survives if that directory's contents are deleted.
+/// The name of the file that holds the high-water mark, which shows how far the log has been synced. The file
+/// is outside the log's directory, so that it survives if that directory's contents are deleted.
 const HIGH_WATER: &str = "newest";
 
 impl WalFiles {
@@ -78,7 +78,7 @@ impl WalFiles {
 }
 
 impl OpenSegment {
-    /// Writes a batch. If it is small and reaches unwritten space, also writes zeros after it, to speed up later syncs.
+    /// Writes a batch. A small batch that extends into unwritten space is followed by zeros, to speed up later syncs.
     ///
     /// The first sync of a disk block must record that the block is in use, which costs extra disk writes. Writing
     /// zeros ahead pays that cost once for many batches. The contents do not change: unwritten space reads as zeros.
@@ -129,7 +129,7 @@ impl DirectoryAccess for WalFiles {
             // Do not preallocate once the reserve has been freed: the remaining space is needed for actual writes.
             let allocated = if self.reserve.is_given_up() { Ok(false) } else { allocate(&created, room) };
             if let Err(error) = allocated.and_then(|done| if done { Ok(()) } else { created.set_len(room) }) {
-                // `cover` may run this again, and `create_new` would fail on the file of the first attempt.
+                // Remove the file, because `cover` may retry and `create_new` fails if the file exists.
                 fs::remove_file(&path)?;
                 return Err(error);
             }
@@ -214,12 +214,12 @@ pub(super) fn allocate(file: &File, room: u64) -> io::Result<bool> {
 /// be read.
 #[cfg(target_os = "linux")]
 fn written(file: &File) -> io::Result<u64> {
-    // Nothing depends on the file's position, because files are read and written at offsets.
+    // Seeking is harmless, because all reads and writes use explicit offsets instead of the file position.
     Ok(end_of_data(file.metadata()?.len(), |to| rustix::fs::seek(file, to)))
 }
 
-/// Returns the end of the last data in a file. Only the error `ENXIO` means that there is no more data. After
-/// any other error or an implausible answer, the whole file counts as data.
+/// Returns the offset at which a file's data ends. Only `ENXIO` means that there is no more data. If `seek`
+/// returns any other error or an implausible offset, the whole file is treated as data.
 #[cfg(target_os = "linux")]
 fn end_of_data(length: u64, seek: impl Fn(SeekFrom) -> Result<u64, Errno>) -> u64 {
     let mut end = 0;
@@ -287,7 +287,7 @@ mod tests {
         let open = || WalFiles::new(scratch.path().to_owned(), Arc::clone(&reserve));
         open().create("file", ROOM as u64).expect("room");
         let (mut files, mut expected) = (open(), vec![0; ROOM]);
-        // Recovery can also write at an offset below the end of the data, in a file that it has just opened.
+        // Include writes before the end of the data in a newly opened file, because recovery can make those.
         let writes = [(9000, false), (0, true), (400_000, false), (300_000, false), (ROOM - 9, true)];
         for (offset, reopens) in writes {
             if reopens {
@@ -318,7 +318,7 @@ mod tests {
         assert!(files.list().expect("names").len() > 2, "several segments");
         drop((wal, files));
         let newest = open().list().expect("names").into_iter().max().expect("one");
-        // Simulate the remains of a batch that a crash has cut off.
+        // Check that the log reopens intact. Then simulate a crash that leaves a partly written batch.
         let mut files = open();
         let (wal, recovery) = Wal::open(&mut files, settings).expect("a write-ahead log");
         assert_eq!(recovery.records.len(), 40);

@@ -17,7 +17,7 @@ use super::requests::Subscription;
 use crate::rpc::{Agreement, HandshakeRefusal, KnownMember};
 use crate::system::locked;
 
-/// The source of a request, which receives the reply.
+/// Where a request came from, and therefore where its reply goes.
 pub(super) enum RequestSource {
     /// A caller in this process. The callback runs on the member's thread, so it must not block.
     Local(Box<dyn FnOnce(MemberResult) + Send>),
@@ -47,7 +47,7 @@ pub(super) enum MemberInput {
     Link(NodeId, PeerLink),
     /// A peer has sent a ping, or a part of a large message.
     Heard(NodeId),
-    /// How long the clients of a peer need to reconnect.
+    /// The time that a peer's clients need in order to reconnect.
     PeerGrace(NodeId, Duration),
     /// A peer's initial quota: the one in force at the start of its log.
     InitialQuota(NodeId, u64),
@@ -61,7 +61,7 @@ pub(super) enum MemberInput {
     Synced(Result<(), FileError>),
     /// A request of a client.
     Ask(RequestSource, Duration, MemberRequest),
-    /// A membership change with the ids of its new members filled in, or the reason why they could not be found.
+    /// A membership change with the new members' ids filled in, or an error if looking up the ids failed.
     Change(RequestSource, Result<RaftRequest, String>),
     /// A job of the snapshot thread is done or has failed.
     Snapshots(Result<RaftRequest, MemberFailure>),
@@ -81,7 +81,7 @@ pub(super) enum MemberInput {
 }
 
 impl MemberInput {
-    /// Tells the caller of a request from this process that the member has ended.
+    /// If this input is a request from a local caller, replies that the member has ended.
     pub(super) fn refuse(self, failure: Option<&MemberFailure>) {
         if let Self::Ask(RequestSource::Local(respond), ..)
         | Self::Change(RequestSource::Local(respond), ..) = self
@@ -120,7 +120,7 @@ impl Inbox {
         let first = queue.inputs.is_empty();
         queue.inputs.extend(inputs);
         drop(queue);
-        // Only the first input in an empty queue wakes the member's thread; it takes all later ones as well.
+        // Wake the member's thread only if the queue was empty, because the thread takes all inputs at once.
         if first {
             self.news.notify_one();
         }

@@ -35,13 +35,13 @@ pub(super) struct MemberLog {
     /// election.
     records: RefCell<[VecDeque<MemberRecord>; 4]>,
     next: Cell<u64>,
-    /// When each text of [`MemberLog::once`] was logged last.
+    /// When [`MemberLog::once`] last logged each text.
     recent: RefCell<BTreeMap<String, Instant>>,
 }
 
 /// The maximum number of records kept per level, and the maximum number of texts in `recent`.
 const RECORDS_MAX: usize = 1000;
-/// The time for which a recent text is not logged again.
+/// The minimum time before [`MemberLog::once`] logs the same text again.
 const QUIET: Duration = Duration::from_secs(60);
 
 impl MemberLog {
@@ -83,7 +83,7 @@ impl MemberLog {
         self.write(level, text);
     }
 
-    /// Returns the records from the one with this number on, in order.
+    /// Returns the records numbered `first` or higher, in order.
     pub(super) fn since(&self, first: u64) -> Vec<MemberRecord> {
         let records = self.records.borrow();
         let mut newer: Vec<_> =

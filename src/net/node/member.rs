@@ -65,7 +65,7 @@ pub fn accept_loss(data_dir: &Path) -> Result<Option<(PathBuf, u64)>, StartError
 
 impl Member {
     /// Checks the settings, opens the directory, reads the write-ahead log, listens, and starts the member's
-    /// threads. A member of a cluster that is not formed yet waits for the others.
+    /// threads. If the cluster has not been formed yet, the member waits for the other members.
     pub fn start(config: &Config) -> Result<Self, StartError> {
         let (replica, credentials) = config.check()?;
         open_files::raise_limit(config.clients_max);
@@ -92,13 +92,13 @@ impl Member {
         let own = first_hello(&config, &identity, &address);
         let shared = Arc::new(MemberShared::new(machine, first_status(&own)));
 
-        // Syncs use the standard library's channel. Crossbeam's receiver spins before it sleeps, which would occupy
-        // the CPU just when the member's thread needs it.
+        // Send sync jobs over the standard library's channel. Crossbeam's receiver spins before it sleeps,
+        // which would occupy the CPU just when the member's thread needs it.
         let (syncs, to_sync) = std::sync::mpsc::channel();
         let (jobs, to_do) = crossbeam_channel::unbounded();
         files.remover = Some(jobs.clone());
         let (snapshot_files, for_driver) = (SnapshotFiles::new(&directory, audit), Arc::clone(&shared));
-        // The network uses `Rc`, so it and the driver are built on the member's thread.
+        // Build the network and the driver on the member's thread, because the network uses `Rc`.
         let drive = move |listener| {
             let (shared, work) = (for_driver, MemberWork::default());
             let network = MemberNetwork::new(own, &config, credentials, Arc::clone(&shared), random.split());
@@ -128,8 +128,8 @@ impl Member {
         self.address
     }
 
-    /// Sends a request to the member. `respond` receives the reply exactly once: on the member's thread,
-    /// which it must not block, or, if the member has ended, before this function returns.
+    /// Sends a request to the member. `respond` is called exactly once with the reply. It runs on the member's
+    /// thread, so it must not block. If the member has ended, it runs before this function returns instead.
     pub fn submit(
         &self,
         timeout: Duration,
@@ -146,8 +146,8 @@ impl Member {
     }
 
     /// Reads the store on the caller's thread if this member is the leader and holds a lease. The read sees
-    /// all writes that were acknowledged before. Returns `None` without a lease; use [`Member::submit`] then.
-    /// Entries are not applied while `read` runs, so it should be short.
+    /// all previously acknowledged writes. If there is no lease, returns `None`; use [`Member::submit`]
+    /// instead. Entries are not applied while `read` runs, so it should be short.
     pub fn lease_read<R>(&self, read: impl FnOnce(&Store) -> R) -> Option<R> {
         if self.is_inherited() { None } else { self.shared.lease_read(read) }
     }
@@ -178,8 +178,8 @@ impl Member {
     }
 
     /// Closes the member gracefully: transfers its leadership to another member, makes its write-ahead log
-    /// durable and sends the remaining replies. Each stage has a time limit, but the member waits for as long
-    /// as its clients keep moving to the leader. Returns when the member's threads have ended.
+    /// durable and sends the remaining replies. Each stage has a time limit, but the wait for clients is
+    /// extended as long as they keep moving to the leader. Returns when the member's threads have ended.
     pub fn close(&self) {
         self.stop(MemberInput::Close);
     }
@@ -190,8 +190,8 @@ impl Member {
         self.stop(MemberInput::Kill);
     }
 
-    /// Lets peers connect to a member that [joins](Config::joins). Call it once the cluster has no other member with
-    /// this name. Until then, peers would send this member the messages meant for the other member.
+    /// Lets peers connect to a [joining](Config::joins) member. Call this only after the cluster has no other
+    /// member with the same name. Otherwise peers would send this member the messages meant for the other one.
     pub fn admit_peers(&self) {
         self.shared.admits_peers.store(true, SeqCst);
     }
@@ -222,7 +222,7 @@ impl Member {
         self.shared.inbox.push(how);
         let threads = std::mem::take(&mut *locked(&self.threads));
         for thread in threads {
-            // A panic of the thread is recorded as the member's failure already.
+            // If the thread panicked, the panic has already been recorded as the member's failure.
             let _ = thread.join();
         }
     }
@@ -349,8 +349,8 @@ fn identity_in(records: &[RaftRecord]) -> Option<(u64, NodeId)> {
 }
 
 fn first_hello(config: &Config, identity: &MemberIdentity, bound: &SocketAddr) -> Hello {
-    // Other members use `advertise` if it is set. Otherwise, a member that listens on all interfaces announces its own
-    // entry in `peers`.
+    // Announce the `advertise` address if it is set. Otherwise, if this member listens on all interfaces,
+    // announce the address that `peers` lists for it.
     let in_peers = config.peers.get(&config.name).filter(|_| bound.ip().is_unspecified());
     let address = config.advertise.as_ref().or(in_peers).cloned().unwrap_or_else(|| bound.to_string());
     let (id, name) = (identity.id, config.name.clone());

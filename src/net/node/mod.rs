@@ -22,11 +22,11 @@
 //!
 //! **Identity.** A member chooses a random id at its first start, and makes it durable in the write-ahead log
 //! before it tells any other member. The member whose name sorts first learns the ids of all members in its
-//! `peers`, and forms the cluster with them, unless one of them belongs to a cluster already. From then on
-//! the log determines the members; names and addresses are hints that members exchange.
+//! `peers`, and forms the cluster with them, unless one of them belongs to a cluster already. From then on,
+//! the log determines the membership. Names and addresses are only hints, which the members exchange.
 //!
-//! **Threads.** One thread handles all inputs, because on few cores a switch between threads can cost as much
-//! as a whole write.
+//! **Threads.** One thread handles all inputs, because on a machine with few cores, a context switch can cost
+//! as much as a whole write.
 
 mod audit_file;
 mod backup;

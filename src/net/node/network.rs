@@ -1,5 +1,5 @@
-//! The network of a member: peers that this member dials, peers and clients that have dialled it, and
-//! connections that are not authenticated yet.
+//! A member's connections: outgoing ones to peers, incoming ones from peers and clients, and those that are
+//! not authenticated yet.
 //!
 //! All of it runs on the member's thread.
 
@@ -63,7 +63,7 @@ pub(super) struct MemberNetwork {
     shared: Arc<MemberShared>,
     /// The known members with their names and addresses, by id. This member is always among them.
     address_book: RefCell<BTreeMap<NodeId, KnownMember>>,
-    /// The members that the log names.
+    /// The membership according to the log.
     members: RefCell<Arc<Membership>>,
     /// The peers that this member dials, by name.
     peers: RefCell<BTreeMap<String, Rc<DialledPeer>>>,
@@ -119,7 +119,7 @@ pub(super) struct AgreedConnection {
     pub(super) agreement: Agreement,
     /// The certificate of the other end; `None` without TLS.
     pub(super) certificate: Option<PresentedCertificate>,
-    /// Whether a secret alone has authenticated the other end, over TLS.
+    /// Whether the connection uses TLS and the other end was authenticated only by a secret.
     is_secret_tls: bool,
 }
 
@@ -139,7 +139,7 @@ const PEER_BYTES_MAX: usize = 64 << 20;
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// The registration of a socket, which ends when this value is dropped.
+/// A guard that keeps a socket registered in `sockets` until the guard is dropped.
 struct KnownSocket {
     sockets: Rc<RefCell<BTreeSet<RawFd>>>,
     descriptor: RawFd,
@@ -152,8 +152,8 @@ impl Drop for KnownSocket {
     }
 }
 
-/// Formats a refusal for the member's log: without advice for clients, and with ids as `coterie status` shows
-/// them.
+/// Formats a refusal for the member's log. Omits the advice that is meant for clients, and formats ids the
+/// way `coterie status` does.
 fn for_operators(refusal: &HandshakeRefusal) -> String {
     match refusal {
         HandshakeRefusal::Secret => "the secret differs; give all members the same one".to_owned(),
@@ -207,7 +207,7 @@ impl MemberNetwork {
     pub(super) fn send(&self, to: NodeId, priority: Priority, message: &ReplicaMessage) {
         let by_id = self.by_id.borrow();
         let Some(peer) = by_id.get(&to).filter(|peer| peer.up.get() && !peer.cut.get()) else { return };
-        // Do not send a message that the peer does not know, because the peer would close the connection.
+        // Do not send a message type that the peer does not support, because it would close the connection.
         let is_known = peer.can_witness.get() || !matches!(message, ReplicaMessage::HalfClosed(_));
         if is_known && !peer.send(priority, MESSAGE, message) {
             Counters::count(&self.shared.counters.dropped);
@@ -242,14 +242,14 @@ impl MemberNetwork {
         }
     }
 
-    /// Returns a member's protocol version with the time when it last changed, and the last error in dialling
-    /// it.
+    /// Returns a member's protocol version and the time when the version last changed. Also returns the
+    /// latest error from dialling that member.
     pub(super) fn state_of(&self, id: NodeId) -> (Option<(u16, Instant)>, Option<String>) {
         let peer = self.find(id).and_then(|known| self.peers.borrow().get(&known.name).cloned());
         (self.versions.borrow().get(&id).copied(), peer.and_then(|peer| peer.trouble.borrow().clone()))
     }
 
-    /// Returns which peer refuses this member and why, if one does.
+    /// If a peer refuses this member, returns a message with the peer's name and the reason.
     pub(super) fn refusal(&self) -> Option<String> {
         let peers = self.peers.borrow();
         let peer = peers.values().find(|peer| peer.refuses.get())?;
@@ -288,7 +288,7 @@ impl MemberNetwork {
         self.by_id.borrow().get(&id).is_some_and(|peer| peer.cut.get())
     }
 
-    /// Sets the members that the log determines, and connects to them.
+    /// Records the membership from the log, and connects to the members.
     pub(super) fn set_members(self: &Rc<Self>, members: &Arc<Membership>) {
         self.own.borrow_mut().formed = true;
         let before = self.members.replace(Arc::clone(members));
@@ -319,7 +319,7 @@ impl MemberNetwork {
         }
         let members = self.known();
         if news {
-            // Only changes are passed on, so the gossip ends when all address books agree.
+            // Send the address book only when it changes, so that the gossip ends once all members agree.
             for peer in self.peers.borrow().values().filter(|peer| peer.up.get()) {
                 peer.send(Priority::Urgent, ADDRESS_BOOK, &members);
             }
@@ -335,7 +335,7 @@ impl MemberNetwork {
         then.zip(self.find(hello.id)).is_some_and(|(then, now)| then.life < now.life)
     }
 
-    /// Keeps connections to exactly the members in the log, as far as their addresses are known.
+    /// Dials each member in the log whose address is known, and disconnects from peers that are not members.
     fn dial_members(self: &Rc<Self>) {
         let members = Arc::clone(&self.members.borrow());
         // Until the cluster is formed, keep dialling the peers in the settings.
@@ -374,8 +374,8 @@ impl MemberNetwork {
                 // The task may be in a pause between two attempts at the old address.
                 peer.redial.notify_one();
             }
-            // A connected peer keeps the id from its handshake: while this member catches up, the log may
-            // name earlier members with the same name.
+            // Do not overwrite the id that a connected peer gave in its handshake. While this member is
+            // catching up, its log may still list an earlier member with the same name.
             if let Some(id) = id.filter(|_| !peer.up.get()) {
                 peer.id.set(Some(id));
             }
@@ -398,8 +398,8 @@ impl MemberNetwork {
         // The address and the hello of the last connection, if it was direct and not through a proxy.
         let mut direct: Option<(String, Hello)> = None;
         loop {
-            // Every second attempt goes to the address in the settings. The address book is out of date if all
-            // members have moved while the cluster was down.
+            // Alternate between the addresses in the address book and in the settings. The address book is
+            // out of date if all members moved while the cluster was down.
             let given = self.config.peers.get(&peer.name).filter(|_| is_given).cloned();
             let address = given.unwrap_or_else(|| peer.address.borrow().clone());
             is_given = !is_given;
@@ -421,9 +421,9 @@ impl MemberNetwork {
                     note(LogLevel::Warning, &format!("the member {:?} answers there", agreement.hello.name));
                 }
                 Err(HandshakeError::Network(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
-                    // `PeerLink::Refused` says that the peer's process has ended. Behind a proxy, a refused connection
-                    // does not prove this, so the last connection must have been direct. Both `Refused` and `Down`
-                    // let the other members elect a leader without waiting for a timeout.
+                    // `PeerLink::Refused` means that the peer's process has ended. A refusal from a proxy does
+                    // not prove that, so report `Refused` only if the last connection was direct. Both
+                    // `Refused` and `Down` let the other members elect a leader without waiting for a timeout.
                     let ended = direct.take_if(|(at, hello)| *at == address && !self.has_restarted(hello));
                     if let Some((_, hello)) = ended {
                         self.report(MemberInput::Link(hello.id, PeerLink::Refused));
@@ -455,8 +455,8 @@ impl MemberNetwork {
         }
     }
 
-    /// Notes why a peer cannot be dialled, and logs it unless the last attempt has failed for the same
-    /// reason.
+    /// Records why dialling a peer failed. Also logs the reason, unless the previous attempt failed for the
+    /// same reason.
     fn note_trouble(&self, peer: &DialledPeer, level: LogLevel, address: &str, why: &str) {
         if peer.trouble.replace(Some(why.to_owned())).as_deref() != Some(why) {
             self.log.once(level, format!("cannot connect to {} ({address}): {why}", peer.name));
@@ -494,7 +494,7 @@ impl MemberNetwork {
         let certificate = connection.certificate.as_ref();
         self.trust.dialled.borrow_mut().extend(certificate.map(|it| (id, it.owner.clone())));
         peer.id.set(Some(id));
-        // The queued messages belong to the last connection, and may be encoded in another version.
+        // Drop the messages queued for the previous connection, which may be encoded in another version.
         peer.out.clear();
         peer.version.set(version);
         peer.can_witness.set(agreement.can_witness);
@@ -503,13 +503,13 @@ impl MemberNetwork {
         self.by_id.borrow_mut().insert(id, Rc::clone(peer));
         Counters::count(&self.shared.counters.connected);
         self.log.write(LogLevel::Info, format!("connected to {}", peer.name));
-        // `Met` comes before `Up`, so that the driver knows the peer when the replica begins to send to it.
+        // Report `Met` before `Up`, so that the driver knows the peer before the replica sends it anything.
         self.report(MemberInput::Met(agreement.clone()));
         self.report(MemberInput::Link(id, PeerLink::Up));
         tokio::select! {
             _ = peer.out.run(&mut connection.sending, parts, &self.shared.counters) => {}
-            // The peer sends nothing on this connection, so the read waits for its end. It needs no timeout: TCP
-            // detects a lost peer when the data that this member sends is not acknowledged.
+            // The peer sends nothing on this connection, so this read returns only when the connection ends.
+            // It needs no timeout, because TCP detects a lost peer when outgoing data goes unacknowledged.
             _ = connection.receiving.read_u8() => {}
             () = self.await_restart(peer, &agreement.hello) => {}
             () = self.keep_pinging(&peer.out, version) => {}
@@ -522,8 +522,8 @@ impl MemberNetwork {
         self.report(MemberInput::Link(id, PeerLink::Down));
     }
 
-    /// Waits until a connected peer is known to have restarted. Its old process may only be paused, and then the
-    /// connection to that process does not end by itself.
+    /// Waits until a connected peer is known to have restarted. Its old process might be paused rather than
+    /// dead, in which case the connection to that process would not close by itself.
     async fn await_restart(&self, peer: &DialledPeer, hello: &Hello) {
         loop {
             peer.redial.notified().await;
@@ -536,7 +536,7 @@ impl MemberNetwork {
     /// Sends a ping at regular intervals, so that the peer does not consider the connection dead.
     async fn keep_pinging(&self, out: &OutgoingBytes, version: u16) {
         let mut ticks = interval(PING_EVERY);
-        // After a pause of this thread, one ping is enough.
+        // If this thread was paused, send one ping rather than one for each missed tick.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
@@ -604,7 +604,7 @@ impl MemberNetwork {
         use HandshakeRefusal::{Full, NameTaken, NoMember, OtherCluster, Secret, Stopping, Version};
         let counters = &self.shared.counters;
         let (counter, level) = match error {
-            // Any program that finds the port can cause the first two errors. The others suggest a wrong setting.
+            // Any program that finds the port can cause `TooSlow` or `Garbage`. Other errors suggest a wrong setting.
             TooSlow => (&counters.too_slow, LogLevel::Info),
             Garbage(_) => (&counters.garbage, LogLevel::Info),
             Encrypted | NoCertificate => (&counters.garbage, LogLevel::Warning),
@@ -627,14 +627,14 @@ impl MemberNetwork {
             Network(_) => format!("TLS has failed: {error}"),
             _ => error.to_string(),
         };
-        // The text leaves out the port, which differs for each attempt, so that `once` recognizes the repetition.
+        // Omit the port, which changes with each attempt, so that `once` can recognize a repeated message.
         self.log.once(level, format!("refused a connection from {}, because {why}", from.ip()));
     }
 
     async fn shake_hands(&self, stream: TcpStream) -> Result<AgreedConnection, HandshakeError> {
         let (socket, room) = (self.register(&stream), room_for(&stream));
         prepare(&stream)?;
-        // As in `introduce`: reloading here logs the outcome.
+        // Reload changed credentials here, as `introduce` does, so that the outcome is logged.
         self.reload_credentials();
         let encrypting = async {
             match (&self.secret_tls, &self.tls) {
@@ -668,7 +668,7 @@ impl MemberNetwork {
         if version < min { Err(HandshakeRefusal::Version { min, max }) } else { Ok(()) }
     }
 
-    /// Returns why a connection that has passed authentication is refused, or `None` if it is accepted.
+    /// Returns the reason to refuse an authenticated connection, or `None` to accept it.
     fn refusal_for(&self, hello: &Hello, version: u16, room: ConnectionRoom) -> Option<HandshakeRefusal> {
         if self.shared.stopping.load(SeqCst) {
             return Some(HandshakeRefusal::Stopping);
@@ -687,7 +687,7 @@ impl MemberNetwork {
         // its log, and must not take the place of the old member.
         let is_namesake =
             |it: &&KnownMember| it.name == hello.name && it.id != hello.id && members.contains(it.id);
-        // Skip this check while this member's own id is missing from its membership, which is then out of date.
+        // A membership that lacks this member's own id is out of date, so skip the check in that case.
         let namesake =
             address_book.values().find(is_namesake).filter(|_| members.contains(self.own.borrow().id));
         let name_taken = namesake.map(|it| HandshakeRefusal::NameTaken { name: it.name.clone(), id: it.id });
@@ -711,7 +711,7 @@ impl MemberNetwork {
             return end.count(&self.shared.counters);
         }
         let replaced = Rc::new(Notify::new());
-        // The peer's earlier connection may be dead without this member having seen its end.
+        // Close the peer's earlier connection, which may have died without this member noticing.
         if let Some(before) = self.incoming.borrow_mut().insert(id, Rc::clone(&replaced)) {
             before.notify_one();
         }
@@ -721,7 +721,7 @@ impl MemberNetwork {
             Err(end) = self.take_frames(id, frames) => end.count(&self.shared.counters),
         }
         let mut latest = self.incoming.borrow_mut();
-        // The end of a connection that was replaced says nothing about the peer.
+        // Report the peer as down only if no newer connection has replaced this one.
         if latest.get(&id).is_some_and(|latest| Rc::ptr_eq(latest, &replaced)) {
             latest.remove(&id);
             self.report(MemberInput::Link(id, PeerLink::Down));
@@ -747,8 +747,8 @@ impl MemberNetwork {
     fn acknowledge_progress(&self, from: NodeId) {
         let by_id = self.by_id.borrow();
         let Some(peer) = by_id.get(&from).filter(|peer| !peer.cut.get()) else { return };
-        // No heartbeat may arrive for a while: the peer's heartbeats can be stuck behind the large message, or the
-        // peer can be waiting for this member's reply.
+        // Heartbeats might not arrive for a while. They can be stuck behind the large message, or the peer
+        // can be waiting for this member's reply.
         self.report(MemberInput::Heard(from));
         if peer.up.get() {
             peer.out.push(Priority::Urgent, |out| ping(peer.version.get(), None, out));
@@ -783,7 +783,7 @@ impl MemberNetwork {
         let served = Arc::new(ServedConnection::new(&connection.agreement, caller, of_peer));
         self.clients.borrow_mut().push(Arc::clone(&served));
         let halves = (&mut connection.receiving, &mut connection.sending);
-        // A client that has lost a member's rights is disconnected. It gets its current rights when it reconnects.
+        // Disconnect a client that is no longer trusted as a member. It gets its current rights when it reconnects.
         let has_lost_trust = || is_trusted && self.has_roles() && !self.is_of_a_member(certificate);
         served.serve(halves, self.dismissal(certificate, has_lost_trust), &self.shared).await;
         self.clients.borrow_mut().retain(|client| !Arc::ptr_eq(client, &served));
@@ -796,8 +796,8 @@ impl MemberNetwork {
         self.peers.borrow().values().for_each(|peer| peer.out.close());
     }
 
-    /// Makes every connection end with a TCP reset, as the connections of a killed process with unread data
-    /// do.
+    /// Makes every connection end with a TCP reset. This mimics what happens when a process is killed while
+    /// its sockets have unread data.
     pub(super) fn reset(&self) {
         self.sockets.borrow().iter().copied().for_each(reset_on_close);
     }

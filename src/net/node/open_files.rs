@@ -1,9 +1,9 @@
 //! The process's limit on open files. Connections must leave some descriptors for the write-ahead log and the
 //! snapshots.
 //!
-//! The kernel always assigns the lowest free descriptor, so a high number means that few are left. Refusing
-//! connections with the highest numbers keeps those free for files. This needs no count of the descriptors
-//! that this member, other members or the program have opened.
+//! The kernel always assigns the lowest free descriptor, so a high number means that few are left. The member
+//! refuses connections that get the highest numbers, which keeps those descriptors free for files. This
+//! avoids counting the descriptors that this member, other members or the program have opened.
 
 use std::os::fd::AsRawFd;
 
@@ -36,7 +36,7 @@ pub(super) fn room_for(connection: &impl AsRawFd) -> ConnectionRoom {
     }
 }
 
-/// Raises the soft limit so that it has room for this many clients, as far as the hard limit allows.
+/// Raises the soft limit to make room for `clients` connections, but not above the hard limit.
 pub(super) fn raise_limit(clients: usize) {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let wanted = (clients as u64).saturating_add(SPARE).min(maximum.unwrap_or(u64::MAX));

@@ -36,7 +36,7 @@ impl RequestKind {
     }
 }
 
-/// The source of each pending request, by the id of the request. An id is never reused.
+/// Maps the id of each pending request to its source. Ids are never reused.
 #[derive(Default)]
 pub(super) struct RequestTable {
     slots: Vec<RequestSlot>,
@@ -95,7 +95,7 @@ impl RequestTable {
 
     /// Removes all requests and returns their sources.
     pub(super) fn drain(&mut self) -> Vec<RequestSource> {
-        // The slots are not freed, so a late answer of the replica cannot reach a later request.
+        // Do not free the slots, so that a late answer from the replica cannot be matched to a newer request.
         self.slots.iter_mut().filter_map(|slot| Some(slot.request.take()?.0)).collect()
     }
 }
@@ -104,7 +104,7 @@ impl RequestTable {
 /// store for the next events.
 pub(super) struct Subscription {
     watch: WatchQuery,
-    /// Whether the store has answered once.
+    /// Whether the store has answered this watch at least once.
     has_begun: bool,
 }
 

@@ -1,7 +1,7 @@
 //! Reserved disk space. When the disk is full, it lets a member finish the writes that it has begun, vote,
 //! and transfer its leadership before it stops.
 //!
-//! The member stops rather than staying on only to vote, because the operator might then not notice the full disk.
+//! The member stops because, if it kept running only to vote, the operator might not notice the full disk.
 
 use std::fs::{self, File};
 use std::io;
@@ -22,12 +22,12 @@ pub(super) struct Reserve {
     given_up: Once,
 }
 
-/// The greatest size of the reserve, in bytes. A member writes far less than this while it hands over.
+/// The greatest size of the reserve, in bytes. A member writes far less than this during a handover.
 const BYTES_MAX: u64 = 16 << 20;
 
 impl Reserve {
-    /// Reserves space in a directory: the size of a segment of the write-ahead log, but 16 MiB at most. Uses
-    /// the file of an earlier run if there is one.
+    /// Reserves enough space in a directory for one segment of the write-ahead log, up to 16 MiB. Reuses the
+    /// reserve file from an earlier run if there is one.
     pub(super) fn take(directory: &Path, segment_bytes: u64) -> Result<Self, MemberFailure> {
         let path = directory.join("reserve");
         let bytes = segment_bytes.min(BYTES_MAX);
@@ -57,7 +57,7 @@ impl Reserve {
         work()
     }
 
-    /// Returns whether the disk was full, so that the reserve was freed.
+    /// Returns whether the reserve has been freed because the disk was full.
     pub(super) fn is_given_up(&self) -> bool {
         self.given_up.is_completed()
     }

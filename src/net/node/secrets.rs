@@ -1,10 +1,10 @@
 //! The secret that a user's members and clients share on one machine.
 //!
-//! On loopback, every user of the machine can reach a member's port. To let in only processes of its own
-//! user, a member requires a secret from a file that only this user can read: `coterie/NAME.secret` for the
-//! cluster NAME, below `$XDG_STATE_HOME` or else `~/.local/state`. The first process that needs the file
-//! creates it. The file is not in a member's `data_dir`, because members have different ones and clients have
-//! none.
+//! Any user of the machine can reach a member's loopback port. To admit only its own user's processes, a
+//! member requires a secret that is stored in a file that only this user can read. For a cluster called NAME,
+//! the file is `coterie/NAME.secret` under `$XDG_STATE_HOME`, which defaults to `~/.local/state`. The first
+//! process that needs the file creates it. The file is not in `data_dir`, because each member has a different
+//! data directory and clients have none.
 
 use std::env;
 use std::fs::{self, DirBuilder, OpenOptions};
@@ -32,7 +32,7 @@ pub(super) fn of_this_user(cluster: &str) -> Result<Vec<u8>, ConfigError> {
     Err(ConfigError::new("secret", complaint))
 }
 
-/// Returns the path of the file with the secret of `cluster`.
+/// Returns the path of the secret file for `cluster`.
 fn file_of(cluster: &str) -> Option<PathBuf> {
     let set = |name| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     // The XDG base directory specification says "All paths set in these environment variables must be

@@ -41,10 +41,10 @@ pub struct NodeStatus {
     pub address: String,
     /// The members of the cluster.
     pub members: Vec<MemberInfo>,
-    /// The names and addresses of the initial members for which this one waits, until the cluster is formed.
+    /// The names and addresses of the initial members that are still needed to form the cluster.
     pub awaited: Vec<String>,
-    /// Whether this member, while it was empty, has met a peer that belongs to a cluster. If so, this member
-    /// forms no cluster of its own, and must be added to the peer's.
+    /// Whether this member, while not yet in a cluster, met a peer that belongs to one. If so, this member
+    /// does not form its own cluster, and must be added to the peer's cluster.
     pub has_met_cluster: bool,
     /// The address of the last peer that was found to have a cluster. It need not be an address from the settings.
     pub met_address: Option<String>,
@@ -69,7 +69,7 @@ pub(super) struct MemberShared {
     pub(super) pieces: AtomicUsize,
     /// Set when the member is about to end: all new connections are refused.
     pub(super) stopping: AtomicBool,
-    /// Set when peers may connect to a member that joins.
+    /// Set once a joining member is ready to accept connections from peers.
     pub(super) admits_peers: AtomicBool,
     /// The outcome of the member's run; `None` while it is running. `ended` signals that it has been set.
     pub(super) outcome: Mutex<Option<Result<(), MemberFailure>>>,
@@ -79,10 +79,10 @@ pub(super) struct MemberShared {
 /// The leader's lease: until it expires, this member's store may be read without asking other members.
 #[derive(Default)]
 pub(super) struct PublishedLease {
-    /// The term in which this member is the leader; 0: there is no lease.
+    /// The term in which this member is the leader, or 0 if there is no lease.
     term: AtomicU64,
     until: AtomicU64,
-    /// The index that must be applied so that a read sees all acknowledged writes.
+    /// A read sees all acknowledged writes once the store has applied the log up to this index.
     read_index: AtomicU64,
 }
 
@@ -146,7 +146,7 @@ impl MemberShared {
     pub(super) fn status(&self) -> NodeStatus {
         let mut status = locked(&self.status).clone();
         status.network = self.counters.read();
-        // The store is locked while it loads a snapshot, but the status must not wait for that.
+        // Use `try_read`, because this call must not block while the store is locked to load a snapshot.
         if let Ok(machine) = self.machine.try_read() {
             status.revision = machine.state().revision();
             locked(&self.status).revision = status.revision;

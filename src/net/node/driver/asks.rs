@@ -27,14 +27,14 @@ use crate::node::requests::{RequestKind, Subscription};
 use crate::rpc::CertificateOwner;
 use crate::system::locked;
 
-/// A voter that has been silent for this many election timeouts does not count toward the majority that must remain
-/// after a membership change.
+/// A membership change must leave a majority of the voters responsive. A voter counts as unresponsive after
+/// this many election timeouts of silence.
 const SILENT_TIMEOUTS: u32 = 3;
 
 impl Driver {
     pub(super) fn take_ask(&mut self, asker: RequestSource, deadline: Instant, mut ask: MemberRequest) {
-        // A lease with a `home` member ends when that member's process ends, which is wrong for a remote client.
-        // Remote clients of earlier releases set `home` anyway, so clear it.
+        // If a lease names a member as its `home`, the lease ends when that member's process does. That is
+        // wrong for remote clients, but those from earlier releases set `home` anyway, so clear it.
         if let (MemberRequest::Command { command, .. }, Some(_)) = (&mut ask, asker.connection()) {
             StoreCommand::clear_home(command);
         }
@@ -49,7 +49,7 @@ impl Driver {
         if let Some(denial) = self.deny(&asker, &ask) {
             return self.reply(asker, Err(denial));
         }
-        // A closing member still gives these answers: its clients need them to find the leader.
+        // Answer these requests even while closing, because clients need the answers to find the leader.
         if let Some(answer) = self.answer_at_once(&asker, &ask) {
             return self.reply(asker, Ok(answer));
         }
@@ -127,7 +127,7 @@ impl Driver {
         }
     }
 
-    /// Notes the reply to a command that asks for a new lease.
+    /// Updates the client's lease count when its request for a new lease is answered.
     pub(super) fn count_lease(&self, asker: &RequestSource, reply: &MemberResult) {
         let Some(connection) = asker.connection() else { return };
         let mut count = locked(&connection.lease_count);
@@ -140,7 +140,7 @@ impl Driver {
         }
     }
 
-    /// Returns the answer to a request that does not need the replica.
+    /// Returns the answer to a request if it can be answered without the replica.
     fn answer_at_once(&self, asker: &RequestSource, ask: &MemberRequest) -> Option<MemberAnswer> {
         let hold = |lease, attachment, other| {
             // A caller inside this process ends together with the member, so its leases need not be recorded.
@@ -299,8 +299,8 @@ async fn find(network: &Rc<MemberNetwork>, name: &str, address: &str) -> Result<
     if hello.name != name {
         return Err(format!("{address} is {:?} and not {name:?}", hello.name));
     }
-    // A restored member's log begins with a snapshot, which the leader would mistake for a part of its own
-    // log.
+    // Refuse a member that was restored from a backup. Its log begins with a snapshot, which the leader would
+    // mistake for part of the cluster's log.
     if !hello.formed && backup_of(hello.id).is_some() {
         return Err(format!(
             "{name:?} has a restored directory, which begins a new cluster: start it with an empty one"
@@ -318,7 +318,7 @@ async fn find(network: &Rc<MemberNetwork>, name: &str, address: &str) -> Result<
              that of the other members"
         ));
     }
-    // The log will name only the id. The address is needed to send the log to the new member.
+    // Record the new member's address, which is needed to replicate to it. The log will hold only its id.
     network.learn(hello.members.into_iter().filter(|known| known.id == hello.id));
     Ok(hello.id)
 }

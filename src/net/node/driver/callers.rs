@@ -23,7 +23,7 @@ type HeldRequest = (RequestSource, Instant, MemberRequest);
 pub(super) struct HeldRequests {
     pub(super) requests: VecDeque<HeldRequest>,
     bytes: usize,
-    /// No request has a deadline before this time.
+    /// A lower bound on the deadlines of the held requests.
     pub(super) until: Option<Instant>,
 }
 
@@ -37,11 +37,11 @@ pub(super) enum HoldReason {
 }
 
 const HELD_BYTES_MAX: usize = 64 << 20;
-/// The greatest number of bytes of a key that an error shows.
+/// Keys in error messages are truncated to this many bytes.
 const SHOWN_MAX: usize = 200;
 
-/// Returns whether the answer to a request depends on the caller. Every user may ask about the members'
-/// health, and for a report without log records (`Report(u64::MAX)`).
+/// Returns whether the answer to a request depends on the caller. Any user may check the members' health or
+/// request a report that omits the log records (`Report(u64::MAX)`).
 const fn needs_rights(ask: &MemberRequest) -> bool {
     use MemberRequest::{Members, Report, Status, Unwatch};
     !matches!(ask, Status | Members | Report(u64::MAX) | Unwatch(_))
@@ -66,7 +66,7 @@ impl Driver {
 
     /// Authorizes a request that the store does not see. Returns the error if the roles deny it.
     pub(super) fn deny(&self, asker: &RequestSource, ask: &MemberRequest) -> Option<ReplicaError> {
-        // A client with a former member's certificate is about to be disconnected, but may have requests queued.
+        // A client using a former member's certificate will be disconnected soon. Deny its queued requests too.
         if let Some(certificate) = &asker.connection()?.peer_certificate
             && self.network.has_roles()
             && needs_rights(ask)
@@ -117,7 +117,7 @@ impl Driver {
         ReplicaError::Unauthorized(text)
     }
 
-    /// Puts the header that names the caller before a command or a query.
+    /// Prefixes a command or a query with a header that names the caller.
     #[inline]
     pub(super) fn add_header(
         &self,
@@ -138,7 +138,7 @@ impl Driver {
                 if bytes > limit {
                     return Err(ReplicaError::TooLarge { bytes: bytes as u64, limit: limit as u64 });
                 }
-                // Under earlier semantics, some member may not understand the header.
+                // Skip the header under an older semantics version, because a member might not understand it.
                 if self.work.semantics >= CALLERS_FROM {
                     *command = caller.with_header(command, clock::unix_time().as_millis() as u64);
                 }
@@ -147,7 +147,7 @@ impl Driver {
             // timestamp.
             ReplicaRequest::Query { query, consistency, .. } if !caller.is_trusted => {
                 *query = caller.with_header(query, 0);
-                // Upgrade a stale read, because a lagging store could check it against outdated roles.
+                // Turn a stale read into a lease read, because a lagging store could apply outdated roles.
                 if *consistency == Consistency::Stale {
                     *consistency = Consistency::Lease;
                 }
@@ -175,12 +175,12 @@ impl Driver {
         if self.work.semantics >= CALLERS_FROM || self.config.format_version < CALLERS_FROM {
             return true;
         }
-        // Once the store is current, the semantics version cannot change while any member still speaks an earlier
-        // protocol version.
+        // The semantics version is also settled if the store is current and some member still speaks an older
+        // protocol version, because that member prevents an upgrade.
         self.is_store_current() && self.network.version_of_all(self.work.membership.each()) < CALLERS_FROM
     }
 
-    /// Returns whether an entry of the current term is applied, and therefore all entries of earlier terms.
+    /// Returns whether the store has applied an entry of the current term, and hence all earlier entries.
     pub(super) fn is_store_current(&self) -> bool {
         let term = self.with_machine(|machine| machine.applied().term);
         term > 0 && term == self.replica().raft().term()
@@ -199,8 +199,9 @@ impl Driver {
             return false;
         }
         match ask {
-            // A report without log records does not wait: all users may read it, and `coterie doctor` needs it most
-            // when there is no majority. A member outside any cluster also answers at once: its records name no keys.
+            // Do not hold a report that omits the log records: any user may read it, and `coterie doctor`
+            // needs it most when there is no majority. If this member is in no cluster, hold no reports at
+            // all, because its log records mention no keys.
             MemberRequest::Report(_) => needs_rights(ask) && !self.work.membership.is_empty(),
             _ => needed_right(ask).is_some(),
         }
@@ -240,8 +241,8 @@ impl Driver {
         true
     }
 
-    /// Called when this member loses its leader. Until it catches up again, it cannot know whether a member was
-    /// removed, and so whether that member's certificate is still trusted.
+    /// Called when this member loses its leader. Until it catches up again, it may miss the removal of
+    /// another member, so it cannot tell which members' certificates are still trusted.
     pub(super) fn doubt_membership(&mut self) {
         if self.config.tls.is_some() && self.network.has_roles() {
             self.work.has_caught_up = false;

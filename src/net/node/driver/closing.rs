@@ -31,8 +31,8 @@ pub(super) enum ClosingStage {
 }
 
 const HAND_OVER_MAX: Duration = Duration::from_millis(800);
-/// How long the member waits without any client moving away. The timeout restarts whenever one moves, because
-/// on a busy machine moving all clients may take longer.
+/// How long the member waits for the next client to move to the leader. The timeout restarts after each move,
+/// because moving all the clients can take longer than this on a busy machine.
 const MOVE_MAX: Duration = Duration::from_secs(2);
 const MOVE_EVERY: Duration = Duration::from_millis(20);
 /// The number of clients that are told to move in one round, counted separately for those with and without
@@ -50,7 +50,7 @@ impl ClosingStage {
         matches!(self, Self::HandingOver { .. } | Self::MovingClients { .. })
     }
 
-    /// Returns when this stage must next be checked.
+    /// Returns the time at which this stage must next be checked.
     pub(super) const fn next(&self) -> Instant {
         match self {
             Self::HandingOver { until, .. } | Self::Flushing { until } => *until,
@@ -69,7 +69,7 @@ impl Driver {
         let (now, raft, connected) = (self.work.now, self.replica().raft(), self.network.connected());
         let voters = self.work.membership.voters().iter().map(|(id, _)| *id);
         let others = voters.filter(|id| *id != raft.id() && connected.contains(id));
-        // The voter with the longest log has least to catch up on before it can be elected.
+        // Choose the voter with the longest log, because it needs the fewest entries before it can be elected.
         let successor = others.max_by_key(|id| raft.matched(*id));
         self.work.closing = Some(match successor.filter(|_| raft.role() == RaftRole::Leader) {
             Some(to) => {
@@ -82,8 +82,8 @@ impl Driver {
         });
     }
 
-    /// Begins to close the member if the disk is full. Freeing the reserve has made room for the requests in
-    /// progress and for the transfer of the leadership.
+    /// Begins to close the member if the disk is full. By then the reserved disk space has been freed, which
+    /// leaves room to finish the requests in progress and to transfer the leadership.
     pub(super) fn check_disk_space(&mut self) {
         if self.work.closing.is_none() && self.directory.reserve.is_given_up() {
             self.log(LogLevel::Error, "the disk is full: handing over, then stopping".to_owned());
@@ -92,7 +92,7 @@ impl Driver {
         }
     }
 
-    /// Ends the stage `HandingOver` when the replica has answered its request `id`.
+    /// Ends the `HandingOver` stage if `id`, the request just answered, is the leadership transfer.
     pub(super) fn closing_hears(&mut self, id: RequestId) {
         if let Some(ClosingStage::HandingOver { request, until }) = &mut self.work.closing
             && *request == id
@@ -111,7 +111,7 @@ impl Driver {
             }
             Some(ClosingStage::MovingClients { until, again, left: before, round }) if again <= now => {
                 let left = self.move_clients(round);
-                // As long as clients keep moving, the time limit begins again.
+                // Restart the timeout whenever a client has moved.
                 let until = if left < before { now + MOVE_MAX } else { until };
                 if now < until && left > 0 {
                     let again = now + MOVE_EVERY;
@@ -140,8 +140,8 @@ impl Driver {
         }
     }
 
-    /// Tells some clients which member leads, so that they move there. Returns how many clients still hold a
-    /// lease over their connection to this member, and may yet move.
+    /// Tells the next group of clients which member is the leader, so that they move to it. Returns the
+    /// number of clients left to move: those that still hold a lease through this member.
     fn move_clients(&self, round: usize) -> usize {
         let (clients, replica) = (self.network.clients.borrow(), self.replica());
         let (holders, others): (Vec<_>, Vec<_>) =

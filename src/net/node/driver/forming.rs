@@ -20,11 +20,11 @@ use crate::node::inbox::RequestSource;
 use crate::node::log::LogLevel;
 use crate::rpc::{Agreement, HandshakeRefusal, Hello, KnownMember};
 
-/// The handshake timeout for checking at startup whether a peer has a cluster of its own.
+/// The handshake timeout for the startup check that detects peers in a separate cluster.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Driver {
-    /// Connects to the peers in the settings, until the log determines the members.
+    /// Connects to the peers listed in the settings. They are used until the log contains a membership.
     pub(super) fn begin_forming(&mut self) {
         if self.work.membership.is_empty() && !self.config.joins {
             if let Err(failure) = self.adopt_restored_peers() {
@@ -44,8 +44,8 @@ impl Driver {
         backup_of(self.replica().id())
     }
 
-    /// For a restored member, uses the peers that were given to the restore as the initial members. The
-    /// settings can only update their addresses.
+    /// If this member was restored from a backup, takes the initial members from the peer list given to the
+    /// restore command. The settings can change only the addresses of those members.
     fn adopt_restored_peers(&mut self) -> Result<(), MemberFailure> {
         if self.backup().is_some() {
             let mut initial = self.directory.read_restored()?;
@@ -59,7 +59,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Warns if the other members look for this one at a port where it does not listen.
+    /// Warns if this member's entry in `peers` has a different port from the member's actual address.
     fn check_own_address(&self) {
         let (name, own) = (&self.config.name, self.network.address());
         let port = |address: &str| address.rsplit_once(':').map(|(_, port)| port.to_owned());
@@ -69,7 +69,7 @@ impl Driver {
         }
     }
 
-    /// Publishes and logs the initial members that this one is waiting for.
+    /// Publishes and logs the list of initial members that this member is still waiting for.
     fn show_awaited(&self) {
         let formed = !self.work.membership.is_empty();
         let waits = |name: &String| !formed && *name != self.config.name && !self.work.met.contains_key(name);
@@ -79,8 +79,8 @@ impl Driver {
             let list = awaited.join(" and ");
             let mut text = format!("waits for {list}: at the first start all members must run");
             if self.backup().is_some() {
-                // A majority is not enough. A member that is restored a second time has forgotten its votes,
-                // and could form a second cluster with a member that has not started yet.
+                // All members are needed, not just a majority. A member that is restored a second time forgets
+                // its votes, so it could form a second cluster with a member that has not started yet.
                 text += ". To go on without them, restore the others again with only themselves in --peers";
             }
             self.log(LogLevel::Info, text);
@@ -90,7 +90,7 @@ impl Driver {
 
     /// Returns a failure if this member and one of the peers in its settings have formed separate clusters.
     /// This happens when both were first started without `peers`, so that each formed a cluster alone. This
-    /// member must not serve then, because the others would not receive its writes.
+    /// member must then not serve clients, because the others would not receive its writes.
     pub(super) async fn look_for_another_cluster(&self) -> Option<MemberFailure> {
         let (is_alone, known) = (self.work.membership.members().len() == 1, self.network.known());
         // `known` includes this member.
@@ -168,18 +168,18 @@ impl Driver {
             let text = format!("writes no audit trail until {} uses format {CALLERS_FROM}", hello.name);
             self.network.log.once(LogLevel::Warning, text);
         }
-        // The leader proposes the new semantics once the replica has seen that all members know them.
+        // Tell the replica the peer's semantics version. The leader proposes a new one once all members support it.
         let known = ReplicaRequest::Met { member: hello.id, semantics: version.min(SEMANTICS) };
         self.executor.request(self.work.now, RequestId(INTERNAL_REQUEST), known);
-        // A member of a cluster does not learn the ids of an empty peer until that peer is added to the cluster. The
-        // peer may still form another cluster, and `is_of_another_cluster` would miss that if it knew the peer's id.
+        // If this member is in a cluster, ignore an empty peer's address book until the peer is added. The peer may yet
+        // form another cluster, which `is_of_another_cluster` would not detect if the peer's id were already known.
         if hello.formed || is_empty || self.work.membership.contains(hello.id) {
             self.learn(hello.id, hello.members.clone());
         }
         let is_new_peer = hello.formed && !self.config.peers.contains_key(&hello.name);
         if is_empty && (self.config.joins || is_new_peer) {
-            // Dial the peer, because replies go only over connections that this member has dialled, and this member has
-            // no log yet that names the leader.
+            // This member can reply only over connections that it has dialled itself. It has no log yet to
+            // tell it who the leader is, so dial this peer.
             self.network.dial(&hello.name, &hello.address, None);
         }
         if is_empty && !self.config.joins {
@@ -206,11 +206,11 @@ impl Driver {
         let text = format!("{name} ({address}) belongs to a cluster that does not include this member");
         self.network.log.once(LogLevel::Error, text);
         let (own, directory) = (&self.config.name, self.directory.path.display());
-        // The peer's cluster is older if it lists this member's name, while this cluster lacks the peer's name. This
-        // can happen because members check only the peers in their settings before they form a cluster.
+        // The peer's cluster is older if it lists this member's name but this cluster does not list the peer's.
+        // This can happen because, before forming a cluster, a member checks only the peers in its settings.
         let is_older = members.iter().any(|known| known.name == *own)
             && self.work.membership.each().all(|member| self.name_of(member) != *name);
-        // A restore replaces an older cluster on purpose.
+        // Keep running if this cluster was restored from a backup, because it is meant to replace the older one.
         if is_older && self.network.known().iter().all(|known| backup_of(known.id).is_none()) {
             self.stop_for_good(format!(
                 "{own:?} has formed a new cluster in {directory}, but {name:?} at {address} belongs to an older cluster \
@@ -232,8 +232,8 @@ impl Driver {
         }
     }
 
-    /// Stops this member and prevents it from restarting, because after a restart it would serve clients
-    /// again until a peer reached it.
+    /// Stops this member and prevents it from restarting. If it could restart, it would serve clients again
+    /// until the next time a peer contacted it.
     fn stop_for_good(&mut self, complaint: String) {
         self.directory.write_superseded(&complaint).unwrap_or_else(|failure| self.fail(failure));
         self.fail(MemberFailure::Refused { complaint });
@@ -267,8 +267,8 @@ impl Driver {
         }
     }
 
-    /// Forms the cluster if this member's name sorts first, all other members are known and begin with the
-    /// same data, and none of them has a cluster already.
+    /// Forms the cluster if this member's name sorts first and it has met all the other members. They must
+    /// all start from the same data, and none of them may belong to a cluster already.
     fn form(&mut self) {
         // All members sort the same names, so only one of them forms the cluster. Without `peers`, this
         // member forms it alone.
@@ -277,7 +277,7 @@ impl Driver {
         // If a peer already belongs to a cluster, forming another would create two clusters with the same members.
         let is_ready = |hello: &Hello| !hello.formed && backup_of(hello.id) == self.backup();
         let all_met = others().all(|name| self.work.met.get(name).is_some_and(is_ready));
-        // A peer that is not in the settings may have a cluster, too, if the cluster has grown.
+        // Also check the peers that are not in the settings, because an existing cluster may have added members.
         let has_met_cluster = self.work.met.values().any(|hello| hello.formed);
         if first.is_some_and(|first| *first != self.config.name) || !all_met || has_met_cluster {
             return;
@@ -326,8 +326,8 @@ impl Driver {
     pub(super) fn write_identity(&mut self) {
         let mut members = self.network.known();
         members.sort_by(|one, other| one.name.cmp(&other.name));
-        // Keep this member's former address in the file until a peer knows the new one. This directory may be a copy
-        // of another, and the next start must then check whether the original still runs at the former address.
+        // Keep this member's old address in the file until a peer knows the new one. This directory may be a copy,
+        // so on its next start the member must check whether the original is still running at the old address.
         if !self.work.has_met_peer
             && members.len() > 1
             && let Some(former) = self.identity.members.iter().find(|known| known.id == self.identity.id)

@@ -1,5 +1,5 @@
-//! Detects the end of an outage, in which no client could renew a lease: this member was suspended, or the
-//! cluster had no leader for longer than the election timeout.
+//! Detects the end of an outage, a period in which no client could renew a lease. An outage occurs when this
+//! member is suspended, or when the cluster has no leader for longer than the election timeout.
 
 use coterie_core::base::time::Instant;
 
@@ -10,7 +10,7 @@ use super::Driver;
 pub(super) struct OutageWatch {
     /// When the last round began, or `None` if no lease existed at its end.
     last_round: Option<Instant>,
-    /// If a leader is found only after this time, there was an outage. The value is zero at the start,
+    /// The deadline for finding a leader; missing it counts as an outage. The value is zero at startup,
     /// [`Instant::NEVER`] while there is a leader, and otherwise one election timeout after the leader was lost.
     leaderless_limit: Instant,
 }
@@ -25,8 +25,8 @@ impl Driver {
     /// Detects the end of an outage. Must be called before the round's timers fire, because they would expire the
     /// leases.
     pub(super) fn notice_outage(&mut self) {
-        // The limit is the election timeout: after a longer pause the leader would be replaced, which also
-        // resets the leases' time to live.
+        // Use the election timeout as the limit. A leader that paused for longer would be replaced, and a
+        // change of leader also resets every lease's time to live.
         let (now, limit) = (self.work.now, self.config.election_timeout);
         let OutageWatch { last_round, leaderless_limit } = self.work.outages;
         let has_paused = last_round.is_some_and(|at| now.since(at) > limit);
@@ -38,7 +38,7 @@ impl Driver {
             if has_leader { Instant::NEVER } else { leaderless_limit.min(now + limit) };
     }
 
-    /// Notes the end of a round.
+    /// Updates `last_round` at the end of a round.
     pub(super) fn note_round(&mut self) {
         self.work.outages.last_round = self.replica().has_leases().then_some(self.work.now);
     }

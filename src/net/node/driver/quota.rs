@@ -32,7 +32,7 @@ impl Driver {
         self.network.share_initial_quota(initial);
     }
 
-    /// Adopts the peer's initial quota if this member's log is empty, as the peer may be sending the first entries.
+    /// If this member's log is empty, adopts the peer's initial quota, because the peer may send the first entries.
     #[inline]
     pub(super) fn adopt_initial_quota(&mut self, peer: NodeId) {
         if self.replica().raft().last().index == 0
@@ -48,7 +48,7 @@ impl Driver {
         }
     }
 
-    /// Tells the replica of a new quota, and warns if this member's setting has no effect.
+    /// Notifies the replica when the quota changes, and warns if this member's `quota` setting has no effect.
     pub(super) fn follow_quota(&mut self, present: u64) {
         let (before, wanted) = (self.work.quota.present, self.config.quota.unwrap_or(present));
         if present != before {

@@ -24,19 +24,19 @@ use crate::node::clock;
 use crate::node::inbox::RequestSource;
 use crate::rpc::Priority;
 
-/// The minimum time for reads after a batch of inputs. After a slower batch, reads get as much time as the batch
-/// took, so that writes cannot starve them.
+/// The minimum time slice for serving reads after a batch of inputs. If the batch took longer than this, the
+/// slice is as long as the batch, so that writes cannot starve reads.
 const SLICE_MIN: Duration = Duration::from_millis(2);
 /// No query is answered while this many bytes are queued for its client. Watches pause at half this limit, so
 /// that they leave room for the client's other calls.
 const BACKLOG_MAX: usize = 8 << 20;
 /// How often blocked lanes are checked. There is no signal when queued bytes have been sent.
 const ROOM_EVERY: Duration = Duration::from_millis(1);
-/// After this many bytes, answers are handed to their connections, so that they count towards the backlog.
+/// Answers are passed to their connections once they total this many bytes, so that the backlog includes them.
 const PASS_BYTES: usize = 256 << 10;
 /// The size of the pieces in which the events of a large revision are sent.
 const PIECE_BYTES: usize = 4 << 20;
-/// How often watches without events learn the present revision.
+/// How often the current revision is reported to idle watches.
 const PROGRESS_EVERY: Duration = Duration::from_secs(5);
 /// The interval between groups of progress notifications. They are staggered, because a thousand clients that
 /// wake up together delay everything else on their machine.
@@ -52,7 +52,7 @@ pub(super) struct ReadLanes {
     lanes: BTreeMap<LaneKey, ReadLane>,
     /// The keys of all lanes, in the order of their turns.
     turns: VecDeque<LaneKey>,
-    /// The last large answer. Equal answers share its memory, as when many clients watch one key.
+    /// The latest large answer. Identical answers share its memory, which helps when many clients watch one key.
     latest_large: Bytes,
     progress_at: Instant,
     /// The watches that still await a progress notification, grouped by step. `step_at` is when the next step is due.
@@ -60,8 +60,8 @@ pub(super) struct ReadLanes {
     step_at: Instant,
 }
 
-/// The memory address of a connection (0 for callers in this process), and whether the lane holds that connection's
-/// watches.
+/// Identifies a lane. The first field is the connection's memory address, or 0 for callers in this process.
+/// The second is true for the connection's watch lane and false for its query lane.
 type LaneKey = (usize, bool);
 
 struct ReadLane {
@@ -93,7 +93,7 @@ impl ReadLane {
 }
 
 impl ReadLanes {
-    /// Returns when there is something to do next.
+    /// Returns the time at which the lanes next need attention.
     pub(super) fn next_alarm(&self) -> Instant {
         if !self.lanes.is_empty() {
             return clock::now() + ROOM_EVERY;
@@ -135,8 +135,8 @@ impl Driver {
         }
     }
 
-    /// Periodically advances the watches without events to the current revision, so that they have little to
-    /// catch up on after a reconnection.
+    /// Periodically advances idle watches to the current revision, so that they have little to catch up on
+    /// when their clients reconnect.
     pub(super) fn advance_watches(&mut self) {
         let now = self.work.now;
         if self.work.reads.lagging.is_empty() && self.work.reads.progress_at <= now {
@@ -266,7 +266,7 @@ impl Driver {
         bytes
     }
 
-    /// Sends the next piece of a watch's answer. The last one answers the watch's request.
+    /// Sends the next piece of a watch's answer. The final piece completes the watch's request.
     fn send_piece(&mut self, lane: LaneKey, token: RequestToken, mut unsent: Box<UnsentEvents>) -> usize {
         let (mut events, mut weight) = (Vec::new(), 0);
         while weight < PIECE_BYTES

@@ -20,11 +20,11 @@ use crate::node::requests::RequestKind;
 #[derive(Default)]
 pub(super) struct Observations {
     pub(super) started: Instant,
-    /// When the running sync of the write-ahead log began.
+    /// The start time of the write-ahead log sync that is in progress, if any.
     pub(super) syncing: Option<Instant>,
     /// When the last syncs ended, and how long they took.
     syncs: VecDeque<(Instant, Duration)>,
-    /// When each peer was heard last.
+    /// When this member last heard from each peer.
     pub(super) heard: BTreeMap<NodeId, Instant>,
     reads: LatencyHistogram,
     writes: LatencyHistogram,
@@ -35,13 +35,13 @@ const SYNCS_KEPT: usize = 3;
 /// The age after which a sync's duration is ignored.
 const SYNCS_COUNT_FOR: Duration = Duration::from_secs(600);
 
-/// The upper bounds of the buckets of latency, in microseconds.
+/// The upper bounds of the latency buckets, in microseconds.
 const BUCKET_BOUNDS: [u64; 16] = [
     100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000,
     2_500_000, 5_000_000, 10_000_000,
 ];
 
-/// The number of requests by the time that they took.
+/// Request counts, grouped by latency.
 #[derive(Default)]
 struct LatencyHistogram {
     /// One count for each of [`BUCKET_BOUNDS`], and one for all slower requests. They are not cumulative.
@@ -89,8 +89,8 @@ impl Observations {
 }
 
 impl Driver {
-    /// Returns the report as a JSON object. It includes the log records from number `first` on, but only if the caller
-    /// may read them, because they name keys and users.
+    /// Returns the report as a JSON object. It includes the log records numbered `first` or higher. Log
+    /// records mention keys and users, so they are omitted unless the caller may read them.
     pub(super) fn report(&self, caller: &Caller, first: u64) -> String {
         let (now, seen, config) = (clock::now(), &self.work.observations, &self.config);
         let age = |then: Instant| now.since(then).as_secs_f64();
@@ -158,7 +158,7 @@ fn with_directory(fields: &Value, directory: &Path) -> String {
     fields.to_string().replacen('{', &format!(r#"{{"folder":{},"#, String::from_utf8_lossy(&path)), 1)
 }
 
-/// Returns the space that this user may still fill on the disk of a directory.
+/// Returns the free space available to this user on the disk that holds `directory`.
 fn free_bytes(directory: &Path) -> Option<u64> {
     rustix::fs::statvfs(directory).ok().map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize))
 }
@@ -174,7 +174,7 @@ fn resident_bytes() -> Option<u64> {
 fn open_files() -> Option<u64> {
     match std::fs::read_dir("/dev/fd") {
         Ok(open) => Some(open.count() as u64),
-        // Counting needs a descriptor itself, so `EMFILE` means that the limit is reached.
+        // Listing `/dev/fd` takes a descriptor too. `EMFILE` means none is left, so the count equals the limit.
         Err(error) => (Errno::from_io_error(&error) == Some(Errno::MFILE)).then(soft_limit),
     }
 }

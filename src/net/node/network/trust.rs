@@ -1,4 +1,4 @@
-//! Identifies the other end of a connection, and ends open connections when it is no longer trusted.
+//! Identifies the remote party of a connection, and closes the connection if that party is no longer trusted.
 //!
 //! The watches and pending requests of a connection each hold a copy of the caller's identity. When the
 //! identity changes, making the client reconnect is simpler than updating every copy.
@@ -20,11 +20,11 @@ use crate::rpc::{CertificateOwner, ConnectionParty, KnownMember, PresentedCertif
 /// A member's view of the members' certificates and of the roles.
 #[derive(Default)]
 pub(super) struct MemberTrust {
-    /// Whether roles are on, as far as this member has applied its log.
+    /// Whether roles are enabled, according to the entries that this member has applied so far.
     has_roles: Cell<bool>,
     /// Whether this member has caught up with a majority since its start. Until then it assumes roles may be on.
     knows_roles: Cell<bool>,
-    /// The owners of the certificates of the members that this one has dialled.
+    /// For each member that this member has dialled, the owner of the certificate that it presented.
     pub(super) dialled: RefCell<BTreeMap<NodeId, CertificateOwner>>,
     /// The ids of former members. They cannot be derived from the address book and the membership, because the
     /// address book may also list members that were added while this member was offline.
@@ -35,9 +35,9 @@ pub(super) struct MemberTrust {
     pub(super) changed: Notify,
 }
 
-/// How often the files of the certificates are checked for a new revocation list.
+/// How often the certificate files are checked for a new revocation list.
 const RELOAD_EVERY: Duration = Duration::from_secs(1);
-/// How long a removed member stays connected: a leader must still commit its own removal.
+/// How long a removed member stays connected. A removed leader needs this time to commit its own removal.
 const REMOVED_LINGER: Duration = Duration::from_secs(1);
 
 impl MemberNetwork {
@@ -79,8 +79,8 @@ impl MemberNetwork {
         self.trust.removed.borrow().contains(&id) && !self.members.borrow().contains(id)
     }
 
-    /// Returns whether a certificate belongs to a member; true without TLS. A member's certificate need not
-    /// have the member's name, and members may share one.
+    /// Returns whether a certificate belongs to a member. Always returns true without TLS. A member's
+    /// certificate need not carry the member's name, and several members may share a certificate.
     pub(in crate::node) fn is_of_a_member(&self, certificate: Option<&PresentedCertificate>) -> bool {
         let (dialled, address_book) = (self.trust.dialled.borrow(), self.address_book.borrow());
         let Some((certificate, tls)) = certificate.zip(self.tls.as_ref()) else { return true };
@@ -109,7 +109,7 @@ impl MemberNetwork {
         self.is_of_a_member(Some(certificate))
             || self.address_book.borrow().values().any(|known| !self.is_removed(known.id) && has_it(known))
             || (self.members.borrow().is_empty() && self.trust.expected.borrow().iter().any(has_it))
-            // If all other members were replaced in the meantime, only the settings can name the new ones.
+            // If all the others were replaced while this member was offline, only the settings list the new ones.
             || (!self.knows_roles() && self.config.peers.contains_key(certificate.name()))
     }
 
@@ -119,13 +119,13 @@ impl MemberNetwork {
         let is_of_a_member = self.is_of_a_member(certificate);
         let name = certificate.map_or("", PresentedCertificate::name);
         let user = hello.user().filter(|_| self.secret.is_some() || connection.is_secret_tls);
-        // The named user counts only if the client has no certificate of its own. Otherwise a client that knows the
-        // cluster's secret could derive any user's named secret, and escape the roles of its certificate.
+        // Accept the user name from the hello only if the client has no certificate of its own. Otherwise a client
+        // that knows the cluster's secret could derive any user's named secret, and so bypass its certificate's roles.
         let user = user.filter(|_| is_of_a_member || name.is_empty());
         Caller { name: user.unwrap_or(name).to_owned(), is_trusted: is_of_a_member && user.is_none() }
     }
 
-    /// Waits until a connection that a peer has dialled must end.
+    /// Waits until an incoming connection from a peer must be closed.
     pub(super) async fn dismissal_of_peer(&self, certificate: Option<&PresentedCertificate>) {
         let is_stranger = || self.has_roles() && !self.may_be_peer(certificate);
         let removal = async {
@@ -171,7 +171,7 @@ impl MemberNetwork {
         self.log.once(LogLevel::Warning, text);
     }
 
-    /// Reloads changed certificates even while nobody connects, so that a revocation reaches open connections.
+    /// Reloads changed certificates on a timer, so that revocations apply to open connections even if nobody connects.
     pub(in crate::node) async fn keep_reloading(self: Rc<Self>) {
         let mut announced = 0;
         while let Some(generation) = self.tls.as_ref().map(Tls::generation) {
@@ -183,13 +183,13 @@ impl MemberNetwork {
         }
     }
 
-    /// Loads the secret and the certificates if their files have changed, and logs why they cannot be used.
+    /// Reloads the secret and the certificates if their files have changed. Logs any errors.
     pub(super) fn reload_credentials(&self) {
         self.certificate_trouble();
         self.secret_trouble();
     }
 
-    /// Reads the file of the secret again. Returns the error if it cannot be used.
+    /// Reloads the secret from its file. Returns an error message if the file cannot be used.
     pub(in crate::node) fn secret_trouble(&self) -> Option<String> {
         let reload = |secret: &Secret| secret.reload(ConnectionParty::Peer).err();
         // Without certificates, `secret` and `secret_tls` hold the same secret if both are set.
@@ -199,7 +199,7 @@ impl MemberNetwork {
         Some(error.to_string())
     }
 
-    /// Loads the files of the certificates if they have changed. Returns the error if they cannot be used.
+    /// Reloads the certificate files if they have changed. Returns an error message if they cannot be used.
     pub(in crate::node) fn certificate_trouble(&self) -> Option<String> {
         let tls = self.tls.as_ref()?;
         let reloaded = tls.reload();
