@@ -141,7 +141,8 @@ WORK: dict[str, tuple[Callable[..., Any], Any, Callable[[Any, Any], Any]]] = {
 # The minimum work of any program, for some workloads.
 LEAST: dict[str, Callable[[Any], Any]] = {
     "qr, 10⁶ × 50": lambda x: (x.T @ x, x @ x[:50]),
-    "svd, singular values of a tall matrix": lambda x: x.T @ x,
+    # A factorization that is as accurate as Dask's needs two symmetric products, and a triangular one between them.
+    "svd, singular values of a tall matrix": lambda x: in_two_threads(three_products, x, 2500),
     **{name: lambda x: x.copy() for name in WORK if name.startswith(("sort", "percentile", "unique"))},
     # The data is read once for the means, once by rows and once by columns.
     "x + x.T − column means, std": lambda x: [in_two_threads(lambda rows: rows.sum(), x) for _ in range(3)],
@@ -155,12 +156,17 @@ def half_spectrum(rows: Any) -> Any:
     return abs(np.fft.rfft(rows)).max()
 
 
-def in_two_threads(function: Callable[[Any], Any], x: Any) -> None:
-    """Call a function on all rows of a matrix, 32 at a time."""
+def three_products(rows: Any) -> Any:
+    q = rows @ (rows.T @ rows)
+    return q.T @ q
+
+
+def in_two_threads(function: Callable[[Any], Any], x: Any, rows: int = 32) -> None:
+    """Call a function on all rows of a matrix, `rows` at a time."""
 
     def run(half: Any) -> None:
-        for start in range(0, len(half), 32):
-            function(half[start : start + 32])
+        for start in range(0, len(half), rows):
+            function(half[start : start + rows])
 
     with ThreadPoolExecutor(2) as threads:
         list(threads.map(run, (x[: len(x) // 2], x[len(x) // 2 :])))
@@ -266,7 +272,9 @@ def main() -> None:
                     "--threads",
                     str(options.threads),
                 ]
-                environment = dict(os.environ, OMP_NUM_THREADS=str(options.threads))
+                # The bare loop of `svd` starts its own threads.
+                blas_threads = 1 if module == "limit" and name.startswith("svd") else options.threads
+                environment = dict(os.environ, OMP_NUM_THREADS=str(blas_threads))
                 done = subprocess.run(
                     [*command, "--measure", module, name],
                     capture_output=True,
@@ -277,7 +285,7 @@ def main() -> None:
                 if done.returncode:
                     sys.exit(f"{module}, {name}:\n{done.stderr}")
                 seconds[module].append(json.loads(done.stdout.splitlines()[-1]))
-        bare = seconds["limit"] if name.startswith(("x + x.T", "fft")) else ()
+        bare = seconds["limit"] if name.startswith(("x + x.T", "fft", "svd")) else ()
         record(
             name, "dask.array", "s", theirs=seconds["dask.array"], ours=seconds["coterie.array"], bare=bare
         )

@@ -22,6 +22,7 @@ from pathlib import Path
 from statistics import median
 
 from figures import record
+from members import bare
 from members.etcd import Etcd, build_load, find_server
 from members.ours import Ours
 from members.syncobj import SyncObjs
@@ -57,13 +58,13 @@ def main() -> None:
             "PySyncObj tuned": SyncObjs("tuned", free_ports(3), directory / "tuned"),
         }
         try:
-            compete(alive, chosen)
+            compete(alive, chosen, directory)
         finally:
             for each in alive.values():
                 each.close()
 
 
-def compete(alive: dict[str, object], chosen: argparse.Namespace) -> None:
+def compete(alive: dict[str, object], chosen: argparse.Namespace, directory: Path) -> None:
     seconds = chosen.seconds
     etcd, outside, inside, lease = (alive[name] for name in ("etcd", "outside", "inside", "lease"))
     plain, tuned = alive["PySyncObj"], alive["PySyncObj tuned"]
@@ -81,16 +82,19 @@ def compete(alive: dict[str, object], chosen: argparse.Namespace) -> None:
             "etcd": lambda: etcd.run("put", 16, seconds),
             "PySyncObj tuned": lambda: tuned.keep(16, seconds),
             "outside": lambda: outside.keep(16, seconds),
+            "bare loop": lambda: bare.keep(directory, 16, seconds),
         },
         "put, 256 in flight": {
             "etcd": lambda: etcd.run("put", 256, seconds),
             "PySyncObj tuned": lambda: tuned.keep(256, seconds),
             "outside": lambda: outside.keep(256, seconds),
+            "bare loop": lambda: bare.keep(directory, 256, seconds),
         },
         "put_many, 4,096 keys in a call": {
             "PySyncObj": lambda: plain.keep(4096, seconds),
             "outside": lambda: outside.put_many(4096, seconds),
             "inside": lambda: inside.put_many(4096, seconds),
+            "bare loop": lambda: bare.put_many(directory, 4096, seconds),
         },
         "get, one after the other": {
             "etcd": lambda: etcd.run("get", 1, seconds),
@@ -114,7 +118,7 @@ def compete(alive: dict[str, object], chosen: argparse.Namespace) -> None:
         "one lock, 8 clients": {
             "etcd": lambda: etcd.run("handover", 8, seconds),
             "outside": lambda: outside.handover(8, seconds),
-            "limit: one commit": lambda: outside.put(seconds),
+            "bare loop": lambda: outside.put(seconds),  # one commit for each hand-over
         },
     }
     wanted = [part for part in chosen.only.split(",") if part]
@@ -154,10 +158,10 @@ def compete(alive: dict[str, object], chosen: argparse.Namespace) -> None:
 
 def record_all(title: str, unit: str, found: dict[str, list[float]]) -> None:
     """Record our figure beside that of each peer."""
-    ours, bare = found.get("outside") or found.get("under a lease"), found.get("limit: one commit", [])
+    ours = found.get("outside") or found.get("under a lease")
     for peer in ("etcd", "PySyncObj", "PySyncObj tuned"):
         if ours and peer in found:
-            record(title, peer, unit, theirs=found[peer], ours=ours, bare=bare)
+            record(title, peer, unit, theirs=found[peer], ours=ours, bare=found.get("bare loop", []))
 
 
 def report(title: str, rounds: list[dict[str, Told]], syncs: int, seconds: float) -> None:
