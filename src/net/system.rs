@@ -40,7 +40,7 @@ fn tcp_info(socket: RawFd) -> Option<libc::tcp_info> {
 }
 
 /// If the other end of this connection is gone, returns the time since its last packet. After an ordinary close,
-/// this is the time since the close. After a reset it may be longer, because the kernel does not time resets.
+/// this is the time since the close. After a reset it may be longer, as the kernel does not timestamp resets.
 #[cfg(target_os = "linux")]
 pub fn gone_for(socket: RawFd) -> Option<Duration> {
     // The value is from the kernel's include/net/tcp_states.h.
@@ -49,14 +49,14 @@ pub fn gone_for(socket: RawFd) -> Option<Duration> {
     Some(Duration::from_millis(info.tcpi_last_ack_recv.into()))
 }
 
-/// Returns whether the other end has closed this connection first, and without a reset.
+/// Returns whether the other end was the first to close this connection, and did so without a reset.
 #[cfg(target_os = "linux")]
 pub fn has_received_fin(socket: RawFd) -> bool {
     const CLOSE_WAIT: u8 = 8;
     tcp_info(socket).is_some_and(|info| info.tcpi_state == CLOSE_WAIT)
 }
 
-/// Returns `false`: the state of a connection is read only on Linux.
+/// Returns `false`, because only the Linux build inspects the state of a connection.
 #[cfg(not(target_os = "linux"))]
 pub const fn has_received_fin(_socket: RawFd) -> bool {
     false
@@ -76,7 +76,7 @@ pub fn gone_for(socket: RawFd) -> Option<Duration> {
 pub(crate) fn reset_on_close(socket: RawFd) {
     // SAFETY: the caller keeps the descriptor open during the call.
     let socket = unsafe { BorrowedFd::borrow_raw(socket) };
-    // After an error the connection ends in the ordinary way.
+    // Ignore errors: the connection then closes normally, without a reset.
     let _ = socket2::SockRef::from(&socket).set_linger(Some(Duration::ZERO));
 }
 
@@ -86,8 +86,8 @@ pub fn locked<T>(lock: &Mutex<T>) -> MutexGuard<'_, T> {
     lock.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Returns free memory to the system. On its own, glibc releases only the top of its heap, which is nearly
-/// always in use.
+/// Releases free memory to the operating system. On its own, glibc releases only the top of its heap, which
+/// is nearly always in use.
 pub fn trim_memory() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     // SAFETY: the call affects only memory that is already free.

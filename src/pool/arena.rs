@@ -1,5 +1,5 @@
-//! An allocator for large buffers in memory that a pool and its workers share. A buffer is written once and
-//! read in place.
+//! An allocator for large buffers in the memory shared by a pool and its workers. The memory is divided into
+//! fixed-size *granules*. A buffer is written once and read in place.
 //!
 //! ```text
 //!  words   │ h T T │ . │ h │ h T T T T T T T │ . . . │    a word for each granule: free, a head, or a tail
@@ -22,13 +22,13 @@
 //!   The pool frees them if no worker has taken them over and none will. If an item may be retried, the
 //!   worker copies its arguments instead.
 //! - *Results* belong to the worker until the pool reads the message and takes them over.
-//! - *Shared* extents belong to the pool until it drops them. They then become orphans, which are freed when no worker
-//!   uses them. Each worker has an in-use bit for each granule. A worker sets its bit first and then checks the owner.
-//!   The pool makes the extent an orphan first and then checks the bits. A worker that stops using the extent clears
-//!   its bit before it checks anything. All of this is sequentially consistent, so the last user notices that it is the
-//!   last.
-//! - *Pinned* extents are those that objects referred to when this process forked. The child can see these extents, so
-//!   they are never reused.
+//! - *Shared* extents belong to the pool until it drops them. They then become *orphans*, which are freed when
+//!   no worker uses them. Each worker has an in-use bit (its *view* bit) for each granule. To use an extent, a
+//!   worker sets its bit and then checks the owner. To drop an extent, the pool marks it as an orphan and then
+//!   checks the bits. A worker that is done with the extent clears its bit before it checks anything. All of
+//!   these operations are sequentially consistent, so the last user always sees that no other user is left.
+//! - An extent is *pinned* if an object still referred to it when this process forked. The child can see
+//!   these extents, so they are never reused.
 
 use std::collections::BTreeMap;
 use std::ptr::{self, NonNull};
@@ -39,8 +39,8 @@ use super::channel::PoolMemory;
 use super::locked;
 use super::system::{self, HUGE_PAGE};
 
-/// Size of a granule, the smallest extent, in bytes. It is a multiple of the page size, so that a single extent can be
-/// kept for forked children. Kernels for aarch64 and powerpc64 may use pages of 64 KiB.
+/// The size of a granule (the smallest extent) in bytes. It is a multiple of the page size, so that each extent
+/// can be preserved separately for forked children. Kernels for aarch64 and powerpc64 may use 64 KiB pages.
 pub const GRANULE: usize =
     if cfg!(any(target_arch = "aarch64", target_arch = "powerpc64")) { 1 << 16 } else { 1 << 15 };
 /// Buffers of this many bytes or more travel through the arena. Copying a smaller buffer is faster than allocating an
@@ -56,7 +56,7 @@ const GENERATION: u64 = 1 << 16;
 const FREE: u64 = 0;
 const POOL: u64 = 1;
 const WORKERS: u64 = 2;
-/// The owner of an extent that the pool is freeing. No worker can take such an extent over.
+/// The owner value that marks an extent while the pool frees it. No worker can take over such an extent.
 const LEAVING: u64 = 0xfffc;
 const PINNED: u64 = 0xfffd;
 const ORPHAN: u64 = 0xfffe;
@@ -80,7 +80,7 @@ impl ArenaParty {
     }
 }
 
-/// A reference to bytes in the arena, as messages hold it.
+/// A reference to bytes in the arena, in the form that is stored in messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ArenaLocation {
     /// The first granule of the extent.
@@ -103,11 +103,11 @@ pub struct Arena {
     granules: usize,
     workers: usize,
     party: ArenaParty,
-    /// The extents that objects of this process refer to, by head.
+    /// The reference counts of the extents used by objects in this process, keyed by head granule.
     view_counts: Mutex<BTreeMap<u32, ExtentViews>>,
-    /// In the pool's process: the shared extents, by head.
+    /// The shared extents, keyed by head granule. Used only in the pool's process.
     shared: Mutex<BTreeMap<u32, Weak<SharedExtent>>>,
-    /// Whether the pool has ended, so that freed memory is returned to the operating system at once.
+    /// Whether the pool has ended. If so, freed memory is released to the operating system at once.
     retired: AtomicBool,
     memory: Arc<PoolMemory>,
 }
@@ -119,8 +119,8 @@ struct ExtentViews {
     pinned: bool,
 }
 
-// SAFETY: the pointers lead into memory that `memory` keeps alive. Words and views are atomic, and only an
-// extent's owner accesses its bytes.
+// SAFETY: `memory` keeps the memory behind the pointers alive. The granule words and view bits are atomic,
+// and only an extent's owner accesses its bytes.
 unsafe impl Send for Arena {}
 // SAFETY: as above.
 unsafe impl Sync for Arena {}
@@ -145,7 +145,7 @@ pub fn pin_arenas() {
 }
 
 impl Arena {
-    /// Returns the arena in `memory` as `party` sees it, or `None` if it has no room for any buffer.
+    /// Opens the arena in `memory` on behalf of `party`. Returns `None` if the arena has no room for any buffer.
     pub fn open(memory: &Arc<PoolMemory>, party: ArenaParty) -> Option<Arc<Self>> {
         let PoolMemory { granules, workers, .. } = **memory;
         if granules == 0 {
@@ -195,7 +195,7 @@ impl Arena {
         self.word(granule).load(Ordering::Relaxed) & OWNER == FREE
     }
 
-    /// Returns the word and the bit that say whether `worker` uses the shared extent that begins at `granule`.
+    /// Returns the word and mask of `worker`'s in-use bit for the shared extent that begins at `granule`.
     fn view(&self, worker: usize, granule: u32) -> (&AtomicU64, u64) {
         assert!(worker < self.workers && (granule as usize) < self.granules);
         let offset = worker * self.granules.div_ceil(64) + granule as usize / 64;
@@ -213,7 +213,7 @@ impl Arena {
         self.memory.mapping.is_ours()
     }
 
-    /// Returns the size of the arena in bytes, whether free or not.
+    /// Returns the total size of the arena in bytes, including allocated space.
     pub fn capacity(&self) -> usize {
         self.granules * GRANULE
     }
@@ -250,7 +250,7 @@ impl Arena {
         let step = if count * GRANULE >= HUGE_PAGE { HUGE_PAGE / GRANULE } else { 1 };
         let mut head = start.next_multiple_of(step);
         while head + count <= self.granules {
-            // Check the range from its end, so that one allocated granule lets the search skip all granules before it.
+            // Scan the range backwards. If a granule is allocated, the search can then resume right after it.
             let in_use = (head..head + count).rfind(|&granule| !self.is_free(granule));
             // `take` fails if another party has allocated one of these granules since they were checked.
             let Some(in_use) = in_use.or_else(|| self.take(head, count).err()) else { return Some(head) };
@@ -259,7 +259,7 @@ impl Arena {
         None
     }
 
-    /// Allocates `count` granules from `head` on, either all or none. The error is the granule that was not free.
+    /// Allocates `count` granules starting at `head`, or none at all. On failure, returns the granule that was in use.
     fn take(&self, head: usize, count: usize) -> Result<(), usize> {
         for granule in head..head + count {
             let word = self.word(granule);
@@ -298,7 +298,7 @@ impl Arena {
     }
 
     fn free_taken(&self, head: usize, count: usize) {
-        // Free the head last. Another party may allocate it at once, and old tails would then extend the new extent.
+        // Free the head last. Another party may allocate it at once, and leftover tails would join its new extent.
         for granule in (head..head + count).rev() {
             let word = self.word(granule);
             // `Release` makes this party's accesses to the bytes happen before the next owner's.
@@ -309,7 +309,7 @@ impl Arena {
 
     /// Changes the owner of the extent, if it still belongs to `from`; returns whether it did.
     fn transfer(&self, head: u32, generation: u64, from: u64, to: u64) -> bool {
-        // The head comes from a message, which a broken worker may have written.
+        // Check the bounds, because `head` comes from a message that a faulty worker may have written.
         if head as usize >= self.granules {
             return false;
         }
@@ -358,7 +358,7 @@ impl Arena {
         location.offset.checked_add(location.length).is_some_and(|end| end <= size)
     }
 
-    /// Frees all extents that a dead worker owned, and releases its views.
+    /// Frees all extents that a dead worker owned, and clears its in-use bits.
     pub fn sweep(&self, worker: usize) {
         let owner = ArenaParty::Worker(worker).word();
         for head in 0..self.granules {
@@ -388,8 +388,8 @@ impl Arena {
         }
     }
 
-    /// Returns free memory to the operating system, now and whenever an extent is freed. Called when the pool
-    /// ends.
+    /// Releases free memory to the operating system, both now and whenever an extent is freed later. Called
+    /// when the pool ends.
     pub fn retire(&self) {
         self.retired.store(true, Ordering::Release);
         // Do not trim an arena that was never used: scanning it takes as long as shutting down a worker.
@@ -398,8 +398,8 @@ impl Arena {
         }
     }
 
-    /// Returns free memory to the operating system. The granules are reserved meanwhile, so no party writes
-    /// to them.
+    /// Releases free memory to the operating system. The granules are reserved while they are being released,
+    /// so no party writes to them.
     pub fn trim(&self) {
         let mut head = 0;
         while head < self.granules {
@@ -414,7 +414,7 @@ impl Arena {
         }
     }
 
-    /// Returns how often an extent was allocated or freed.
+    /// Returns the total number of allocations and frees so far.
     pub fn changes(&self) -> u64 {
         self.counter().load(Ordering::Relaxed)
     }
@@ -458,7 +458,7 @@ impl Arena {
             return None;
         }
         let shared = locked(&self.shared);
-        // The bytes may be a slice from the middle of an extent, so the nearest head before them is tried.
+        // The bytes may be a slice from the middle of an extent, so look up the nearest preceding head.
         let (&head, extent) = shared.range(..=(offset / GRANULE) as u32).next_back()?;
         let extent = extent.upgrade()?;
         drop(shared); // dropping the last handle takes this lock, too
@@ -467,8 +467,8 @@ impl Arena {
         self.has(&location).then_some((extent, location))
     }
 
-    /// Returns a worker's handle of a shared extent. The pool keeps the extent allocated while the item that refers
-    /// to it is unfinished.
+    /// Returns a handle through which this worker can use a shared extent. The pool keeps the extent
+    /// allocated until the item that refers to it has finished.
     pub fn view_shared(self: &Arc<Self>, location: &ArenaLocation) -> Option<Arc<SharedExtent>> {
         let ArenaParty::Worker(worker) = self.party else { return None };
         if location.head as usize >= self.granules {
@@ -476,22 +476,22 @@ impl Arena {
         }
         let extent = SharedExtent::new(self, location.head, location.generation);
         let (view, bit) = self.view(worker, location.head);
-        // The bit is set before the owner is checked: either the pool sees the bit, or this worker sees an
-        // orphan.
+        // Set the bit before checking the owner. If the pool is dropping the extent at the same time, either
+        // the pool sees the bit or this worker sees that the extent is an orphan.
         view.fetch_or(bit, Ordering::SeqCst);
-        // If the item was cancelled, the pool may have freed the extent already. The handle is then dropped again.
+        // If the item was cancelled, the pool may have freed the extent already. In that case, drop the new handle.
         self.is_live(location).then_some(extent)
     }
 }
 
-/// An extent that this party owns, and that is freed when this value is dropped.
+/// An extent owned by this party. Dropping this value frees the extent.
 #[derive(Debug)]
 pub struct OwnedExtent {
     arena: Arc<Arena>,
     head: u32,
     generation: u64,
     is_sent: bool,
-    /// Whether an object in this process refers to the extent, so that a fork must pin it.
+    /// Whether an object in this process refers to the extent. If so, a fork must pin the extent.
     is_viewed: bool,
 }
 
@@ -558,8 +558,8 @@ impl Drop for OwnedExtent {
             self.arena.release_view(self.head);
         }
         let own = self.arena.party.word();
-        // Unlike the pool, a worker stays the owner while it frees an extent, so that the sweep finds the extent if
-        // the worker dies half-way.
+        // The pool marks the extent as `LEAVING` before freeing it. A worker stays the owner instead, so that
+        // `sweep` can find the extent if the worker dies half-way.
         let leaving = if self.arena.party == ArenaParty::Pool { LEAVING } else { own };
         // The transfer fails if a worker has taken the extent over, or a fork has pinned it.
         if self.arena.transfer(self.head, self.generation, own, leaving) {
@@ -586,7 +586,7 @@ impl ExtentKeeper {
         }
     }
 
-    /// Gives up the extent unless it is shared, as [`OwnedExtent::send`] does.
+    /// Calls [`OwnedExtent::send`] on an owned extent. For a shared extent, just drops the handle.
     pub fn send(self) {
         if let Self::Own(extent) = self {
             extent.send();
@@ -599,7 +599,7 @@ impl ExtentKeeper {
     }
 }
 
-/// A handle of a read-only extent, which is freed when the pool and all workers have dropped their handles.
+/// A handle to a read-only extent. The extent is freed once the pool and all workers have dropped their handles.
 #[derive(Debug)]
 pub struct SharedExtent {
     arena: Arc<Arena>,
@@ -622,14 +622,14 @@ impl Drop for SharedExtent {
         }
         if let ArenaParty::Worker(worker) = arena.party {
             let (is_last, pinned) = arena.release_view(head);
-            // A worker has one bit for an extent, however many of its objects refer to it.
+            // All of a worker's objects share one in-use bit per extent, so only the last object clears it.
             if is_last && !pinned {
                 let (view, bit) = arena.view(worker, head);
                 view.fetch_and(!bit, Ordering::SeqCst);
                 arena.free_unused_orphan(head);
             }
         } else {
-            // Remove the entry first: once the extent is free, another may be shared at the same head.
+            // Remove the entry first. Once this extent is free, a new shared extent may start at the same head.
             locked(&arena.shared).remove(&head);
             let (_, pinned) = arena.release_view(head);
             if !pinned && arena.transfer(head, self.generation, POOL, ORPHAN) {

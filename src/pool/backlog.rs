@@ -1,5 +1,5 @@
-//! Offers that wait outside the pool. Large arguments are encoded only when workers will soon need them, so
-//! that memory use follows the work in progress and not the amount of work submitted.
+//! Submitted work (*offers*) that is waiting to enter the pool. Large arguments are encoded only shortly before
+//! workers need them, so memory use depends on the work in progress rather than on the total work submitted.
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
@@ -7,9 +7,9 @@ use std::ops::Range;
 
 use super::scheduler::JobId;
 
-/// Offers below this many bytes do not count toward the load, so small calls are always encoded at once.
+/// Offers below this many bytes do not count toward the load, so small calls never fill up the pool.
 const LARGE: usize = 1 << 15;
-/// The limit on bytes encoded in advance is the size of the pool's arena, clamped to this range.
+/// Bounds on how many bytes may be encoded in advance. The limit is the arena's size, clamped to this range.
 const AHEAD: Range<usize> = 1 << 20..1 << 26;
 
 /// The offers that are encoded but not yet finished, keyed by the index of their first item. An offer is a large item
@@ -29,7 +29,7 @@ impl EncodedLoad {
         Self { bytes_max: memory.clamp(AHEAD.start, AHEAD.end), count_min: 2 * workers, ..Self::default() }
     }
 
-    /// Adds an encoded offer, whose first item has this index.
+    /// Adds an encoded offer. `index` is the index of its first item.
     pub fn add(&mut self, job: JobId, index: u64, bytes: usize) {
         if bytes >= LARGE {
             self.bytes += bytes;
@@ -37,7 +37,7 @@ impl EncodedLoad {
         }
     }
 
-    /// Removes the offers that begin in this range: their items are finished, or were dropped.
+    /// Removes the offers whose first index is in `indices`. Called when those items have finished or were dropped.
     pub fn remove(&mut self, job: JobId, indices: Range<u64>) {
         let range = (job, indices.start)..(job, indices.end);
         while let Some((&key, &bytes)) = self.items.range(range.clone()).next() {
@@ -46,8 +46,8 @@ impl EncodedLoad {
         }
     }
 
-    /// Returns whether workers may soon run out of work. Only then does a submitting thread encode a single call
-    /// itself, because that thread may be running an event loop.
+    /// Returns whether workers may soon run out of work. The thread that submits a single call may be running
+    /// an event loop, so it encodes the call itself only when this is true.
     pub fn is_short(&self) -> bool {
         self.items.len() < self.count_min
     }
@@ -58,11 +58,11 @@ impl EncodedLoad {
     }
 }
 
-/// The offers of one job that wait for room in the pool. Waiting single calls already have their indices, so they enter
-/// the pool in index order.
+/// One job's offers that are waiting for room in the pool. A single call gets its index when it starts to
+/// wait, so waiting calls must enter the pool in index order.
 #[derive(Debug, Default)]
 pub struct Backlog {
-    /// The number of single calls being encoded. Each gets the next index when it enters the pool.
+    /// How many single calls are being encoded. Each gets the next index when it enters the pool.
     entering: u64,
     waiting: u64,
     /// Whether the host (the Python side) was told that there is room, and has not responded yet.
@@ -70,10 +70,10 @@ pub struct Backlog {
 }
 
 impl Backlog {
-    /// Registers a single call of a job that has `count` items. Returns `None` if the call may enter at once.
-    /// Otherwise returns its index, and the call must wait.
+    /// Registers a single call. `count` is the number of items in the job. Returns `None` if the call may
+    /// enter the pool at once. Otherwise the call must wait, and this returns its index.
     pub fn enter(&mut self, count: u64, has_room: bool) -> Option<u64> {
-        // Indices follow the order of entry, and a waiting call already has one. So a new call must not overtake it.
+        // Calls must enter in index order. A waiting call already has its index, so a new call must not overtake it.
         if self.waiting == 0 && has_room {
             self.entering += 1;
             return None;
@@ -81,15 +81,15 @@ impl Backlog {
         Some(self.wait(count))
     }
 
-    /// Registers an offer that must wait; returns its position in the order of entry.
+    /// Registers an offer that must wait. Returns its position in the order in which offers enter the pool.
     pub fn wait(&mut self, count: u64) -> u64 {
         self.waiting += 1;
-        // Calls that are being encoded, and those that wait already, enter before this one.
+        // This offer enters after the calls that are being encoded and the offers that are already waiting.
         count + self.entering + self.waiting - 1
     }
 
-    /// Registers that a single call has entered the pool. If any call is being encoded, the call that entered is one
-    /// of those, because waiting calls are admitted only when none is.
+    /// Records that a single call has entered the pool. Waiting calls are admitted only when `entering` is
+    /// zero. So if it is nonzero, this call must be one of those that were being encoded.
     pub fn entered(&mut self) {
         if self.entering > 0 {
             self.entering -= 1;
@@ -98,18 +98,18 @@ impl Backlog {
         }
     }
 
-    /// Registers that an offer no longer waits.
+    /// Records that an offer is no longer waiting.
     pub fn served(&mut self) {
         self.waiting = self.waiting.saturating_sub(1);
     }
 
-    /// Returns whether any offers wait.
+    /// Returns whether any offers are waiting.
     pub fn is_waiting(&self) -> bool {
         self.waiting > 0
     }
 
-    /// Returns whether to tell the host that the next offer may enter. The host is told only once until it
-    /// responds.
+    /// Returns whether to notify the host that the next offer may enter. After one notification, this returns
+    /// false until the host responds.
     pub fn call(&mut self) -> bool {
         self.waiting > 0 && self.entering == 0 && !std::mem::replace(&mut self.is_called, true)
     }

@@ -7,20 +7,20 @@
 //!  └──────┴───────────────────────────┴───────────────────────────┴─ ─ ┴───────┘
 //! ```
 //!
-//! When workers are processes, the arena for large buffers follows (`arena.rs`).
+//! When workers are processes, the memory ends with the arena for large buffers (`arena.rs`).
 //!
-//! Each word has one writer, except `claim`, which both sides write: the worker claims an item, and the pool
-//! adds items at the end or takes unclaimed ones back, each by one compare-and-swap on both counts. So an
-//! item always belongs to either the worker or the pool, and a worker that dies leaves no lock behind.
+//! Each word has one writer, except `claim`, which counts both the items handed over and the items claimed. The
+//! worker claims items, and the pool adds items or takes unclaimed ones back. Each change is one compare-and-swap of
+//! both counts. So an item always belongs to either the worker or the pool, and a dead worker leaves no lock behind.
 //!
 //! The possible races, and why they are harmless:
-//! - *Sleep.* A worker sets `asleep`, then checks for work once more, then sleeps on the value of `wake` that
-//!   it had read before. The pool publishes work first and reads `asleep` afterwards. All of this is
-//!   sequentially consistent, so at least one side sees what the other wrote. The pool's threads sleep in the
-//!   same way, with `bell` and `awake`.
+//! - *Sleep.* A worker reads `wake`, sets `asleep`, and checks for work once more. It then sleeps, unless
+//!   `wake` has changed since it was read. The pool publishes work first and reads `asleep` afterwards. All
+//!   of this is sequentially consistent, so at least one side sees what the other wrote. The pool's threads
+//!   sleep in the same way, with `bell` and `awake`.
 //! - *Crash.* A worker writes a result to the ring and moves `result_tail` past it before it claims the next
-//!   item. So the readable results and the count of claims identify the item that was running: it is claimed
-//!   and has no result.
+//!   item. So after a crash, the pool can tell which item was running: it is the one that was claimed but has
+//!   no readable result.
 //! - *Taking back.* Unclaimed items are the last ones in the ring, and a worker never reads past what it has
 //!   claimed. So the pool may set its tail back and overwrite them.
 
@@ -72,18 +72,18 @@ struct WorkerWords {
 #[repr(C)]
 #[derive(Debug)]
 struct WrittenByWorker {
-    /// The number of items claimed (upper half) and handed over (lower half), both modulo 2^32. Unlike the other worker
-    /// words, this word is also written by the pool.
+    /// The upper half counts the items claimed, and the lower half counts the items handed over, both modulo
+    /// 2^32. Unlike the other worker words, this word is also written by the pool.
     claim: AtomicU64,
     /// The position up to which results are published.
     result_tail: AtomicU64,
-    /// The position up to which tasks are read.
+    /// The position up to which the worker has read tasks.
     task_head: AtomicU64,
     /// Whether the worker's initializer has finished.
     ready: AtomicU32,
     /// Whether the worker sleeps.
     asleep: AtomicU32,
-    /// Nanoseconds that the worker spent on reading arguments, in calls, and on writing results.
+    /// Nanoseconds that the worker spent reading arguments, running calls, and writing results.
     spent: [AtomicU64; 3],
 }
 
@@ -92,13 +92,13 @@ struct WrittenByWorker {
 struct WrittenByPool {
     /// The position up to which tasks are published.
     task_tail: AtomicU64,
-    /// The position up to which results are read.
+    /// The position up to which the pool has read results.
     result_head: AtomicU64,
-    /// One plus the index of the claim that a SIGINT is meant for, or zero if there is no such claim.
+    /// Identifies the item that a SIGINT should interrupt: its claim index plus one, or zero for no item.
     interrupt: AtomicU64,
     /// Incremented to wake the worker, which sleeps on this word.
     wake: AtomicU32,
-    /// The index of the claim at which the worker rings the bell to ask for more items.
+    /// When the worker's claim count reaches this value, it rings the bell to ask for more items.
     refill: AtomicU32,
     /// Whether the worker should exit when it has nothing to do.
     quit: AtomicU32,
@@ -115,7 +115,7 @@ pub struct PoolMemory {
 }
 
 impl PoolMemory {
-    /// Returns memory for workers that are processes, with at most `arena` bytes for large buffers.
+    /// Creates the memory for process workers, with at most `arena` bytes for large buffers.
     pub fn shared(workers: usize, arena: usize) -> io::Result<Self> {
         let granules = arena / GRANULE;
         let mapping = Mapping::shared(Self::bytes(workers, granules), Self::arena_start(workers))?;
@@ -125,7 +125,7 @@ impl PoolMemory {
         Ok(memory)
     }
 
-    /// Returns memory for workers that are threads.
+    /// Creates the memory for thread workers.
     pub fn private(workers: usize) -> io::Result<Self> {
         let mapping = Mapping::private(Self::bytes(workers, 0))?;
         Ok(Self { mapping, sleepers: Sleepers::new(workers)?, workers, granules: 0 })
@@ -151,12 +151,12 @@ impl PoolMemory {
         self.mapping.file().is_some()
     }
 
-    /// Sleeps until woken or until `deadline`, unless the word of `sleeper` no longer holds `value`.
+    /// Sleeps until woken or until `deadline`. Returns at once if `sleeper`'s wake word no longer equals `value`.
     pub fn sleep(&self, sleeper: Sleeper, value: u32, deadline: Instant) -> WaitResult {
         self.sleepers.wait(sleeper, self.sleep_words(sleeper), value, deadline)
     }
 
-    /// Wakes `sleeper`, and returns whether it was asleep. The caller must change the word of `sleeper` first.
+    /// Wakes `sleeper`, and returns whether it was asleep. The caller must first change `sleeper`'s wake word.
     pub fn wake(&self, sleeper: Sleeper) -> bool {
         self.sleepers.wake(sleeper, self.sleep_words(sleeper))
     }
@@ -207,7 +207,7 @@ impl PoolMemory {
         (PAGE + workers * STRIDE).next_multiple_of(HUGE_PAGE)
     }
 
-    /// Returns the size of the memory. The arena's index follows its granules.
+    /// Returns the total size of the memory, including the arena's index, which is stored after the granules.
     const fn bytes(workers: usize, granules: usize) -> usize {
         if granules == 0 {
             return PAGE + workers * STRIDE;
@@ -255,7 +255,7 @@ pub struct WorkerLane {
 impl WorkerLane {
     /// Resets and opens the channel of `worker`, which is about to start.
     pub fn new(memory: &Arc<PoolMemory>, worker: usize) -> Self {
-        // Relaxed stores are enough: the worker does not exist yet, and starting it makes them visible to it.
+        // Relaxed stores are enough: the worker does not exist yet, and it will see all stores made before it starts.
         let WorkerWords { worker: theirs, pool: ours } = memory.words(worker);
         let positions = [&ours.task_tail, &theirs.task_head, &theirs.result_tail, &ours.result_head];
         for word in positions.into_iter().chain([&theirs.claim, &ours.interrupt]).chain(&theirs.spent) {
@@ -268,7 +268,7 @@ impl WorkerLane {
         Self { end, task_tail: 0, handed: 0, claimed: 0, reader: FragmentReader::default() }
     }
 
-    /// Bytes of tasks and of results that went through the channel since it was opened.
+    /// Returns how many task bytes and result bytes have passed through the channel since it was opened.
     pub fn traffic(&self) -> [u64; 2] {
         [self.task_tail, self.reader.head]
     }
@@ -295,7 +295,7 @@ impl WorkerLane {
         let fitting = || starts.partition_point(|&start| start as usize - base <= room).saturating_sub(1);
         let mut count = if end(starts.len()) <= room { starts.len() } else { fitting() };
         let mut at = self.task_tail;
-        // Not even the first message fits before the ring's end; it may fit at the beginning, after a pad.
+        // If no message fits before the end of the ring, try padding to the end and wrapping around.
         if count == 0 {
             let Some(start) = self.end.tasks.reserve(at, head, end(1)) else { return (0, at) };
             (count, at) = (1, start);
@@ -350,9 +350,9 @@ impl WorkerLane {
         self.wake_if_asleep();
     }
 
-    /// Takes back unclaimed items from the end of the ring, and returns how many. `spare` receives the number of
-    /// unclaimed items and returns how many to take back. `back_to` receives that count and returns the position of the
-    /// first item taken back.
+    /// Takes back unclaimed items from the end of the ring, and returns how many it took. The callback
+    /// `spare` is given the number of unclaimed items and returns how many to take back. The callback
+    /// `back_to` is given that count and returns the position of the first item taken back.
     pub fn recall(&mut self, spare: impl Fn(u64) -> u64, back_to: impl FnOnce(u64) -> u64) -> u64 {
         let words = self.end.words();
         // If the worker claims an item meanwhile, the compare-and-swap fails and the unclaimed items are counted again.
@@ -371,12 +371,12 @@ impl WorkerLane {
     /// Returns the number of items claimed since the channel was opened.
     pub fn claimed(&mut self) -> u64 {
         let (claimed, _) = halves(self.end.words().worker.claim.load(Ordering::SeqCst));
-        // The shared count wraps at 2^32. Far fewer items fit into a ring, so the difference is exact.
+        // The shared count wraps at 2^32. A ring holds far fewer items than that, so the difference is exact.
         self.claimed += u64::from(claimed.wrapping_sub(self.claimed as u32));
         self.claimed
     }
 
-    /// Returns whether results wait to be read.
+    /// Returns whether there are unread results.
     pub fn has_results(&self) -> bool {
         self.end.words().worker.result_tail.load(Ordering::SeqCst) > self.reader.head
     }
@@ -388,7 +388,7 @@ impl WorkerLane {
     }
 
     /// Appends up to `most` contiguous, unfragmented results to `into`. Stops before any other kind of message.
-    /// Returns the number of results, and whether any of them is a parcel.
+    /// Returns the number of results, and whether any of them is a parcel (a message with parts in the arena).
     pub fn read_run(&mut self, most: u64, into: &mut Vec<u8>) -> (u64, bool) {
         if self.reader.is_inside_message() {
             return (0, false);
@@ -456,7 +456,7 @@ pub struct WorkerChannel {
     end: ChannelEnd,
     reader: FragmentReader,
     result_tail: u64,
-    /// The position up to which the pool had read results when this was last checked.
+    /// A cached copy of `result_head`, the position up to which the pool has read results.
     seen_head: u64,
     /// The value of `result_tail` when the worker last rang the bell.
     announced_tail: u64,
@@ -475,7 +475,7 @@ pub enum NextTask {
 }
 
 impl WorkerChannel {
-    /// Opens the worker's end of the channel of `worker`.
+    /// Opens `worker`'s own end of its channel.
     pub fn new(memory: Arc<PoolMemory>, worker: usize) -> Self {
         let (end, reader) = (ChannelEnd::new(memory, worker), FragmentReader::default());
         Self { end, reader, result_tail: 0, seen_head: 0, announced_tail: 0, spinner: Spinner::new() }
@@ -515,7 +515,7 @@ impl WorkerChannel {
         };
         // A relaxed load is enough. The pool stores `refill` before `claim`, and this thread has just read `claim`.
         if claimed == words.pool.refill.load(Ordering::Relaxed) {
-            // The pool then refills the ring while the worker still has half of its items to run.
+            // Ring now, so that the pool hands over more items while the worker still has half of its items to run.
             self.ring_for_new_results();
         }
         NextTask::Item
@@ -550,7 +550,7 @@ impl WorkerChannel {
         Some(task)
     }
 
-    /// Writes a result that is a number and publishes it; returns false when there is no room now.
+    /// Writes and publishes a numeric result. Returns false if the ring has no room for it yet.
     #[inline]
     pub fn write_number(&mut self, number: Number) -> bool {
         let words = self.end.words();
@@ -583,7 +583,7 @@ impl WorkerChannel {
         publish(&self.end.words().worker.task_head, self.reader.head);
     }
 
-    /// Writes a result that is one message and publishes it; returns false when there is no room now.
+    /// Writes and publishes a result that fits in one message. Returns false if the ring has no room for it yet.
     #[inline]
     pub fn write(&mut self, kind: BodyKind, body: &[u8]) -> bool {
         debug_assert!(body.len() <= BODY_MAX);
@@ -603,8 +603,8 @@ impl WorkerChannel {
         let head = words.pool.result_head.load(Ordering::Acquire);
         let done = stream.push(&self.end.results, &mut self.result_tail, head, body);
         publish(&words.worker.result_tail, self.result_tail);
-        // Always ring the bell: the rest of the result finds room only after the pool has read these
-        // fragments.
+        // Always ring the bell, because there will be no room for the rest of the result until the pool has
+        // read these fragments.
         self.ring();
         self.announced_tail = self.result_tail;
         done
@@ -613,18 +613,18 @@ impl WorkerChannel {
     /// Rings the bell. Also wakes a pool thread, unless one is already awake and will check the bell anyway.
     pub fn ring(&self) {
         let pool = self.end.memory.pool();
-        // This worker changes the bell before it reads `awake`. A waiting thread decrements `awake` before it sleeps on
-        // the bell. So either this worker wakes a thread, or the waiting thread sees the new bell and stays awake.
+        // This worker increments `bell` before it reads `awake`. A pool thread decrements `awake` before it sleeps on
+        // `bell`. So either this worker wakes a thread, or the thread sees that `bell` has changed and stays awake.
         pool.bell.fetch_add(1, Ordering::SeqCst);
         if pool.awake.load(Ordering::SeqCst) == 0 && !self.end.memory.wake(Sleeper::Helper) {
             self.end.memory.wake(Sleeper::Dispatcher);
         }
     }
 
-    /// Waits until `has_arrived` may have become true: spins briefly, then sleeps. Returns whether a signal
-    /// ended the wait.
+    /// Spins briefly and then sleeps until `has_arrived` is true. May wake early, so the caller must check again.
+    /// Returns whether a signal ended the wait.
     pub fn wait(&mut self, has_arrived: impl Fn(&Self) -> bool) -> WaitResult {
-        // The next task often arrives sooner than a sleeping process wakes.
+        // Spin first: the next task often arrives in less time than it takes to wake a sleeping process.
         if self.spinner.spin(|| has_arrived(self)) {
             return WaitResult::Woken;
         }
@@ -648,7 +648,7 @@ impl WorkerChannel {
         unclaimed(worker.claim.load(Ordering::SeqCst)) > 0 || pool.quit.load(Ordering::SeqCst) != 0
     }
 
-    /// Returns whether the task ring has published bytes that were not read yet.
+    /// Returns whether the task ring contains bytes that are published but not yet read.
     pub fn has_more(&self) -> bool {
         self.end.words().pool.task_tail.load(Ordering::SeqCst) > self.reader.head
     }
@@ -672,8 +672,8 @@ impl Spinner {
     /// The iterations of the longest spin, which takes about 10 µs.
     const LONGEST: u32 = 1000;
     const SHORTEST: u32 = 32;
-    /// After this many failures, the longest spin is tried again. The length would never grow by itself, because
-    /// the shortest spin ends before the other side can respond.
+    /// After this many failed spins, the longest spin is tried again. Otherwise the length could stay at its
+    /// minimum forever, because the shortest spin ends before the other side can respond.
     const RETRY_PERIOD: u32 = 64;
 
     pub(super) const fn new() -> Self {

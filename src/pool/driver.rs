@@ -1,19 +1,19 @@
 //! A running pool: connects the scheduler to real ring buffers, processes and threads.
 //!
 //! To *pump* is to read results, report them to the scheduler and hand out items. Any thread that holds the
-//! core's lock may pump. A user thread that submits work pumps, so that a task reaches an idle worker without
-//! another thread. A user thread that waits for results pumps too, as the *helper*, so that a result reaches
-//! it with a single wake-up. The *dispatcher* thread pumps when no other thread does, and tells Python about
-//! finished jobs and items. The *supervisor* thread detects that workers have ended and
-//! starts replacements. These two threads never hold the Python interpreter and the core's lock at the same
-//! time.
+//! pool's main lock (the *core's lock*) may pump. A user thread pumps when it submits work, so that a task
+//! reaches an idle worker without involving another thread. A user thread also pumps while it waits for
+//! results, so that a result reaches it with a single wake-up. That thread is called the *helper*. The
+//! *dispatcher* thread pumps when no other thread does, and tells Python about finished jobs and items. The
+//! *supervisor* thread detects that workers have ended and starts replacements. The dispatcher and the
+//! supervisor never hold the Python interpreter and the core's lock at the same time.
 //!
-//! - `jobs`: items enter, and results are fetched.
-//! - `pump`: results are read from the rings, and items are assigned to workers.
-//! - `waiting`: threads sleep and are woken.
-//! - `direct`: a thread that waits for an observed call gets its result without the dispatcher.
-//! - `workers`, `supervisor`: workers start, are signalled, and end.
-//! - `statistics`: counts and times.
+//! - `jobs`: adding items and fetching results.
+//! - `pump`: reading results from the rings and assigning items to workers.
+//! - `waiting`: putting threads to sleep and waking them.
+//! - `direct`: delivering a call's result straight to the thread that waits for it, bypassing the dispatcher.
+//! - `workers`, `supervisor`: starting, signalling and ending workers.
+//! - `statistics`: counters and timings.
 #![forbid(unsafe_code)]
 
 mod direct;
@@ -62,7 +62,7 @@ pub trait PoolHost: Send + Sync {
 /// An event that one of the pool's threads reports to Python.
 #[derive(Clone, Debug)]
 pub enum PoolNotice {
-    /// An observed job has results to fetch, or is over.
+    /// A job has results to fetch, or is over. Sent only for jobs that were opened with `is_observed`.
     Results(JobId),
     /// There is room for the job's waiting offers; see [`Pool::next_waiting`].
     Room(JobId),
@@ -74,14 +74,14 @@ pub enum PoolNotice {
 /// Why a pool has failed.
 #[derive(Clone, Debug)]
 pub enum PoolFailure {
-    /// Workers keep dying, and no item finishes in between. Holds the process id of the last one, and the
-    /// signal that killed it (zero if none did).
+    /// Workers keep dying, and no item finishes between the deaths. Holds the process id of the last worker
+    /// to die, and the signal that killed it (zero if there was no signal).
     Hopeless(i32, i32),
     /// The initializer raised this exception (pickled).
     Initializer(Arc<[u8]>),
     /// The initializer raised an exception in a worker thread. Holds the handle of the exception object.
     Object(u64),
-    /// No worker can be started, for this reason.
+    /// No worker can be started. Holds the reason.
     CannotStart(String),
 }
 
@@ -118,7 +118,7 @@ pub enum WaitEnd {
 struct WorkerProcess {
     id: i32,
     handle: Option<system::Process>,
-    /// Whether the worker is known to have ended: its thread reported that, or its process could not be opened.
+    /// Whether the worker is known to have ended: its thread reported its exit, or its process could not be opened.
     ended: bool,
     /// Whether some thread is starting the worker. The supervisor ignores the worker's exit until that is done.
     is_claimed: bool,
@@ -132,14 +132,14 @@ struct WorkerProcess {
 pub struct Pool {
     memory: Arc<PoolMemory>,
     arena: Option<Arc<Arena>>,
-    /// Whether the supervisor knows that the arena is in use, and so trims it periodically.
+    /// Whether the supervisor has been told that the arena is in use. If so, it trims the arena periodically.
     uses_arena: AtomicBool,
     core: Mutex<LockedPool>,
     /// Notified when a condition that a thread waits for may have changed.
     changed: Condvar,
     /// Wakes the supervisor.
     bell: SleepBell,
-    /// Whether a user thread is the helper: the one user thread that sleeps on the bell that workers ring.
+    /// Whether there is a helper, that is, a user thread sleeping on the workers' bell. There is at most one.
     has_helper: AtomicBool,
     /// The time at which the dispatcher's sleep times out, in nanoseconds.
     dispatcher_until: AtomicU64,
@@ -159,7 +159,7 @@ struct LockedPool {
     has_adopted: bool,
     jobs: BTreeMap<JobId, JobState>,
     load: EncodedLoad,
-    /// Jobs with offers that wait until there is room.
+    /// The jobs whose offers are waiting for room in the pool.
     backlogged: BTreeSet<JobId>,
     next_job: JobId,
     processes: Vec<Option<WorkerProcess>>,
@@ -168,9 +168,9 @@ struct LockedPool {
     state: PoolState,
     failure: Option<PoolFailure>,
     notices: Vec<PoolNotice>,
-    /// Whether items and results are handles of objects, because workers are threads.
+    /// Whether items and results are passed as object handles. This is the case when workers are threads.
     has_handles: bool,
-    /// The totals of workers that have ended, and the counters that belong to no worker.
+    /// The accumulated statistics of workers that have ended, plus the pool-wide counters.
     past: PoolStatistics,
     created_at: Instant,
     /// How many threads wait on `Pool::changed`.
@@ -227,9 +227,9 @@ impl Pool {
         self.arena.as_ref()
     }
 
-    /// Marks the arena as used, and wakes the supervisor, which then trims the arena until it is empty.
+    /// Marks the arena as used and wakes the supervisor, which keeps trimming the arena periodically until it is empty.
     fn arena_is_used(&self) {
-        // Only the first use rings the bell: from then on the supervisor wakes by its own timer.
+        // Wake the supervisor only if the flag was clear. While it is set, the supervisor wakes on its own timer.
         if !self.uses_arena.swap(true, Ordering::SeqCst) {
             self.bell.ring();
         }
@@ -239,8 +239,8 @@ impl Pool {
         locked(&self.core)
     }
 
-    /// Adds a function's definition with a reference count of one. `kept` holds the arena extents that it
-    /// refers to. Returns the function's number, or `None` if there are too many functions.
+    /// Adds a function definition with a reference count of one. `kept` holds the arena extents that the
+    /// definition refers to. Returns the function's number, or `None` if there are too many functions.
     pub fn define(&self, definition: &[u8], kept: Vec<ExtentKeeper>) -> Option<u32> {
         self.lock().rings.functions.define(definition, kept)
     }
@@ -277,7 +277,7 @@ impl Pool {
         if core.state != PoolState::Stopped {
             core.state = PoolState::Terminating;
         }
-        // Jobs that are over keep their results: callers may still fetch them.
+        // Completed jobs keep their results, because callers may still fetch them.
         for job in core.jobs.keys().copied().collect::<Vec<_>>() {
             if !core.is_over(job) {
                 // Worker threads, and worker processes that survive SIGTERM, must not start the items in their rings.
@@ -287,7 +287,7 @@ impl Pool {
         }
         core.rings.quit();
         self.wake_waiters(core);
-        // The supervisor sends the signals.
+        // Wake the supervisor, which sends the termination signals to the workers.
         self.bell.ring();
         self.poke_dispatcher();
     }

@@ -9,14 +9,15 @@
 //!         ══ frames ══►              of the agreed version
 //! ```
 //!
-//! Peers and clients use the same handshake and differ only in their hello. A member sends to a peer on the
-//! connection that it has dialled itself, and receives on the one that the peer has dialled. So each
-//! direction may fail alone, as in real networks, and the end of either connection is evidence about the
-//! peer's process.
+//! Peers and clients use the same handshake and differ only in their hello. Two members have two connections
+//! between them: each member sends on the one that it dialled, and receives on the other. So one direction
+//! can fail without the other, as in real networks. When either connection ends, the member learns something
+//! about the state of the peer's process.
 //!
-//! **Unknown connections.** A connection must prove that it belongs to the cluster, within a time limit and a
-//! size limit. Otherwise it is refused and counted ([`Counters`]), and uses no further resources. With TLS
-//! ([`Tls`]), both ends give this proof with certificates, and also with a secret if there is one. TLS also
+//! **Unknown connections.** A connection must prove that it belongs to the cluster, within a time limit and a size
+//! limit. Otherwise it is refused and counted ([`Counters`]), and uses no further resources. With TLS ([`Tls`]), both
+//! ends authenticate with certificates, and also with the secret if there is one. TLS also works with a secret alone
+//! ([`SecretTls`]).
 //! works with a secret alone ([`SecretTls`]).
 
 mod authority;
@@ -56,42 +57,42 @@ pub use crate::descriptors::{MarkedDescriptor, OwnedSocket, forks};
 #[error("{0}")]
 pub struct CredentialError(String);
 
-/// The greatest payload of a frame from a peer, in bytes. It may hold a batch of log entries, or of messages
-/// about forwarded commands.
+/// The maximum payload size of a frame from a peer, in bytes. A payload may hold a batch of log entries or a
+/// batch of messages about forwarded commands.
 pub const PEER_PAYLOAD_MAX: usize = 64 << 20;
-/// The greatest payload of a frame from a client, in bytes.
+/// The maximum payload size of a frame from a client, in bytes.
 pub const CLIENT_PAYLOAD_MAX: usize = 8 << 20;
-/// The greatest payload of a frame to a client, in bytes. For clients of earlier releases it is
-/// [`PEER_PAYLOAD_MAX`].
+/// The maximum payload size of a frame sent to a client, in bytes. For clients of earlier releases, the limit
+/// is [`PEER_PAYLOAD_MAX`].
 pub const REPLY_PAYLOAD_MAX: usize = 2 << 30;
-/// The time within which a handshake must be complete.
+/// The time limit for completing a handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The greatest number of handshakes at once.
+/// The maximum number of concurrent handshakes.
 pub const HANDSHAKES_MAX: usize = 256;
 
-/// A frame with a replica's message, between peers.
+/// A frame that carries a replica's message from one peer to another.
 pub const MESSAGE: u8 = 1;
 /// A keep-alive frame, which may carry a grace period ([`ping`]). The receiver of a large frame also sends pings,
 /// because the sender may otherwise get no reply until the whole frame has arrived.
 pub const PING: u8 = 2;
 /// A frame with the members that a peer knows ([`KnownMember`]).
 pub const ADDRESS_BOOK: u8 = 3;
-/// A frame with a part of a large frame. The payloads of all parts together are the large frame. Other frames
-/// may come between them.
+/// A frame that carries one part of a large frame. The receiver concatenates the payloads of the parts to
+/// rebuild the large frame. Other frames may arrive between the parts.
 const PART: u8 = 4;
-/// A frame between peers with the quota in force at the start of the sender's log. Used from protocol version 5 on.
+/// A frame that tells a peer which quota applied at the start of the sender's log. Added in protocol version 5.
 pub const INITIAL_QUOTA: u8 = 5;
 
-/// The interval at which the end that has dialled sends a ping.
+/// How often the dialling end sends a ping.
 pub const PING_EVERY: Duration = Duration::from_secs(5);
 /// The interval at which the receiver of a large frame sends a ping.
 pub const PROGRESS_EVERY: Duration = Duration::from_millis(50);
-/// The time without any received byte after which a connection counts as lost.
+/// A connection counts as lost if it receives no bytes for this long.
 pub const SILENCE_MAX: Duration = Duration::from_secs(20);
 
-/// Writes a ping. `grace` is the time that clients need to reconnect after their connection has ended. From a client,
-/// it requests that time. From a member to a client, it grants the time. From a member to the leader, it asks the
-/// leader to wait that long if the member dies. Releases before 0.4.0 neither send nor read `grace`.
+/// Writes a ping. `grace` is the time that clients need to reconnect after losing their connection. A client
+/// sends it to request that time, and a member sends it back to grant the time. A member also sends it to ask
+/// the leader to wait that long if the member dies. Releases before 0.4.0 neither send nor read `grace`.
 pub fn ping(version: u16, grace: Option<Duration>, out: &mut Vec<u8>) {
     frame::write_in(version, PING, 0, out, |payload| grace.iter().for_each(|grace| grace.encode(payload)));
 }

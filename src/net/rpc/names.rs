@@ -1,8 +1,8 @@
 //! Reads the owner and other fields of X.509 certificates.
 //!
-//! Subject alternative names distinguish members from clients, but they are never used as a user name. A
-//! client whose certificate has no common name has the empty user name. Its permissions and leases are stored
-//! under that name, so deriving a name from the alternative names would make it lose them.
+//! Subject alternative names distinguish members from clients, but they are never used as a user name. If a
+//! client's certificate has no common name, its user name is empty, and its permissions and leases are stored
+//! under the empty name. The client would lose them if we derived a name from the alternative names.
 
 use rustls::client::verify_server_name;
 use rustls::pki_types::pem::PemObject;
@@ -14,7 +14,7 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate, 
 
 /// The organization field of the certificates that [`Authority`](super::Authority) issues.
 pub(super) const ORGANIZATION: &str = "Coterie";
-/// The common name of that authority's own certificate.
+/// The common name in the root certificate of an [`Authority`](super::Authority).
 pub(super) const AUTHORITY: &str = "Coterie authority";
 
 /// The expiry of the certificates that this package issues, in seconds since 1970: the year 4096.
@@ -25,8 +25,8 @@ const FAR_FUTURE: i64 = 67_090_118_400;
 pub enum CertificateOwner {
     /// The common name. It is empty for all certificates that earlier releases have issued.
     Named(String),
-    /// For a certificate without a common name, its encoded subject and alternative names. For a certificate that
-    /// cannot be parsed, all of its bytes.
+    /// The encoded subject and alternative names of a certificate that has no common name. If the certificate
+    /// cannot be parsed, this holds the whole certificate.
     Unnamed(Vec<u8>),
 }
 
@@ -47,7 +47,7 @@ impl PresentedCertificate {
         Self { owner: owner_of(&leaf), leaf, intermediates: chain.collect(), verified_at: UnixTime::now() }
     }
 
-    /// Returns the common name, which is the client's user name for roles; empty if there is none.
+    /// Returns the common name, or an empty string if there is none. Roles use it as the client's user name.
     pub fn name(&self) -> &str {
         match &self.owner {
             CertificateOwner::Named(name) => name,
@@ -87,12 +87,12 @@ impl CertificateSummary {
     }
 }
 
-/// Returns the host of `host:port`, as a certificate names it: an IPv6 address has no brackets there.
+/// Returns the host part of `host:port`. Strips the brackets from an IPv6 address, as certificates have none.
 pub(super) fn host_of(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host).trim_start_matches('[').trim_end_matches(']')
 }
 
-/// Returns whom a certificate was issued to (RFC 5280, section 4.1).
+/// Returns the identity that a certificate was issued to (RFC 5280, section 4.1).
 pub(super) fn owner_of(der: &[u8]) -> CertificateOwner {
     // The verifier may accept certificates that this parser rejects. Use the whole certificate as the owner, so that
     // two such certificates never share an owner.
@@ -112,7 +112,7 @@ pub(super) fn owner_of(der: &[u8]) -> CertificateOwner {
     }
 }
 
-/// Returns whether a certificate is of version 1 of X.509.
+/// Returns whether this is an X.509 version 1 certificate.
 pub(super) fn is_version_1(der: &[u8]) -> bool {
     parse(der).is_some_and(|certificate| certificate.version() == X509Version::V1)
 }
@@ -143,8 +143,8 @@ pub(super) fn parse_list(der: &[u8]) -> Option<CertificateRevocationList<'_>> {
 }
 
 /// Returns a distinguished name without its DER tag and length, which is how rustls stores the names of
-/// authorities. Returns `None` if a component of the name is malformed. The parser silently drops that component
-/// and all later ones, and the truncated name could be someone else's.
+/// authorities. Returns `None` if a component of the name is malformed, because the parser would silently
+/// drop that component and all later ones. The truncated name could then match someone else's.
 pub(super) fn encoded<'a>(name: &X509Name<'a>) -> Option<&'a [u8]> {
     Any::from_der(name.as_raw()).ok().map(|(_, sequence)| sequence.data)
 }

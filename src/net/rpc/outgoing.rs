@@ -1,8 +1,8 @@
-//! The queue of the bytes that wait to be sent on a connection.
+//! The send queue of a connection.
 //!
-//! Small messages overtake large ones. A client's commands keep their order, but its reads and lease renewals overtake
-//! them. Log entries keep their order, but heartbeats and votes overtake them. A large message is sent in parts if the
-//! other end has said in the handshake that it can read parts. Releases before 0.3.0 receive large messages whole.
+//! Small messages overtake large ones. A client's commands stay in order, but read requests and lease renewals
+//! overtake them. Log entries stay in order, but heartbeats and votes overtake them. A large message is sent in parts
+//! if the other end announced support for parts in the handshake. Releases before 0.3.0 receive large messages whole.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -45,9 +45,9 @@ struct OutgoingQueue {
     closed: bool,
 }
 
-/// The greatest capacity of a buffer that is reused, in bytes.
+/// A buffer is reused only if its capacity is at most this many bytes.
 const KEPT_MAX: usize = 4 << 20;
-/// A block of bulk data takes further messages until it holds this many bytes.
+/// Bulk messages are appended to a block until it holds this many bytes.
 const BLOCK_BYTES: usize = 64 << 10;
 /// The size of the parts of a large block, in bytes.
 const PART_BYTES: usize = 16 << 10;
@@ -148,20 +148,20 @@ impl OutgoingBytes {
         }
     }
 
-    /// Moves the bytes to send next to `into`, which must be empty: urgent messages, and then a block of bulk
-    /// data or the next part of `large`. Returns whether the queue is closed.
+    /// Fills `into`, which must be empty, with the next bytes to send. Urgent messages come first, followed
+    /// by a block of bulk data or the next part of `large`. Returns whether the queue is closed.
     fn take(&self, into: &mut Vec<u8>, parts: Option<u16>, large: &mut LargeBlock) -> bool {
         let mut queue = locked(&self.queue);
         std::mem::swap(&mut queue.urgent, into);
-        // Add no bulk block if there are many urgent bytes to send. Also wait until all parts of `large` are sent,
-        // so that bulk messages keep their order.
+        // Skip bulk data if there are many urgent bytes to send. Also skip it while `large` has unsent parts,
+        // so that bulk messages stay in order.
         if into.len() < BLOCK_BYTES
             && large.is_sent()
             && let Some(mut block) = queue.bulk.pop_front()
         {
             queue.bulk_bytes -= block.len();
-            // Split a block only if its last message is larger than `PART_BYTES`. Exceeding `BLOCK_BYTES` by that
-            // much implies it, because no message is added to a block that has reached `BLOCK_BYTES`.
+            // Split a block only if its last message is larger than `PART_BYTES`. A block accepts no more messages
+            // once it reaches `BLOCK_BYTES`, so any excess over `BLOCK_BYTES` belongs to the last message.
             if parts.is_some() && block.len() >= BLOCK_BYTES + PART_BYTES {
                 *large = LargeBlock { block, sent: 0 };
             } else {
@@ -177,7 +177,7 @@ impl OutgoingBytes {
         queue.large_bytes = (large.block.len() - large.sent).saturating_sub(PART_BYTES);
         let closed = queue.closed;
         drop(queue);
-        // The part is copied and checksummed outside the lock, so that `push` does not wait for that.
+        // Copy and checksum the part outside the lock, so that `push` is not blocked meanwhile.
         if let Some(version) = parts.filter(|_| !large.is_sent()) {
             large.write_part(version, into);
         }
@@ -190,7 +190,7 @@ impl OutgoingBytes {
     }
 }
 
-/// Whole messages. The last one may end with shared bytes.
+/// A sequence of whole messages. The last one may end with `tail`, which other queues may share.
 #[derive(Debug, Default)]
 struct BulkBlock {
     bytes: Vec<u8>,

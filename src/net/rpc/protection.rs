@@ -1,9 +1,9 @@
 //! The dialling end's choice between plain text, TLS with certificates, and TLS with a shared secret.
 //!
 //! A client may try TLS and then fall back to plain text, so that the same `connect` call still reaches
-//! members of earlier releases that run with `insecure=True`. The proofs do not cover the dialled address. So
-//! on a plain connection, an attacker can relay the proof of any member that accepts plain text and has the
-//! same secret and cluster name.
+//! members of earlier releases that run with `insecure=True`. The handshake proofs do not cover the dialled
+//! address. So on a plain connection, an attacker can pose as a member by relaying another member's proof.
+//! Any member that accepts plain text and has the same secret and cluster name will do.
 
 use std::io::ErrorKind;
 use std::net::IpAddr;
@@ -16,11 +16,11 @@ use super::{HandshakeError, HandshakeRefusal, NetworkStream, Secret, Tls, prepar
 /// How a connection is protected.
 #[derive(Clone, Copy, Debug)]
 pub enum Protection<'a> {
-    /// Plain text, perhaps with a proof of a secret.
+    /// Plain text, optionally authenticated by a secret.
     Plain(Option<&'a Secret>),
-    /// TLS with certificates at both ends, perhaps with a proof of a secret.
+    /// TLS with certificates at both ends. Optionally, both ends also prove that they know a secret.
     Certificates(&'a Tls, Option<&'a Secret>),
-    /// TLS with a proof of a secret that is bound to the session.
+    /// TLS authenticated by a secret. The proof of the secret is bound to the TLS session.
     Secret(&'a Secret),
 }
 
@@ -44,7 +44,7 @@ impl<'a> Protection<'a> {
         }
     }
 
-    /// Connects to an address. The handshake of [`dial_in`](super::dial_in) must follow.
+    /// Connects to an address. The caller must then run the handshake with [`dial_in`](super::dial_in).
     pub async fn connect(self, address: &str) -> Result<NetworkStream, HandshakeError> {
         let stream = TcpStream::connect(address).await?;
         prepare(&stream)?;
@@ -55,7 +55,7 @@ impl<'a> Protection<'a> {
         }
     }
 
-    /// Calls `dial` with this protection and, if the other end does not offer it, with `fallback`.
+    /// Calls `dial` with this protection. If the other end does not support it, retries with `fallback`.
     pub async fn dial_or<T, F: Future<Output = Result<T, HandshakeError>>>(
         self,
         fallback: Option<Self>,
@@ -74,7 +74,7 @@ impl<'a> Protection<'a> {
         }
     }
 
-    /// Calls `dial` with the current secret and, while the other end refuses, with each `also-accept` secret.
+    /// Calls `dial` with the current secret. If it is refused, tries each `also-accept` secret in turn.
     async fn with_each_secret<T, F: Future<Output = Result<T, HandshakeError>>>(
         self,
         dial: &impl Fn(Self, Option<Secret>) -> F,

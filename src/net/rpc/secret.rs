@@ -1,7 +1,7 @@
-//! Shared secrets, and proofs that an end knows a secret without sending it.
+//! Shared secrets, and proofs that let one end show that it knows a secret without sending it.
 //!
-//! Named secrets are derived from the cluster's secret instead of being kept in the store. A client can then
-//! authenticate even when there is no quorum, which `coterie doctor` needs.
+//! Per-user secrets (*named secrets*) are derived from the cluster's secret instead of being kept in the
+//! store. A client can therefore authenticate even without a quorum. `coterie doctor` relies on this.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -14,20 +14,20 @@ use ring::rand::{SecureRandom, SystemRandom};
 use super::{ConnectionParty, CredentialError};
 use crate::system::locked;
 
-/// The secret that the members and clients of a cluster share, or one user's named secret, which members
-/// derive from the cluster's secret and the user's name.
+/// Either the cluster's secret, which its members and clients share, or one user's named secret. Members
+/// derive a named secret from the cluster's secret and the user's name.
 #[derive(Clone)]
 pub struct Secret {
     key: hmac::Key,
     user: Option<String>,
     /// Further secrets that are accepted while the cluster's secret is being rotated.
     others: Vec<Self>,
-    /// The path of the secret's file, which is read again for each connection, and the last valid secret read from it.
+    /// The path of the secret's file and the last valid secret read from it. The file is reread for each connection.
     file: Option<Arc<(PathBuf, Mutex<Self>)>>,
 }
 
-/// The marker before each further secret in a file. A line break alone would not do: a secret may have
-/// several lines.
+/// The marker that precedes each additional secret in a file. A line break alone cannot separate secrets,
+/// because a secret may span several lines.
 const ALSO: &[u8] = b"\nalso-accept:";
 
 /// The prefix of a named secret, which has the form `coterie-user:NAME:DIGITS`. A client with such a secret also puts
@@ -47,10 +47,10 @@ impl Secret {
         Self { key: hmac::Key::new(hmac::HMAC_SHA256, bytes), user, others: Vec::new(), file: None }
     }
 
-    /// The least length of a secret, in bytes.
+    /// The minimum length of a secret, in bytes.
     pub const BYTES_MIN: usize = 16;
 
-    /// Reads a file with a secret, and perhaps further lines `also-accept: SECRET`.
+    /// Reads a file that contains a secret, optionally followed by `also-accept: SECRET` lines.
     pub fn from_file(path: &Path) -> Result<Self, CredentialError> {
         let secret = Self::read(path)?;
         // Keep the path for reloading only if it is a regular file, because a pipe can be read only once.
@@ -97,7 +97,7 @@ impl Secret {
         let (mut rest, mut secrets) = (Some(&contents[..]), Vec::new());
         while let Some(text) = rest {
             let end = text.windows(ALSO.len()).position(|window| window == ALSO);
-            // Editors and `echo` end a file with a line break.
+            // Trim whitespace, because editors and `echo` add a trailing newline.
             let bytes = text[..end.unwrap_or(text.len())].trim_ascii();
             if bytes.len() < Self::BYTES_MIN {
                 return Err(file_error(&format!("a secret must have at least {} bytes", Self::BYTES_MIN)));
@@ -127,8 +127,8 @@ impl Secret {
         Bytes::copy_from_slice(hmac::sign(&self.key, &message(part, transcript)).as_ref())
     }
 
-    /// Returns whether the other end's proof is valid. Takes the same time for every proof, so that it
-    /// reveals nothing.
+    /// Returns whether the other end's proof is valid. The check runs in constant time, so its timing reveals
+    /// nothing to an attacker.
     pub(super) fn verify(&self, part: &str, transcript: &[&[u8]], proof: &[u8]) -> bool {
         hmac::verify(&self.key, &message(part, transcript), proof).is_ok()
     }
@@ -149,7 +149,7 @@ pub(crate) fn hexadecimal(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat()
 }
 
-/// Returns random bytes from the operating system, which are fit for secrets.
+/// Returns cryptographically secure random bytes from the operating system.
 pub fn random_bytes<const N: usize>() -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     SystemRandom::new().fill(&mut bytes).map_err(|_| io::Error::other("the system gives no random bytes"))?;

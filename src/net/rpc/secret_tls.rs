@@ -1,12 +1,12 @@
-//! TLS 1.3 for ends that share only a secret.
+//! TLS 1.3 for connections whose two ends share a secret but have no certificates.
 //!
 //! The accepting end presents a throwaway certificate, and the dialling end accepts any certificate, so TLS alone
 //! authenticates nobody. Authentication comes from the proofs of the secret, which cover the session's exporter value
 //! (`tls-exporter`, RFC 9266). A decrypting relay has a separate session with each end. The two exporter values differ,
 //! so neither end accepts the other's proof.
 //!
-//! TLS with a pre-shared key is not used, because it would need the user's name before the handshake, to
-//! derive a named secret. Each session has one exchange of proofs, and sessions are never resumed.
+//! We do not use TLS with a pre-shared key: the member would have to know the user's name before the handshake
+//! in order to derive the named secret. Each session exchanges proofs once, and sessions are never resumed.
 
 use std::io;
 use std::sync::Arc;
@@ -25,17 +25,17 @@ use super::{HandshakeError, NetworkStream, Secret, Tls};
 
 /// The application protocol (ALPN) that distinguishes these connections from those that use certificates.
 const PROTOCOL: &[u8] = b"coterie-secret";
-/// The label of the exporter value (RFC 9266, section 2). Its context is empty, and it has 32 bytes.
+/// The label for the exporter value (RFC 9266, section 2). The value is 32 bytes long and uses an empty context.
 const LABEL: &[u8] = b"EXPORTER-Channel-Binding";
-/// The first byte that a client of TLS sends: the type of a handshake record (RFC 8446, section 5.1).
+/// The first byte that a TLS client sends: the record type for a handshake (RFC 8446, section 5.1).
 const TLS_HANDSHAKE: u8 = 22;
 
 /// A member's configuration for TLS connections that are authenticated by a secret alone.
 #[derive(Clone, Debug)]
 pub struct SecretTls {
-    /// The secret that these connections must prove.
+    /// The secret that authenticates these connections.
     pub secret: Secret,
-    /// Whether the member neither accepts nor dials any other kind of connection.
+    /// Whether the member uses only this kind of connection, both when it accepts and when it dials.
     pub is_required: bool,
     server: Arc<ServerConfig>,
 }
@@ -53,8 +53,8 @@ impl SecretTls {
         Ok(Self { secret, is_required, server: Arc::new(server) })
     }
 
-    /// Performs the TLS handshake that the dialling end asks for, if any. `tls` has the member's
-    /// certificates.
+    /// Performs the server side of the TLS handshake, if the dialling end starts one. `tls` holds the
+    /// member's certificates.
     pub async fn accept(&self, stream: TcpStream, tls: Option<&Tls>) -> io::Result<NetworkStream> {
         if !self.is_required && tls.is_none() {
             let mut first = [0];
@@ -73,7 +73,7 @@ impl SecretTls {
     }
 }
 
-/// Performs the TLS handshake of the end that has dialled.
+/// Performs the client side of the TLS handshake.
 pub(super) async fn connect(stream: TcpStream) -> Result<NetworkStream, HandshakeError> {
     let client = builder(ClientConfig::builder_with_provider);
     let verifier = Arc::new(AnyCertificate(client.crypto_provider().signature_verification_algorithms));

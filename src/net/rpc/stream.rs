@@ -35,7 +35,7 @@ pub type Receiving = Box<dyn AsyncRead + Send + Unpin>;
 /// The sending half of a connection.
 pub type Sending = Box<dyn AsyncWrite + Send + Unpin>;
 
-/// The time for which sent bytes may stay unacknowledged before TCP gives up the connection.
+/// How long sent bytes may stay unacknowledged before TCP drops the connection.
 #[cfg(target_os = "linux")]
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(5);
 /// The maximum number of unsent bytes that the kernel buffers for a connection. The rest wait in this process, where
@@ -43,8 +43,8 @@ const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(5);
 #[cfg(target_os = "linux")]
 const UNSENT_MAX: u32 = 64 << 10;
 
-/// Sets the options of a new connection: bytes are sent without delay, the kernel queues few of them, and the
-/// loss of the other machine is detected.
+/// Sets the socket options of a new connection. They make the kernel send bytes without delay, keep its send
+/// queue short, and detect when the other machine is gone.
 pub fn prepare(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     #[cfg(target_os = "linux")]
@@ -156,7 +156,7 @@ impl StreamEnd {
         }
     }
 
-    /// Counts the end of a connection, if the other end is at fault.
+    /// Increments the matching error counter if the connection ended through the other end's fault.
     pub fn count(&self, counters: &Counters) {
         match self {
             Self::Bad(_) | Self::Malformed(_) => Counters::count(&counters.bad_frames),
@@ -180,7 +180,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// Returns the next frame, if it was received completely.
     pub fn take(&mut self) -> Result<Option<Frame>, BadFrame> {
         loop {
-            // Return frames reassembled from parts first, because they were sent before the rest of the buffer.
+            // Check `parts` first: a frame reassembled there was sent before anything that is still in `buffer`.
             // `frame::take` also checks their length against the limit, which bounds the size of `parts`.
             let whole = frame::take(&mut self.parts, self.payload_max)?;
             let taken =
@@ -195,7 +195,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         }
     }
 
-    /// Returns true if a large frame is arriving, but at most once in [`PROGRESS_EVERY`]. Call it after
+    /// Returns true if a large frame is arriving, but at most once per [`PROGRESS_EVERY`]. Call this after
     /// [`FrameReader::fill`].
     pub fn makes_progress(&mut self) -> bool {
         let arrived = self.buffer.len() + self.parts.len();
@@ -207,10 +207,10 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         reports
     }
 
-    /// Waits for more bytes, at most for `silence_max`.
+    /// Waits up to `silence_max` for more bytes.
     pub async fn fill(&mut self, silence_max: Duration, counters: &Counters) -> Result<(), StreamEnd> {
-        // Reserve more room when little is left, or reads would become tiny. The frames that `take` has returned
-        // still share the buffer's memory, so their space cannot be reused.
+        // Grow the buffer when it is nearly full; otherwise each read would return only a few bytes. The
+        // frames that `take` has returned still share the buffer's memory, so their space cannot be reused.
         if self.buffer.capacity() - self.buffer.len() < READ_MIN / 4 {
             self.buffer.reserve(READ_MIN);
         }

@@ -35,8 +35,8 @@ pub enum Pem {
     Bytes(Vec<u8>),
 }
 
-/// The certificates of this end, and the authority that it trusts, with its revocation lists. Their files are
-/// read again for each new connection, so that they can be replaced without a restart.
+/// This end's certificates, the authority that it trusts, and that authority's revocation lists. The files
+/// are reread for each new connection, so they can be replaced without a restart.
 #[derive(Clone)]
 pub struct Tls {
     sources: Arc<[PemSource; 3]>,
@@ -65,9 +65,9 @@ const VERSION_1: &str =
     "is of X.509 version 1: issue it with extensions, such as subjectAltName, which make it version 3";
 
 impl Tls {
-    /// Creates the configuration from this end's certificate (with the intermediate certificates up to its
-    /// authority), its private key, and the authority that must have signed the certificates of the other
-    /// ends.
+    /// Creates the configuration. `certificate` holds this end's certificate and any intermediate
+    /// certificates up to its authority, and `key` holds its private key. The other end of each connection
+    /// must present a certificate signed by `authority`.
     pub fn new(certificate: &Pem, key: &Pem, authority: &Pem) -> Result<Self, CredentialError> {
         let sources = [("the certificate", certificate), (KEY, key), ("the authority", authority)];
         let mut sources = sources.map(|(what, pem)| PemSource { what, pem: pem.clone() });
@@ -81,25 +81,25 @@ impl Tls {
         Ok(Self { sources: Arc::new(sources), loaded: Arc::new(Mutex::new(loaded)) })
     }
 
-    /// Returns whom this end's certificate was issued to.
+    /// Returns the identity that this end's certificate was issued to.
     pub fn owner(&self) -> CertificateOwner {
         self.loaded().owner.clone()
     }
 
-    /// Returns a number that grows whenever changed files are loaded.
+    /// Returns a counter that increases each time the files are reloaded with new contents.
     pub fn generation(&self) -> u64 {
         self.loaded().generation
     }
 
-    /// Returns an error if this end's certificate is for servers only, so that it cannot dial.
+    /// Returns an error if this end cannot dial because its certificate is valid only for servers.
     pub fn check_dialling(&self) -> Result<(), CredentialError> {
         self.loaded().dialling.clone()
     }
 
-    /// Returns whether the revocation lists name the certificate of an open connection, or one in its chain.
+    /// Returns whether an open connection's certificate, or any certificate in its chain, has been revoked.
     pub fn is_revoked(&self, certificate: &PresentedCertificate) -> bool {
         let PresentedCertificate { leaf, intermediates, verified_at, .. } = certificate;
-        // Verify the certificate as of the time of the handshake, because an expiry since then would hide a revocation.
+        // Verify as of the handshake. If the certificate has expired since then, that error would hide a revocation.
         let verified = self.loaded().verifier.verify_client_cert(leaf, intermediates, *verified_at);
         matches!(verified, Err(rustls::Error::InvalidCertificate(CertificateError::Revoked)))
     }
@@ -108,8 +108,8 @@ impl Tls {
         locked(&self.loaded)
     }
 
-    /// Loads the files if they have changed, and returns whether they have. After an error, such as a new certificate
-    /// whose key is not there yet, the previously loaded files stay in use.
+    /// Reloads the files if they have changed, and returns whether they had. On an error, the previously loaded
+    /// files stay in use. That happens, for example, if a new certificate is in place but its key is not yet.
     pub fn reload(&self) -> Result<bool, CredentialError> {
         let contents = Self::read(&self.sources)?;
         let mut loaded = self.loaded();
@@ -175,9 +175,9 @@ impl Tls {
         Ok(LoadedTls { contents, client, server, verifier, owner, dialling, generation: 0 })
     }
 
-    /// Performs the TLS handshake of the end that has dialled. The other end's certificate must be valid for
-    /// the dialled host. A failure of TLS itself gives [`io::ErrorKind::PermissionDenied`], because another
-    /// attempt would fail as well; errors of the network are returned as they are.
+    /// Performs the client side of the TLS handshake. The other end's certificate must be valid for the
+    /// dialled host. TLS errors are returned as [`io::ErrorKind::PermissionDenied`], because a retry would
+    /// fail in the same way. Network errors are returned unchanged.
     pub(super) async fn connect(&self, address: &str, stream: TcpStream) -> io::Result<NetworkStream> {
         let host = names::host_of(address);
         let refused = |why: String| io::Error::new(io::ErrorKind::PermissionDenied, CredentialError(why));
@@ -191,7 +191,7 @@ impl Tls {
         }
     }
 
-    /// Performs the TLS handshake of the end that was dialled.
+    /// Performs the server side of the TLS handshake.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<NetworkStream> {
         Ok(NetworkStream::Tls(Box::new(TlsAcceptor::from(self.server()).accept(stream).await?.into())))
     }
@@ -258,7 +258,7 @@ impl PemSource {
             named.map(|root| &*root.subject_public_key_info).collect::<BTreeSet<_>>().len() > 1
         };
         let label = b"BEGIN X509 CRL";
-        // DER begins with these bytes, which do not occur in ASCII text.
+        // Detect DER data by its first two bytes, a pair that never occurs in ASCII text.
         let why = if bytes.windows(2).any(|pair| matches!(pair, [0x30, 0x81..=0x83])) {
             "has binary data: convert a revocation list to PEM with `openssl crl -inform DER`"
         } else if bytes.windows(label.len()).filter(|window| window == label).count() > lists.len() {
@@ -317,7 +317,7 @@ fn separated(mut pem: Vec<u8>) -> Vec<u8> {
     pem
 }
 
-/// Describes an I/O error, with a remedy if one end has refused the other's certificate.
+/// Describes an I/O error. Suggests a fix if one end has refused the other's certificate.
 pub(super) fn explained(error: &io::Error) -> String {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(rustls::Error::InvalidCertificate(why)) => format!("the other end's certificate {}", defect(why)),

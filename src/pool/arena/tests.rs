@@ -9,7 +9,7 @@ use super::*;
 
 const GRANULES: usize = 96;
 
-/// Returns one arena as the pool and each worker see it, the pool first.
+/// Creates an arena and opens it once for each party: first the pool, then each worker.
 fn parties(granules: usize, workers: usize) -> Vec<Arc<Arena>> {
     let memory = Arc::new(PoolMemory::shared(workers, granules * GRANULE).expect("memory"));
     let parties = [ArenaParty::Pool].into_iter().chain((0..workers).map(ArenaParty::Worker));
@@ -21,8 +21,8 @@ fn bytes(extent: &OwnedExtent, length: usize) -> &[u8] {
     unsafe { std::slice::from_raw_parts(extent.base().as_ptr(), length) }
 }
 
-/// Returns the offsets that a test checks: one in each granule, and the last one. These are enough, because a
-/// party with an overlapping extent writes its own mark there.
+/// Returns the offsets that a test checks: one in each granule, plus the last byte. This is enough to detect
+/// an overlap, because the other extent's owner would write its own mark at one of these offsets.
 fn samples(length: usize) -> impl Iterator<Item = usize> {
     (0..length).step_by(GRANULE).chain([length - 1])
 }
@@ -161,8 +161,8 @@ fn an_extent_that_was_in_use_at_a_fork_is_never_reused() {
 }
 
 proptest! {
-    /// Parties claim, send, take over and drop extents in any order, and workers die: bytes stay as they were
-    /// written, and in the end everything is free.
+    /// Parties claim, send, take over and drop extents in any order, and workers die at random. The contents
+    /// of an extent must never change, and all memory must be free at the end.
     #[test]
     fn extents_never_leak_or_overlap(seed in any::<u64>()) {
         let workers = 3;

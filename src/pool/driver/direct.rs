@@ -1,5 +1,5 @@
-//! Delivers the result of an observed call directly to a thread that waits for it. This saves two wake-ups: one of the
-//! dispatcher and one of the waiting thread.
+//! Delivers a call's result directly to a thread that waits for it, for jobs that normally notify the host of
+//! results. This saves two wake-ups: one for the dispatcher and one for the waiting thread.
 //!
 //! The result stays in its job's store until the thread has accepted a copy. So if the thread is interrupted,
 //! the host still gets the result in the usual way.
@@ -11,8 +11,8 @@ use crate::message::{BodyKind, split};
 use crate::scheduler::JobId;
 use crate::store::ResultRun;
 
-/// A thread's wait for the only unfinished call of a job. Dropping this value notifies the host of the result, unless
-/// the result was removed.
+/// Represents a thread that is waiting for a job's only unfinished call. Dropping this value notifies the
+/// host of the result, unless the result was removed.
 pub struct DirectWait<'a> {
     pool: &'a Pool,
     job: JobId,

@@ -1,4 +1,4 @@
-//! The jobs of a pool: their items enter, wait for room, finish or are dropped, and their results are fetched.
+//! Job handling: adding items, making them wait for room, finishing or dropping them, and fetching their results.
 
 use super::direct::is_plain;
 use super::{LockedPool, Pool, PoolNotice, PoolState};
@@ -18,8 +18,8 @@ pub(super) struct JobState {
     /// Whether the host has been notified of results since its last fetch. This prevents repeated notices.
     /// `None` if the host does not observe the job.
     is_notified: Option<bool>,
-    /// The call for which a thread waits directly. The host is not told of its result if that is a plain
-    /// value.
+    /// The call that a thread is waiting for directly (see `direct.rs`). If the call's result is a plain
+    /// value, the host is not notified of it.
     pub(super) awaited: Option<u64>,
     backlog: Backlog,
 }
@@ -90,8 +90,8 @@ impl Pool {
         first
     }
 
-    /// Adds an item that no worker will run, and returns its index. This is either an item that cannot be encoded,
-    /// which comes with its `outcome`, or a single call that was withdrawn while it waited for room.
+    /// Adds an item that no worker will run, and returns its index. Either the item could not be encoded, and
+    /// `outcome` holds its result, or it is a single call that was withdrawn while it waited for room.
     pub fn offer_finished(&self, job: JobId, outcome: Option<(BodyKind, &[u8])>) -> u64 {
         let mut core = self.lock();
         let Some(items) = core.rings.items.get_mut(&job) else {
@@ -110,7 +110,7 @@ impl Pool {
         index
     }
 
-    /// Releases the objects in messages offered to a sealed or dropped job. Returns 0 in place of an index.
+    /// Rejects messages offered to a sealed or dropped job, and releases their objects. Returns 0 as a dummy index.
     fn refuse(&self, core: &mut LockedPool, messages: &[u8]) -> u64 {
         core.discard(messages);
         self.wake_waiters(core);
@@ -122,13 +122,13 @@ impl Pool {
         self.lock().scheduler.keep_together(job);
     }
 
-    /// Returns whether more items must be offered before a worker can get a whole chunk of the job.
+    /// Returns whether the job needs more items before every worker can get a whole chunk.
     pub fn lacks_chunks(&self, job: JobId) -> bool {
         self.lock().scheduler.lacks_chunks(job)
     }
 
     /// Registers a single call. Returns `None` if it may be encoded and offered at once. Otherwise returns
-    /// its index, and the call must wait until the host is told of [`PoolNotice::Room`].
+    /// its index, and the call must wait until the host receives [`PoolNotice::Room`].
     pub fn enter(&self, job: JobId) -> Option<u64> {
         let mut core = self.lock();
         // This check is stricter than `has_room`. The caller may be an event loop, so it encodes the call only when
@@ -148,8 +148,8 @@ impl Pool {
         !core.backlogged.contains(&job) && core.has_room(job)
     }
 
-    /// Registers that a job's remaining items must wait until the host is told of [`PoolNotice::Room`]. Returns their
-    /// position in the order in which offers enter the pool.
+    /// Records that a job's remaining items must wait until the host receives [`PoolNotice::Room`]. Returns
+    /// their position in the order in which offers enter the pool.
     pub fn wait_for_room(&self, job: JobId) -> Option<u64> {
         let mut core = self.lock();
         let count = core.rings.items.get(&job)?.count();
@@ -158,8 +158,8 @@ impl Pool {
         Some(position)
     }
 
-    /// Returns the number of items in the job if its next waiting offer may enter the pool, and `None` otherwise. Call
-    /// this after the host was told of [`PoolNotice::Room`].
+    /// If the job's next waiting offer may enter the pool, returns the job's current item count. Otherwise
+    /// returns `None`. Call this after the host has received [`PoolNotice::Room`].
     pub fn next_waiting(&self, job: JobId) -> Option<u64> {
         let mut core = self.lock();
         let has_room = core.has_room(job);
@@ -168,7 +168,7 @@ impl Pool {
         (is_next && has_room).then(|| core.rings.items.get(&job).map(PendingItems::count))?
     }
 
-    /// Records that a map no longer waits for room, because all of its items have entered the pool.
+    /// Records that a `map` job is no longer waiting for room, because all of its items have entered the pool.
     pub fn served(&self, job: JobId) {
         self.lock().update_backlog(job, Backlog::served);
     }
@@ -202,7 +202,7 @@ impl Pool {
     pub fn turn(&self, job: JobId) -> Option<(Vec<ResultRun>, bool, u64)> {
         let mut core = self.pumped();
         let runs = core.jobs.get_mut(&job)?.fetch(None);
-        // `window` items keep all workers busy. Ask for twice that, so that they have work while the caller decodes.
+        // It takes `window` items to keep all workers busy. Double that, so they have work while the caller decodes.
         let wanted = (2 * core.scheduler.window(job)).saturating_sub(core.scheduler.unfinished(job));
         Some((runs, core.is_over(job), wanted))
     }
@@ -213,17 +213,17 @@ impl Pool {
         let core = self.lock();
         let Some(state) = core.jobs.get(&job) else { return 0 };
         let there = core.rings.items.get(&job).map_or(0, PendingItems::count);
-        // Results that were not fetched count as well, so a slow reader slows the input down.
+        // Include results that have not been fetched yet, so that a slow consumer throttles the input.
         core.scheduler.window(job).min(most).saturating_sub(there - state.results.fetched)
     }
 
-    /// Drops the job. No further item or chunk is begun, and the results of running ones are discarded.
+    /// Drops the job. No new item or chunk is started, and the results of running ones are discarded.
     pub fn cancel(&self, job: JobId) {
         let core = &mut *self.lock();
         // Take the items back from the rings before the job is dropped, or workers would still run them.
         core.scheduler.cancel(job, &mut core.rings);
         match core.jobs.get_mut(&job).filter(|_| core.scheduler.runs_chunk(job)) {
-            // A running chunk still needs its items, so the job is dropped only once it is over.
+            // A running chunk still needs its items, so keep the job until the chunk has finished.
             Some(state) => {
                 (state.sealed, state.abandoned, state.backlog) = (true, true, Backlog::default());
                 core.backlogged.remove(&job);
@@ -233,7 +233,7 @@ impl Pool {
         self.pump(core);
     }
 
-    /// Withdraws a single call that has not been begun. Returns false if it is too late.
+    /// Withdraws a single call that has not started yet. Returns false if it is too late.
     pub fn withdraw(&self, job: JobId, index: u64) -> bool {
         let core = &mut *self.lock();
         let withdrawn = core.scheduler.withdraw(job, index, &mut core.rings);
@@ -250,8 +250,8 @@ impl Pool {
         withdrawn
     }
 
-    /// Returns the job's number of finished items, its total number of items, and whether it is over, so that
-    /// no more results will come. Returns `None` if the job was dropped.
+    /// Returns the job's finished item count, its total item count, and whether it is over (no more results
+    /// will come). Returns `None` if the job was dropped.
     pub fn progress(&self, job: JobId) -> Option<(u64, u64, bool)> {
         let core = self.pumped();
         let count = core.rings.items.get(&job)?.count();
@@ -273,7 +273,7 @@ impl LockedPool {
         }
     }
 
-    /// Updates the backlog after an item was added: a single call no longer waits.
+    /// Called after an item was added. If the item is a single call, removes it from the job's backlog.
     fn entered(&mut self, job: JobId) {
         if self.jobs.get(&job).is_some_and(|state| state.results.is_single()) {
             self.update_backlog(job, Backlog::entered);
@@ -283,7 +283,7 @@ impl LockedPool {
     fn update_backlog(&mut self, job: JobId, change: fn(&mut Backlog)) {
         let Some(state) = self.jobs.get_mut(&job) else { return };
         change(&mut state.backlog);
-        // `announce_room` iterates over this set in every pump, so it holds only jobs with waiting offers.
+        // Every pump scans `backlogged` (in `announce_room`), so keep only jobs with waiting offers in it.
         if !state.backlog.is_waiting() {
             self.backlogged.remove(&job);
         }
@@ -338,7 +338,7 @@ impl LockedPool {
     /// Returns whether no work is left, or the pool has failed.
     pub(super) fn is_idle(&self) -> bool {
         let is_done = |(&job, state): (_, &JobState)| {
-            // A job of single calls is never sealed, but a closing pool accepts no more calls.
+            // A job of single calls is never sealed, but counts as complete: a closing pool accepts no new calls.
             let is_complete = state.sealed || state.results.is_single();
             is_complete && !state.backlog.is_waiting() && self.scheduler.unfinished(job) == 0
         };
@@ -359,7 +359,7 @@ impl LockedPool {
                 self.notices.push(PoolNotice::Discarded(handles(message)));
             }
         });
-        // A sorted job has nothing to fetch while an earlier result is missing.
+        // If the job returns results in order, there is nothing to fetch while an earlier result is missing.
         if state.results.has(None) && !is_awaited {
             state.notify(job, &mut self.notices);
         }
