@@ -18,7 +18,6 @@
 //! limit. Otherwise it is refused and counted ([`Counters`]), and uses no further resources. With TLS ([`Tls`]), both
 //! ends authenticate with certificates, and also with the secret if there is one. TLS also works with a secret alone
 //! ([`SecretTls`]).
-//! works with a secret alone ([`SecretTls`]).
 
 mod authority;
 mod counters;
