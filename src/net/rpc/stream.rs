@@ -181,7 +181,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     pub fn take(&mut self) -> Result<Option<Frame>, BadFrame> {
         loop {
             // Check `parts` first: a frame reassembled there was sent before anything that is still in `buffer`.
-            // `frame::take` also checks their length against the limit, which bounds the size of `parts`.
+            // `frame::take` also checks that frame's length against the limit, which bounds the size of `parts`.
             let whole = frame::take(&mut self.parts, self.payload_max)?;
             let taken =
                 if whole.is_some() { whole } else { frame::take(&mut self.buffer, self.payload_max)? };
