@@ -53,7 +53,7 @@ class Election(BaseElection[Core, Hold]):
             Seconds to wait; None: no limit.
             Ctrl-C ends the wait, and gives up the place in the queue.
         """
-        # A second campaign would wait forever behind this object's own leadership.
+        # If this object is already the leader, a second campaign would wait forever for it to resign.
         if self._holds.is_held():
             raise RuntimeError(f"this object is already the leader of {shown(self._name)}")
         wait = wait_timeout(timeout)

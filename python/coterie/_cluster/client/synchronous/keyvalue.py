@@ -158,7 +158,7 @@ class KeyValue(Requester[Core]):
         revision = None if revision is None else whole_number("revision", revision)
         entries, bounds = Entries(), range_arguments(prefix, start, end)
         while True:
-            # The core treats a limit of 0 as no limit, so the caller's `limit=0` becomes a count-only request.
+            # To the core, a limit of 0 means no limit. So if the caller passes `limit=0`, request only the count.
             left = 0 if limit is None else limit - len(entries)
             part, more, _, seen = self._core.range(
                 *bounds, left, descending, keys_only, limit == 0, revision, self._wait(timeout)

@@ -43,7 +43,7 @@ class _Lock(BaseLock[Core, Hold]):
     """The methods that `Lock` and `RLock` have in common."""
 
     _owner = staticmethod(owner)
-    # The kind of lock to request, and the value of the lock's key if the client does not use `Labels`.
+    # `_purpose` is the kind of lock to request. `_value` is stored in the lock's key unless the client uses `Labels`.
     _purpose, _value = "lock", b""
     # The acquisition counts of an `RLock`; None if the lock is not reentrant.
     _state: Reentrance[Lock] | None = None
@@ -115,7 +115,7 @@ class _Lock(BaseLock[Core, Hold]):
             self.acquire()
         elif not self.acquire(timeout=self._block_timeout):
             raise timeout_error(self._name, self._block_timeout, self._core.trouble())
-        # Of an `RLock`'s nested blocks, only the outermost one is canceled when the lock is lost.
+        # If an `RLock` is entered several times, losing the lock cancels only the outermost block.
         if self._state is None or self._state.counts.get(owner()) == 1:
             self._scopes.enter(self._acquired())
         return self
@@ -126,13 +126,13 @@ class _Lock(BaseLock[Core, Hold]):
         if self._state is not None and self._state.counts.get(owner()) != 1:  # an inner block of an `RLock`
             self.release()
             return
-        # Read the token first, because after the release `token` may belong to another caller that shares this object.
+        # Save the token now. After the release, `self.token` may belong to another caller that shares this object.
         token, was_cancelled = self.token, self._scopes.leave(kind)
         try:
             self.release()
         except CoterieError as problem:
-            # Prefer the block's own exception to the failed release, unless the block was canceled because
-            # the lock was lost.
+            # If the block raised an exception, propagate that one instead of the release error. But raise the
+            # release error if the block was canceled because the lock was lost.
             if error is None or was_cancelled:
                 raise
             error.add_note(f"releasing the lock failed, too: {problem}")
@@ -325,7 +325,7 @@ class RLock(_Lock):
             If this thread owns the lock and has lost it.
         """
         if owner() in self._state.counts:
-            # Incrementing the count would report success for a lock that another client may hold.
+            # Do not re-enter a lost lock. That would report success although another client may hold the lock.
             if self.lost.is_set():
                 raise lost_error(self._name, self.token)
         elif not super().acquire(blocking, timeout):

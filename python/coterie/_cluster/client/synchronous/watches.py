@@ -63,7 +63,7 @@ class Watch(BaseWatch[WatchCore]):
 
     def __enter__(self) -> Self:
         if self._core.next_revision is None:
-            # Wait for the first revision, so that the watch sees every later change, by any client.
+            # Wait until the watch has a start revision, so that it sees every later change from any client.
             self._core.begun()
         return self
 

@@ -122,8 +122,8 @@ def connect(
     origin = origin_for(Client, url, timeout=timeout, grace=grace, cluster=cluster, secret=secret, tls=tls)
 
     def new_client() -> Client:
-        # An in-memory client cannot leave its process, because another process would get an empty store of its own,
-        # with locks that exclude nobody.
+        # An in-memory client cannot be sent to another process. That process would get its own empty store,
+        # so its locks would not exclude any other process.
         if capabilities_of(origin.url).is_in_memory:
             return Client(origin.url, _open(origin), origin.options["timeout"])
         client = origin.new_client(Client)
@@ -181,7 +181,7 @@ class Client(BaseClient):
         client = cls(origin.url, cast("Core", connection), origin.options["timeout"])
         at_fork(client, Client._leave_parent, connection)
         if is_unpickled:
-            # Reset the client after each event loop, because the jobs in a pool's worker share it and may each run one.
+            # Reset the client when an event loop ends. Jobs in a pool worker share it, and each may run its own loop.
             hook = weakref.WeakMethod(client._hook_loop_end)
             connection.on_open = lambda: (method := hook()) and method()
         return client

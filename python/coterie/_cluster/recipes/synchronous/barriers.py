@@ -53,7 +53,7 @@ class ClusterBarrier(Uncopied):
         end = None if wait is None else time.monotonic() + wait
         follower, arrivals = self._follower, self._arrivals
         with self._beginning:
-            # Start following the barrier on first use, because the constructor cannot wait for the cluster.
+            # Start watching the barrier's keys on first use, because the constructor cannot wait for the cluster.
             if not follower.revision:
                 follower.follow()
         while True:
@@ -61,7 +61,7 @@ class ClusterBarrier(Uncopied):
             me = uuid.uuid4().hex
             arrivals.positions[me] = None
             try:
-                # Wait until the local copy has this arrival. Otherwise the key would seem to have vanished.
+                # Wait until the new key reaches the local copy. Otherwise it would look as if it had been deleted.
                 follower.wait(lease.put_unique(arrivals.key(me), str(arrivals.parties)))
                 if self._is_complete(me, end):
                     return arrivals.positions[me] or 0
@@ -90,7 +90,7 @@ class ClusterBarrier(Uncopied):
                 group, count = arrivals.group(me), len(arrivals.waiting)
             if group and group != tried:
                 tried = group if self._open(group) else []
-            # Leaving and opening both require this participant's key, so only one of them succeeds.
+            # `_leave` and `_open` both require this participant's key to exist, so only one of them can succeed.
             elif end is not None and self._leave(me):
                 raise LockTimeoutError(
                     f"only {count} of {arrivals.parties} parties arrived at the barrier {arrivals.name!r} in time"

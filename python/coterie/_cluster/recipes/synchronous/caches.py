@@ -28,18 +28,18 @@ from coterie.exceptions import CoterieError, LockLostError, QuotaError, RequestE
 _NEIGHBOURS = 2
 # How many keys an eviction reads at once.
 _PAGE = 128
-# Seconds for which a measurement of the store's free space is used.
+# Seconds before the store's free space is measured again.
 _MEASURE_INTERVAL = 1.0
 # How many results a process keeps for itself in an outage.
 _LOCAL_RESULTS = 1024
 # Seconds between two attempts to reach the cluster in an outage.
 _RETRY_INTERVAL = 0.1
-# The suffix that is appended to a computation's marker if the computation ends without a result to share.
+# A marker key shows that a computation is running. This is appended to its value if no result can be shared.
 _FAILED = b"failed"
 # The errors after which a cached function computes its result locally.
 _TROUBLE = (*OUTAGES, LockLostError, QuotaError)
 
-#: `connect` records here how to create each client again in a forked child.
+#: Maps each client to the function that recreates it in a forked child. `connect` adds the entries.
 origins = results.origins
 
 _Function = Callable[..., object]
@@ -54,7 +54,7 @@ def cached(
     ttl, stale = seconds("ttl", ttl), seconds("stale", stale, or_zero=True)
 
     def decorate(function: _Function) -> _Function:
-        # `OPERATORS_WAIT` is true only in the blocking client, so it tells which kind of function this client accepts.
+        # The function must match the client's kind. `OPERATORS_WAIT` is true only for the blocking client.
         if inspect.iscoroutinefunction(function) is OPERATORS_WAIT:
             plain = "a plain function; for a coroutine function, use an asyncio client"
             raise refused("function", function, plain if OPERATORS_WAIT else "a coroutine function")

@@ -27,8 +27,8 @@ from coterie.exceptions import (
     UnknownOutcomeError,
 )
 
-# Seconds for which this process delays its snapshot if another process's call has raised an exception here. The call
-# may have succeeded there, so the other process should store the snapshot.
+# If a call from another process raises an exception in this one, this process delays its snapshot by this
+# many seconds. The call may have succeeded in the calling process, so that process should store the snapshot.
 _DOUBT = 0.5
 
 
@@ -37,7 +37,7 @@ class ObjectFollower(ObjectCopy, Follower):
 
     def __init__(self, context: Context, kind: str, replica: Replica) -> None:
         super().__init__(context, kind, replica, Progress(time.monotonic, owner))
-        # `_saving` is held while a state is written. `_flushing` is held while it is pickled and written.
+        # `_saving` is held while writing a state. `_flushing` covers both pickling and writing the state.
         self._saving, self._flushing = Mutex(), Mutex()
 
     def open(self, *, replay: bool = False) -> Self:
@@ -49,7 +49,7 @@ class ObjectFollower(ObjectCopy, Follower):
                 self.replica.use_migration(*saved)
             self.follow()
             self._read_writer()
-            # Ignore `AuthError`: a read-only user can follow an object before it exists, but cannot ask for snapshots.
+            # Ignore `AuthError`. A read-only user may follow an object before it exists, but may not request snapshots.
             if not self.log.created:
                 with contextlib.suppress(AuthError):
                     kind = self.replica.kind_name()
@@ -127,8 +127,8 @@ class ObjectFollower(ObjectCopy, Follower):
         reply: Reply[Answer] = Reply()
         with self.changed:
             is_first = self.log.submit(method, command, reply.give)
-        # The first caller sends its call itself, which saves a context switch. Calls that queue up meanwhile are
-        # sent in the background, so that this caller does not work for the others forever.
+        # The first caller sends its own call, which saves a context switch. Calls that queue up meanwhile are
+        # sent in the background, so that this caller is not stuck sending other callers' calls forever.
         if is_first:
             try:
                 self._send()
@@ -159,7 +159,7 @@ class ObjectFollower(ObjectCopy, Follower):
         with self.changed:
             key, value = self.log.next_batch()
         try:
-            # Check first, because a copy that has just stopped would leave these callers without a reply.
+            # Check before sending. If the local copy has just stopped, this batch's callers would never get a reply.
             self._check_running()
             revision = self._append(key, value)
         except CoterieError as error:
@@ -173,7 +173,7 @@ class ObjectFollower(ObjectCopy, Follower):
         """Add calls to the log, and return their revision."""
         end = time.monotonic() + self.timeout
         if not self.log.announced:
-            # Store the initial state in the cluster, so that a later change of the factory has no effect.
+            # Store the initial state in the cluster, so that it stays the same even if the factory changes later.
             self._store()
         versions = self.replica.skipped_migrations()
         if versions and self._migrations(versions, keys_only=True):
@@ -211,7 +211,7 @@ class ObjectFollower(ObjectCopy, Follower):
     def _take_over(self, key: bytes, value: bytes) -> int:
         """Stop the callers that run different code, and append calls as `_put_calls` does."""
         hold = None
-        # The lock only makes the processes take turns. Without the lock, they may need more attempts.
+        # The lock is optional. It only makes the processes take turns, so that they need fewer attempts.
         with contextlib.suppress(AuthError):
             name = f"coterie/lease/{self._home}"
             hold = self.core.acquire(name, b"", 10.0, self.timeout / 2, self.timeout)
@@ -280,8 +280,8 @@ class ObjectFollower(ObjectCopy, Follower):
 
     def flush(self) -> None:
         if self.log.callers:
-            # A canceled call may still be in flight. Wait for it with an empty transaction, which is ordered
-            # after the call, unlike a read.
+            # A canceled call may still be in flight, so wait for it by committing an empty transaction. The
+            # transaction is ordered after the call, whereas a read would not be.
             self.kv.transaction().commit()
             self._read()
         self._save_changes()
@@ -310,7 +310,7 @@ class ObjectFollower(ObjectCopy, Follower):
             if not self._announce(saved):
                 self.kv.delete(prefix=self._home + snapshot.folder)
                 return
-        # The first deletion runs in the foreground, because a short-lived process would exit before a background one.
+        # Run the first deletion in the foreground. A short-lived process would exit before a background task ran.
         if self._has_deleted:
             try_spawn(self._delete_before, snapshot)  # if this fails at exit, the next snapshot deletes them
         elif snapshot.commands:
@@ -342,7 +342,7 @@ class ObjectFollower(ObjectCopy, Follower):
                     return False
             change = self._transaction().require(key, mod_revision=announced)
             result = change.put(key, saved.header()).commit()
-            # Do not wait if the watch is closed, as it is after the event loop has canceled its reader at shutdown.
+            # Do not wait if the watch is closed. It closes at shutdown, when the event loop cancels its reader.
             timeout = 0 if self.watch is not None and self.watch.is_closed else self.timeout
             has_changed = self.wait_until(lambda: self.log.announced != announced, timeout)  # noqa: B023 - used at once
             if result or not has_changed:

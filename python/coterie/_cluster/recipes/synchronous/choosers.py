@@ -77,7 +77,7 @@ class CopyChooser(Follower):
                         return Offer("empty", None, self._backlog.next_due(), self.revision)
                 if offer := self._claim(random.choice(items), consumer):  # noqa: S311 - not used for security
                     return offer
-                # Widen the choice, so that rivals do not all try the same next item.
+                # Choose among more items next time, so that competing consumers do not all try the same one.
                 choices = 2 * len(self._backlog.consumers) or 1
 
     def give_back(self, item: StoredItem, *, has_failed: bool) -> int | None:
@@ -135,8 +135,8 @@ class CopyChooser(Follower):
             return None
         is_ours = results[0] or item.key in self._backlog.without_ticket
         self._backlog.without_ticket.add(item.key)
-        # There is no way to tell whether the rival that took the ticket is alive. The random jitter keeps the other
-        # consumers from all retrying at the same time.
+        # If another consumer took the ticket, there is no way to tell whether it is still alive, so retry
+        # later. The random jitter keeps the remaining consumers from all retrying at the same time.
         due = inf if is_ours else time.time() + self._ttl * (1 + random.random())  # noqa: S311 - not used for security
         self._remember(item := item._replace(consumer="", due=due))
         return Offer("taken", item._replace(tries=item.tries + 1), inf, revision) if is_ours else None

@@ -26,7 +26,7 @@ from coterie._cluster.recipes.parts import Xid, check_can_prepare, ended_early
 from coterie._cluster.recipes.synchronous.drivers import Part, part_of
 from coterie.exceptions import LockLostError, QuotaError, RequestError, UnavailableError, UnknownOutcomeError
 
-# The possible decisions. `_LEFT` means commit, but the coordinator, though still alive, leaves the work to `recover`.
+# The possible decisions. `_LEFT` is a decision to commit that a live coordinator has handed over to `recover`.
 _COMMIT, _ROLL_BACK, _LEFT = b"commit", b"roll back", b"commit, left to others"
 
 _HOME = "coterie/transaction/"
@@ -44,7 +44,7 @@ class _Coordinator:
     def __init__(self, context: Context, cluster: str) -> None:
         self.id, self._numbers, self._cluster = uuid.uuid4().hex[:12], itertools.count(), cluster
         self.lock, self.helpers = _lock_of(context, self.id), Threads()
-        # The transactions whose decisions nobody needs anymore.
+        # The names of finished transactions, whose stored decisions can be deleted.
         self._ended = deque[str]()
         self._deleting = threading.Lock()
 
@@ -59,7 +59,7 @@ class _Coordinator:
         fails, the decision stays, which does no harm.
         """
         self._ended.append(name)
-        # The lock only marks that `_delete` is running. That method releases it.
+        # The lock is only a flag that shows that `_delete` is running. `_delete` releases it.
         if self._deleting.acquire(blocking=False):
             try_spawn(self._delete, kv)
 
@@ -78,7 +78,7 @@ class _Coordinator:
                 sleep(_DELETION_INTERVAL)
             finally:
                 self._deleting.release()
-            # Check again after the release, so that either this run or a new one sees a concurrently added name.
+            # Check again after the release. If a name was added meanwhile, either this run or a new one handles it.
             if not (self._ended and self._deleting.acquire(blocking=False)):
                 return
 
@@ -204,15 +204,15 @@ def recover(client: BaseClient, *connections: object, timeout: float = 60.0) -> 
 
     is_locked = False
     try:
-        # Only one process recovers at a time, so a part that vanishes meanwhile must have been ended by hand.
+        # Only one process runs recovery at a time. So if a part vanishes meanwhile, someone ended it manually.
         with context.lock("coterie/recovery", timeout):
             is_locked = True
             end_all()
     except QuotaError:
         if is_locked:
             raise
-        # Continue without the cluster lock, which a full store does not grant. The databases must not keep their own
-        # locks until the store has room.
+        # The store is full and cannot grant the recovery lock, so continue without it. Otherwise the
+        # databases would keep their own locks until the store has room again.
         end_all()
     return outcomes
 
@@ -232,7 +232,7 @@ def _end(context: Context, part: Part, name: str, xid: Xid) -> PartOutcome:
         return "of another cluster"
     key = _HOME + name
     decision = context.kv.get(key)
-    # Without one of these two decisions, the coordinator may still be working on the part.
+    # Unless the decision is `_LEFT` or `_ROLL_BACK`, the coordinator may still be working on this part.
     if decision not in (_LEFT, _ROLL_BACK):
         if not _is_free(context, coordinator):
             return "in progress"
@@ -247,7 +247,7 @@ def _end(context: Context, part: Part, name: str, xid: Xid) -> PartOutcome:
         if not part.end(xid, commit=is_committed):
             return "in progress"
     except Exception:
-        # Drivers report a missing part in different ways, so look whether it is still there.
+        # Drivers report a missing part in different ways, so check whether the part still exists.
         if is_listed():
             raise
         return "ended by hand"
@@ -380,7 +380,7 @@ class DatabaseTransaction:
         for part in self._parts:
             part.flush()
         check_can_prepare(self._parts)
-        # Set the flags before the calls, because a database may prepare its part even if its answer is lost.
+        # Set `may_be_prepared` first, because `prepare` may succeed in a database even if the response is lost.
         for part in self._parts:
             part.may_be_prepared = True
         failures = self._on_all(lambda part: part.prepare())
@@ -433,7 +433,7 @@ class DatabaseTransaction:
         try:
             failures = self._on_all(lambda part: part.commit())
             if not failures and not all(part.is_tested for part in self._parts):
-                # Confirm only after all commits, because a server also lists the prepared parts of its other databases.
+                # Confirm only after all commits, because a server's list of prepared parts covers all its databases.
                 failures = self._on_all(lambda part: part.confirm(self.name))
         except BaseException as error:  # Ctrl-C arrived while a helper was still using its connection
             self._grace.notice(error)

@@ -50,7 +50,7 @@ class Part(parts.BasePart):
         self.has_ended = watch_part(self.driver)
 
     def prepare(self) -> None:
-        # False means XA's "read-only" vote, as in oracledb: the part has already ended, and a commit would fail.
+        # Drivers such as oracledb return False for XA's "read-only" vote. The part has ended, so a commit would fail.
         if self.driver.tpc_prepare() is False:
             self.state = "committed"
 
@@ -69,7 +69,7 @@ class Part(parts.BasePart):
 
     def confirm(self, name: str) -> None:
         """Raise an exception if an untested driver has left a part of a transaction prepared."""
-        # Compare only the name, because some drivers, such as pg8000, list another format id than they were given.
+        # Compare only the name, because some drivers, such as pg8000, do not return the format id they were given.
         if not self.is_tested and any(name == name_in(xid) for xid in self.driver.tpc_recover()):
             raise RequestError("the driver has reported success, but tpc_recover still lists the transaction")
 
@@ -95,7 +95,7 @@ class Part(parts.BasePart):
         query = f"SELECT FROM pg_prepared_xacts WHERE gid = '{xid}' AND database = current_database()"
         with self.driver.cursor() as cursor:
             cursor.execute(query)
-            # Unlike a fetched row, the count does not depend on the program's row factory.
+            # Use `rowcount`, because the type of a fetched row would depend on the program's row factory.
             count: int = cursor.rowcount
         if status == IDLE:
             self.driver.rollback()
@@ -106,8 +106,8 @@ class Part(parts.BasePart):
         if not self._is_mariadb:
             (self.driver.tpc_commit if commit else self.driver.tpc_rollback)(xid)
             return True
-        # Use SQL, because the driver ends only a part that it has begun itself. The server accepts this statement only
-        # in autocommit mode.
+        # Use SQL, because the driver can only end parts that it started itself. The server accepts this
+        # statement only in autocommit mode.
         names = xid[3] if isinstance(xid[3], bytes | bytearray) else xid[3].encode()
         statement = f"XA {'COMMIT' if commit else 'ROLLBACK'} X'{names[: xid[1]].hex()}', X'{names[xid[1] :].hex()}', {FORMAT}"
         if self.driver.server_status & 1:  # changing the autocommit mode would commit the open transaction

@@ -22,11 +22,11 @@ from coterie._cluster.recipes import copies
 from coterie._cluster.recipes.copies import LocalCopy, MirrorMapping, ReplaceableWatch, all_copies
 from coterie.exceptions import AuthError, CompactedError, CoterieError, StoppedError, UnavailableError
 
-# Seconds to wait for a revision's event before rereading the keys. A change of other keys produces no event.
+# Seconds to wait for a revision's event before rereading the keys. No event comes if only unwatched keys changed.
 _SOON = 0.02
 # Seconds between two attempts to reread the keys in an outage.
 _RETRY_INTERVAL = 0.1
-# Seconds that a closing client waits for its copies to store pending state. Progress extends the wait.
+# Seconds that a closing client waits for local copies to save their state. It waits longer if they make progress.
 _FLUSH_TIMEOUT = 2.0
 
 _Ts = TypeVarTuple("_Ts")
@@ -36,7 +36,7 @@ class Source(NamedTuple):
     """How another process opens a queue, a shared object or a counter."""
 
     client: BaseClient
-    #: A function that takes the client and calls the client's method that opens the object.
+    #: A function that opens the object by calling a method of the given client.
     opener: Callable[[BaseClient], Any]
     #: An id that is the same in all pickles of one shared object.
     token: bytes = b""
@@ -98,7 +98,7 @@ class Follower(LocalCopy):
     def follow(self) -> Self:
         """Read all keys, and start following their changes."""
         self._read()
-        # Watch from the revision after the read, so that no change is missed or applied twice.
+        # Start the watch just after the revision that was read, so that no change is missed or applied twice.
         watch = self.watch = ReplaceableWatch(self.core.watch(self.prefix, True, self.revision + 1, False))
         # Pass a weak reference, so that an unused copy is garbage-collected, which closes its watch.
         spawn(_apply_events, weakref.ref(self), watch, self.kept, self.lingers, end=watch.close)

@@ -21,7 +21,7 @@ from coterie._cluster.recipes.synchronous.calls import ObjectFollower
 from coterie._cluster.recipes.synchronous.mirrors import Source
 from coterie.exceptions import AuthError, StoppedError
 
-# The copies of unpickled shared objects, by unpickled client and then by token. A pool's next job reuses them.
+# Local copies of unpickled shared objects, keyed by unpickled client and then by token. Later pool jobs reuse them.
 _reopened: weakref.WeakKeyDictionary[BaseClient, dict[bytes, ObjectFollower]] = weakref.WeakKeyDictionary()
 
 
@@ -123,7 +123,7 @@ class SharedObject(Proxy):
 
 
 def _unpickled(source: Source, kind: type, reads_locally: bool) -> SharedObject:
-    # Send no request yet, because an error while a `multiprocessing` worker unpickles its job would lose the job.
+    # Do not send a request yet. If unpickling fails in a `multiprocessing` worker, the worker's job is lost.
     return SharedObject(kind, None, source.if_portable(), reads_locally=reads_locally)
 
 

@@ -35,7 +35,7 @@ from coterie.exceptions import (
 
 # Seconds before a consumer that fell back to a local copy tries the members again, in case they were upgraded.
 _ASK_AGAIN = 60.0
-# Seconds between two attempts to take an item in an outage, and between two checks of the pending requests.
+# The retry interval for taking an item during an outage, and the polling interval for pending requests, in seconds.
 _RETRY_INTERVAL, _SETTLE_INTERVAL = 0.1, 0.005
 
 #: The followers of one queue in one client, by their settings.
@@ -370,7 +370,7 @@ class QueueFollower(Consumer, Follower):
                 try:
                     offer = self._take()
                 except OUTAGES:
-                    # Retry until the timeout, or a waiting `get` would fail whenever an item became due in an outage.
+                    # Retry until the timeout. Otherwise a waiting `get` would fail if an item became due in an outage.
                     if self.watch is None or time.monotonic() >= end:
                         raise
                     sleep(_RETRY_INTERVAL)
@@ -497,8 +497,9 @@ class QueueFollower(Consumer, Follower):
 
     def _ask(self, consumer: str) -> Offer:
         """Ask the members for an item. If they reject the request, choose one from a local copy of the queue."""
-        # With `isolates`, a consumer runs the last tries of dead consumers' items one at a time. Turn that off for a
-        # caller that already holds an item on its last try, because the caller would wait for itself.
+        # An item may be on its last try after its previous consumer died. With `isolates`, a consumer runs
+        # such items one at a time. Turn this off if the caller already holds an item on its last try, because
+        # the caller would wait for itself.
         isolates = owner() not in [*self._last_tries.values()]
         if self._chooser is self.members or time.monotonic() >= self._asks_again_at:
             try:
@@ -531,7 +532,7 @@ class QueueFollower(Consumer, Follower):
             if type(error) is not RequestError:
                 raise
             held = []
-        # Wait for the other pending requests, because their responses may arrive after the response to `held`.
+        # Wait for the other pending requests. They may have taken items in `held` that are not yet in `_taken`.
         self._settle()
         for key, revision in {(entry.key, entry.mod_revision) for entry in held} - {*self._taken}:
             if (entry := self.kv.entry(key)) is not None and entry.mod_revision == revision:
@@ -550,7 +551,7 @@ class QueueFollower(Consumer, Follower):
             revision = self._chooser.give_back(returned.item, has_failed=returned.has_failed) or 0
             succeeded = revision != 0
         self._taken.pop((item.key, item.revision), None)
-        # The end of a last try frees the items that were held back during it (see `_ask`).
+        # If this was the item's last try, other items may have been held back for it (see `_ask`). They are free now.
         if self._last_tries.pop((item.key, item.revision), None) is not None or returned is not None:
             self.announce(revision if succeeded else 0)
         if self.failure is not None and not self._taken:

@@ -21,7 +21,8 @@ from coterie._cluster.recipes.rosters import BaseService, ServiceCopy, log
 from coterie._cluster.recipes.synchronous.mirrors import Closing, Follower
 from coterie.exceptions import AuthError, CoterieError, RequestError, StoppedError
 
-# Seconds that a balancer's first pick in a forked child waits for current addresses before it uses the inherited ones.
+# In a forked child, a balancer's first pick waits this many seconds for current addresses. After that, it
+# uses the addresses inherited from the parent.
 _RESUME_TIMEOUT = 1.0
 
 
@@ -94,7 +95,7 @@ class ServiceFollower(ServiceCopy, Follower):
         self._obsolete: list[_Registration] = []
         # This mutex is held during each change to `_own` and `_obsolete`, including the requests that the change makes.
         self._turn = Mutex()
-        # The client's services that have registrations. This set keeps them alive, to register again after an outage.
+        # The client's services that have registrations. The set keeps them alive so they can re-register after outages.
         self._registered = registered
 
     def register(self, address: str) -> None:
@@ -142,8 +143,8 @@ class ServiceFollower(ServiceCopy, Follower):
         # The new key counts as obsolete until its write is confirmed, because even a failed write may set it.
         self._obsolete.append(new)
         if self not in self._registered:
-            # Pass `end` only for a thread, which needs it to stop at exit. A task is canceled instead. Besides, `spawn`
-            # calls a task's `end` even after a normal return, which would stop this service.
+            # Only a thread needs `end`, to stop at exit; a task is canceled instead. Passing `end` for a task
+            # would also stop this service, because `spawn` calls it even when the task returns normally.
             spawn(self._maintain, end=self._end if OPERATORS_WAIT else None)
             self._registered.add(self)
         self.wait(lease.put(new.key, address))
@@ -209,7 +210,7 @@ class ServiceFollower(ServiceCopy, Follower):
     def handle(self, batch: list[RawEvent] | None, failure: CoterieError | None) -> bool:
         if batch or not isinstance(failure, AuthError):
             return super().handle(batch, failure)
-        # Retry until read access is granted again. After `fail`, the addresses would never be registered again.
+        # Retry until read access is restored. Calling `fail` would stop the addresses from ever being re-registered.
         self._refusal = failure
         while self._own and not (self.failure or self.is_ending or self.core.is_closed()):
             sleep(self.ask_interval)
