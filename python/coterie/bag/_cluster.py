@@ -19,8 +19,8 @@ from coterie._engine import graph
 from coterie._pool.progress import Watcher
 from coterie.bag import _bundles as bundles, _csv, _elements as each, _tasks as tasks
 from coterie.bag._explained import operation
+from coterie.bag._local import Run
 from coterie.bag._plans import even_cuts
-from coterie.bag._running import Run
 from coterie.bag._tasks import Call, Expression, Held, Part, Piece, Stored, Task, call, leaves, map_leaves
 
 T = TypeVar("T")

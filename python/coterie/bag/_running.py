@@ -1,28 +1,25 @@
-"""A computation: its settings, its workers, and how a pool or the calling thread runs its tasks step by step."""
+"""The settings of a computation, and the choice of its workers."""
 
 from __future__ import annotations
 
 import contextlib
-import functools
 import itertools
 import warnings
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypedDict, Unpack, cast
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, TypedDict, Unpack
 
 from coterie._base.sizes import parse_bytes
 from coterie._engine import choice
 from coterie.bag import _tasks as tasks
-from coterie.bag._plans import rounds
+from coterie.bag._local import Run
 from coterie.bag._sharing import in_order, inputs
-from coterie.bag._tasks import REASONS, Expression, Held, Piece, Slot, Spill, Stored, Task, call, map_leaves
+from coterie.bag._tasks import Expression, Held
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
     from coterie._engine.graph import Engine, Handle
     from coterie._pool.pool import Pool
 
-#: A lazy `map` that runs `tasks.work` on workers.
-Map = Callable[[Callable[[Expression], object], list[Expression]], Iterator[Any]]
 # The memory that all workers together may use for grouping, by default.
 _MEMORY = 1 << 30
 # How many times a partition is retried after its worker died.
@@ -166,89 +163,3 @@ def _opened(engine: Any, processes: int | None) -> Engine | Pool:
             return engine
     opened = choice.opened(engine, processes)
     return getattr(opened, "pool", opened)
-
-
-class Run:
-    """One computation: its workers, and the results of the tasks that are done."""
-
-    def __init__(self, budget: int, map: Map = map, *, shares_files: bool = True) -> None:
-        self._map, self._budget = map, budget
-        self._file = Spill() if shares_files else None
-        # An expression for each stream of each finished task.
-        self._done: dict[Task, list[Expression]] = {}
-        # The skipped elements, keyed by `Skips.number`, so that a partition that is computed twice is counted once.
-        self._skipped: tasks.Skipped = {}
-        self._warnings: dict[str, None] = {}
-
-    def results(self, expressions: Sequence[Expression], *, one_by_one: bool = False) -> Iterator[Any]:  # noqa: ARG002 - a pool always yields results one by one
-        """Evaluate expressions on the workers, and yield their values in order.
-
-        With `one_by_one`, each value is yielded as soon as it exists.
-        """
-        if not any(map(tasks.needs_workers, expressions)):
-            yield from expressions
-            return
-        self._finish(expressions)
-        yield from self._values(expressions)
-
-    def prepared(self, expressions: Sequence[Expression]) -> list[Expression]:
-        """Run the tasks that expressions need, and return the expressions with those tasks replaced by results."""
-        self._finish(expressions)
-        return list(map(self._bound, expressions))
-
-    def _values(self, expressions: Iterable[Expression]) -> Iterator[Any]:
-        bound = list(map(self._bound, expressions))
-        # Replace the arguments that several expressions share by slots, so that they are pickled only once.
-        shared = tuple(leaf for leaf, _ in tasks.common_leaves(bound))
-        bound = tasks.replaced(bound, {id(leaf): Slot(index) for index, leaf in enumerate(shared)})
-        path = None if self._file is None else self._file.path
-        values = self._map(functools.partial(tasks.work, shared, path, self._budget), bound)
-        with tasks.located():
-            for value, skipped in values:
-                self._skipped |= skipped
-                yield value
-
-    def stored(self, expressions: Sequence[Expression]) -> Sequence[Stored | Held]:
-        """Evaluate partitions, and store them."""
-        results = self.results([call(tasks.store, call(tasks.alone, part)) for part in expressions])
-        return [Stored(self._file, extents) for (extents,) in results]
-
-    def failed(self, error: BaseException) -> None:  # noqa: ARG002 - only the cluster's version uses `error`
-        """Free the stored results of the tasks."""
-        self._done.clear()
-
-    def warn(self) -> None:
-        """Emit the workers' warnings, and report the number of skipped elements, if any."""
-        for message in self._warnings:
-            warnings.warn(message, stacklevel=4)
-        if count := sum(skipped for skipped, _ in self._skipped.values()):
-            reasons = [reason for _, some in self._skipped.values() for reason in some]
-            subject = "1 element was" if count == 1 else f"{count} elements were"
-            text = "\n".join([f"{subject} skipped:", *reasons[:REASONS], *["…"] * (count > REASONS)])
-            warnings.warn(text, stacklevel=4)
-
-    def _finish(self, expressions: Sequence[Expression]) -> None:
-        """Run the tasks whose results these expressions need, each after its own dependencies."""
-        # A task may appear on several dependency levels. It runs on the deepest level, before everything that needs it.
-        for step in reversed(list(tasks.steps(expressions, self._done))):
-            for task in step:
-                if task.expression.function is tasks.exchanged and task not in self._done:
-                    self._done[task] = self._exchanged(task)
-            due = [task for task in step if task not in self._done]
-            results = self._values([call(tasks.store, task.expression) for task in due]) if due else ()
-            for task, streams in zip(due, results, strict=True):
-                self._done[task] = [Stored(self._file, extents) for extents in streams]
-
-    def _exchanged(self, shuffle: Task) -> list[Expression]:
-        """Run a shuffle, and return its streams."""
-        columns = list(rounds(shuffle))
-        self._finish(list(itertools.chain.from_iterable(columns)))
-        streams = (cast("Iterator[Stored]", map(self._result_of, column)) for column in columns)
-        return [Stored(self._file, [each for part in parts for each in part.extents]) for parts in streams]
-
-    def _bound(self, expression: Expression) -> Expression:
-        """Replace each `Piece` in an expression by the stream that its task has produced."""
-        return map_leaves(self._result_of, expression)
-
-    def _result_of(self, leaf: Expression) -> Expression:
-        return self._done[leaf.task][leaf.stream] if type(leaf) is Piece else leaf

@@ -1,6 +1,5 @@
 """The recorder of a system's operations."""
 
-# ruff: noqa: SLF001 - a `Recording` writes to the private state of its `Recorder`
 from __future__ import annotations
 
 import threading
@@ -22,6 +21,30 @@ def _copied(value: Any) -> object:
     return bytes(value) if type(value) is bytearray else value
 
 
+class _RecorderState:
+    """The operations of a recorder. Each row has the fields of `Operation`, in the same order."""
+
+    def __init__(self, clock: Callable[[], object]) -> None:
+        self.clock = clock
+        self.lock = threading.Lock()
+        self.rows: list[dict[str, object]] = []
+
+    def begin(self, row: dict[str, object]) -> None:
+        row["value"] = _copied(row["value"])
+        # Add the row before the client sends its request, because from then on the operation may take effect.
+        row["start"] = self.clock()
+        with self.lock:
+            self.rows.append(row)
+
+    def end(self, row: dict[str, object], outcome: Outcome, result: object) -> None:
+        # Copy first, because changes to the result after the end of the operation must not be recorded.
+        result = _copied(result)
+        now = self.clock()
+        # Update the row under the lock, so that `history` never sees an outcome without its result and its end.
+        with self.lock:
+            row.update(result=result, outcome=outcome, end=None if outcome == "unknown" else now)
+
+
 @final
 class Recording:
     """An operation in progress, with methods that record its outcome. :meth:`Recorder.operation` returns it.
@@ -36,8 +59,10 @@ class Recording:
     1
     """
 
-    def __init__(self, recorder: Recorder, row: dict[str, object]) -> None:
-        self._recorder, self._row = recorder, row
+    def __init__(
+        self, recorder: _RecorderState, row: dict[str, object], failures: tuple[type[BaseException], ...]
+    ) -> None:
+        self._recorder, self._row, self._failures = recorder, row, failures
         self._state: Literal["new", "open", "ended"] = "new"
 
     def ok(self, result: object = None) -> None:
@@ -60,15 +85,11 @@ class Recording:
 
     def _end(self, outcome: Outcome, result: object = None) -> None:
         if self._state != "open":
-            problem = "has already ended" if self._state == "ended" else "has not begun"
-            raise StoppedError(f"this operation {problem}")
+            raise StoppedError(
+                f"this operation {'has already ended' if self._state == 'ended' else 'has not begun'}"
+            )
         self._state = "ended"
-        # Copy the result before reading the clock, so that changes made after the end time are not recorded.
-        result = _copied(result)
-        now = self._recorder._clock()
-        # Update the row under the lock, so that `history` never sees an outcome without its result and its end.
-        with self._recorder._lock:
-            self._row.update(result=result, outcome=outcome, end=None if outcome == "unknown" else now)
+        self._recorder.end(self._row, outcome, result)
 
     def begin(self) -> Self:
         """Begin the operation without a ``with`` block. It ends with `ok`, `fail` or `unknown`."""
@@ -78,10 +99,7 @@ class Recording:
         if self._state != "new":
             raise StoppedError("this operation has already begun; call recorder.operation() again")
         self._state = "open"
-        self._row.update(value=_copied(self._row["value"]), start=self._recorder._clock())
-        # Add the row before the client sends its request, because from then on the operation may take effect.
-        with self._recorder._lock:
-            self._recorder._rows.append(self._row)
+        self._recorder.begin(self._row)
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
@@ -91,7 +109,7 @@ class Recording:
             self._end("ok")
         else:
             # If in doubt, record "unknown". A wrong "fail" would make the checker report a false violation.
-            self._end("fail" if issubclass(kind, self._recorder._failures) else "unknown")
+            self._end("fail" if issubclass(kind, self._failures) else "unknown")
 
 
 class Recorder:
@@ -125,9 +143,7 @@ class Recorder:
         clock: Callable[[], object] = time.monotonic_ns,
         failures: tuple[type[BaseException], ...] = (),
     ) -> None:
-        self._clock, self._failures, self._lock = clock, failures, threading.Lock()
-        # Each row has the fields of `Operation`, in the same order.
-        self._rows: list[dict[str, object]] = []
+        self._state, self._failures = _RecorderState(clock), failures
 
     def operation(
         self, process: object, operation: str, *, value: object = None, key: object = None
@@ -156,16 +172,16 @@ class Recorder:
         row: dict[str, object] = dict.fromkeys(COLUMNS)
         # The outcome is unknown until the operation ends.
         row.update(process=process, operation=operation, value=value, outcome="unknown", key=key)
-        return Recording(self, row)
+        return Recording(self._state, row, self._failures)
 
     def history(self) -> History:
         """Return the operations so far. Those that are still in progress have an unknown outcome."""
-        with self._lock:
-            rows = [tuple(row.values()) for row in self._rows]
+        with self._state.lock:
+            rows = [tuple(row.values()) for row in self._state.rows]
         return History(rows)
 
     def __len__(self) -> int:
-        return len(self._rows)
+        return len(self._state.rows)
 
     def __repr__(self) -> str:
         return f"Recorder({len(self)} operations)"
