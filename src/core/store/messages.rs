@@ -728,7 +728,7 @@ pub enum StoreRefusal {
         revision: Revision,
     },
     /// The store has not reached the requested revision yet.
-    #[error("revision {revision} is not reached yet")]
+    #[error("the requested revision does not exist yet; the latest revision is {revision}")]
     #[tag(3)]
     Future {
         /// The current revision.

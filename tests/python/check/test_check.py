@@ -126,6 +126,17 @@ def test_an_append_extends_an_initial_list_that_nobody_has_read() -> None:
     assert linearizable(history[:1], check.KeyValue(["x"])).is_linearizable
 
 
+@pytest.mark.parametrize(("value", "refusal"), [(None, False), (0, False), (None, 0)])
+def test_a_refusal_does_not_turn_a_mutex_into_a_lock_with_tokens(value: object, refusal: object) -> None:
+    history = [
+        Operation("a", "acquire", value, True, start=0, end=1),
+        Operation("b", "acquire", None, refusal, start=2, end=3),
+        Operation("a", "release", start=4, end=5),
+        Operation("b", "acquire", None, True, start=6, end=7),
+    ]
+    assert linearizable(history, "lock").is_linearizable
+
+
 def test_a_lock_is_held_by_one_and_its_tokens_grow() -> None:
     def history(*rows: tuple[str, str, Any]) -> list[Operation]:
         return [

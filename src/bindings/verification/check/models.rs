@@ -194,9 +194,12 @@ impl Rows<'_> {
             // The result of an acquire may be a bool instead of a token.
             let is_token = |value: &ValueNumber| !self.value(*value).is_instance_of::<PyBool>();
             let Some(reported) = record.reported().filter(is_token) else { continue };
+            // `0 == False` in Python, so a result of 0 is a refusal, too.
+            if Some(reported) == self.table.false_number {
+                continue;
+            }
             let token = self.integer(reported, "a fencing token").map_err(|what| malformed(index, what))?;
-            // A result of 0 equals False in Python, and so stands for a refusal.
-            if token < 1 && Some(record.result) != self.table.false_number {
+            if token < 1 {
                 return Err(malformed(index, "a fencing token is greater than 0"));
             }
             tokens.insert(token, 0_u32);
