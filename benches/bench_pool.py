@@ -380,15 +380,21 @@ import sys; sys.path.insert(0, {directory!r})
 import pool_tasks, bench_pool
 began = time.perf_counter()
 if __name__ == "__main__":
-    pool = bench_pool.Contestant({name!r}, {workers})
-    assert pool.map(pool_tasks.square, range(2), 1) == [0, 1]
-    pool.close()
+    if {workers}:
+        pool = bench_pool.Contestant({name!r}, {workers})
+        assert pool.map(pool_tasks.square, range(2), 1) == [0, 1]
+        pool.close()
+    else:
+        from coterie import Pool
     print((time.perf_counter() - began) * 1e3)
 """
 
 
 def start_and_stop(name: str, workers: int) -> float:
-    """Milliseconds to import and start a pool, get a first result and stop, when NumPy is loaded already."""
+    """Milliseconds to import and start a pool, get a first result and stop, when NumPy is loaded already.
+
+    With no workers, only Coterie's `Pool` is imported.
+    """
     directory = str(Path(__file__).resolve().parent)
     code = START.format(directory=directory, name=name, workers=workers)
     # Unset PYTHONDONTWRITEBYTECODE, so that a source checkout is compiled to bytecode once, like an installed
@@ -472,6 +478,7 @@ LIMITS: dict[str, Callable[[], float]] = {
     "a bare map of ints": bare_map(tasks.square, int),
     "a bare map of tuples": bare_map(tasks.given, pair),
     "a bare map of dicts": bare_map(tasks.given, mapping),
+    "a bare import": lambda: start_and_stop("coterie", 0),
     "a round trip": round_trip,
     "warm copy 1 MB": warm_copy(1),
     "warm copy 16 MB": warm_copy(16),
@@ -503,7 +510,7 @@ WORK: dict[str, tuple[Callable[[Contestant], float] | None, str, bool, str | Non
     "skew_block": (skew([0.04] * 40 + [0.002] * 360), "", False, None, POOLS),
     "skew_tail": (skew([0.002] * 360 + [0.04] * 40), "", False, None, POOLS),
     "skew_one": (skew([0.001] * 999 + [0.5]), "", False, None, POOLS),
-    "import, start, first result, stop": (None, "ms", True, None, POOLS),
+    "import, start, first result, stop": (None, "ms", True, "a bare import", POOLS),
     "the same with another thread": (with_threads, "ms", True, None, POOLS),
     **{name: (run, "ms", True, None, POOLS) for name, run in SHARED.items()},
     **{f"scikit-learn: {name}": (learn(name), "ms", True, None, BACKENDS) for name in LEARNING},
@@ -640,7 +647,7 @@ def publish(work: str, figures: dict[str, list[float]]) -> None:
     _, unit, _, limit, (name, peer, *_) = WORK[work]
     scale = {"µs": 1e-6, "ms": 1e-3}.get(unit, 1)
     theirs, ours = ([figure * scale for figure in figures[each]] for each in (peer, name))
-    bare = figures["limit"] if limit and "bare" in limit else ()
+    bare = [figure * scale for figure in figures["limit"]] if limit and "bare" in limit else ()
     peer = "ProcessPoolExecutor" if peer == "futures" else peer
     record(work, peer, "s" if scale < 1 else unit, theirs=theirs, ours=ours, bare=bare)
 
