@@ -9,7 +9,7 @@ from importlib import import_module
 
 from coterie import _coterie
 from coterie._cli import COMMANDS
-from coterie._cli._shared import Parser, with_options, with_url_option, with_variables
+from coterie._cli._shared import Parser, complain, with_variables
 from coterie.exceptions import CoterieError
 
 __all__ = ["main"]
@@ -44,24 +44,23 @@ def main(arguments: Sequence[str] | None = None) -> int:
     commands = parser.add_subparsers(dest="command", required=True)
     words = [*(sys.argv[1:] if arguments is None else arguments)]
     named = next((word for word in words if not word.startswith("-")), None)
-    for name, summary in COMMANDS.items():
+    for name, (home, summary) in COMMANDS.items():
         command = commands.add_parser(name, help=summary)
         # Import only the command that runs, so that it starts quickly. Completion needs the options of all commands.
         if named in (name, "completion"):
-            module = import_module(f"coterie._cli.{name.replace('-', '_')}")
-            module.declare(command)
+            module, suffix = import_module(f"coterie._cli.{home}"), name.replace("-", "_")
+            getattr(module, f"declare_{suffix}")(command)
             if name == named:
                 start = words.index(name) + 1
-                words[start:] = with_url_option(command, words[start:])
+                words[start:] = command.with_url_option(words[start:])
                 command.set_defaults(command_line=words[start:])
-            command.set_defaults(run=module.run, commands=commands.choices)
+            command.set_defaults(run=getattr(module, f"run_{suffix}"), commands=commands.choices)
     args = parser.parse_args(words)
     try:
-        status: int = args.run(args)
+        status: int = args.run(args) or 0
         sys.stdout.flush()  # so that a closed pipe raises here, and not while the interpreter shuts down
     except CoterieError as error:
-        message = with_options(with_variables(str(error), args), commands.choices[args.command])
-        print(f"coterie {args.command}: {message}", file=sys.stderr)
+        complain(args, commands.choices[args.command].with_options(with_variables(str(error), args)))
         return 1
     except KeyboardInterrupt:
         return 130  # the status that shells report after SIGINT
@@ -71,8 +70,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 0
     except OSError as error:
-        cause = f"{error.strerror}: {error.filename}" if error.filename else error
-        print(f"coterie {args.command}: {cause}", file=sys.stderr)
+        complain(args, f"{error.strerror}: {error.filename}" if error.filename else str(error))
         return 1
     return status
 

@@ -36,14 +36,155 @@ _PYTHON_ADVICE = re.compile(r"pass it as `secret`; `connect` reads COTERIE_SECRE
 
 
 class Parser(argparse.ArgumentParser):
-    """A parser that warns if a single-valued option is given twice.
+    """The parser of a command. Its methods add the options that several commands share.
 
-    Repeating an option is not an error, because scripts override options that way.
+    A single-valued option that is given twice causes only a warning, because scripts override options that way.
     """
 
     def __init__(self, *args: Any, **settings: Any) -> None:
         super().__init__(*args, **settings)
         self.register("action", None, _Once)
+
+    @property
+    def actions(self) -> list[argparse.Action]:
+        """The parser's arguments and options, which argparse has no public way to list."""
+        return self._actions
+
+    def describe(self, text: str) -> None:
+        """Set a command's help. The first paragraph appears above the options, and the others below them.
+
+        Blank lines separate paragraphs, and a line that starts with ``- `` starts a list item.
+        """
+        # argparse would join all paragraphs into one, so they are wrapped here.
+        width = min(max(shutil.get_terminal_size().columns - 2, 40), 100)
+
+        def wrap(item: str) -> str:
+            indent = "  " if item.startswith("- ") else ""
+            words = " ".join(item.split())
+            return textwrap.fill(words, width, subsequent_indent=indent, break_on_hyphens=False)
+
+        description, *notes = text.strip().split("\n\n")
+        self.formatter_class = argparse.RawDescriptionHelpFormatter
+        self.description = wrap(description)
+        self.epilog = "\n\n".join("\n".join(map(wrap, re.split(r"\n(?=- )", note))) for note in notes)
+
+    def add_cluster_name(self) -> None:
+        """Add the option for the name of the cluster."""
+        text = "the cluster's name (default $COTERIE_CLUSTER, or coterie)"
+        self.add_argument("--cluster", default=variable("CLUSTER") or "coterie", help=text)
+
+    def add_cluster(self, *, timeout: float) -> None:
+        """Add the common options of `status`, `doctor`, `logs` and `dashboard`: the cluster, the timeout and JSON."""
+        address = self.add_mutually_exclusive_group()
+        address.add_argument("--url", default=default_url(), help="the address, as an option")
+        text = f"the addresses of one or more members: coterie://host:port,… (default $COTERIE_URL, or {DEFAULT_URL})"
+        address.add_argument("url", nargs="?", default=argparse.SUPPRESS, help=text)
+        self.add_cluster_name()
+        text = "seconds to wait for each member (default %(default)s)"
+        self.add_argument("--timeout", type=positive, default=variable("TIMEOUT") or timeout, help=text)
+        self.add_argument("--json", action="store_true", help="print JSON")
+
+    def add_client(self, *, has_json: bool = True) -> None:
+        """Add the options of a client."""
+        text = f"the address; one with coterie:// may also be the first argument (default $COTERIE_URL, or {DEFAULT_URL})"
+        self.add_argument("--url", default=default_url(), help=text)
+        self.add_argument("--cluster", help="the cluster's name (default $COTERIE_CLUSTER, or coterie)")
+        text = "seconds to wait for each request (default $COTERIE_TIMEOUT, or 5)"
+        self.add_argument("--timeout", type=positive, help=text)
+        if has_json:
+            self.add_argument("--json", action="store_true", help="print JSON")
+        self.add_trust()
+
+    def add_source(self, dest: str, *, metavar: str, text: str) -> None:
+        """Add a first positional argument that may be an address, and `--url` as an alternative to it."""
+        summary = f"the address, in place of the first argument (default $COTERIE_URL, or {DEFAULT_URL})"
+        self.add_argument("--url", dest=dest, metavar="URL", default=default_url(), help=summary)
+        self.set_defaults(source_argument=self.add_argument(dest, metavar=metavar, help=text))
+
+    def add_trust(self, title: str = "", description: str = "") -> None:
+        """Add the options for authentication: secret and certificates. With `title`, they get their own help section."""
+        group = self.add_argument_group(title, description) if title else self
+        group.add_argument("--secret-file", help="file with the secret that members and clients share")
+        text = "certificate in PEM; needs --tls-key and --tls-authority"
+        group.add_argument("--tls-certificate", help=text)
+        group.add_argument("--tls-key", help="private key in PEM")
+        group.add_argument("--tls-authority", help="certificate of the certificate authority, in PEM")
+
+    def add_settings(self, cls: type, *, without: tuple[str, ...]) -> None:
+        """Add an option for each setting of a class, with the setting's type, default and documentation."""
+        # The keys are strings, because the class's annotations are strings (`from __future__ import annotations`).
+        types = {"float": positive, "float | None": _seconds, "int": whole_number, "int | None": whole_number}
+        # In numpydoc, a parameter is a line "name : type" followed by indented text. `getdoc` removes the
+        # docstring's common indentation, which only Python 3.13 and later do by themselves.
+        rows = re.findall(r"^(\w+) : .*\n((?: {4}.*\n)+)", f"{inspect.getdoc(cls)}\n", re.MULTILINE)
+        first_sentences = {name: re.split(r"\.\s", text.replace("``", ""))[0] for name, text in rows}
+        for name, parameter in inspect.signature(cls).parameters.items():
+            if name in without:
+                continue
+            kind, default = parameter.annotation, parameter.default
+            summary = re.sub(r"`(\w+)`", _option, " ".join(first_sentences.get(name, "").split()))
+            # Keep the case of acronyms such as PEM.
+            summary = summary if summary[1:2].isupper() else summary[:1].lower() + summary[1:]
+            choices = re.findall(r"'(\w+)'", kind) or None  # the values of a `Literal`
+            options: dict[str, Any] = {"type": types.get(kind), "choices": choices}
+            if kind == "bool":
+                options = {"action": "store_true"}
+            elif kind.startswith("Mapping"):
+                options["metavar"] = "NAME=HOST:PORT,…"
+            elif default is parameter.empty:
+                summary += " (required)"
+            elif default is not None:
+                options["default"], summary = default, f"{summary} (default %(default)s)"
+            self.add_argument(_option(name), help=summary, **options)
+
+    def with_url_option(self, words: Sequence[str]) -> list[str]:
+        """Return a command's words, after rewriting a first argument ``coterie://…`` to ``--url=coterie://…``.
+
+        If `words` has no value for the positional argument of `add_source`, also remove that argument from the parser.
+        """
+        # The address is passed as an option. If it were an optional positional argument, argparse would misread an
+        # option between the address and the next argument.
+        words, arguments = [*words], self._argument_positions(words)
+        own = words[: words.index("--")] if "--" in words else words
+        has_url = any(word.partition("=")[0] in ("--u", "--ur", "--url") for word in own)
+        first = words[arguments[0]] if arguments and arguments[0] < len(own) else ""
+        takes_url = any("--url" in action.option_strings for action in self._actions)
+        if first.startswith("coterie://") and not has_url and takes_url:
+            words[arguments[0]], has_url = f"--url={first}", True
+        source = self.get_default("source_argument")
+        # If there is only one positional word, the source was left out, unless that word is a keyword such as `verify`.
+        if source and (has_url or (len(arguments) == 1 and first not in source.metavar.split("|"))):
+            self._actions.remove(source)
+        return words
+
+    def _argument_positions(self, words: Sequence[str]) -> list[int]:
+        """Return the positions of the words that are neither options nor their values."""
+        options = [name for action in self._actions if action.nargs != 0 for name in action.option_strings]
+        positions, is_value = list[int](), False
+        for position, word in enumerate(words):
+            if word == "--":
+                return [*positions, *range(position + 1, len(words))]
+            if not is_value and not word.startswith("-"):
+                positions.append(position)
+            # An option may be abbreviated.
+            is_value = word.startswith("--") and any(option.startswith(word) for option in options)
+        return positions
+
+    def with_options(self, message: str) -> str:
+        """Rewrite an error message of `Member` or `connect` so that it names command options instead of parameters."""
+        arguments = {action.dest: action for action in self._actions}
+        names = {name: it.option_strings[-1] for name, it in arguments.items() if it.option_strings}
+        # Add the renamed options, but only those that this command has.
+        names |= {name: text for name, text in _OPTION_FOR.items() if text.split(",")[0] in names.values()}
+
+        def option(match: re.Match[str]) -> str:
+            name = match[match.lastgroup or 0]
+            if name in names:
+                return names[name] + (": " if match["first"] else "")
+            # Drop the name of a positional argument, because the message already shows its value.
+            return "" if match["first"] and name in arguments else match[0]
+
+        return _PARAMETER.sub(option, message)
 
 
 class _Once(argparse.Action):
@@ -56,15 +197,9 @@ class _Once(argparse.Action):
     ) -> None:
         given = vars(args).setdefault("given", {})
         if option is not None and given.setdefault(self.dest, value) != value:
-            print(
-                f"{parser.prog}: warning: {option} takes one value, so only its last counts", file=sys.stderr
-            )
+            warning = f"{option} takes one value, so only its last counts"
+            print(f"{parser.prog}: warning: {warning}", file=sys.stderr)
         setattr(args, self.dest, value)
-
-
-def actions_of(command: argparse.ArgumentParser) -> list[argparse.Action]:
-    """Return the parser's own list of its arguments and options."""
-    return command._actions  # noqa: SLF001 - argparse has no public way to list them
 
 
 def default_url() -> str:
@@ -72,133 +207,14 @@ def default_url() -> str:
     return variable("URL") or DEFAULT_URL
 
 
-def add_help(command: argparse.ArgumentParser, text: str) -> None:
-    """Set a command's help. The first paragraph appears above the options, and the others below them.
-
-    Blank lines separate paragraphs, and a line that starts with ``- `` starts a list item.
-    """
-    # argparse would join all paragraphs into one, so they are wrapped here.
-    width = min(max(shutil.get_terminal_size().columns - 2, 40), 100)
-
-    def wrap(item: str) -> str:
-        indent = "  " if item.startswith("- ") else ""
-        return textwrap.fill(" ".join(item.split()), width, subsequent_indent=indent, break_on_hyphens=False)
-
-    description, *notes = text.strip().split("\n\n")
-    command.formatter_class = argparse.RawDescriptionHelpFormatter
-    command.description = wrap(description)
-    command.epilog = "\n\n".join("\n".join(map(wrap, re.split(r"\n(?=- )", note))) for note in notes)
-
-
-def add_cluster_name(command: argparse.ArgumentParser) -> None:
-    """Add the option for the name of the cluster."""
-    text = "the cluster's name (default $COTERIE_CLUSTER, or coterie)"
-    command.add_argument("--cluster", default=variable("CLUSTER") or "coterie", help=text)
-
-
-def add_cluster(command: argparse.ArgumentParser, *, timeout: float) -> None:
-    """Add the common options of `status`, `doctor`, `logs` and `dashboard`: the cluster, the timeout and JSON."""
-    address = command.add_mutually_exclusive_group()
-    address.add_argument("--url", default=default_url(), help="the address, as an option")
-    address.add_argument(
-        "url",
-        nargs="?",
-        default=argparse.SUPPRESS,
-        help=f"the addresses of one or more members: coterie://host:port,… (default $COTERIE_URL, or {DEFAULT_URL})",
-    )
-    add_cluster_name(command)
-    text = "seconds to wait for each member (default %(default)s)"
-    command.add_argument("--timeout", type=positive, default=variable("TIMEOUT") or timeout, help=text)
-    command.add_argument("--json", action="store_true", help="print JSON")
-
-
-def add_source(command: argparse.ArgumentParser, dest: str, *, metavar: str, text: str) -> None:
-    """Add a first positional argument that may be an address, and `--url` as an alternative to it."""
-    summary = f"the address, in place of the first argument (default $COTERIE_URL, or {DEFAULT_URL})"
-    command.add_argument("--url", dest=dest, metavar="URL", default=default_url(), help=summary)
-    command.set_defaults(source_argument=command.add_argument(dest, metavar=metavar, help=text))
-
-
-def with_url_option(command: argparse.ArgumentParser, words: Sequence[str]) -> list[str]:
-    """Return a command's words, after rewriting a first argument ``coterie://…`` to ``--url=coterie://…``.
-
-    If `words` has no value for the positional argument of `add_source`, also remove that argument from the parser.
-    """
-    # The address cannot be an optional positional argument, because argparse would misread an option between the
-    # address and the next argument.
-    words, arguments = [*words], _arguments(command, words)
-    own = words[: words.index("--")] if "--" in words else words
-    has_url = any(word.partition("=")[0] in ("--u", "--ur", "--url") for word in own)
-    first = words[arguments[0]] if arguments and arguments[0] < len(own) else ""
-    takes_url = any("--url" in action.option_strings for action in actions_of(command))
-    if first.startswith("coterie://") and not has_url and takes_url:
-        words[arguments[0]], has_url = f"--url={first}", True
-    source = command.get_default("source_argument")
-    # A single positional word is not the source, unless it is a keyword of the metavar, like `verify` in `URL|verify`.
-    if source is not None and (has_url or (len(arguments) == 1 and first not in source.metavar.split("|"))):
-        actions_of(command).remove(source)
-    return words
-
-
-def _arguments(command: argparse.ArgumentParser, words: Sequence[str]) -> list[int]:
-    """Return the positions of the words that are neither options nor their values."""
-    options = [
-        option for action in actions_of(command) if action.nargs != 0 for option in action.option_strings
-    ]
-    positions, is_value = list[int](), False
-    for position, word in enumerate(words):
-        if word == "--":
-            return [*positions, *range(position + 1, len(words))]
-        if not is_value and not word.startswith("-"):
-            positions.append(position)
-        # An option may be abbreviated.
-        is_value = word.startswith("--") and any(option.startswith(word) for option in options)
-    return positions
-
-
-def add_settings(command: argparse.ArgumentParser, cls: type, *, without: tuple[str, ...]) -> None:
-    """Add an option for each setting of a class, with the setting's type, default and documentation."""
-    # The keys are strings, because the class's annotations are strings (`from __future__ import annotations`).
-    types = {"float": positive, "float | None": _seconds, "int": whole_number, "int | None": whole_number}
-    # In numpydoc, a parameter is a line "name : type" followed by indented text. `getdoc` removes the
-    # docstring's common indentation, which only Python 3.13 and later do by themselves.
-    rows = re.findall(r"^(\w+) : .*\n((?: {4}.*\n)+)", f"{inspect.getdoc(cls)}\n", re.MULTILINE)
-    first_sentences = {name: re.split(r"\.\s", text.replace("``", ""))[0] for name, text in rows}
-    for name, parameter in inspect.signature(cls).parameters.items():
-        if name in without:
-            continue
-        kind, default = parameter.annotation, parameter.default
-        summary = re.sub(r"`(\w+)`", _option, " ".join(first_sentences.get(name, "").split()))
-        # Keep the case of acronyms such as PEM.
-        summary = summary if summary[1:2].isupper() else summary[:1].lower() + summary[1:]
-        options: dict[str, Any] = {"type": types.get(kind), "choices": re.findall(r"'(\w+)'", kind) or None}
-        if kind == "bool":
-            options = {"action": "store_true"}
-        elif kind.startswith("Mapping"):
-            options["metavar"] = "NAME=HOST:PORT,…"
-        elif default is parameter.empty:
-            summary += " (required)"
-        elif default is not None:
-            options["default"], summary = default, f"{summary} (default %(default)s)"
-        command.add_argument(_option(name), help=summary, **options)
-
-
-def settings_of(args: argparse.Namespace, cls: type) -> dict[str, Any]:
+def settings_of(args: argparse.Namespace, cls: type, *, without: tuple[str, ...] = ()) -> dict[str, Any]:
     """Return the values of the options of `add_settings`, as keyword arguments of the class."""
     parameters = inspect.signature(cls).parameters
-    return {name: value for name, value in vars(args).items() if name in parameters}
+    return {name: value for name, value in vars(args).items() if name in parameters and name not in without}
 
 
 def _option(name: str | re.Match[str]) -> str:
     return "--" + (name if isinstance(name, str) else name[1]).replace("_", "-")
-
-
-def add_trust(parser: argparse.ArgumentParser) -> None:
-    """Add the options for authentication: secret and certificates."""
-    parser.add_argument("--secret-file", help="file with the secret that members and clients share")
-    parser.add_argument("--tls-certificate", help="certificate in PEM; needs --tls-key and --tls-authority")
-    parser.add_argument("--tls-key", help="private key in PEM")
-    parser.add_argument("--tls-authority", help="certificate of the certificate authority, in PEM")
 
 
 def trust(args: argparse.Namespace) -> dict[str, Any]:
@@ -234,9 +250,8 @@ def _seconds(text: str) -> float | None:
     try:
         return None if text.lower() == "none" else positive(text)
     except argparse.ArgumentTypeError:
-        raise argparse.ArgumentTypeError(
-            f"{text!r} is neither a positive number of seconds nor none"
-        ) from None
+        message = f"{text!r} is neither a positive number of seconds nor none"
+        raise argparse.ArgumentTypeError(message) from None
 
 
 def whole_number(text: str) -> int:
@@ -265,26 +280,8 @@ def with_variables(message: str, args: argparse.Namespace) -> str:
     path = variable("SECRET_FILE")
     if path and getattr(args, "secret_file", None) in (None, path):
         message = re.sub(r"^secret: ", "COTERIE_SECRET_FILE: ", message)
-    return _PYTHON_ADVICE.sub(
-        "give that one in COTERIE_SECRET, COTERIE_SECRET_FILE or --secret-file", message
-    )
-
-
-def with_options(message: str, command: argparse.ArgumentParser) -> str:
-    """Rewrite an error message of `Member` or `connect` so that it names command options instead of parameters."""
-    arguments = {action.dest: action for action in actions_of(command)}
-    names = {name: action.option_strings[-1] for name, action in arguments.items() if action.option_strings}
-    # Add the renamed options, but only those that this command has.
-    names |= {name: option for name, option in _OPTION_FOR.items() if option.split(",")[0] in names.values()}
-
-    def option(match: re.Match[str]) -> str:
-        name = match[match.lastgroup or 0]
-        if name in names:
-            return names[name] + (": " if match["first"] else "")
-        # Drop the name of a positional argument, because the message already shows its value.
-        return "" if match["first"] and name in arguments else match[0]
-
-    return _PARAMETER.sub(option, message)
+    advice = "give that one in COTERIE_SECRET, COTERIE_SECRET_FILE or --secret-file"
+    return _PYTHON_ADVICE.sub(advice, message)
 
 
 def counted(number: int, noun: str, plural: str = "") -> str:

@@ -93,6 +93,7 @@ def pickers() -> Output:
         return [*shares, *(f"{waits[len(waits) * part // 100] * 1e3:.0f} ms" for part in (50, 99))]
 
     labels = {name: {"tls": name != "old"} for name in names}
+    trusted = balance.Trusted(balance.RoundRobin(names), require={"tls": True}, labels=labels)
     balancers: dict[str, balance.Balancer[str]] = {
         "RoundRobin": balance.RoundRobin(names),
         "WeightedRoundRobin 4:4:1": balance.WeightedRoundRobin(weights),
@@ -103,9 +104,7 @@ def pickers() -> Output:
         "PeakEwma": balance.PeakEwma(names, seed=1, clock=clock),
         "Hashed by user": balance.Hashed(ConsistentHash(names)),
         "Healthy(RoundRobin)": balance.Healthy(balance.RoundRobin(names), seed=1, clock=clock),
-        "Trusted(RoundRobin), TLS": balance.Trusted(
-            balance.RoundRobin(names), require={"tls": True}, labels=labels
-        ),
+        "Trusted(RoundRobin), TLS": trusted,
     }
     yield (
         "Green and blue need 10 ms for a request, old needs 40 ms. The table shows the share of each, and the median and "
@@ -133,9 +132,8 @@ def consensus() -> Output:
     def write(text: str) -> int:
         """Ask the leader to commit a value, and return the leader's id."""
         leader = world.leader or 1  # each act ends with a leader
-        asked[text] = world.request(
-            leader, requests.Propose((text.encode(),), deadline=world.clock(leader) + 1)
-        )
+        proposal = requests.Propose((text.encode(),), deadline=world.clock(leader) + 1)
+        asked[text] = world.request(leader, proposal)
         return leader
 
     asked: dict[str, int] = {}
@@ -157,9 +155,7 @@ def consensus() -> Output:
     yield act("repaired", 0.05)
     world.check()
     answers = {text: world.answer(request) for text, request in asked.items()}
-    replies = "; ".join(
-        f"{text}: {answer and (answer.error or answer.value)}" for text, answer in answers.items()
-    )
+    replies = "; ".join(f"{text}: {it and (it.error or it.value)}" for text, it in answers.items())
     yield f"The clients that wrote values were told: {replies}. With the same seed, all this is the same on every machine."
 
 
@@ -226,10 +222,7 @@ def members() -> Output:
         while len(waits) < count and not any(writer.done() for writer in writers):
             time.sleep(0.005)
 
-    with (
-        Cluster(3, processes=True, grace=1.0) as cluster,
-        cluster.connect(timeout=WRITE_TIMEOUT) as client,
-    ):
+    with Cluster(3, processes=True, grace=1.0) as cluster, cluster.connect(timeout=WRITE_TIMEOUT) as client:
         with client.lock("printer") as lock, ThreadPoolExecutor(WRITERS) as threads:
             writers = [threads.submit(write, writer) for writer in range(WRITERS)]
             try:

@@ -6,9 +6,10 @@ import argparse
 import shlex
 
 from coterie import _coterie
+from coterie._cli._shared import Parser
 
 
-def declare(command: argparse.ArgumentParser) -> None:
+def declare_accept_loss(command: Parser) -> None:
     """Add the command's description and arguments."""
     command.description = (
         "Truncates a member's write-ahead log at the damage, which discards all later writes of that "
@@ -18,12 +19,12 @@ def declare(command: argparse.ArgumentParser) -> None:
     command.add_argument("data_dir", help="the data directory of a stopped member")
 
 
-def run(args: argparse.Namespace) -> int:
+def run_accept_loss(args: argparse.Namespace) -> None:
     """Truncate a damaged write-ahead log, and print where it ends now."""
     lost = _coterie.accept_loss(args.data_dir)
     if lost is None:
         print("the write-ahead log is not damaged; nothing was changed")
-        return 0
+        return
     path, offset = lost
     where = f"before {path}" if offset == 0 else f"at byte {offset} of {path}"
     print(f"the write-ahead log was truncated {where}; all later writes of this member are lost")
@@ -39,4 +40,3 @@ def run(args: argparse.Namespace) -> int:
         "then `coterie restore FILE …`. Otherwise reset the highest token that each protected resource has stored.\n"
         "An archive may still have the lost writes, which `coterie restore LOCATION` brings back. Either way, archive to a new location."
     )
-    return 0

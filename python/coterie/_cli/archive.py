@@ -3,19 +3,10 @@
 from __future__ import annotations
 
 import argparse
+from functools import partial
 from pathlib import Path
 
-from coterie._cli._shared import (
-    add_cluster_name,
-    add_help,
-    add_source,
-    add_trust,
-    complain,
-    counted,
-    dialer_of,
-    log_to_stderr,
-    positive,
-)
+from coterie._cli._shared import Parser, complain, counted, dialer_of, log_to_stderr, positive
 from coterie._cluster.operations import archive, archive_reader, backups
 from coterie.exceptions import ConfigError
 
@@ -51,35 +42,23 @@ delete the key coterie/archive/place.
 """
 
 
-def declare(command: argparse.ArgumentParser) -> None:
+def declare_archive(command: Parser) -> None:
     """Add the command's description and arguments."""
-    add_help(command, _HELP)
-    add_source(command, "source", metavar="URL|verify", text="coterie://host:port,…; or the word verify")
-    command.add_argument(
-        "place", metavar="LOCATION", help="a directory, or a URL such as s3://bucket/directory"
-    )
-    command.add_argument(
-        "--every",
-        type=lambda text: positive(text, "hours"),
-        metavar="HOURS",
-        help="time between full copies (default 24)",
-    )
-    command.add_argument(
-        "--keep",
-        type=lambda text: positive(text, "days"),
-        metavar="DAYS",
-        help="keep only the files that are needed to restore this many days (default: keep all)",
-    )
-    command.add_argument(
-        "--accept-gaps",
-        action="store_true",
-        help="for verify: do not fail for changes that were never archived",
-    )
-    add_cluster_name(command)
-    add_trust(command)
+    command.describe(_HELP)
+    command.add_source("source", metavar="URL|verify", text="coterie://host:port,…; or the word verify")
+    text = "a directory, or a URL such as s3://bucket/directory"
+    command.add_argument("place", metavar="LOCATION", help=text)
+    text = "time between full copies (default 24)"
+    command.add_argument("--every", type=partial(positive, unit="hours"), metavar="HOURS", help=text)
+    text = "keep only the files that are needed to restore this many days (default: keep all)"
+    command.add_argument("--keep", type=partial(positive, unit="days"), metavar="DAYS", help=text)
+    text = "for verify: do not fail for changes that were never archived"
+    command.add_argument("--accept-gaps", action="store_true", help=text)
+    command.add_cluster_name()
+    command.add_trust()
 
 
-def run(args: argparse.Namespace) -> int:
+def run_archive(args: argparse.Namespace) -> int:
     """Archive all changes until SIGTERM or Ctrl-C, or verify an archive."""
     if args.source != "verify":
         if args.accept_gaps:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 
-from coterie._cli._shared import add_help, complain
+from coterie._cli._shared import Parser, complain
 from coterie._cluster.operations.audit import verify
 
 _HELP = """
@@ -27,14 +27,14 @@ field roles consists of the permissions, the prefix in hexadecimal, and the user
 """
 
 
-def declare(command: argparse.ArgumentParser) -> None:
+def declare_audit(command: Parser) -> None:
     """Add the command's description and arguments."""
-    add_help(command, _HELP)
+    command.describe(_HELP)
     command.add_argument("action", choices=["verify"])
     command.add_argument("files", nargs="+", metavar="FILE", help="audit files of one cluster")
 
 
-def run(args: argparse.Namespace) -> int:
+def run_audit(args: argparse.Namespace) -> int:
     """Run the command."""
     verdict = verify(args.files)
     for problem in verdict.problems:

@@ -6,10 +6,10 @@ import argparse
 from collections.abc import Mapping
 
 from coterie._cli import COMMANDS
-from coterie._cli._shared import actions_of
+from coterie._cli._shared import Parser
 
 
-def declare(command: argparse.ArgumentParser) -> None:
+def declare_completion(command: Parser) -> None:
     """Add the command's description and arguments."""
     command.description = (
         'Prints a completion script. Load it when your shell starts. For bash, add eval "$(coterie '
@@ -19,28 +19,27 @@ def declare(command: argparse.ArgumentParser) -> None:
     command.add_argument("shell", choices=("bash", "fish", "zsh"))
 
 
-def run(args: argparse.Namespace) -> int:
+def run_completion(args: argparse.Namespace) -> None:
     """Print the script for all commands."""
     if args.shell == "zsh":
         # zsh can emulate bash's completion functions, but its own completion system must be loaded first.
         print("(( $+functions[compdef] )) || { autoload -Uz compinit && compinit }")
         print("autoload -Uz bashcompinit && bashcompinit")
     print((_fish if args.shell == "fish" else _bash)(args.commands), end="")
-    return 0
 
 
-def _options(command: argparse.ArgumentParser) -> list[argparse.Action]:
+def _options(command: Parser) -> list[argparse.Action]:
     return [
-        action for action in actions_of(command) if action.option_strings and action.help != argparse.SUPPRESS
+        action for action in command.actions if action.option_strings and action.help != argparse.SUPPRESS
     ]
 
 
-def _positional_choices(command: argparse.ArgumentParser) -> list[str]:
-    positionals = [action for action in actions_of(command) if not action.option_strings]
+def _positional_choices(command: Parser) -> list[str]:
+    positionals = [action for action in command.actions if not action.option_strings]
     return [choice for action in positionals for choice in action.choices or ()]
 
 
-def _bash(commands: Mapping[str, argparse.ArgumentParser]) -> str:
+def _bash(commands: Mapping[str, Parser]) -> str:
     cases = []  # each pattern has the form "command:previous word:current word"
     for name, command in commands.items():
         options = _options(command)
@@ -52,9 +51,7 @@ def _bash(commands: Mapping[str, argparse.ArgumentParser]) -> str:
         # The shell takes the first pattern that matches, so the general ones come last.
         cases.append((f"{name}:*:-*", [action.option_strings[-1] for action in options]))
         cases.append((f"{name}:*", _positional_choices(command)))
-    lines = "\n".join(
-        f"        {pattern}) words='{' '.join(map(str, words))}' ;;" for pattern, words in cases
-    )
+    lines = "\n".join(f"        {case}) words='{' '.join(map(str, words))}' ;;" for case, words in cases)
     # If `words` is empty, the shell completes file names.
     return f"""_coterie() {{
     local words word="${{COMP_WORDS[COMP_CWORD]}}"
@@ -68,13 +65,14 @@ complete -o default -F _coterie coterie
 """
 
 
-def _fish(commands: Mapping[str, argparse.ArgumentParser]) -> str:
+def _fish(commands: Mapping[str, Parser]) -> str:
     def quoted(text: str) -> str:
         return "'" + text.replace("\\", "\\\\").replace("'", "\\'") + "'"
 
     lines = []
     for name, command in commands.items():
-        lines.append(f"complete -c coterie -n __fish_use_subcommand -f -a {name} -d {quoted(COMMANDS[name])}")
+        _, summary = COMMANDS[name]
+        lines.append(f"complete -c coterie -n __fish_use_subcommand -f -a {name} -d {quoted(summary)}")
         seen = f"complete -c coterie -n '__fish_seen_subcommand_from {name}'"
         if positional := _positional_choices(command):
             lines.append(f"{seen} -f -a {quoted(' '.join(positional))}")

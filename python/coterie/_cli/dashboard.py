@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 
-from coterie._cli._shared import add_cluster, add_help, add_trust, dialer_of, whole_number
+from coterie._cli._shared import Parser, dialer_of, whole_number
 from coterie._cluster.operations.dashboard.overview import Overview
 from coterie._cluster.operations.dashboard.server import DashboardServer
 from coterie.exceptions import ConfigError
@@ -33,15 +33,15 @@ Security:
 """
 
 
-def declare(command: argparse.ArgumentParser) -> None:
+def declare_dashboard(command: Parser) -> None:
     """Add the command's description and arguments."""
-    add_help(command, _HELP)
-    add_cluster(command, timeout=2.0)
+    command.describe(_HELP)
+    command.add_cluster(timeout=2.0)
     command.add_argument("--port", type=whole_number, help="the port of the page (default: any free one)")
-    add_trust(command)
+    command.add_trust()
 
 
-def run(args: argparse.Namespace) -> int:
+def run_dashboard(args: argparse.Namespace) -> None:
     """Print the page's address, and serve it."""
     overview = Overview(args.url, dialer_of(args))
     try:
@@ -51,4 +51,3 @@ def run(args: argparse.Namespace) -> int:
     with server:
         print(json.dumps({"url": server.url}) if args.json else server.url, flush=True)
         server.serve_forever()
-    return 0

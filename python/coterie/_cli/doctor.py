@@ -6,7 +6,7 @@ import argparse
 import json
 from pathlib import Path
 
-from coterie._cli._shared import add_cluster, add_help, add_trust, dialer_of, positive
+from coterie._cli._shared import Parser, dialer_of, positive
 from coterie._cluster.operations.doctor import diagnose
 from coterie._cluster.operations.examination import UPGRADE_TIME, gather
 from coterie.exceptions import ConfigError
@@ -54,26 +54,18 @@ Members report on their own disks, clocks and connections only from format 4 on.
 """
 
 
-def declare(command: argparse.ArgumentParser) -> None:
+def declare_doctor(command: Parser) -> None:
     """Add the command's description and arguments."""
-    add_help(command, _HELP)
-    add_cluster(command, timeout=1.0)
-    command.add_argument(
-        "--data-dir",
-        action="append",
-        default=[],
-        help="data directory of a stopped member on this machine; may be repeated",
-    )
-    command.add_argument(
-        "--upgrade-time",
-        type=positive,
-        default=UPGRADE_TIME,
-        help="seconds for which members may run different releases (default %(default)s)",
-    )
-    add_trust(command)
+    command.describe(_HELP)
+    command.add_cluster(timeout=1.0)
+    text = "data directory of a stopped member on this machine; may be repeated"
+    command.add_argument("--data-dir", action="append", default=[], help=text)
+    text = "seconds for which members may run different releases (default %(default)s)"
+    command.add_argument("--upgrade-time", type=positive, default=UPGRADE_TIME, help=text)
+    command.add_trust()
 
 
-def run(args: argparse.Namespace) -> int:
+def run_doctor(args: argparse.Namespace) -> int:
     """Print the problems of a cluster, each with a suggested command."""
     for data_dir in args.data_dir:
         if not Path(data_dir, "member.json").is_file():
@@ -86,13 +78,8 @@ def run(args: argparse.Namespace) -> int:
     unchecked = [answer.name for answer in facts.member_answers if answer.report is None]
     if args.json:
         verdict = {"healthy": not findings, "findings": [finding._asdict() for finding in findings]}
-        summary = {
-            "other_addresses": others,
-            "members": members,
-            "leader": leader,
-            "unchecked_disks": unchecked,
-        }
-        print(json.dumps({**verdict, **summary}))
+        summary = {"other_addresses": others, "members": members, "leader": leader}
+        print(json.dumps({**verdict, **summary, "unchecked_disks": unchecked}))
         return 1 if findings else 0
     if not findings:
         print(f"healthy: the leader is {leader}, and all members answer: {', '.join(members)}")
@@ -101,7 +88,6 @@ def run(args: argparse.Namespace) -> int:
     if others:
         print(f"The URL also names {', '.join(others)}, where no member of this cluster answers.")
     if unchecked:
-        print(
-            f"Not checked: the disks, clocks and connections of {', '.join(unchecked)}, which use an earlier format."
-        )
+        names = ", ".join(unchecked)
+        print(f"Not checked: the disks, clocks and connections of {names}, which use an earlier format.")
     return 1 if findings else 0

@@ -9,8 +9,8 @@ import signal
 import subprocess
 import time
 
-from coterie._cli._keys import add_client, client_of
-from coterie._cli._shared import add_help, complain, positive, with_variables
+from coterie._cli._shared import Parser, complain, positive, with_variables
+from coterie._cli.keys import client_of
 from coterie._cluster.client.synchronous.contexts import context_of
 from coterie._cluster.connect.synchronous import Lock
 from coterie.exceptions import ConfigError, CoterieError, LockLostError
@@ -41,28 +41,26 @@ children get only the terminal's signals.
 """
 
 
-def declare(command: argparse.ArgumentParser) -> None:
+def declare_lock(command: Parser) -> None:
     """Add the command's description and arguments."""
     command.usage = "%(prog)s [options] NAME -- COMMAND [ARGUMENT ...]"
-    add_help(command, _HELP)
+    command.describe(_HELP)
     command.add_argument("name", metavar="NAME", help="the lock's name")
     # Unlike "+", `argparse.PARSER` keeps a further -- among the command's arguments in all versions of Python.
-    command.add_argument(
-        "words", metavar="COMMAND", nargs=argparse.PARSER, help="the command and its arguments"
-    )
+    text = "the command and its arguments"
+    command.add_argument("words", metavar="COMMAND", nargs=argparse.PARSER, help=text)
     waiting = command.add_mutually_exclusive_group()
     waiting.add_argument("--wait", type=positive, help="seconds to wait for the lock (default: no limit)")
-    waiting.add_argument(
-        "--no-wait", action="store_true", help="give up at once if another client holds the lock"
-    )
+    text = "give up at once if another client holds the lock"
+    waiting.add_argument("--no-wait", action="store_true", help=text)
     text = "seconds until the lock expires if this machine is cut off (default %(default)s)"
     command.add_argument("--ttl", type=positive, default=10.0, help=text)
     text = "seconds between SIGTERM and SIGKILL when the lock is lost (default %(default)s)"
     command.add_argument("--kill-after", type=positive, default=5.0, help=text)
-    add_client(command, has_json=False)
+    command.add_client(has_json=False)
 
 
-def run(args: argparse.Namespace) -> int:
+def run_lock(args: argparse.Namespace) -> int:
     """Run the command under the lock."""
     words = args.words[1:] if args.words[0] == "--" else args.words
     if not words:

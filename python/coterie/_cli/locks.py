@@ -1,4 +1,4 @@
-"""`coterie locks`: prints who holds a lock, and who waits for it."""
+"""`coterie locks` and `coterie unlock`: show who holds a lock or waits for it, and take a lock from its holder."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ import json
 import os
 from datetime import datetime
 
-from coterie._cli._keys import add_client, client_of, escaped, json_fields
-from coterie._cli._shared import add_help
+from coterie._cli._shared import Parser, complain, whole_number
+from coterie._cli.keys import client_of, escaped, json_fields
 from coterie._cluster.client.values import LockInfo
+from coterie.exceptions import ConfigError
 
-_HELP = """
+_LOCKS_HELP = """
 Prints one line for each client that holds or waits for a lock, a semaphore or an election, sorted by name and
 then in the order of the requests.
 
@@ -22,26 +23,34 @@ With --json, each client is one line with the fields name, kind, holds, token, h
 1970). A name that is not UTF-8 appears as name_base64 instead.
 """
 
+_UNLOCK_HELP = """
+Takes a lock, a permit of a semaphore or the leadership of an election from its holder, and prints that holder
+as `coterie locks` does. The next client gets it. The exit status is 3 if there is no such holder.
 
-def declare(command: argparse.ArgumentParser) -> None:
+The former holder keeps running, and learns of the loss within a third of its ttl. Only its fencing token keeps
+it from writing until then, so end its process instead if you can.
+
+With roles, the command needs the permission to administer.
+"""
+
+
+def declare_locks(command: Parser) -> None:
     """Add the command's description and arguments."""
-    add_help(command, _HELP)
-    command.add_argument(
-        "prefix", nargs="?", default="", type=os.fsencode, help="only names with this prefix"
-    )
-    add_client(command)
+    command.describe(_LOCKS_HELP)
+    text = "only names with this prefix"
+    command.add_argument("prefix", nargs="?", default="", type=os.fsencode, help=text)
+    command.add_client()
 
 
-def run(args: argparse.Namespace) -> int:
+def run_locks(args: argparse.Namespace) -> None:
     """Print the holders and the waiters."""
     with client_of(args) as client:
         infos = client.locks(args.prefix)
     for info in infos:
-        print_lock(args, info, "held" if info.holds else "waiting")
-    return 0
+        _print_lock(args, info, "held" if info.holds else "waiting")
 
 
-def print_lock(args: argparse.Namespace, info: LockInfo, state: str) -> None:
+def _print_lock(args: argparse.Namespace, info: LockInfo, state: str) -> None:
     """Print a holder or a waiter as one line of JSON or of tab-separated columns."""
     if args.json:
         fields = {name: value for name, value in info._asdict().items() if name not in ("name", "key")}
@@ -49,10 +58,36 @@ def print_lock(args: argparse.Namespace, info: LockInfo, state: str) -> None:
         return
     columns = [escaped(info.name), info.kind, state, f"token {info.token}"]
     if info.host is not None and info.since is not None:
-        since = datetime.fromtimestamp(info.since).astimezone()
-        columns += [
-            escaped(os.fsencode(info.host)),
-            f"process {info.pid}",
-            f"since {since:%Y-%m-%d %H:%M:%S}",
-        ]
+        host, since = escaped(os.fsencode(info.host)), datetime.fromtimestamp(info.since).astimezone()
+        columns += [host, f"process {info.pid}", f"since {since:%Y-%m-%d %H:%M:%S}"]
     print(*columns, sep="\t")
+
+
+def declare_unlock(command: Parser) -> None:
+    """Add the command's description and arguments."""
+    command.describe(_UNLOCK_HELP)
+    command.add_argument("name", metavar="NAME", type=os.fsencode, help="the lock's name")
+    text = "free only the holder with this token of `coterie locks`; required if there are several holders"
+    command.add_argument("--token", type=whole_number, help=text)
+    command.add_client()
+
+
+def run_unlock(args: argparse.Namespace) -> int:
+    """Delete the holder's key."""
+    name = f"'{escaped(args.name)}'"
+    with client_of(args) as client:
+        infos = client.locks(args.name)
+        holders = [it for it in infos if it.name == args.name and it.holds and args.token in (None, it.token)]
+        if len(holders) > 1:
+            raise ConfigError(
+                f"{name} has {len(holders)} holders, so none was freed: choose one of `coterie locks` with --token"
+            )
+        for holder in holders:
+            # Check the token, because the client may have released the lock and reacquired it with the same key.
+            same = client.kv.transaction().require(holder.key, create_revision=holder.token)
+            if same.delete(holder.key).commit().succeeded:
+                _print_lock(args, holder, "freed")
+                return 0
+    which = "that holder any more" if holders or args.token else "a holder"
+    complain(args, f"{name} does not have {which}, so nothing was freed")
+    return 3

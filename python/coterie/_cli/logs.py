@@ -14,7 +14,7 @@ from collections.abc import Callable
 from datetime import datetime, timedelta
 from functools import partial
 
-from coterie._cli._shared import add_cluster, add_help, add_trust, complain, dialer_of
+from coterie._cli._shared import Parser, complain, dialer_of
 from coterie._cluster.operations.logs import LEVELS, Record, read
 from coterie.exceptions import ConfigError
 
@@ -32,29 +32,22 @@ Times are converted to this machine's clock. --follow continues across restarts 
 """
 
 
-def declare(command: argparse.ArgumentParser) -> None:
+def declare_logs(command: Parser) -> None:
     """Add the command's description and arguments."""
-    add_help(command, _HELP)
-    add_cluster(command, timeout=2.0)
+    command.describe(_HELP)
+    command.add_cluster(timeout=2.0)
     command.add_argument("--since", metavar="SPAN|TIME", help="90s, 10m, 2h, 1d; or 23:59, 2020-12-31T23:59")
-    command.add_argument(
-        "--level",
-        type=str.lower,
-        choices=LEVELS,
-        default="info",
-        help="the lowest level to print (default %(default)s)",
-    )
-    command.add_argument(
-        "--grep", metavar="PATTERN", help="a regular expression to look for in 'member: text'"
-    )
-    command.add_argument(
-        "--count", action="store_true", help="print how many records each member has of each level"
-    )
+    text = "the lowest level to print (default %(default)s)"
+    command.add_argument("--level", type=str.lower, choices=LEVELS, default="info", help=text)
+    text = "a regular expression to look for in 'member: text'"
+    command.add_argument("--grep", metavar="PATTERN", help=text)
+    text = "print how many records each member has of each level"
+    command.add_argument("--count", action="store_true", help=text)
     command.add_argument("-f", "--follow", action="store_true", help="keep printing new records until Ctrl-C")
-    add_trust(command)
+    command.add_trust()
 
 
-def run(args: argparse.Namespace) -> int:
+def run_logs(args: argparse.Namespace) -> None:
     """Print the log records or their counts, and report the members that do not answer."""
     if args.count and args.follow:
         raise ConfigError("--count and --follow exclude each other")
@@ -63,7 +56,6 @@ def run(args: argparse.Namespace) -> int:
     with contextlib.closing(batches):
         for records in batches:
             _print([record for record in records if is_wanted(record)], args)
-    return 0
 
 
 def _filter(args: argparse.Namespace) -> Callable[[Record], bool]:
@@ -110,8 +102,7 @@ def _print(records: list[Record], args: argparse.Namespace) -> None:
         if args.json:
             print(json.dumps(record._asdict() | {"time": at.isoformat(timespec="milliseconds")}))
         else:
-            print(
-                f"{at:%Y-%m-%d %H:%M:%S}.{at.microsecond // 1000:03} {record.level:7} {record.member}: {record.text}"
-            )
+            stamp = f"{at:%Y-%m-%d %H:%M:%S}.{at.microsecond // 1000:03}"
+            print(f"{stamp} {record.level:7} {record.member}: {record.text}")
     # Flush, because the output of `--follow` would otherwise be buffered when it goes to a pipe.
     sys.stdout.flush()

@@ -13,16 +13,7 @@ import sys
 import time
 from collections.abc import Mapping
 
-from coterie._cli._shared import (
-    actions_of,
-    add_help,
-    add_settings,
-    add_trust,
-    log_to_stderr,
-    peers_of,
-    settings_of,
-    trust,
-)
+from coterie._cli._shared import Parser, log_to_stderr, peers_of, settings_of, trust
 from coterie._cluster.client.synchronous.contexts import context_of
 from coterie._cluster.connect.environment import secret_in
 from coterie._cluster.member import health, reports
@@ -61,20 +52,18 @@ cluster. The exit status is 0 after SIGTERM, Ctrl-C or a removal, and 1 after a 
 """
 
 
-def declare(command: argparse.ArgumentParser) -> None:
+def declare_member(command: Parser) -> None:
     """Add the command's description and arguments."""
-    add_help(command, _HELP)
+    command.describe(_HELP)
     command.add_argument("name", nargs="?", help="the member's name, unique in the cluster")
-    add_settings(
-        command, Member, without=("name", "client_listen", "timeout", "secret", "next_secret", "tls")
-    )
-    add_trust(command)
+    command.add_settings(Member, without=("name", "client_listen", "timeout", "secret", "next_secret", "tls"))
+    command.add_trust()
     text = "file with an additional secret to accept while the cluster moves to that secret"
     command.add_argument("--next-secret-file", dest="next_secret", metavar="FILE", help=text)
     text = "serve /metrics for Prometheus, /health, /livez and /readyz"
     command.add_argument("--metrics", metavar="HOST:PORT", help=text)
     # Suppress the defaults, so that `args` contains only the options that were given.
-    defaults = {action: action.default for action in actions_of(command) if action.dest != "help"}
+    defaults = {action: action.default for action in command.actions if action.dest != "help"}
     for action in defaults:
         action.help = (action.help or "").replace("%(default)s", str(action.default))
         action.default = argparse.SUPPRESS
@@ -82,7 +71,7 @@ def declare(command: argparse.ArgumentParser) -> None:
     command.add_argument("--from-parent", action="store_true", help=argparse.SUPPRESS)
 
 
-def run(args: argparse.Namespace) -> int:
+def run_member(args: argparse.Namespace) -> int:
     """Run one member until SIGTERM, Ctrl-C or a failure."""
     if args.from_parent:
         return _serve_parent(args.name)
@@ -119,9 +108,7 @@ def _from_environment(action: argparse.Action, default: object) -> object:
         return secret_in(variable.removesuffix("_FILE"))
     if not (value := os.environ.get(variable)):
         return default
-    choices: Mapping[str, object] = (
-        _SWITCH if action.nargs == 0 else {choice: choice for choice in action.choices or ()}
-    )
+    choices: Mapping[str, object] = _SWITCH if action.nargs == 0 else {it: it for it in action.choices or ()}
     if choices:
         if value.lower() not in choices:
             raise ConfigError(f"{variable} is {value!r}; it must be one of {', '.join(choices)}")

@@ -14,30 +14,25 @@ import signal
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any
 
 from coterie import balance
 from coterie._cli._shared import (
     TRUST_OPTIONS,
-    add_settings,
-    add_trust,
+    Parser,
     comma_separated,
     counted,
     log_to_stderr,
     positive,
     settings_of,
     trust,
-    with_options,
 )
 from coterie._cluster.client.synchronous.contexts import context_of
-from coterie._cluster.connect.synchronous import connect
+from coterie._cluster.connect.synchronous import Service, connect
 from coterie.balance._balancer import follow, service_of
 from coterie.balance._proxy import stop_accepting
 from coterie.balance._routes import CHECK_SETTINGS, hashed
 from coterie.exceptions import ConfigError, CoterieError
-
-if TYPE_CHECKING:
-    from coterie.client import Service
 
 _log = logging.getLogger("coterie.proxy")
 
@@ -56,7 +51,7 @@ _SERVICE = re.compile(r"(coterie://[^/]+)/(.+)")
 _RELOADED = {"to", "routes", "policy", "certificate", "key", *CHECK_SETTINGS}
 
 
-def declare(command: argparse.ArgumentParser) -> None:
+def declare_proxy(command: Parser) -> None:
     """Add the command's description and arguments."""
     command.description = (
         "Forwards requests to backends. After SIGTERM, SIGQUIT or Ctrl-C, it waits up to "
@@ -66,13 +61,11 @@ def declare(command: argparse.ArgumentParser) -> None:
     command.add_argument("--config", metavar="FILE", help=text)
     text = "the addresses for clients (required); may be repeated. With --certificate, http://HOST:PORT does without TLS"
     command.add_argument("--listen", action="append", metavar="HOST:PORT,…", help=text)
-    command.add_argument(
-        "--to",
-        action="append",
-        metavar="HOST:PORT,…",
-        help="the backends (required), also https://HOST:PORT and unix:/PATH; may be repeated. "
-        "Or coterie://HOST:PORT/NAME, which follows client.service(NAME) of a cluster",
+    text = (
+        "the backends (required), also https://HOST:PORT and unix:/PATH; may be repeated. "
+        "Or coterie://HOST:PORT/NAME, which follows client.service(NAME) of a cluster"
     )
+    command.add_argument("--to", action="append", metavar="HOST:PORT,…", help=text)
     command.add_argument(
         "--route",
         action="append",
@@ -82,37 +75,36 @@ def declare(command: argparse.ArgumentParser) -> None:
         "/static matches /static and /static/a, while /static/ does not match /static. "
         "Words like check=/ping, check=none or check-failures=5 after the backends apply to this route",
     )
-    command.add_argument(
-        "--policy",
-        choices=_POLICIES,
-        help="how a backend is chosen; client: always the same one for an address, or for the value of --sticky "
+    text = (
+        "how a backend is chosen; client: always the same one for an address, or for the value of --sticky "
         "(default least-connections, and client if --sticky needs it). "
-        "Among the addresses of one host name, all policies but client choose the least busy",
+        "Among the addresses of one host name, all policies but client choose the least busy"
     )
-    add_settings(
-        command, balance.Proxy, without=("listen", "balancer", "routes", "timeout", "trusted_proxies")
+    command.add_argument("--policy", choices=_POLICIES, help=text)
+    command.add_settings(
+        balance.Proxy, without=("listen", "balancer", "routes", "timeout", "trusted_proxies")
     )
     command.add_argument(
         "--timeout",
         type=lambda text: math.inf if text.lower() == "none" else positive(text, "seconds, or none"),
         help="seconds that a client or backend may be silent (default 60, or 3600 with --tcp); none sets no limit",
     )
+    text = "addresses or networks whose X-Forwarded-* fields are passed on, or none; those of other clients are removed"
     command.add_argument(
         "--trusted-proxies",
         action="extend",
         type=lambda text: [] if text == "none" else comma_separated([text]),
         metavar="NETWORK,…",
-        help="addresses or networks whose X-Forwarded-* fields are passed on, or none; those of other clients are removed",
+        help=text,
     )
     command.add_argument("--metrics", metavar="HOST:PORT", help="serve /metrics for Prometheus")
-    cluster = command.add_argument_group(
+    command.add_trust(
         "connection to a cluster",
         "Only for coterie:// in --to or --route. For TLS with clients and backends, see --certificate and --authorities.",
     )
-    add_trust(cast("argparse.ArgumentParser", cluster))
 
 
-def run(args: argparse.Namespace) -> int:
+def run_proxy(args: argparse.Namespace) -> None:
     """Serve until SIGTERM or Ctrl-C."""
     log_to_stderr()
     with contextlib.ExitStack() as stack:
@@ -122,7 +114,6 @@ def run(args: argparse.Namespace) -> int:
 
             stack.enter_context(metrics.serve(args.metrics, running.proxy))
         _serve_until_signal(running)
-    return 0
 
 
 def _configured(args: argparse.Namespace) -> argparse.Namespace:
@@ -134,9 +125,8 @@ def _configured(args: argparse.Namespace) -> argparse.Namespace:
         except UnicodeError:
             raise ConfigError(f"config: {args.config} is not a text in UTF-8") from None
         words = [word for line in text.splitlines() for word in _words(line)]
-        args = command.parse_args(
-            [*words, *args.command_line], argparse.Namespace(command_line=args.command_line)
-        )
+        words += args.command_line  # last, so that the command line overrides the file
+        args = command.parse_args(words, argparse.Namespace(command_line=args.command_line))
     if args.to is None:
         command.error("the following arguments are required: --to")
     # Fill in the defaults, so that a reload does not see a change if the file sets them explicitly.
@@ -165,11 +155,7 @@ class _Running:
         stack.callback(self._close_sources, ())
         _raise_descriptor_limit(args.connections)
         default, routes = self._routes(args, {})
-        settings = {
-            name: value
-            for name, value in settings_of(args, balance.Proxy).items()
-            if name not in CHECK_SETTINGS
-        }
+        settings = settings_of(args, balance.Proxy, without=CHECK_SETTINGS)
         settings |= {"listen": comma_separated(args.listen), "routes": routes}
         self.proxy = stack.enter_context(balance.Proxy(balancer=default, **settings))
 
@@ -179,10 +165,8 @@ class _Running:
             args = _configured(self._args)
             for name, value in vars(args).items():
                 old = getattr(self._args, name)
-                is_same = (
-                    {*comma_separated(value)} == {*comma_separated(old)} if name == "listen" else value == old
-                )
-                if not (is_same or name in (*_RELOADED, "given")):
+                is_reordered = name == "listen" and {*comma_separated(value)} == {*comma_separated(old)}
+                if not (value == old or is_reordered or name in (*_RELOADED, "given")):
                     raise ConfigError(f"{name}: a change needs a restart")
             if self._args.certificate and not args.certificate:
                 raise ConfigError("certificate: its removal needs a restart")
@@ -191,7 +175,7 @@ class _Running:
             self.proxy.reload(default, routes=routes, certificate=args.certificate, key=args.key)
         except (CoterieError, OSError, SystemExit) as error:
             cause = "see the error above" if isinstance(error, SystemExit) else str(error)
-            _log.error("keeps its configuration: %s", with_options(cause, self._args.commands["proxy"]))
+            _log.error("keeps its configuration: %s", self._args.commands["proxy"].with_options(cause))
         else:
             self._args = args
             _log.info("has reloaded its configuration")
@@ -216,7 +200,7 @@ class _Running:
                 raise ConfigError(f"routes: an option of {name} has two values")
         if _needs_hash(args) and args.policy != "client":
             raise ConfigError(f"sticky: it needs --policy client, not {args.policy}")
-        if args is self._args:  # startup only: a reload may remove the last backend that an option applies to
+        if args is self._args:  # not on a reload, which may remove the last backend that an option applies to
             _check(args, [each for some in texts.values() for each in some])
         common = {name: getattr(args, name) for name in CHECK_SETTINGS}
         has_check = args.check or any(own.get("check") for own in checks.values())
@@ -226,9 +210,8 @@ class _Running:
 
         def route(name: str | None) -> balance.Route:
             inherits = checks[name].get("check", args.check) or not has_check
-            backends = self._backends(
-                args, "to" if name is None else "routes", texts[name], present.get(name)
-            )
+            option = "to" if name is None else "routes"
+            backends = self._backends(args, option, texts[name], present.get(name))
             return balance.Route(backends, **(common if inherits else {}) | checks[name])
 
         return route(None), {name: route(name) for name in texts if name is not None} or None
@@ -248,6 +231,7 @@ class _Running:
         return addresses if is_updated else _POLICIES[args.policy](addresses)
 
     def _close_sources(self, used: Iterable[balance.Balancer[str]]) -> None:
+        """Close the sources whose balancers are not in `used`."""
         for key, source in [*self.sources.items()]:
             if not any(source.balancer is each for each in used):
                 self.sources.pop(key).close()
@@ -324,11 +308,8 @@ def _serve_until_signal(running: _Running) -> None:
     # Wait here instead of in `proxy.close`, whose wait a second signal could not interrupt.
     is_busy, began = signals[0], time.monotonic()
     if count := proxy.stats().requests_open:
-        _log.info(
-            "waiting up to %d seconds for %s; press Ctrl-C or send SIGTERM again to exit now",
-            _GRACE,
-            counted(count, "open request"),
-        )
+        text = "waiting up to %d seconds for %s; press Ctrl-C or send SIGTERM again to exit now"
+        _log.info(text, _GRACE, counted(count, "open request"))
     while is_busy() and len(signals) < 2 and time.monotonic() < began + _GRACE:
         time.sleep(0.01)
     count = proxy.stats().requests_open
@@ -366,8 +347,5 @@ def _raise_descriptor_limit(connections: int) -> None:
             soft = max(soft, limit)
             break
     if soft < 2 * connections:
-        _log.warning(
-            "the limit of %d open files is too low for %d connections; raise it (ulimit -Hn), or lower --connections",
-            soft,
-            connections,
-        )
+        text = "the limit of %d open files is too low for %d connections; raise it (ulimit -Hn), or lower --connections"
+        _log.warning(text, soft, connections)

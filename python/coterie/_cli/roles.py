@@ -7,16 +7,7 @@ import json
 import os
 
 from coterie import _coterie
-from coterie._cli._shared import (
-    DEFAULT_URL,
-    add_cluster_name,
-    add_help,
-    add_trust,
-    default_url,
-    dialer_of,
-    positive,
-    trust,
-)
+from coterie._cli._shared import DEFAULT_URL, Parser, default_url, dialer_of, positive, trust
 from coterie._cluster.client.rules import user_name
 from coterie._cluster.connect.synchronous import Client
 from coterie._cluster.member.reports import report
@@ -77,35 +68,27 @@ Certificates:
 """
 
 
-def declare(command: argparse.ArgumentParser) -> None:
+def declare_roles(command: Parser) -> None:
     """Add the command's description and arguments."""
     command.usage = (
         "%(prog)s [URL] {list | grant NAME | revoke NAME | enable | disable | secret NAME | whoami} [options]"
     )
-    add_help(command, _HELP)
-    command.add_argument(
-        "words",
-        nargs="*",
-        metavar="[URL] ACTION [NAME]",
-        help=f"the default URL is $COTERIE_URL or {DEFAULT_URL}, and the default action is list",
-    )
+    command.describe(_HELP)
+    text = f"the default URL is $COTERIE_URL or {DEFAULT_URL}, and the default action is list"
+    command.add_argument("words", nargs="*", metavar="[URL] ACTION [NAME]", help=text)
     command.add_argument("--url", help="the address, as an option")
     for right, meaning in _RIGHTS.items():
         text = f"{meaning}; '' matches all; may be repeated"
         command.add_argument(f"--{right}", action="append", metavar="PREFIX", help=text)
     command.add_argument("--administer", action="store_true", default=None, help="allow everything")
-    add_cluster_name(command)
+    command.add_cluster_name()
     command.add_argument("--json", action="store_true", help="print the permissions as JSON")
-    command.add_argument(
-        "--timeout",
-        type=positive,
-        default=5.0,
-        help="seconds to wait for each request; COTERIE_TIMEOUT is ignored (default %(default)s)",
-    )
-    add_trust(command)
+    text = "seconds to wait for each request; COTERIE_TIMEOUT is ignored (default %(default)s)"
+    command.add_argument("--timeout", type=positive, default=5.0, help=text)
+    command.add_trust()
 
 
-def run(args: argparse.Namespace) -> int:
+def run_roles(args: argparse.Namespace) -> None:
     """Change the roles if asked to, and print them."""
     # The optional URL comes before the action, so argparse cannot tell the two apart by position.
     url = args.url or next((word for word in args.words if "://" in word), default_url())
@@ -121,16 +104,15 @@ def run(args: argparse.Namespace) -> int:
             raise ConfigError("a named secret needs a name, and is printed as it is")
         # Named secrets are derived from the cluster's secret, so no request to a member is needed.
         print(_coterie.named_secret(names[0], args.cluster, trust(args)["secret"]))
-        return 0
+        return
     core = dialer_of(args).open(url)
     with Client(url, core, args.timeout) as client:
         if action == "whoami":
             _show_caller(core, args)
-            return 0
+            return
         if action != "list":
             getattr(client.roles, action)(*names, **rights if names else {})
         _show(client, as_json=args.json)
-    return 0
 
 
 def _show_caller(core: _coterie.ClientCore, args: argparse.Namespace) -> None:
@@ -142,10 +124,8 @@ def _show_caller(core: _coterie.ClientCore, args: argparse.Namespace) -> None:
         print(json.dumps({"user": name, "is_trusted": is_trusted}))
         return
     caller = f"the client {name!r}" if name else "a client without a name"
-    if is_trusted:
-        print(f"{caller}, which authenticates as members do: roles never limit it")
-    else:
-        print(f"{caller}, to which roles apply")
+    trusted = "which authenticates as members do: roles never limit it"
+    print(f"{caller}, {trusted if is_trusted else 'to which roles apply'}")
 
 
 def _show(client: Client, *, as_json: bool) -> None:
@@ -158,10 +138,8 @@ def _show(client: Client, *, as_json: bool) -> None:
         fields = {user: {**prefixes[user], "administer": rights.administer} for user, rights in users.items()}
         print(json.dumps({"enabled": is_on, "users": fields}))
         return
-    if is_on:
-        print("roles are on")
-    else:
-        print("roles are off: all clients may do everything until `coterie roles enable`")
+    state = "on" if is_on else "off: all clients may do everything until `coterie roles enable`"
+    print(f"roles are {state}")
     for user, rights in users.items():
         parts = [f"{right} {' '.join(map(repr, some))}" for right, some in prefixes[user].items() if some]
         print(f"{user or 'clients without a name'}: {', '.join(['administer'] * rights.administer + parts)}")

@@ -1,4 +1,4 @@
-"""`coterie status`: prints the members, the leader and the size of the store."""
+"""`coterie status` and `coterie members`: show the state of a cluster, and change its membership."""
 
 from __future__ import annotations
 
@@ -8,19 +8,20 @@ import json
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
-from coterie._cli._shared import add_cluster, add_help, add_trust, complain, counted, dialer_of
+from coterie._cli._shared import Parser, complain, counted, dialer_of
+from coterie._cli.keys import client_of
 from coterie._cluster.client.rules import ROLES_KEY
 from coterie._cluster.client.values import MemberInfo, Status
 from coterie._cluster.connect.synchronous import Client
 from coterie._cluster.connect.urls import member_addresses
 from coterie._cluster.member.dialer import Dialer
 from coterie._cluster.member.reports import MemberView, is_full, latest_view, view_of
-from coterie.exceptions import AuthError, CoterieError, UnavailableError
+from coterie.exceptions import AuthError, ConfigError, CoterieError, UnavailableError
 
 # The id fields. The JSON output repeats them as strings, because JavaScript and jq round numbers above 2**53.
 _IDS = ("id", "cluster", "member", "leader")
 
-_HELP = """
+_STATUS_HELP = """
 Prints the members, how far each one lags, and the size of the store. Without a majority, it still shows which
 members answer, and exits with status 1.
 
@@ -32,20 +33,44 @@ With --json, each id appears both as a number and as text (id_hex), because Java
 above 2**53.
 """
 
+# Each membership change, and the message that is printed after it.
+_CHANGES = {
+    "add": "was added as an observer; `coterie members promote` gives it a vote",
+    "remove": "was removed",
+    "promote": "is a voter",
+    "demote": "is an observer",
+    "transfer": "is the leader",
+}
 
-def declare(command: argparse.ArgumentParser) -> None:
+_MEMBERS_HELP = """
+Lists the members, or changes the membership. With --json, each member or change is one line.
+
+Actions:
+- add: Adds a running member as an observer. Start that member first, with an empty directory, and with the
+  cluster's members and itself in --peers.
+- promote: Turns an observer into a voter, once it has caught up.
+- demote: Turns a voter into an observer.
+- transfer: Makes a voter the leader, for example before maintenance.
+- remove: Removes a member, even a stopped one. A leader is demoted first, so it may be an observer after an
+  error.
+
+The cluster refuses to demote or remove a voter if the running voters would be no majority of the remaining ones.
+
+`coterie member` exits a few seconds after its removal. A `Member` in a program fails /health and /readyz until
+you close it.
+"""
+
+
+def declare_status(command: Parser) -> None:
     """Add the command's description and arguments."""
-    add_help(command, _HELP)
-    add_cluster(command, timeout=5.0)
-    command.add_argument(
-        "--check",
-        action="store_true",
-        help="exit with status 1 if a member or a majority does not answer",
-    )
-    add_trust(command)
+    command.describe(_STATUS_HELP)
+    command.add_cluster(timeout=5.0)
+    text = "exit with status 1 if a member or a majority does not answer"
+    command.add_argument("--check", action="store_true", help=text)
+    command.add_trust()
 
 
-def run(args: argparse.Namespace) -> int:
+def run_status(args: argparse.Namespace) -> int:
     """Print a table or JSON. Without a majority, raise the error only after the members are printed."""
     dialer = dialer_of(args)
     with Client(args.url, dialer.open(args.url), args.timeout) as client:
@@ -68,8 +93,8 @@ def run(args: argparse.Namespace) -> int:
     silent = [member.name for member, view in zip(members, views, strict=True) if view is None]
     if args.json:
         applied = [view.applied if view else None for view in views]
-        rows = [fields_of(member) | {"applied": each} for member, each in zip(members, applied, strict=True)]
-        print(json.dumps({"status": status and fields_of(status), "members": rows}))
+        rows = [_fields_of(member) | {"applied": each} for member, each in zip(members, applied, strict=True)]
+        print(json.dumps({"status": status and _fields_of(status), "members": rows}))
         if trouble is not None:
             raise trouble
         return _check(args, silent)
@@ -123,13 +148,13 @@ def _print_others(members: list[MemberInfo], answers: dict[str, MemberView]) -> 
 def _print_table(members: list[MemberInfo], views: list[MemberView | None], status: Status | None) -> None:
     rows = [("name", "address", "role", "id", "log")]
     for member, view in zip(members, views, strict=True):
-        rows.append((member.name, member.address, role_of(member), _hex(member.id), _progress(status, view)))
+        rows.append((member.name, member.address, _role_of(member), _hex(member.id), _progress(status, view)))
     widths = [max(len(row[column]) for row in rows) for column in range(len(rows[0]))]
     for row in rows:
         print("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
 
 
-def fields_of(value: MemberInfo | Status) -> dict[str, object]:
+def _fields_of(value: MemberInfo | Status) -> dict[str, object]:
     """Return the fields for JSON."""
     fields = value._asdict()
     ids = {f"{name}_hex": fields[name] for name in _IDS if name in fields}
@@ -182,8 +207,37 @@ def _progress(status: Status | None, view: MemberView | None) -> str:
     return "up to date" if behind <= 0 else f"{counted(behind, 'entry', 'entries')} behind"
 
 
-def role_of(member: MemberInfo) -> str:
+def _role_of(member: MemberInfo) -> str:
     """Return a member's role in its cluster."""
     if member.leads:
         return "leader"
     return "observer" if member.vote is None else "voter"
+
+
+def declare_members(command: Parser) -> None:
+    """Add the command's description and arguments."""
+    command.describe(_MEMBERS_HELP)
+    command.add_argument("action", nargs="?", default="list", choices=("list", *_CHANGES))
+    command.add_argument("name", nargs="?", help="the member's name")
+    command.add_argument("address", nargs="?", help="for add: host:port where the new member listens")
+    command.add_client()
+
+
+def run_members(args: argparse.Namespace) -> None:
+    """Make the change, or print the members."""
+    words = [word for word in (args.name, args.address) if word is not None]
+    form = {"list": [], "add": ["NAME", "HOST:PORT"]}.get(args.action, ["NAME"])
+    if len(words) != len(form):
+        raise ConfigError(f"the form is: coterie members {' '.join([args.action, *form])}")
+    with client_of(args) as client:
+        if args.action != "list":
+            getattr(client.members, args.action)(*words)
+            # Do not print the new member list. The connected member may have just been removed, or may not know of
+            # the change yet.
+            done = json.dumps({"action": args.action, "name": args.name})
+            print(done if args.json else f"{args.name} {_CHANGES[args.action]}")
+            return
+        members = sorted(client.members, key=lambda member: member.name)
+    for member in members:
+        row = f"{member.name}\t{member.address}\t{_role_of(member)}"
+        print(json.dumps(_fields_of(member)) if args.json else row)

@@ -9,8 +9,8 @@ from importlib import import_module
 from pathlib import Path
 
 from coterie import tasks
-from coterie._cli._keys import add_client, client_of
-from coterie._cli._shared import TRUST_OPTIONS, add_help, log_to_stderr, positive, whole_number
+from coterie._cli._shared import TRUST_OPTIONS, Parser, log_to_stderr, positive, whole_number
+from coterie._cli.keys import client_of
 from coterie._cluster.connect.jobs import worker_client, worker_modules
 from coterie.exceptions import ConfigError
 
@@ -24,18 +24,18 @@ ended. A second signal kills them, and returns them to the queue without using u
 _CLIENT_OPTIONS = "url", "cluster", "timeout", *TRUST_OPTIONS
 
 
-def declare(command: argparse.ArgumentParser) -> None:
+def declare_worker(command: Parser) -> None:
     """Add the command's description and arguments."""
-    add_help(command, _HELP)
+    command.describe(_HELP)
     text = "the module with the object, in this directory or on Python's path; MODULE:NAME if it has several"
     command.add_argument("module", metavar="MODULE", help=text)
     command.add_argument("--concurrency", type=whole_number, help="jobs at a time (default: one per CPU)")
     command.add_argument("--time-limit", type=positive, help="seconds for a job whose task sets no limit")
     command.add_argument("--burst", action="store_true", help="exit as soon as no job is due")
-    add_client(command, has_json=False)
+    command.add_client(has_json=False)
 
 
-def run(args: argparse.Namespace) -> int:
+def run_worker(args: argparse.Namespace) -> None:
     """Run jobs until a signal arrives."""
     with client_of(args) as client:
         worker_client[:] = [client]  # set before the import, because the module may use the client
@@ -50,7 +50,6 @@ def run(args: argparse.Namespace) -> int:
         signal.signal(signal.SIGINT, signal.default_int_handler)
         signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
         chosen.work(concurrency=args.concurrency, time_limit=args.time_limit, burst=args.burst)
-    return 0
 
 
 def _load(target: str) -> tasks.Tasks:

@@ -18,8 +18,9 @@ from coterie.balance import Proxy
 
 
 def options() -> Iterator[Any]:
-    for name in COMMANDS:
-        import_module(f"coterie._cli.{name.replace('-', '_')}").declare(command := Parser(prog=name))
+    for name, (home, _) in COMMANDS.items():
+        declare = getattr(import_module(f"coterie._cli.{home}"), f"declare_{name.replace('-', '_')}")
+        declare(command := Parser(prog=name))
         parsers = [command]
         for parser in parsers:
             for action in parser._actions:
