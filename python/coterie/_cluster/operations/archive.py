@@ -78,18 +78,9 @@ _OUTAGES = (CompactedError, LockLostError, OverloadedError, UnavailableError, Un
 
 
 def follow(url: str, address: str, every: float, keep: float | None, dialer: Dialer) -> None:
-    """Archive all changes of a cluster until SIGTERM or Ctrl-C.
+    """Archive all changes of the cluster at `url` to a directory or an object store, until SIGTERM or Ctrl-C.
 
-    Parameters
-    ----------
-    url, address : str
-        The cluster, and the directory or the address of the archive.
-    every : float
-        Seconds between two full copies.
-    keep : float or None
-        For how many seconds back any state can be restored. None keeps all states.
-    dialer : Dialer
-        The settings of the client.
+    A full copy is made each `every` seconds. The states of the last `keep` seconds stay restorable; None keeps all.
     """
     location = Location(address)
     location.timeout = _LOCATION_TIMEOUT
@@ -100,11 +91,8 @@ def follow(url: str, address: str, every: float, keep: float | None, dialer: Dia
 
 
 def _check_rights(client: Client) -> None:
-    """Raise `AuthError` unless the client may read everything.
-
-    The check reads the roles, which only administrators may do.
-    """
-    client.kv.get(ROLES_KEY)
+    """Raise `AuthError` unless the client may read everything."""
+    client.kv.get(ROLES_KEY)  # only administrators may read the roles
 
 
 class _Readings:
@@ -273,7 +261,7 @@ class Archiver:
         self._copied = -math.inf
         # The keys that the cluster was too full to store.
         self._unstored: dict[bytes, str] = {}
-        # Seconds until the location is tried again; 0 while it works.
+        # Seconds to wait before the next attempt to use the location; 0 while the location works.
         self._pause = 0.0
 
     def run(self) -> None:
@@ -289,9 +277,8 @@ class Archiver:
                 except StorageError as outage:
                     # The lock is released by now, so the doctor and the metrics show that nothing is archived.
                     is_silent = isinstance(outage.__cause__, TimeoutError)
-                    if not (self._identity.revision or is_silent) and (
-                        self._location.is_local or _is_refusal(outage)
-                    ):
+                    is_lasting = not is_silent and (self._location.is_local or _is_refusal(outage))
+                    if is_lasting and not self._identity.revision:
                         raise  # at startup, this error means that an argument is wrong
                     if not self._pause:
                         _log.warning("nothing is archived until the location works again: %s", outage)
@@ -314,7 +301,7 @@ class Archiver:
                             "waits for the archive's lock, which another process holds. After a reconnect, the old connection holds it for a few seconds"
                         )
                         lock.acquire()
-                    # The lock's `__exit__` releases the lock without hiding an exception from the block.
+                    # Release through `__exit__`, so that a failed release does not hide the block's own exception.
                     held.push(lock)
                     is_held = True
                     break
@@ -369,9 +356,8 @@ class Archiver:
 
         The key is missing if the store was full, or if all keys were deleted.
         """
-        if identity.cluster == self._identity.cluster or any(
-            it.id in identity.members for it in self._client.members
-        ):
+        is_same = identity.cluster == self._identity.cluster
+        if is_same or any(it.id in identity.members for it in self._client.members):
             return True
         with contextlib.suppress(RequestError):  # that revision was compacted, or has not been reached
             entry = self._client.kv.entry(IDENTITY_KEY, revision=identity.revision)
@@ -509,11 +495,10 @@ class Archiver:
 
     def _skip_gap(self, cause: CompactedError) -> None:
         after, revision = self._identity.revision, self._copy(follows_gap=True)
-        _log.error(
-            "the changes after revision %d are lost for the archive, which continues with a new full copy: %s",
-            after,
-            cause,
+        text = (
+            "the changes after revision %d are lost for the archive, which continues with a new full copy: %s"
         )
+        _log.error(text, after, cause)
         # Store the gap before the checkpoint, so that the gap is found again if the process is killed in between.
         self._store({GAP_KEY: f"after revision {after}, up to revision {revision}"})
         self._identity = self._identity._replace(gaps=(*self._identity.gaps, (after, revision)))
@@ -580,9 +565,8 @@ class Archiver:
         self._location.add_copy(revision, content)
         self._copied = time.monotonic()
         self._identity = self._identity._replace(copies=(*self._identity.copies, revision))
-        _log.info(
-            "%s has a full copy of revision %d, of %d bytes", self._location.address, revision, len(content)
-        )
+        text = "%s has a full copy of revision %d, of %d bytes"
+        _log.info(text, self._location.address, revision, len(content))
         return revision
 
     def _checkpoint(self, revision: int, *, is_checked: bool = False) -> None:

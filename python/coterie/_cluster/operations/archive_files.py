@@ -341,14 +341,13 @@ class Location:
 
     def identity(self) -> Identity:
         """Return the identity of the archive, and raise `ConfigError` if there is none."""
-        identity = self.find_identity()
-        if identity is None and any(self.pieces()):
+        if identity := self.find_identity():
+            return identity
+        if any(self.pieces()):
             raise ConfigError(f"{self.address}/identity is missing: {_REMEDY}")
-        if identity is None:
-            raise ConfigError(
-                f"{self.address} is not an archive: `coterie archive URL {self.address}` creates one"
-            )
-        return identity
+        raise ConfigError(
+            f"{self.address} is not an archive: `coterie archive URL {self.address}` creates one"
+        )
 
     def write_identity(self, identity: Identity) -> None:
         """Replace the file `identity`."""
@@ -380,6 +379,5 @@ def _line(change: Change) -> str:
 
 
 def _change(revision: int, key: str, value: str | None, *numbers: int) -> Change:
-    return Change(
-        revision, base64.b64decode(key), None if value is None else base64.b64decode(value), *numbers
-    )
+    decoded = None if value is None else base64.b64decode(value)
+    return Change(revision, base64.b64decode(key), decoded, *numbers)

@@ -88,9 +88,10 @@ class Archive:
     def holes(self) -> Iterator[tuple[int, int]]:
         """Yield the pairs of revisions between which changes are missing, from the first full copy to the end."""
         reached = self.copies[0].revision
-        promised = self.identity.revision
-        spans = [(piece.after, piece.revision) for piece in self.changes] + [(promised, promised)]
-        for after, revision in sorted(spans + [(last, last) for _, last in self.identity.gaps]):
+        # Add an empty span for each revision that the changes must reach, so that a hole before it is found too.
+        ends = [self.identity.revision, *(last for _, last in self.identity.gaps)]
+        spans = [(piece.after, piece.revision) for piece in self.changes] + [(end, end) for end in ends]
+        for after, revision in sorted(spans):
             if after > reached:
                 yield reached, after
             reached = max(reached, revision)
@@ -106,11 +107,9 @@ class Archive:
             else:
                 # Earlier releases archived every change, but without `create_revision` and `version`. Derive both
                 # numbers as the store does.
-                before = state.get(change.key)
-                created, version = (
-                    (before.create_revision, before.version) if before else (change.revision, 0)
-                )
-                state[change.key] = change._replace(create_revision=created, version=version + 1)
+                old = state.get(change.key)
+                created, version = (old.create_revision, old.version + 1) if old else (change.revision, 1)
+                state[change.key] = change._replace(create_revision=created, version=version)
         return state
 
     def _latest_copy(self, revision: int) -> tuple[int, dict[bytes, Change]]:
@@ -127,11 +126,8 @@ class Archive:
             except ConfigError as damage:
                 if not self._has_changes(earlier.revision, revision):
                     raise
-                _log.warning(
-                    "%s. The full copy of revision %d is used instead, with the changes since",
-                    damage,
-                    earlier.revision,
-                )
+                text = "%s. The full copy of revision %d is used instead, with the changes since"
+                _log.warning(text, damage, earlier.revision)
         return copies[-1].revision, self.location.read_copy(copies[-1])
 
     def _changes_between(self, reached: int, revision: int) -> Iterator[Change]:
@@ -201,10 +197,8 @@ class Archive:
     def _end_of_outage(self, moment: int, following: list[Piece]) -> tuple[int, int] | None:
         """Return the revision and the time at which an earlier release's archiver came back after an outage.
 
-        Return None if the archiver was running at `moment`.
-
         Such an archiver took no readings. But it set `LOCATION_KEY` at each start, and that write appears in the files
-        that it wrote while catching up.
+        that it wrote while catching up. Return None if the archiver was running at `moment`.
         """
         for after, revision in self.identity.gaps:
             copy = next((copy for copy in self.copies if copy.revision == revision), None)
@@ -240,9 +234,8 @@ def _parse_time(text: str) -> int:
     try:
         return round(datetime.fromisoformat(text).timestamp() * 1_000_000) // 1000
     except ValueError:
-        raise ConfigError(
-            f"--at is {text!r}; it must be a revision or a time, such as 2030-12-31T23:59"
-        ) from None
+        message = f"--at is {text!r}; it must be a revision or a time, such as 2030-12-31T23:59"
+        raise ConfigError(message) from None
 
 
 def _date(milliseconds: int) -> str:

@@ -24,9 +24,8 @@ def back_up(url: str, file: str, dialer: Dialer) -> tuple[int, int, int]:
     """Write a full backup of a running cluster. Return its revision, and the number of keys and bytes."""
     with contextlib.closing(dialer.open(url)) as core:
         if url.startswith("coterie:"):
-            core.store_status(
-                dialer.timeout
-            )  # needs a majority, so the client moves to a member that has one
+            # This request needs a majority, so it moves the client to a member that has one.
+            core.store_status(dialer.timeout)
             _check_cluster(url, {it.id for it in members_of(core.members(dialer.timeout))}, dialer)
         return core.backup(file, dialer.timeout)
 
@@ -93,10 +92,7 @@ def verify(file: str) -> tuple[int, int]:
 
 def state_to_restore(file: str, base: str | None, above: int | None) -> bytes | str:
     """Return the content of the full backup to restore from `file`, or just the path if no change is needed."""
-    if base is not None:
-        content = _coterie.compare_backups(base, file, combines=True)
-    else:
-        content = Path(file).read_bytes()
+    content = Path(file).read_bytes() if base is None else _coterie.compare_backups(base, file, combines=True)
     # Decoding takes several times the file's size in memory, so it is done only if something changes.
     if above is None and IDENTITY_KEY not in content:
         # Return the path only for a regular file. A pipe cannot be read again, so return its content.

@@ -18,25 +18,13 @@ _AUTHORITY = "authority"
 def issue(directory: Path, name: str, hosts: Sequence[str] = LOOPBACK) -> tuple[Path, Path, Path]:
     """Create a certificate for `name`, signed by the directory's authority, which is created if there is none.
 
-    Parameters
-    ----------
-    directory : path
-        The directory of all files. It is created if it does not exist.
-    name : str
-        The name in the certificate, by which roles know its owner. The files ``NAME.pem`` and ``NAME-key.pem`` are written or replaced.
-    hosts : sequence of str
-        Host names and addresses at which the owner may listen; ``*.db.example`` stands for each host directly
-        below that domain. For a client, which only connects, they do not matter.
+    Write or replace ``NAME.pem`` and ``NAME-key.pem``, and create the directory if it is missing. Return the paths of the
+    certificate, the key and the authority, as `Member` and `connect` take them.
 
-    Returns
-    -------
-    tuple of three paths
-        The paths of certificate, private key and authority, as `Member` and `connect` take them.
+    Roles identify the certificate's owner by `name`. `hosts` are the names and addresses at which the owner may listen,
+    so they do not matter for a client. ``*.db.example`` stands for each host directly below that domain.
 
-    Raises
-    ------
-    ConfigError
-        The name or a host is invalid, or the directory has an authority that this function did not create.
+    Raise `ConfigError` if the name or a host is invalid, or if this function did not create the directory's authority.
     """
     # The name is part of two file names, so it must not leave the directory or replace the authority's files.
     if not re.fullmatch(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}", name) or name == _AUTHORITY:

@@ -37,23 +37,15 @@ _RENEW = "coterie certs DIRECTORY NAME=HOST  # or your own authority; then repla
 
 
 class Finding(NamedTuple):
-    """A problem of a cluster.
+    """A problem of a cluster."""
 
-    Attributes
-    ----------
-    fault : str
-        The kind of fault, for programs.
-    member : str or None
-        The name or the address of the member that has the fault; None for a fault of the whole cluster.
-    text : str
-        The problem and its consequences.
-    command : str
-        The command that fixes it, or that shows the cause.
-    """
-
+    #: The kind of fault, for programs.
     fault: str
+    #: The name or the address of the member that has the fault; None for a fault of the whole cluster.
     member: str | None
+    #: The problem and its consequences.
     text: str
+    #: The command that fixes the problem, or that shows its cause.
     command: str
 
 
@@ -62,9 +54,8 @@ def diagnose(facts: Facts) -> list[Finding]:
     findings = [finding for rule in _RULES for finding in rule(facts)]
     # Even if no rule has found a problem, the cluster counts as healthy only if a majority has confirmed its leader.
     if not findings and (facts.store is None or facts.leader is None):
-        return [
-            Finding("no majority", None, "no majority has confirmed the leader in time", "coterie status")
-        ]
+        text = "no majority has confirmed the leader in time"
+        return [Finding("no majority", None, text, "coterie status")]
     return findings
 
 
@@ -93,13 +84,10 @@ def _access(facts: Facts) -> Iterator[Finding]:
 
 def _no_answers(facts: Facts) -> Iterator[Finding]:
     """No member answers, so the list of members is unknown."""
-    if facts.answers:
-        return
     for address, silence in facts.silences.items():
-        if silence.fault not in REFUSALS:
-            yield Finding(
-                silence.fault, address, f"{address} does not answer: {silence.why}", _remedy(silence, address)
-            )
+        if not facts.answers and silence.fault not in REFUSALS:
+            text = f"{address} does not answer: {silence.why}"
+            yield Finding(silence.fault, address, text, _remedy(silence, address))
 
 
 def _loopback(facts: Facts) -> Iterator[Finding]:
@@ -152,9 +140,8 @@ def _silent_members(facts: Facts) -> Iterator[Finding]:
         elif local is not None and local.process is None and local.free < _SPARE * local.needed:
             fault, command = "disk full", _usage(local.path)
             why = f"its disk is full. {local.free >> 20:,} MiB are free for {local.path}, and it needs {local.needed >> 20:,} MiB"
-        yield Finding(
-            fault, member.name, f"{member.name} ({member.address}) does not answer: {why}{follows}", command
-        )
+        text = f"{member.name} ({member.address}) does not answer: {why}{follows}"
+        yield Finding(fault, member.name, text, command)
         # The lost majority is mentioned once, with the first member.
         follows = ""
 
@@ -174,12 +161,9 @@ def _leader(facts: Facts) -> Iterator[Finding]:
         )
         return
     names = ", ".join(sorted(answer.name for answer in facts.answers_of(facts.voters)))
-    yield Finding(
-        "no leader",
-        None,
-        f"the cluster has no leader, although a majority answers here ({names}): these members do not reach each other",
-        "nc -vz HOST PORT  # on the machine of each member, with the addresses of the others",
-    )
+    text = f"the cluster has no leader, although a majority answers here ({names}): these members do not reach each other"
+    command = "nc -vz HOST PORT  # on the machine of each member, with the addresses of the others"
+    yield Finding("no leader", None, text, command)
 
 
 def _cut_off(facts: Facts) -> Iterator[Finding]:
@@ -211,12 +195,9 @@ def _refusals(facts: Facts) -> Iterator[Finding]:
     # Blame the member that occurs in the most pairs.
     for name, _ in Counter(name for pair in pairs for name in pair).most_common(1):
         (one, other), trouble = next(each for each in pairs.items() if name in each[0])
-        yield Finding(
-            "member refused",
-            name,
-            f"{name} and other members do not accept each other. When {one} connects to {other}, {trouble}",
-            f"coterie logs --grep 'refused|cannot connect'  # then compare the options of {name} with those of the others",
-        )
+        text = f"{name} and other members do not accept each other. When {one} connects to {other}, {trouble}"
+        command = f"coterie logs --grep 'refused|cannot connect'  # then compare the options of {name} with those of the others"
+        yield Finding("member refused", name, text, command)
 
 
 def _one_way(facts: Facts) -> Iterator[Finding]:
@@ -256,17 +237,13 @@ def _unformed(facts: Facts) -> Iterator[Finding]:
         is_restored = answer.id & 1 == 0
         # Skip an empty member that can join an existing cluster by itself. A restored member cannot.
         if not answer.members and (is_restored or not facts.members):
-            awaited = (
-                " and ".join((answer.report or {}).get("awaited", ())) or "the other members in its --peers"
-            )
-            advice = ". To go on without them, restore the others again with only themselves in --peers"
-            yield Finding(
-                "not formed",
-                answer.name,
-                f"{answer.name} ({address}) waits for {awaited}: at the first start, all members must run"
-                + (advice if is_restored else ""),
-                "coterie member NAME --data-dir DIRECTORY --peers …  # for each of the others",
-            )
+            names = " and ".join((answer.report or {}).get("awaited", ()))
+            awaited = names or "the other members in its --peers"
+            text = f"{answer.name} ({address}) waits for {awaited}: at the first start, all members must run"
+            if is_restored:
+                text += ". To go on without them, restore the others again with only themselves in --peers"
+            command = "coterie member NAME --data-dir DIRECTORY --peers …  # for each of the others"
+            yield Finding("not formed", answer.name, text, command)
 
 
 def _unjoined(facts: Facts) -> Iterator[Finding]:
@@ -289,12 +266,9 @@ def _foreign_members(facts: Facts) -> Iterator[Finding]:
         if not answer.members or answer.id in members:
             continue
         if not members.isdisjoint(member.id for member in answer.members):
-            yield Finding(
-                "removed",
-                answer.name,
-                f"{answer.name} ({address}) still runs, but was removed from the cluster: it serves no requests",
-                "kill PID  # on its machine; to add it again, start it with a new directory",
-            )
+            text = f"{answer.name} ({address}) still runs, but was removed from the cluster: it serves no requests"
+            command = "kill PID  # on its machine; to add it again, start it with a new directory"
+            yield Finding("removed", answer.name, text, command)
             continue
         names = [member.name for member in facts.members]
         # Restored members have even ids, except those of earlier releases.
@@ -321,12 +295,9 @@ def _moved(facts: Facts) -> Iterator[Finding]:
     for address, answer in facts.answers.items():
         member = next((member for member in facts.members if member.id == answer.id), None)
         if member is not None and facts.silence_of(member):
-            yield Finding(
-                "changed address",
-                answer.name,
-                f"{answer.name} answers at {address}, but the cluster looks for it at {member.address}, where it does not",
-                f"coterie member {answer.name} --advertise {address} --peers …  # with the new addresses of all members",
-            )
+            text = f"{answer.name} answers at {address}, but the cluster looks for it at {member.address}, where it does not"
+            command = f"coterie member {answer.name} --advertise {address} --peers …  # with the new addresses of all members"
+            yield Finding("changed address", answer.name, text, command)
 
 
 def _late(facts: Facts) -> Iterator[Finding]:
@@ -370,12 +341,11 @@ def _store(facts: Facts) -> Iterator[Finding]:
     quota = min((report["quota"] for report in facts.reports), default=None)
     usage = f"the store has {size:,} " + (f"of the {quota:,} bytes of its quota" if quota else "bytes")
     if alarm and quota and size <= _NEARLY * quota:
-        yield Finding(
-            "store full",
-            None,
-            f"{usage}, so it has room. But it was full, and refuses writes that add data until it is disarmed",
-            'python -c "import coterie; coterie.connect(URL).disarm()"',
+        text = (
+            f"{usage}, so it has room. But it was full, and refuses writes that add data until it is disarmed"
         )
+        command = 'python -c "import coterie; coterie.connect(URL).disarm()"'
+        yield Finding("store full", None, text, command)
     elif is_full(size, quota, alarm=alarm):
         yield Finding(
             "store full",
@@ -385,12 +355,9 @@ def _store(facts: Facts) -> Iterator[Finding]:
             f"coterie member NAME … --quota {2 * max(size, quota or 0)}  # restart the members one by one, if they have that much memory",
         )
     elif quota and size > _NEARLY * quota:
-        yield Finding(
-            "store nearly full",
-            None,
-            f"{usage}. When it is full, it refuses writes that add data",
-            'python -c "import coterie; print(coterie.connect(URL).kv.count(PREFIX))"  # to find keys to delete',
-        )
+        text = f"{usage}. When it is full, it refuses writes that add data"
+        command = 'python -c "import coterie; print(coterie.connect(URL).kv.count(PREFIX))"  # to find keys to delete'
+        yield Finding("store nearly full", None, text, command)
 
 
 def _disk(facts: Facts) -> Iterator[Finding]:
@@ -457,12 +424,9 @@ def _settings(facts: Facts) -> Iterator[Finding]:
         for report in facts.reports:
             if report[setting] != usual:
                 option = f"--{setting.replace('_', '-')}"
-                yield Finding(
-                    "different settings",
-                    report["name"],
-                    f"{report['name']} has {option} {report[setting]}, and other members have {usual}. All must have the same, or {risk}",
-                    f"coterie member {report['name']} … {option} {str(usual).lower()}",
-                )
+                text = f"{report['name']} has {option} {report[setting]}, and other members have {usual}. All must have the same, or {risk}"
+                command = f"coterie member {report['name']} … {option} {str(usual).lower()}"
+                yield Finding("different settings", report["name"], text, command)
 
 
 def _versions(facts: Facts) -> Iterator[Finding]:
@@ -500,12 +464,11 @@ def _archive(facts: Facts) -> Iterator[Finding]:
             f"coterie archive URL {shlex.quote(location)}  # unless it runs",
         )
     if gap:
-        yield Finding(
-            "archive gap",
-            None,
-            f"the archive at {location} lacks the changes {gap}: these states cannot be restored, but later ones can",
-            f"python -c \"import coterie; coterie.connect(URL).kv.delete('{ARCHIVE}gap')\"  # to accept that",
+        text = f"the archive at {location} lacks the changes {gap}: these states cannot be restored, but later ones can"
+        command = (
+            f"python -c \"import coterie; coterie.connect(URL).kv.delete('{ARCHIVE}gap')\"  # to accept that"
         )
+        yield Finding("archive gap", None, text, command)
 
 
 def _files(facts: Facts) -> Iterator[Finding]:
@@ -526,21 +489,13 @@ def _certificates(facts: Facts) -> Iterator[Finding]:
         name = report["name"]
         recheck = f"coterie doctor URL  # again, after you have corrected the file of {name}"
         if trouble := report["certificate_trouble"]:
-            is_of_authority = trouble.startswith("the authority")
-            yield Finding(
-                "certificate unusable",
-                name,
-                f"{name} cannot use the files of its certificate ({trouble}). It keeps running for now, but would not start again"
-                + (", and ignores all changes in that file, revocations too" if is_of_authority else ""),
-                recheck if is_of_authority else _RENEW,
-            )
+            text = f"{name} cannot use the files of its certificate ({trouble}). It keeps running for now, but would not start again"
+            if is_of_authority := trouble.startswith("the authority"):
+                text += ", and ignores all changes in that file, revocations too"
+            yield Finding("certificate unusable", name, text, recheck if is_of_authority else _RENEW)
         if trouble := report.get("secret_trouble"):  # members of 0.3 do not report it
-            yield Finding(
-                "secret unusable",
-                name,
-                f"{name} cannot use the file of its secret ({trouble}). It keeps the earlier one, but would not start again",
-                recheck,
-            )
+            text = f"{name} cannot use the file of its secret ({trouble}). It keeps the earlier one, but would not start again"
+            yield Finding("secret unusable", name, text, recheck)
 
 
 def _expiries(facts: Facts) -> Iterator[Finding]:
@@ -560,12 +515,9 @@ def _expiries(facts: Facts) -> Iterator[Finding]:
             text = f"{subject} of {name or 'this client'} {when}. After that, no member or client accepts it"
             yield Finding("certificate expires", name, text, _RENEW)
     for when in sorted(authorities):
-        yield Finding(
-            "certificate expires",
-            None,
-            f"the certificate of the authority {when}. Members do not check its date, but other programs refuse every certificate that it has signed",
-            "cat NEW_AUTHORITY >> AUTHORITY_FILE  # on all machines; then replace the certificates, which needs no restart",
-        )
+        text = f"the certificate of the authority {when}. Members do not check its date, but other programs refuse every certificate that it has signed"
+        command = "cat NEW_AUTHORITY >> AUTHORITY_FILE  # on all machines; then replace the certificates, which needs no restart"
+        yield Finding("certificate expires", None, text, command)
 
 
 _RULES: tuple[Callable[[Facts], Iterator[Finding]], ...] = (
@@ -604,17 +556,12 @@ def _usage(path: Path | str) -> str:
 
 def _remedy(silence: Silence, address: str, name: str = "NAME") -> str:
     host, _, port = address.rpartition(":")
-    match silence.fault:
-        case "stopped":
-            return f"coterie member {name} --data-dir DIRECTORY --listen {address}  # on its machine, with the same options as before; with an empty directory, never without --peers or --join"
-        case "replaced":
-            return (
-                f"coterie members remove {name}  # if its data is lost; otherwise start it at another address"
-            )
-        case "silent":
-            return f"ss -ltnp 'sport = :{port}'  # on its machine, to see which process listens there"
-        case _:
-            return f"ping -c 3 {host}"
+    remedies = {
+        "stopped": f"coterie member {name} --data-dir DIRECTORY --listen {address}  # on its machine, with the same options as before; with an empty directory, never without --peers or --join",
+        "replaced": f"coterie members remove {name}  # if its data is lost; otherwise start it at another address",
+        "silent": f"ss -ltnp 'sport = :{port}'  # on its machine, to see which process listens there",
+    }
+    return remedies.get(silence.fault, f"ping -c 3 {host}")
 
 
 def _dial(address: str) -> str:

@@ -168,12 +168,8 @@ class Facts:
     @property
     def is_settled(self) -> bool:
         """Whether a leader answers, and all members that answer follow it. Otherwise an election may be under way."""
-        answers, leader = self.member_answers, self.leader
-        return (
-            leader is not None
-            and any(answer.id == leader.id for answer in answers)
-            and all(answer.leader == leader.id for answer in answers)
-        )
+        leaders = {answer.leader for answer in self.member_answers}
+        return len(leaders) == 1 and any(answer.id in leaders for answer in self.member_answers)
 
     @property
     def reports(self) -> list[Report]:
@@ -226,7 +222,7 @@ def gather(url: str, dialer: Dialer, data_dirs: Iterable[str] = ()) -> Facts:
         is_late, is_first = time.monotonic() > until, False
         time.sleep(0.1)
         _ask_all(facts, list(facts.replies), dialer)
-    # Check only members without a leader, because loopback names work if all members are on one machine.
+    # Check only members that have no leader: a loopback name does no harm if all members are on one machine.
     facts.loopback_names = {
         address for address, it in facts.replies.items() if it.leader is None and _is_loopback_name(address)
     }
@@ -365,7 +361,7 @@ def _find_local(ids: set[int], data_dirs: Iterable[str]) -> dict[int, _Local]:
 
 
 def _locked_files() -> Iterator[Path]:
-    """Return the open files of all processes that have locked a file, as far as this user may see them."""
+    """Yield the open files of all processes that have locked a file, as far as this user may see them."""
     with contextlib.suppress(OSError):  # not Linux
         locks = [line.split() for line in Path("/proc/locks").read_text().splitlines()]
         for process in {words[4] for words in locks if "FLOCK" in words}:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Callable, Generator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
@@ -34,9 +35,8 @@ def read(url: str, dialer: Dialer, *, follow: bool, warn: Callable[[str], None])
 
     `warn` is called with a sentence when a member stops or starts to answer, or has discarded unread records.
     """
-    logs, silent = _Logs(url, dialer, warn), set[_Reader]()
-    try:
-        records = logs.read(waits_for_all=True)
+    with contextlib.closing(_Logs(url, dialer, warn)) as logs:
+        records, silent = logs.read(waits_for_all=True), set[_Reader]()
         troubles = [reader.trouble for reader in logs.readers.values()]
         may_come_back = follow and all(isinstance(each, UnavailableError) for each in troubles)
         if all(troubles) and not may_come_back:
@@ -56,8 +56,6 @@ def read(url: str, dialer: Dialer, *, follow: bool, warn: Callable[[str], None])
                 return
             time.sleep(_POLL_INTERVAL)
             records = logs.read(waits_for_all=False)
-    finally:
-        logs.close()
 
 
 class _Reader:

@@ -90,9 +90,8 @@ class Contents:
         # Compare the name exactly, because a longer name that contains the separator also matches the prefix.
         for info in (it for it in lock_infos(places.values()) if it.name == name):
             kind = _KINDS.get(info.kind, info.kind)
-            row = rows.setdefault(
-                kind, {"name": shown(name), "kind": kind, "holders": [], "holding": 0, "waiting": 0}
-            )
+            empty: Row = {"name": shown(name), "kind": kind, "holders": [], "holding": 0, "waiting": 0}
+            row = rows.setdefault(kind, empty)
             row["holding" if info.holds else "waiting"] += 1
             if info.holds and row["holding"] <= _EXAMPLES:
                 label: str = info.kind if info.kind in _KINDS else ""

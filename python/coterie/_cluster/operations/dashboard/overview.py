@@ -79,12 +79,10 @@ class Overview:
             totals[report["id"], report["start"]] = sum(read["counts"]), sum(write["counts"]), write["sum"]
         point: Row = {"time": now, "size": facts.store and facts.store.size}
         if both := totals.keys() & self._totals.keys():
-            reads, writes, seconds = (
-                sum(totals[it][n] - self._totals[it][n] for it in both) for n in range(3)
-            )
+            reads, writes, spent = (sum(totals[it][n] - self._totals[it][n] for it in both) for n in range(3))
             point["reads"] = max(reads - self._own_reads, 0) / (now - self._examined)
             point["writes"] = writes / (now - self._examined)
-            point["latency"] = seconds / writes if writes else None
+            point["latency"] = spent / writes if writes else None
         self._history.append(point)
         # Count the dashboard's own reads: after fetching the reports, `gather` read the store's status and the
         # archive's state.
@@ -99,10 +97,8 @@ class Overview:
             role = "leader" if member == leader else "observer" if member.vote is None else "voter"
             row: Row = {"name": member.name, "address": member.address, "role": role}
             if answer := answers.get(member.id):
-                report = answer.report or {}
-                row.update(
-                    term=answer.term, lag=committed - answer.applied, follows=answer.leader is not None
-                )
+                report, lag = answer.report or {}, committed - answer.applied
+                row |= {"term": answer.term, "lag": lag, "follows": answer.leader is not None}
                 row |= {it: report.get(it) for it in ("connections", "resident_bytes", "disk_free")}
             rows.append(row)
         return rows

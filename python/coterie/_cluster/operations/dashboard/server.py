@@ -62,11 +62,8 @@ class _Handler(BaseHTTPRequestHandler):
         if not _HOST.fullmatch(self.headers.get("Host", "")):
             return HTTPStatus.FORBIDDEN, "text/plain", "The host must be 127.0.0.1 or localhost.\n"
         if not secrets.compare_digest(self.path[: len(root)].encode(), root.encode()):
-            return (
-                HTTPStatus.FORBIDDEN,
-                "text/plain",
-                "Open the whole address that the command has printed.\n",
-            )
+            advice = "Open the whole address that the command has printed.\n"
+            return HTTPStatus.FORBIDDEN, "text/plain", advice
         name, _, query = self.path[len(root) :].partition("?")
         if name in _FILES:
             file = files(__package__) / (name or "page.html")
