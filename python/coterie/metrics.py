@@ -333,9 +333,8 @@ def _latency(latency: reports.Latency | None, /, **labels: str) -> _Metric:
                 samples.append(_Sample(f"{name}_bucket", own | {"le": bound}, float(count)))
             samples.append(_Sample(f"{name}_sum", own, float(histogram["sum"])))
             samples.append(_Sample(f"{name}_count", own, float(counts[-1])))
-    return _Metric(
-        name, "histogram", "Time from a request to its answer, without watches and locks.", samples
-    )
+    text = "Time from a request to its answer, without watches and locks."
+    return _Metric(name, "histogram", text, samples)
 
 
 def _member(member: Member, name: str, first_term: int) -> Iterator[_Metric]:
@@ -356,12 +355,9 @@ def _member(member: Member, name: str, first_term: int) -> Iterator[_Metric]:
     yield gauge("etcd_server_is_learner", "Whether the member is an observer.", status["role"] == "observer")
     text = "Raft terms since the metrics server started. Each term has at most one leader."
     yield counter("etcd_server_leader_changes_seen", text, max(0, status["term"] - first_term))
-    yield gauge(
-        "etcd_server_proposals_committed_total", "The last committed entry of the log.", status["commit"]
-    )
-    yield gauge(
-        "etcd_server_proposals_applied_total", "The last applied entry of the log.", status["applied"]
-    )
+    committed, applied = status["commit"], status["applied"]
+    yield gauge("etcd_server_proposals_committed_total", "The last committed entry of the log.", committed)
+    yield gauge("etcd_server_proposals_applied_total", "The last applied entry of the log.", applied)
     yield gauge("etcd_server_proposals_pending", "Requests that wait at the member.", status["pending"])
     yield gauge("etcd_server_quota_backend_bytes", "The quota of the store.", report.get("quota"))
     others = [each for each in status["members"] if each["id"] != status["id"]]
@@ -372,15 +368,11 @@ def _member(member: Member, name: str, first_term: int) -> Iterator[_Metric]:
     yield gauge("etcd_debugging_mvcc_watcher_total", "Watches that the member serves.", report.get("watches"))
     yield gauge("coterie_client_connections", "Open connections of clients.", report.get("connections"))
     yield counter("coterie_disk_syncs", "Syncs of the write-ahead log.", status["syncs"])
-    yield gauge(
-        "coterie_disk_free_bytes", "Free space on the disk with the member's data.", report.get("disk_free")
-    )
+    text = "Free space on the disk with the member's data."
+    yield gauge("coterie_disk_free_bytes", text, report.get("disk_free"))
     text = "The time of the fastest of the last three syncs, or of a longer one that still runs."
-    yield gauge(
-        "coterie_disk_sync_seconds",
-        text,
-        max(report.get("sync_seconds") or 0, report.get("syncing_for") or 0),
-    )
+    sync_seconds = max(report.get("sync_seconds") or 0, report.get("syncing_for") or 0)
+    yield gauge("coterie_disk_sync_seconds", text, sync_seconds)
     for kind, count in status["network"].items():
         yield counter(f"coterie_network_{kind}", f"Connections, frames or bytes: {kind}.", count)
     yield gauge("coterie_has_majority", "Whether a majority confirms the leader.", store is not None)
@@ -445,9 +437,8 @@ def _proxy(proxy: Proxy, name: str) -> Iterator[_Metric]:
 
 def _process() -> Iterator[_Metric]:
     """Return the process metrics that `prometheus_client` also provides."""
-    yield _gauge(
-        "process_max_fds", "Files that the process may open.", resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-    )
+    files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    yield _gauge("process_max_fds", "Files that the process may open.", files_max)
     own = Path("/proc/self")
     if own.exists():
         yield _gauge("process_open_fds", "Open files and connections.", len(list((own / "fd").iterdir())))

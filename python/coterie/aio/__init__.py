@@ -17,9 +17,8 @@ from coterie._base.exports import import_on_use as _import_on_use
 
 if TYPE_CHECKING:
     from coterie._cluster.connect.asynchronous import *
-    from coterie._cluster.member.awaitable import Member
+    from coterie._cluster.member.awaitable import Member, embed
     from coterie._pool.asynchronous import Pool
-    from coterie.aio._embed import embed
     from coterie.aio._proxy import Proxy
 
 __all__ = [
@@ -56,11 +55,8 @@ __all__ = [
 __getattr__ = _import_on_use(
     __name__,
     dict.fromkeys(__all__, "coterie._cluster.connect.asynchronous")
-    | {
-        "Member": "coterie._cluster.member.awaitable",
-        "Proxy": "coterie.aio._proxy",
-        "embed": "coterie.aio._embed",
-    }
+    | dict.fromkeys(["Member", "embed"], "coterie._cluster.member.awaitable")
+    | {"Proxy": "coterie.aio._proxy"}
     | {"Pool": f"coterie._pool.{'asynchronous' if sys.platform in ('linux', 'darwin') else 'unsupported'}"},
 )
 

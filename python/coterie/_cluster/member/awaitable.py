@@ -1,10 +1,11 @@
-"""A member of a cluster, for an event loop."""
+"""A member of a cluster, for an event loop: `coterie.aio.Member` and `coterie.aio.embed`."""
 
 from __future__ import annotations
 
 import asyncio
 import functools
 import inspect
+import os
 import time
 from collections.abc import Generator
 from typing import Any, Self
@@ -17,6 +18,7 @@ from coterie._cluster.client.synchronous.members import Members as BlockingMembe
 from coterie._cluster.client.tasks import ClientCore
 from coterie._cluster.connect.asynchronous import Client, Members
 from coterie._cluster.member import member as blocking
+from coterie._cluster.member.embedded import Host, open_embedded
 from coterie.exceptions import StoppedError, UnavailableError
 
 
@@ -131,7 +133,8 @@ class Member(Client):
 
     def __getattr__(self, name: str) -> Any:
         # A member gets the client's attributes only when it starts. Until then, raise an error that says so.
-        if name in ("kv", "members", "roles", "_core", "_reentrances_lock", "_counters"):
+        private = ("_core", "_timeout", "_capabilities", "_reentrances_lock", "_counters")
+        if name in ("kv", "members", "roles", *private):
             self._started()
         raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
 
@@ -148,3 +151,36 @@ class _Members(Members):
 
     async def _ask_leader(self, change: str, *arguments: object) -> None:
         await in_thread(functools.partial(blocking.ask_leader, self._blocking, change, *arguments))
+
+
+def embed(name: str, *, data_dir: str | os.PathLike[str], **options: Any) -> Client:
+    """Like `coterie.embed`, but return an asyncio client. Call it at import time, before the event loop runs.
+
+    Examples
+    --------
+    >>> import asyncio, socket, tempfile
+    >>> import coterie.aio
+    >>> with socket.create_server(("127.0.0.1", 0)) as unused:
+    ...     listen = f"127.0.0.1:{unused.getsockname()[1]}"
+    >>> async def main(client):
+    ...     async with client:
+    ...         print(await client.kv.get("color"))
+    >>> with tempfile.TemporaryDirectory() as directory:
+    ...     asyncio.run(main(coterie.aio.embed("a", listen=listen, data_dir=directory)))
+    None
+    """
+    client: Client = open_embedded(EmbeddedClient, Client, name, data_dir, options)
+    return client
+
+
+class EmbeddedClient(Client):
+    """The client that `coterie.aio.embed` returns."""
+
+    _host: Host
+
+    async def close(self) -> None:
+        """Close the client, and let another process take over the member."""
+        try:
+            await super().close()
+        finally:
+            await in_thread(self._host.stop)

@@ -188,9 +188,7 @@ class Cluster:
 
     def connect(self, *, timeout: float = 5.0) -> Client:
         """Return a client of this cluster; see `coterie.connect`."""
-        shared = {
-            name: self._settings[name] for name in ("cluster", "grace", "tls") if name in self._settings
-        }
+        shared = {key: value for key, value in self._settings.items() if key in ("cluster", "grace", "tls")}
         return connect(self.url, timeout=timeout, secret=self.secret, **shared)
 
     def member(self, number: MemberName) -> Member:
@@ -349,10 +347,8 @@ class Cluster:
     def _repr_html_(self) -> str:
         titles = ("member", "address", "role", "term", "entries applied")
         head = "".join(f"<th>{title}</th>" for title in titles)
-        rows = "".join(
-            "<tr>" + "".join(f"<td>{html.escape(cell)}</td>" for cell in row) + "</tr>"
-            for row in self._rows()
-        )
+        cells = ("".join(f"<td>{html.escape(cell)}</td>" for cell in row) for row in self._rows())
+        rows = "".join(f"<tr>{row}</tr>" for row in cells)
         return f"<table><caption>{html.escape(self.url)}</caption><tr>{head}</tr>{rows}</table>"
 
     def __enter__(self) -> Self:
@@ -390,9 +386,8 @@ class _Child:
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True
         )
         self.pid = self._process.pid
-        self._input, self._output = (
-            cast("IO[bytes]", it) for it in (self._process.stdin, self._process.stdout)
-        )
+        self._input = cast("IO[bytes]", self._process.stdin)
+        self._output = cast("IO[bytes]", self._process.stdout)
         # The settings go through the pipe, because they contain the secret, and other users can read a command line.
         self._send(json.dumps(settings, default=_encode_setting))
 

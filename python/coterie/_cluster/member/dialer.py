@@ -19,9 +19,8 @@ class Dialer(NamedTuple):
 
     def open(self, url: str, *, waits: bool = False, stays: bool = False) -> ClientCore:
         """Return the core of a client; see `open_core`."""
-        core = open_core(
-            url, self.timeout, None, self.cluster, self.secret, self.tls, waits=waits, stays=stays
-        )
+        timeout, cluster, secret, tls = self
+        core = open_core(url, timeout, None, cluster, secret, tls, waits=waits, stays=stays)
         return cast("ClientCore", core)  # callers pass only URLs of Coterie members, not of other backends
 
     def open_member(self, address: str) -> ClientCore:

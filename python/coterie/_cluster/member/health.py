@@ -43,9 +43,8 @@ def why_not_ready(member: Member) -> str:
     # cluster exists until all members run.
     if not status["members"] and (status["has_met_cluster"] or (joining and joining.has_met_cluster)):
         obstacle = f": {joining.obstacle}" if joining and joining.obstacle else ""
-        return (
-            why_not_alive(member) or f"{member.name}: it is empty, and has not joined the cluster{obstacle}"
-        )
+        reason = f"{member.name}: it is empty, and has not joined the cluster{obstacle}"
+        return why_not_alive(member) or reason
     try:
         runtime.client.store_status(_TIMEOUT)
     except CoterieError:

@@ -200,9 +200,8 @@ class Member(Client):
         if not isinstance(audit, (str, os.PathLike, type(None))):
             raise refused("audit", audit, "the path of a file")
         if not isinstance(next_secret, (bytes, str, os.PathLike, type(None))):
-            raise ConfigError(
-                f"next_secret must be bytes or the path of a file, not {type(next_secret).__name__}"
-            )
+            kind = type(next_secret).__name__  # never show the value, which may be a secret
+            raise ConfigError(f"next_secret must be bytes or the path of a file, not {kind}")
         secret_source(next_secret)  # refuses a secret that was passed as text
         name, peers, timeout = text("name", name), peer_addresses(peers), seconds("timeout", timeout)
         directory = Path(directory_path("data_dir", data_dir)).absolute()
@@ -232,28 +231,25 @@ class Member(Client):
         dialer = Dialer(timeout, cluster, secret, tls)
         refuse_copy(directory, listen, dialer)
         # The keys match the field names of `Config` in src/net/node/config.rs.
-        self._member = MemberCore(
-            {
-                "name": name,
-                "data_dir": data_dir,
-                "audit": audit,
-                "listen": listen,
-                "advertise": advertise if advertise is None else address("advertise", advertise),
-                "peers": peers,
-                "joins": not forms,
-                "cluster": text("cluster", cluster),
-                "secret": secret_source(secret),
-                "next_secret": next_secret,
-                "tls": certificates(tls),
-                "insecure": bool(insecure),
-                "observer": role == "observer",
-                "election_timeout": duration("election_timeout", election_timeout),
-                **{each: value if value is None else duration(each, value) for each, value in spans.items()},
-                **{
-                    each: whole_number(each, value, 1) for each, value in numbers.items() if value is not None
-                },
-            }
-        )
+        config: dict[str, object] = {
+            "name": name,
+            "data_dir": data_dir,
+            "audit": audit,
+            "listen": listen,
+            "advertise": advertise if advertise is None else address("advertise", advertise),
+            "peers": peers,
+            "joins": not forms,
+            "cluster": text("cluster", cluster),
+            "secret": secret_source(secret),
+            "next_secret": next_secret,
+            "tls": certificates(tls),
+            "insecure": bool(insecure),
+            "observer": role == "observer",
+            "election_timeout": duration("election_timeout", election_timeout),
+            **{each: value if value is None else duration(each, value) for each, value in spans.items()},
+            **{each: whole_number(each, value, 1) for each, value in numbers.items() if value is not None},
+        }
+        self._member = MemberCore(config)
         # Also try the next secret, because the leader may have switched to it and accept no other.
         fallback = [] if next_secret is None else [dialer._replace(secret=next_secret, tls=None)]
         self._runtime = runtime = MemberRuntime(self._member, grace, [dialer, *fallback])

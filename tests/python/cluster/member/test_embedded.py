@@ -106,6 +106,13 @@ def test_wrong_settings_are_raised_and_a_takeover_that_fails_is_repeated(
         assert second.kv["color"] == b"red"
 
 
+@pytest.mark.parametrize("method", ["locks", "status", "disarm"])
+def test_a_member_that_has_not_started_says_so(tmp_path: Path, method: str) -> None:
+    member = coterie.aio.Member("a", listen="127.0.0.1:0", data_dir=tmp_path)
+    with pytest.raises(coterie.StoppedError, match="has not started"):
+        asyncio.run(getattr(member, method)())
+
+
 @pytest.mark.slow
 def test_members_start_wait_change_and_stop_in_an_event_loop(tmp_path: Path) -> None:
     peers = dict(zip("ab", free_addresses(2), strict=True))
