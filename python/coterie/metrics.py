@@ -301,7 +301,7 @@ def _measure(source: Source, name: str) -> _Measured:
         case Member():
             if name:
                 raise ConfigError("name= is for pools and balancers: a member has its own name")
-            # Count leader changes from the current term, so that the counter starts at 0, as Prometheus expects.
+            # Use the current term as the baseline for leader changes. Prometheus expects counters to start at 0.
             read = partial(_member, first_term=runtime_of(source).last_status()["term"])
             return _Measured(weakref.ref(source), "member", source.name, read)
         case Pool() | AsyncPool() | Executor():

@@ -29,7 +29,7 @@ _OPTION_FOR = {
     "snapshot_log_entries": "--snapshot-entries",
     "tls": "--tls-certificate, --tls-key and --tls-authority",
 }
-# A parameter in an error message: the first word before a colon, a word in backticks, or one with an underscore.
+# Matches a parameter name in an error message: a leading `name:`, a word in backticks, or a snake_case word.
 _PARAMETER = re.compile(r"^(?P<first>\w+): |`(?P<quoted>\w+)`|\b(?P<long>[a-z]+(?:_[a-z]+)+)\b")
 # Matches the advice in the error about a wrong secret. That advice suits Python programs, but not commands.
 _PYTHON_ADVICE = re.compile(r"pass it as `secret`; `connect` reads COTERIE_SECRET( [a-z]+)*")
@@ -114,8 +114,8 @@ class Parser(argparse.ArgumentParser):
         """Add an option for each setting of a class, with the setting's type, default and documentation."""
         # The keys are strings, because the class's annotations are strings (`from __future__ import annotations`).
         types = {"float": positive, "float | None": _seconds, "int": whole_number, "int | None": whole_number}
-        # In numpydoc, a parameter is a line "name : type" followed by indented text. `getdoc` removes the
-        # docstring's common indentation, which only Python 3.13 and later do by themselves.
+        # In numpydoc, a parameter is a line "name : type" followed by indented text. Use `getdoc` to dedent the
+        # docstring, because `__doc__` is dedented only in Python 3.13 and later.
         rows = re.findall(r"^(\w+) : .*\n((?: {4}.*\n)+)", f"{inspect.getdoc(cls)}\n", re.MULTILINE)
         first_sentences = {name: re.split(r"\.\s", text.replace("``", ""))[0] for name, text in rows}
         for name, parameter in inspect.signature(cls).parameters.items():
@@ -142,8 +142,8 @@ class Parser(argparse.ArgumentParser):
 
         If `words` has no value for the positional argument of `add_source`, also remove that argument from the parser.
         """
-        # The address is passed as an option. If it were an optional positional argument, argparse would misread an
-        # option between the address and the next argument.
+        # Turn the address into an option. As an optional positional argument, it would make argparse misparse
+        # a command line that has an option between the address and the next argument.
         words, arguments = [*words], self._argument_positions(words)
         own = words[: words.index("--")] if "--" in words else words
         has_url = any(word.partition("=")[0] in ("--u", "--ur", "--url") for word in own)
@@ -152,7 +152,7 @@ class Parser(argparse.ArgumentParser):
         if first.startswith("coterie://") and not has_url and takes_url:
             words[arguments[0]], has_url = f"--url={first}", True
         source = self.get_default("source_argument")
-        # If there is only one positional word, the source was left out, unless that word is a keyword such as `verify`.
+        # A single positional argument means that the source was omitted, unless it is a keyword such as `verify`.
         if source and (has_url or (len(arguments) == 1 and first not in source.metavar.split("|"))):
             self._actions.remove(source)
         return words

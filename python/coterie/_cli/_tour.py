@@ -80,7 +80,7 @@ def pickers() -> Output:
             arrival += gaps.expovariate(66)
             while running and running[0][0] <= arrival:
                 now, backend, latency = heapq.heappop(running)
-                # Report the answers in the order of their times, and set the balancer's clock to each time.
+                # Report the responses in time order. Setting `now` advances the balancer's clock to each response.
                 picker.done(backend, latency, latency < 0.2)  # slower requests count as failed
             now = arrival
             backend = picker.pick(f"user:{number % 100}")
@@ -218,7 +218,7 @@ def members() -> Output:
                 waits[key] = began, time.perf_counter()
 
     def wait_for(count: int) -> None:
-        # A writer ends early only by an exception, and then the count might never be reached.
+        # Stop waiting if a writer has finished. It must have raised, so the count might never be reached.
         while len(waits) < count and not any(writer.done() for writer in writers):
             time.sleep(0.005)
 

@@ -206,7 +206,7 @@ def _state_of_archive(args: argparse.Namespace) -> bytes:
     if args.base is not None:
         raise ConfigError("--base is for differential backups, and an archive has its own full copies")
     revision, state = archive_reader.extract(args.file, args.at)
-    # The archive may grow before the next member is restored, and all must begin with the same state.
+    # All members must start from the same state, but the archive may grow before the next one is restored.
     print(f"{args.file}: revision {revision}. For the other members of the new cluster, use --at {revision}")
     return encode_state(max(revision, args.above or 0), state)
 

@@ -19,8 +19,8 @@ from coterie.exceptions import ConfigError, CoterieError, LockLostError
 _BUSY, _LOST = 75, 76
 # Seconds between two checks of the command. The loss of the lock ends this wait at once.
 _POLL_INTERVAL = 0.02
-# A shell script that reads a process id, and kills that process when the script's input ends. If `coterie
-# lock` gets SIGKILL, its lock is freed, so the command must not keep running.
+# A shell script that reads a process id, and kills that process when stdin closes. It stops the command if
+# `coterie lock` gets SIGKILL, because the lock is then released.
 _GUARD = 'read target && { read _; kill -s KILL -- "$target"; } 2>/dev/null'
 
 _HELP = f"""
@@ -88,8 +88,8 @@ def run_lock(args: argparse.Namespace) -> int:
 
 def _supervise(args: argparse.Namespace, words: list[str], lock: Lock) -> int | None:
     """Run the command, and return its exit status as a shell would, or None if losing the lock ended it."""
-    # Give the command its own process group, so that signals reach all its children. The exception is when
-    # stdin is a terminal, because another group can use the terminal only after a handover.
+    # Give the command its own process group, so that signals reach all its children. Do not do so if stdin is
+    # a terminal, because only the foreground process group can use the terminal.
     has_group = not os.isatty(0)
     sign = -1 if has_group else 1
     environment = os.environ | {"COTERIE_LOCK_TOKEN": str(lock.token)}
@@ -111,7 +111,7 @@ def _supervise(args: argparse.Namespace, words: list[str], lock: Lock) -> int | 
             child = subprocess.Popen(  # noqa: S603 - the user's own command
                 words,
                 env=environment,
-                # Pass on inherited descriptors, which `cat <(…)` needs. This process's own have close-on-exec.
+                # Pass on inherited descriptors, which `cat <(…)` needs. Those opened here are close-on-exec.
                 close_fds=False,
                 process_group=0 if has_group else None,
                 preexec_fn=announce,  # noqa: PLW1509 - it takes no lock

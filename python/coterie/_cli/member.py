@@ -26,7 +26,7 @@ _log = logging.getLogger("coterie.node")
 _POLL_INTERVAL = 0.1
 # Seconds between checks of whether the member was removed from the cluster.
 _REMOVAL_INTERVAL = 2.0
-# Seconds that sending a notification may block while systemd's socket is full.
+# The timeout, in seconds, for sending a notification when systemd's socket is full.
 _NOTIFY_TIMEOUT = 1.0
 # The accepted values of the environment variable for a flag, such as COTERIE_INSECURE.
 _SWITCH = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
@@ -89,8 +89,8 @@ def run_member(args: argparse.Namespace) -> int:
             from coterie import metrics  # noqa: PLC0415 - slow to import, and few runs need it
 
             stack.enter_context(metrics.serve(args.metrics, member))
-        # The handlers only record the signal, so that the `with` statement closes the member cleanly. They do not set
-        # an `Event`, because that would wait for a lock that the interrupted thread may hold.
+        # The handlers only record the signal, so that the `with` statement closes the member cleanly. Setting an
+        # `Event` instead could deadlock, because the interrupted thread may hold the event's lock.
         signals: list[int] = []
         for handled in (signal.SIGTERM, signal.SIGHUP):
             signal.signal(handled, lambda number, _: signals.append(number))

@@ -44,7 +44,7 @@ _POLICIES: dict[str, Callable[[Iterable[str]], balance.Balancer[str]]] = {
     "peak-ewma": balance.PeakEwma,
     "client": hashed,
 }
-# Seconds that open requests have to finish after a shutdown signal.
+# Seconds to wait for open requests to finish after a shutdown signal.
 _GRACE = 30
 _SERVICE = re.compile(r"(coterie://[^/]+)/(.+)")
 # The options that SIGHUP can change.
@@ -129,7 +129,7 @@ def _configured(args: argparse.Namespace) -> argparse.Namespace:
         args = command.parse_args(words, argparse.Namespace(command_line=args.command_line))
     if args.to is None:
         command.error("the following arguments are required: --to")
-    # Fill in the defaults, so that a reload does not see a change if the file sets them explicitly.
+    # Fill in the defaults, so that adding a default value to the file does not count as a change on reload.
     args.policy = args.policy or ("client" if _needs_hash(args) else "least-connections")
     args.timeout = args.timeout or (3600.0 if args.tcp else 60.0)
     if args.listen is None:
@@ -282,8 +282,8 @@ class _Source:
 
 
 def _serve_until_signal(running: _Running) -> None:
-    # Signals are recorded in lists, because a handler that sets an `Event` could wait for a lock that its own thread
-    # holds.
+    # The handlers record signals in lists. Setting an `Event` instead could deadlock, because the interrupted
+    # thread may hold the event's lock.
     proxy, signals, hangups = running.proxy, list[Callable[[], bool]](), list[int]()
 
     def stop(*_: object) -> None:
@@ -305,7 +305,7 @@ def _serve_until_signal(running: _Running) -> None:
             running.reload()
         for source in running.sources.values():
             source.renew()
-    # Wait here instead of in `proxy.close`, whose wait a second signal could not interrupt.
+    # Wait here, because a second signal could not interrupt a wait inside `proxy.close`.
     is_busy, began = signals[0], time.monotonic()
     if count := proxy.stats().requests_open:
         text = "waiting up to %d seconds for %s; press Ctrl-C or send SIGTERM again to exit now"

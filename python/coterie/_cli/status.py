@@ -18,7 +18,7 @@ from coterie._cluster.member.dialer import Dialer
 from coterie._cluster.member.reports import MemberView, is_full, latest_view, view_of
 from coterie.exceptions import AuthError, ConfigError, CoterieError, UnavailableError
 
-# The id fields. The JSON output repeats them as strings, because JavaScript and jq round numbers above 2**53.
+# The fields that hold ids. The JSON output repeats them as strings: JavaScript and jq round numbers above 2**53.
 _IDS = ("id", "cluster", "member", "leader")
 
 _STATUS_HELP = """

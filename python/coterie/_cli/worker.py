@@ -20,7 +20,7 @@ Runs the jobs of a coterie.tasks.Tasks object in worker processes.
 After SIGTERM or Ctrl-C, the worker takes no more jobs, and exits with status 0 when the running ones have
 ended. A second signal kills them, and returns them to the queue without using up a try.
 """
-# The options of `add_client`.
+# The options that `add_client` adds.
 _CLIENT_OPTIONS = "url", "cluster", "timeout", *TRUST_OPTIONS
 
 

@@ -29,10 +29,10 @@ from coterie._cluster.member.member import Member, runtime_of
 from coterie._cluster.member.runtime import MemberStatus
 from coterie.exceptions import ConfigError, CoterieError, StoppedError, UnavailableError
 
-# Seconds to wait for a child process after SIGTERM. A stopping member waits for its clients to move, which takes
-# seconds for a thousand clients.
+# Seconds to wait for a child process after SIGTERM. Before a member stops, it waits for its clients to switch
+# to other members. With a thousand clients, that takes several seconds.
 _STOP_TIMEOUT = 30.0
-# Seconds to wait for an answer of a child process. The first answer includes the start of an interpreter.
+# Seconds to wait for a reply from a child process. The first reply is delayed by the interpreter's startup.
 _ANSWER_TIMEOUT = 30.0
 
 
@@ -282,7 +282,7 @@ class Cluster:
 
     def close(self) -> None:
         """Shut all members down cleanly, and delete the directory if it is temporary."""
-        # A suspended process does not handle SIGTERM, and would have to be killed.
+        # Resume paused members first. They cannot handle SIGTERM, and would otherwise have to be killed.
         for member in self._members:
             if member is not None and member.is_paused:
                 member.signal(signal.SIGCONT)

@@ -18,8 +18,8 @@ def listen_address(
     name: str, peers: Mapping[str, str], advertise: str | None, cluster: Sequence[str], data_dir: Path
 ) -> str:
     """Return the default of `listen`. `cluster` has the addresses from `join`, or is empty."""
-    # With `advertise`, the member's entry in `peers` is the address of a forwarded port, which may be on another
-    # machine.
+    # If `advertise` is set, do not listen on the member's address in `peers`. That address is a forwarded port,
+    # which may be on another machine.
     if name in peers and advertise is None:
         return peers[name]
     if not cluster:

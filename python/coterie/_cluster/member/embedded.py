@@ -22,7 +22,7 @@ from coterie.exceptions import ConfigError, CoterieError
 
 _log = logging.getLogger("coterie.node")
 
-# Seconds between two attempts to lock the directory. It is polled, because a blocking `flock` would stop gevent.
+# Seconds between attempts to lock the directory. We poll, because a blocking `flock` would stall gevent.
 _POLL_INTERVAL = 0.05
 # The initial and the maximum delay, in seconds, before a failed member is restarted.
 _RESTART_DELAY, _RESTART_DELAY_MAX = 0.2, 30.0
@@ -70,7 +70,7 @@ def open_embedded(
     kind: Any, plain: type, name: str, data_dir: str | os.PathLike[str], options: dict[str, Any]
 ) -> Any:
     """Implement `embed` with a client of the class `kind`, whose base class is `plain`."""
-    # Check the option names in every process, including those that only stand by.
+    # Check the option names in every process, including standby processes that do not run the member.
     inspect.signature(Member).bind(name, data_dir=data_dir, **options)
     if options.get("join") is None:
         options = options | {"join": variable("JOIN")}
@@ -191,8 +191,8 @@ class Host:
             self._member.close()
         lock, self._lock, self._member = self._lock, None, None
         if lock is not None:
-            # Unlock explicitly. Closing is not enough if a child that native code forked still has a copy of the
-            # descriptor.
+            # Unlock explicitly. Closing is not enough if native code has forked and the child still has a copy of
+            # the descriptor.
             fcntl.flock(lock, fcntl.LOCK_UN)
             os.close(lock)
 

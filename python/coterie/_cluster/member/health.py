@@ -39,8 +39,8 @@ def why_not_ready(member: Member) -> str:
     """Return why a supervisor should not continue with the next member yet; an empty string if it may."""
     runtime = runtime_of(member)
     joining, status = runtime.joining, runtime.last_status()
-    # An empty member is unready only after it has met a cluster. That cannot block the first start, because no
-    # cluster exists until all members run.
+    # An empty member is reported as not ready only once it has found a cluster. This rule cannot block the
+    # cluster's first start, because no cluster exists until all members are running.
     if not status["members"] and (status["has_met_cluster"] or (joining and joining.has_met_cluster)):
         obstacle = f": {joining.obstacle}" if joining and joining.obstacle else ""
         reason = f"{member.name}: it is empty, and has not joined the cluster{obstacle}"
@@ -68,8 +68,8 @@ def was_removed(member: Member) -> bool:
     with contextlib.suppress(CoterieError):
         status, report = runtime.status(), _report(member)
         others = {each["id"]: each["address"] for each in status["members"] if each["id"] != status["id"]}
-        # A removed member is not notified, so it must ask the cluster as a client would. Heartbeats alone prove
-        # nothing: a replaced member may receive those meant for its successor, but cannot connect to the leader.
+        # A removed member is not notified, so it must ask the cluster as a client would. Also check `connected`:
+        # a replaced member may receive heartbeats meant for its successor, but it cannot connect to the leader.
         has_leader = status["role"] == "leader" or any(
             each["id"] == status["leader"] and each["connected"] and each["silent_for"] < _TIMEOUT
             for each in report.get("peers", ())

@@ -55,7 +55,7 @@ def refuse_copy(data_dir: Path, listen: str, dialer: Dialer) -> None:
         [address] = [each["address"] for each in identity["members"] if each["id"] == own]
     except (OSError, ValueError, KeyError, TypeError):
         return  # the member has never run in a cluster
-    # Skip the check if the original would hold this same address or directory, because the start then fails anyway.
+    # Skip the check if the original uses the same address or directory. If it is running, startup fails anyway.
     if listen in (address, f"{address.rpartition(':')[0]}:0") or _is_locked(data_dir):
         return
     try:
@@ -154,11 +154,11 @@ class Joining:
         self._thread = threading.Thread(target=self._run, name="coterie-join", daemon=True)
         #: Why the member has not joined yet. It is empty if the member has joined, or does not need to join.
         self.obstacle = "it has only just started" if self._marker.exists() else ""
-        #: Whether the last attempt has reached a majority.
+        #: Whether the last attempt to join reached a majority of the cluster.
         self.has_majority = False
         #: Whether a member of the cluster has answered.
         self.has_met_cluster = False
-        #: The error that has ended the member.
+        #: The error that caused the member to shut down.
         self.failure: Exception | None = None
         self._thread.start()
 
@@ -176,8 +176,8 @@ class Joining:
     def _run(self) -> None:
         try:
             if self._meets_cluster():
-                # Also use the address of the peer that was found to belong to a cluster. The configured peers may all
-                # be empty too, if the cluster consists of members that joined later.
+                # Add the address of the peer through which this member found the cluster. The configured peers may
+                # all be empty, like this member, if the cluster now consists of members that joined later.
                 if (met := self._member.status()["met_address"]) and met not in member_addresses(self._url):
                     self._url += f",{met}"
                 with self._connecting:
@@ -194,7 +194,7 @@ class Joining:
     def _meets_cluster(self) -> bool:
         """Wait until it is known whether the member must join a cluster, and return whether it must."""
         while not self._marker.exists():
-            # An initial member meets its new cluster just before it receives the log. Wait before calling
+            # A founding member sets `has_met_cluster` just before it receives the log. Wait before calling
             # `_was_added`, so that this member does not try to join the cluster that it has just formed.
             has_met_cluster = self._member.status()["has_met_cluster"]
             if self._stopping.wait(_POLL_INTERVAL) or self._member.has_ended() or self._was_added():
@@ -246,7 +246,7 @@ class Joining:
         except CoterieError as error:
             self.has_majority = False
             if self.has_met_cluster and isinstance(error, UnavailableError):
-                # Replace the error, which may come from this empty member and say nothing about the cluster.
+                # Replace the error. If it came from this empty member, it says nothing about the cluster.
                 raise UnavailableError("no majority of the voters answers: start the missing ones") from error
             raise
         self.has_majority = True

@@ -142,7 +142,7 @@ def report(core: ClientCore, timeout: float, first_record: int = NO_RECORDS) -> 
         if NO_REPORT in str(error):
             return None
         raise
-    # The member read its clock between our request and its response. Only a time outside that interval shows an offset.
+    # The member read its clock during the request, so the offset is how far its time lies outside that interval.
     fields["ahead"] = fields["time"] - min(max(fields["time"], asked), time.time())
     return fields
 

@@ -53,15 +53,15 @@ _log = logging.getLogger("coterie.archive")
 _FINISH_TIMEOUT = 2.0
 # Seconds for which changes are collected before they are written.
 _BATCH_TIME = 0.5
-# Seconds between two readings of the cluster's revision.
+# Seconds between requests for the cluster's current revision. Each result is a `Reading`.
 _READING_INTERVAL = 0.25
-# The maximum number of readings that are kept while nothing can be written. This covers seven hours of a busy cluster.
+# The maximum number of readings to keep while the archive is not writable: seven hours' worth on a busy cluster.
 _READINGS_MAX = 100_000
 # Seconds between two checkpoints of an idle archive. A checkpoint rewrites the file `identity`.
 _CHECKPOINT_INTERVAL = 30.0
 # Seconds after which an unresponsive location counts as unavailable. The second value applies after SIGTERM or Ctrl-C.
 _LOCATION_TIMEOUT, _LOCATION_TIMEOUT_FINISHING = 20.0, 10.0
-# How many of the latest writes, and of the latest deletions, are compared with the cluster's history.
+# The number of recent writes to compare with the cluster's history. The same number applies to deletions.
 _SAMPLES = 4
 # The maximum number of files that are read for these samples.
 _SAMPLED_FILES = 20
@@ -164,7 +164,7 @@ class _RoleChanges:
         try:
             events = self._watch.next_batch(timeout)
         except CompactedError:
-            # An idle watch may be at a revision that is compacted but already archived. Restart it after `_seen`.
+            # A compaction can overtake an idle watch even if the archive lacks nothing. Restart it after `_seen`.
             self._watch.close()
             self._watch = self._client.watch(ROLES_KEY, start_revision=self._seen + 1)
             events = self._watch.next_batch(max(timeout, _BATCH_TIME))
@@ -200,7 +200,7 @@ class _Samples:
     """
 
     def __init__(self) -> None:
-        # Each entry is a change, preceded by a revision at which its key had that value.
+        # Each entry is `(revision, change)`. At `revision`, the key had the value in `change`.
         self._writes: list[tuple[int, Change]] = []
         self._deletions: list[tuple[int, Change]] = []
 
@@ -259,7 +259,7 @@ class Archiver:
         self._identity = Identity("", 0, 0)
         # The monotonic time of the last full copy. It is kept across outages, so that resuming makes no extra copy.
         self._copied = -math.inf
-        # The keys that the cluster was too full to store.
+        # The keys that still have to be stored, because the cluster was full.
         self._unstored: dict[bytes, str] = {}
         # Seconds to wait before the next attempt to use the location; 0 while the location works.
         self._pause = 0.0
@@ -375,7 +375,7 @@ class Archiver:
             if was_refused and self._client.status().compacted > identity.revision:
                 self._refuse()
             self._samples = _Samples.of(self._location, [*changes, *copies])
-            # A process that was killed may have written a file without a checkpoint.
+            # Include the files' revisions: a killed archiver may have written a file but not its checkpoint.
             self._check_history(max([identity.revision, *(piece.revision for piece in [*changes, *copies])]))
             self._identity = identity
             self._readings.resume(identity.readings or (), identity.time)
@@ -438,7 +438,7 @@ class Archiver:
             raise
 
     def _has_turn(self, lock: Lock | None) -> bool:
-        # `lock` is None if the cluster was too full to store it. This process then archives until the cluster has room.
+        # `lock` is None if the cluster was too full to store it. In that case, the turn lasts until there is room.
         return self._client.status().alarm if lock is None else not lock.lost.is_set()
 
     def _announce(self) -> None:
@@ -482,8 +482,8 @@ class Archiver:
                 elif is_due and self._readings.take(TIMEOUT) == self._identity.revision:
                     self._checkpoint(self._identity.revision)  # there was nothing to archive until now
                 elif is_due or roles.receive(0) or roles.pending:
-                    # Locks and roles advance the revision without producing events in the watch. So write a key: when
-                    # its event arrives, all earlier events have arrived too.
+                    # Changes to locks and roles advance the revision, but this watch gets no events for them. Write a
+                    # key to force an event. Once that event arrives, all earlier events have arrived too.
                     self._store({IDENTITY_KEY: self._identity.cluster})
                 if self._unstored:
                     self._store({})
@@ -499,7 +499,7 @@ class Archiver:
             "the changes after revision %d are lost for the archive, which continues with a new full copy: %s"
         )
         _log.error(text, after, cause)
-        # Store the gap before the checkpoint, so that the gap is found again if the process is killed in between.
+        # Store the gap before writing the checkpoint. If the process is killed in between, it finds the gap again.
         self._store({GAP_KEY: f"after revision {after}, up to revision {revision}"})
         self._identity = self._identity._replace(gaps=(*self._identity.gaps, (after, revision)))
         self._checkpoint(revision)
@@ -541,8 +541,8 @@ class Archiver:
         """Write a file with these events, and with the role changes up to the last event's revision."""
         revision = events[-1].revision
         changes = [*roles.take(revision), *map(_change, events)]
-        # Check the history before every file. A watch reports no error if the cluster loses writes and its
-        # revision then catches up with the watch's.
+        # Check the history before writing each file. The watch would not notice if the cluster lost writes and
+        # then advanced to the watch's revision again.
         self._check_history(revision)
         readings = self._readings.unwritten()
         self._check_location()
@@ -600,8 +600,8 @@ class Archiver:
         limit = (time.time() - self._keep) * 1000
         copies, changes = self._location.pieces()
         copies = [piece for piece in copies if piece.time <= limit]
-        # Keep the newest intact copy before the limit, because the states just after the limit are restored from that
-        # copy.
+        # Keep the newest intact copy that is older than `limit`. It is needed to restore to a time just after
+        # `limit`.
         while len(copies) > 1 and not self._location.is_intact(copies[-1]):
             copies.pop()
         oldest_kept = copies[-1].revision if copies else 0

@@ -127,7 +127,7 @@ class Location:
         self.timeout: float | None = None
         # The most recent access, which keeps running even if its caller has stopped waiting.
         self._accessing: Future[Any] | None = None
-        # The file system of fsspec, which has no types; None for a directory.
+        # The fsspec file system, or None for a local directory. It is `Any` because fsspec has no type hints.
         self._files: Any = None
         self._path = address
         if "://" not in address:

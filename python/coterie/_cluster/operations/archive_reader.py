@@ -14,7 +14,7 @@ _log = logging.getLogger("coterie.archive")
 
 # `--at TIME` restores a state that is at most this many milliseconds older than `TIME`.
 _PRECISION = 2000
-# The assumed maximum time, in milliseconds, that an earlier release's archiver takes to catch up after an outage.
+# We assume that an archiver from an earlier release catches up within this many milliseconds after an outage.
 _CATCH_UP_MAX = 60_000
 
 
@@ -88,7 +88,7 @@ class Archive:
     def holes(self) -> Iterator[tuple[int, int]]:
         """Yield the pairs of revisions between which changes are missing, from the first full copy to the end."""
         reached = self.copies[0].revision
-        # Add an empty span for each revision that the changes must reach, so that a hole before it is found too.
+        # The changes must reach each revision in `ends`. Add an empty span at each, to detect a hole just before it.
         ends = [self.identity.revision, *(last for _, last in self.identity.gaps)]
         spans = [(piece.after, piece.revision) for piece in self.changes] + [(end, end) for end in ends]
         for after, revision in sorted(spans):
@@ -133,7 +133,7 @@ class Archive:
     def _changes_between(self, reached: int, revision: int) -> Iterator[Change]:
         """Yield each change after revision `reached` and up to `revision`, exactly once."""
         for piece in self.changes:
-            # Files may overlap: a process that is killed before it updates `identity` writes the same changes again.
+            # Files may overlap. If an archiver is killed before updating `identity`, its changes are written again.
             if piece.after <= reached < min(piece.revision, revision):
                 changes = self.location.read_changes(piece)[0]
                 yield from (change for change in changes if reached < change.revision <= revision)
@@ -210,7 +210,7 @@ class Archive:
             if piece.time - before.time > _PRECISION or piece.time - following[0].time > _CATCH_UP_MAX:
                 break
             values = [it.value for it in self.location.read_changes(piece)[0] if it.key == LOCATION_KEY]
-            # Ignore a write after a deletion: a running archiver also sets the key again when it was deleted.
+            # A write after a deletion does not imply a restart: a running archiver also rewrites a deleted key.
             if any(values) and not is_deleted:
                 return piece.revision, piece.time
             is_deleted = values[-1] is None if values else is_deleted

@@ -38,7 +38,7 @@ class _File:
 
     path: str
     head: _Head = _BEGINNING
-    # The number of the trail's line just before this file's first line; 0 if the file starts the trail.
+    # The line number, in the whole trail, after which this file begins; 0 if it is the first file.
     begins_after: int = 0
 
 
@@ -75,7 +75,7 @@ def verify(paths: list[str]) -> Verdict:
         if number - last.line > is_there:
             verdict.notes.append(f"no file has the lines {last.line + 1} to {number - is_there} of the trail")
         last, count = head, count + is_there
-    # A file is not truncated if another file continues it, as after a log rotation.
+    # A file does not count as truncated if another file starts where it ends, as after a log rotation.
     continued = {file.begins_after for file in files} - {0}
     for file in files:
         if file.head.line < last.line and file.head.line not in continued:
@@ -88,7 +88,7 @@ def verify(paths: list[str]) -> Verdict:
             "there is no line: the files were emptied, or nothing was written to the cluster yet"
         )
     if len(files) == 1:
-        # A single file cannot prove its last line, because no later line contains that line's hash.
+        # With only one file, the last line cannot be verified, because no later line contains its hash.
         verdict.notes.append(
             "to detect a changed last line or a truncated file, also pass the file of another member"
         )

@@ -24,7 +24,7 @@ def back_up(url: str, file: str, dialer: Dialer) -> tuple[int, int, int]:
     """Write a full backup of a running cluster. Return its revision, and the number of keys and bytes."""
     with contextlib.closing(dialer.open(url)) as core:
         if url.startswith("coterie:"):
-            # This request needs a majority, so it moves the client to a member that has one.
+            # This request needs a majority, so it makes the client switch to a member that can reach one.
             core.store_status(dialer.timeout)
             _check_cluster(url, {it.id for it in members_of(core.members(dialer.timeout))}, dialer)
         return core.backup(file, dialer.timeout)
@@ -37,7 +37,7 @@ def _check_cluster(url: str, serving: set[int], dialer: Dialer) -> None:
     may have taken over the peers' addresses.
     """
     addresses, has_other_cluster = member_addresses(url), False
-    # A single member may have lost its directory and formed an empty cluster. Look for the real one at each address.
+    # A lone member may have lost its directory and formed an empty cluster. Try each address for the real cluster.
     for address in addresses if len(serving) == 1 < len(addresses) else ():
         try:
             members = _member_ids(f"coterie://{address}", dialer)
@@ -127,7 +127,7 @@ def record_restore(source: str, member: str, revision: int, *, is_archive: bool)
     location = Location(source if is_archive else str(file.parent))
     name = ".restores" if is_archive else f".{file.name}.restores"
     earlier: list[int] = []
-    # Ignore errors, because backups may be read-only. Without the record, only the general warning is printed.
+    # Ignore errors, because backups may be read-only. If earlier restores are unknown, the warning is generic.
     with contextlib.suppress(StorageError, ConfigError, ValueError, TypeError):
         recorded = [(str(other), int(start)) for other, start in json.loads(location.read(name) or "[]")]
         # A record of another member with the same start revision belongs to this restore, not to an earlier one.

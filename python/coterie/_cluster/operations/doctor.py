@@ -125,7 +125,7 @@ def _silent_members(facts: Facts) -> Iterator[Finding]:
         follows = f". Writes need {len(voters) // 2 + 1} of {len(voters)} voters, and {up} of them answered"
     for member in facts.members:
         silence = facts.silence_of(member)
-        # Other rules report members that have moved, refuse this client, still lead, or are empty.
+        # Other rules cover a member that has moved, refuses this client, is still the leader, or is empty.
         has_other_rule = member.id in answering or member == facts.majority_leader or facts.is_wiped(member)
         if silence is None or silence.fault in REFUSALS or has_other_rule:
             continue
@@ -171,8 +171,8 @@ def _cut_off(facts: Facts) -> Iterator[Finding]:
     if (leader := facts.majority_leader) is None:
         return
     for answer in facts.member_answers:
-        # Skip the leader: if other members follow it, it was elected, even though its own answer may predate the
-        # election.
+        # Skip the leader. Its own answer may predate the election, but the fact that other members follow it
+        # proves that it was elected.
         if answer.id in facts.leaderless and answer.id != leader.id:
             yield Finding(
                 "cut off",
@@ -271,7 +271,7 @@ def _foreign_members(facts: Facts) -> Iterator[Finding]:
             yield Finding("removed", answer.name, text, command)
             continue
         names = [member.name for member in facts.members]
-        # Restored members have even ids, except those of earlier releases.
+        # Restored members have even ids, unless an earlier release restored them.
         if any(id & 1 == 0 for id in (answer.id, *members)):
             cause = "one of the two was made by a restore"
         elif len(answer.members) > 1 and any(member.name in names for member in answer.members):
@@ -327,7 +327,7 @@ def _pinned_quota(facts: Facts) -> Iterator[Finding]:
 
 
 def _pinned(facts: Facts) -> list[Report]:
-    # `quota_setting` is missing in the reports of earlier releases, which have only the quota in effect.
+    # Reports from earlier releases lack `quota_setting`. They contain only the effective quota.
     wanted = {report.get("quota_setting") for report in facts.reports}
     if len(wanted) > 1 or None in wanted:
         return []

@@ -40,7 +40,7 @@ from coterie.exceptions import AuthError, CoterieError
 UPGRADE_TIME = 3600.0
 # The number of members that are asked at the same time.
 _THREADS = 16
-# Seconds that the cluster gets to elect a leader before a missing leader is reported.
+# Seconds to wait for an election before reporting that the cluster has no leader.
 _ELECTION = 1.5
 # The timeout, in seconds, for a plain connection to a member that does not answer.
 _CONNECT = 0.5
@@ -82,11 +82,11 @@ class _Local(NamedTuple):
 class Facts:
     """The known facts about a cluster."""
 
-    # The replies, keyed by address. Several addresses may lead to one member, such as a service name.
+    # The replies, keyed by address. A member may have several addresses, for example if one is a service name.
     replies: dict[str, MemberView] = field(default_factory=dict)
     silences: dict[str, Silence] = field(default_factory=dict)
     local: dict[int, _Local] = field(default_factory=dict)
-    # The last entry that was committed when the first answers came.
+    # The highest commit index in the first round of answers.
     committed: int = 0
     # The ids of the members that had no leader at every check.
     leaderless: set[int] = field(default_factory=set)
@@ -100,7 +100,7 @@ class Facts:
     archive: ArchiveState | None = None
     # The sender and receiver ids of each link that was broken at every check.
     broken: set[tuple[int, int]] = field(default_factory=set)
-    # Seconds for which members may use different formats.
+    # How long members may use different formats before the doctor reports it, in seconds.
     upgrade_time: float = UPGRADE_TIME
     # The addresses of members whose names this machine resolves to `DEBIAN_LOOPBACK`.
     loopback_names: set[str] = field(default_factory=set)

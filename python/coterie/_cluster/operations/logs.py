@@ -67,7 +67,7 @@ class _Reader:
         self.trouble: CoterieError | None = None
         # The names of all members that this member knows, keyed by address.
         self.others: dict[str, str] = {}
-        # The member's id and start number. After each start, a member numbers its records from 0 again.
+        # The member's id, and a number that identifies its current run. Record numbers restart from 0 in each run.
         self._start: tuple[int, int] | None = None
         self._next = 0
 
@@ -80,7 +80,7 @@ class _Reader:
         if reply["records"] is None:
             raise AuthError("only administrators may read the logs, because they name keys and users")
         self.name, start = reply["name"], (reply["id"], reply["start"])
-        # If the member has restarted, the request has skipped the first records of its new log, so read from 0.
+        # If the member has restarted, `_next` is stale and made us skip the start of its new log. Read again from 0.
         if start != self._start and self._next:
             self._start, self._next = start, 0
             return self.read(timeout)

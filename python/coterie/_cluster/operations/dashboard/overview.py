@@ -17,7 +17,7 @@ from coterie._cluster.operations.doctor import diagnose
 from coterie._cluster.operations.examination import REFUSALS, Facts, gather
 from coterie.exceptions import AuthError, CoterieError
 
-# The minimum and the maximum time for which an answer is reused, and the time that the charts cover, in seconds.
+# In seconds: the minimum and maximum time to cache a result, and the time span of the charts.
 _REUSE, _REUSE_MAX, _HISTORY = 1.0, 30.0, 600
 # A table is cached for `_REST` times as long as it took to read. Reads can be slow: members count keys one by one.
 _REST = 20
@@ -84,8 +84,8 @@ class Overview:
             point["writes"] = writes / (now - self._examined)
             point["latency"] = spent / writes if writes else None
         self._history.append(point)
-        # Count the dashboard's own reads: after fetching the reports, `gather` read the store's status and the
-        # archive's state.
+        # Count the dashboard's own reads, to subtract them from the next point. `gather` made them after it
+        # fetched the reports: it read the store's status and the archive's state.
         self._own_reads = 2 * bool(facts.store) + bool(facts.archive)
         self._totals, self._examined = totals, now
 
