@@ -154,7 +154,7 @@ def flattened(elements: Iterable[Iterable[object]], skips: Skips = NONE) -> Part
     if not skips.errors:
         known = elements.then(FLAT) if isinstance(elements, Lines) else None
         return known or FLAT(elements)
-    # Convert each element to a list first. If a generator fails midway, the items that it has yielded are dropped too.
+    # Convert each element to a list first, so that a generator that fails midway is skipped with all its items.
     return itertools.chain.from_iterable(_loop(list, elements, skips))
 
 

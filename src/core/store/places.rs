@@ -207,7 +207,7 @@ impl QueuePlaces {
     }
 }
 
-/// Returns the key of a lease's place, in the given version of the semantics.
+/// Returns the key of a lease's place in a lock's or election's queue. The key's format depends on `semantics`.
 pub(super) fn key_of(semantics: u16, purpose: QueuePurpose, name: &[u8], lease: LeaseId) -> Bytes {
     if semantics == 1 { lock_key(name, lease) } else { place_key(purpose, name, lease) }
 }

@@ -250,7 +250,7 @@ pub async fn dial_in(
         let route = stream.route();
         let mut ours = WireHello::new(hello.clone(), version, secret, route)?;
         if let Some(user) = secret.and_then(Secret::user) {
-            // The accepting end derives the named secret from this name. The proof covers the hello, so the
+            // The accepting end derives the user's secret from this name. The proof covers the hello, so the
             // name cannot be changed on the way.
             ours.hello.name = format!("{USER}{user}");
         }

@@ -236,7 +236,7 @@ class Joining:
         Do nothing and return False if another client has added the member, or may still add it.
         """
         member, members = self._member, client.members
-        # Ask each address separately, because a single client may stay connected to an empty member.
+        # Use one client per address. A shared client might stay with a member that has joined no cluster yet.
         answers = (_members_at(address, self._dialer) for address in member_addresses(self._url))
         self.has_met_cluster = self.has_met_cluster or any(answers)
         try:

@@ -71,7 +71,7 @@ class Behind(NamedTuple):
 class Writer(NamedTuple):
     """The last known state of the key `writer`."""
 
-    #: The tag of the code that is allowed to add calls. None if the key does not exist; empty if no code may add calls.
+    #: The tag of the code version that may append to the log. None if the key does not exist; empty if no code may add calls.
     tag: bytes | None
     revision: int
 

@@ -524,7 +524,7 @@ class Plan:
         # As in Dask, `block_id` and `block_info` are passed only if the function has a parameter of that
         # name. In the trial call, they are None.
         self._extra = {key: None for key in ("block_id", "block_info") if takes(func, key)}
-        # The letter of an axis is its number counted from the end, because broadcasting aligns the last axes.
+        # Label each axis with its position counted from the end, because broadcasting aligns the last axes.
         self.pairs = [
             (arg, tuple(range(arg.ndim))[::-1] if isinstance(arg, (Array, Blocks)) else None) for arg in args
         ]

@@ -80,7 +80,7 @@ impl Store {
     }
 }
 
-/// Rewrites an event for a place so that it names the ordinary key that the place had in version 1.
+/// If the event's key is a place in a queue, replaces it with the ordinary key that version 1 used instead.
 pub(super) fn as_ordinary_key(mut event: KeyEvent) -> KeyEvent {
     for entry in std::iter::once(&mut event.entry).chain(&mut event.previous) {
         if let Some(place) = QueuePlace::read(&entry.key) {
