@@ -1,4 +1,4 @@
-//! The age of the store's history, by the leader's clock.
+//! Tracks the age of the store's revisions, by the leader's clock, to decide when to compact them.
 //!
 //! The leader proposes each compaction as a log entry, so all members keep the same history even if their
 //! settings differ.
@@ -9,9 +9,9 @@ use std::time::Duration;
 use crate::base::time::Instant;
 use crate::state::{HistoryExcess, Revision};
 
-/// The times at which this member reached revisions, sampled at most `PARTS` times per retention period. Followers
-/// take samples too, because a leader's term may be shorter than the retention period. A follower reaches each
-/// revision after the leader does, so its samples can delay a compaction but never cause an early one.
+/// Samples of this member's revision over time, at most `PARTS` per retention period. Followers take samples
+/// too, because a leader's term may be shorter than the retention period. A follower reaches each revision
+/// after the leader does, so its samples can delay a compaction but never cause an early one.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct RevisionAges {
     /// How old history must be before it is compacted. If this is `None`, only clients compact the history.
@@ -22,12 +22,12 @@ pub(crate) struct RevisionAges {
     reached: VecDeque<(Instant, Revision)>,
     /// The history that exceeds the size limit, and when it is to be dropped.
     excess: Option<(Instant, HistoryExcess)>,
-    /// The latest revision that watches have had time to deliver.
+    /// The latest revision that the store has had time to deliver to its watchers.
     delivered: Revision,
 }
 
-/// The time that watches are given to deliver the latest revisions. After that, those revisions may be dropped to
-/// meet the size limit.
+/// How long the store has to deliver the latest revisions to its watchers. After that, it may drop those
+/// revisions to keep the history within its size limit.
 const DELIVERY_TIME: Duration = Duration::from_secs(3);
 
 /// The number of sampling intervals in the retention period.
@@ -56,8 +56,8 @@ impl RevisionAges {
         // Without a retention period, the leader never compacts by itself.
         self.retention?;
         if !self.leads {
-            // The application does not repeat this report. So a follower keeps it, in case the leader fails before
-            // compacting and this member takes over.
+            // The application reports each excess only once. So a follower remembers it, in case the leader
+            // fails before compacting and this member takes over.
             self.excess = Some((now + DELIVERY_TIME, excess));
             return None;
         }
@@ -66,7 +66,7 @@ impl RevisionAges {
             return Some(excess.revision);
         }
         // If a compaction is already scheduled, keep its deadline. Otherwise steady writes would postpone it forever.
-        // Extend it no further than its `awaited` revision, because watches need more time to deliver later revisions.
+        // Do not raise its revision above `awaited`, because watchers need more time to receive later revisions.
         let (_, waiting) = self.excess.get_or_insert((now + DELIVERY_TIME, excess));
         waiting.revision = excess.revision.min(waiting.awaited.unwrap_or(excess.revision));
         None

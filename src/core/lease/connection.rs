@@ -31,7 +31,7 @@ pub fn cut_off_at(closed: impl IntoIterator<Item = Option<(Instant, Duration)>>)
     closed.into_iter().try_fold(Instant::ZERO, |latest, closed| Some(latest.max(end(closed?))))
 }
 
-/// The leases that a client holds through one connection, each with its attachment.
+/// The leases that a client holds through one connection, each with the log index of its attachment.
 #[derive(Debug, Default)]
 pub struct ConnectionLeases {
     attachments: BTreeMap<LeaseId, u64>,
@@ -49,7 +49,7 @@ impl ConnectionLeases {
         }
     }
 
-    /// Drops the leases that have ended, or have a later attachment.
+    /// Drops the outdated leases: those that have ended, and those that their client has attached to again.
     pub fn drop_outdated(&mut self, is_outdated: impl Fn(LeaseId, u64) -> bool) {
         self.attachments.retain(|lease, attachment| !is_outdated(*lease, *attachment));
         self.kept = self.attachments.len();

@@ -31,20 +31,20 @@ use crate::base::time::Instant;
 use crate::raft::Term;
 use crate::state::{LeaseChange, LeaseId, LeaseTerms};
 
-/// The deadlines and attachments of all leases, as one member knows them.
+/// One member's view of all leases: their deadlines, and how their holders are attached (see [`connection`]).
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct LeaseTimes {
     /// How long a lease survives once its holder seems to be dead; `None` if only its TTL ends a lease.
     pub(crate) grace: Option<Duration>,
     terms: BTreeMap<LeaseId, LeaseTerms>,
-    /// The highest attachment (a log index) that the application has reported for any lease.
+    /// The newest attachment that the application has reported for any lease. An attachment's id is its log index.
     attachment_max: u64,
     /// For each lease whose holder has disconnected without releasing it: the attachment that has ended. On
     /// the leader, this includes the disconnections that other members have reported.
     detached: BTreeMap<LeaseId, u64>,
     /// The entries of `detached` that concern connections to this member. They must be reported to every new leader.
     ended_here: BTreeMap<LeaseId, u64>,
-    /// Whether the leader is yet to be told of `ended_here`.
+    /// Whether `ended_here` still has to be reported to the leader.
     pub(crate) unreported: bool,
     /// For each lease whose holder has closed one of its two connections: the attachment, and whether the closed
     /// connection was the one to this member.
@@ -52,7 +52,7 @@ pub(crate) struct LeaseTimes {
     /// The members whose process has died, each with the commit index at that time. A lease that was attached after
     /// that index survives, because its holder may be in the member's restarted process.
     dead: BTreeMap<NodeId, u64>,
-    /// The longest time that each member's clients need to reconnect. It is non-zero only for members of release 0.4.0.
+    /// The longest time that each member's clients need to reconnect. It is non-zero only for members that run 0.4.0.
     /// Such a member puts its own id in [`LeaseTerms::home`], so its clients can lose their leases when it dies.
     pub(crate) graces: BTreeMap<NodeId, Duration>,
     /// The time at which the latest outage ended, and the last log index at that time. Attachments are log
@@ -118,8 +118,8 @@ impl LeaseTimes {
         self.terms.insert(lease, terms);
         self.attachment_max = self.attachment_max.max(terms.attachment);
         for ended in [&mut self.detached, &mut self.ended_here] {
-            // The holder has reconnected, so older disconnection reports are dropped. A report about this attachment or
-            // a later one is kept, because a report may arrive before its log entry is applied here.
+            // The holder has reconnected, so drop any older disconnection report. Keep a report about this attachment
+            // or a later one: a report may arrive before this member has applied the attachment's log entry.
             if ended.get(&lease).is_some_and(|attachment| *attachment < terms.attachment) {
                 ended.remove(&lease);
             }
@@ -146,7 +146,7 @@ impl LeaseTimes {
         if self.lead.as_ref().map(|lead| lead.term) == term {
             return;
         }
-        // Reports of disconnections are not in the log, so they are lost with the leader that received them.
+        // Disconnection reports are not in the log, so a new leader lacks them and must be sent them again.
         self.unreported = !self.ended_here.is_empty();
         // Keep only the disconnections seen here. Those reported by other members were meant for an earlier leader.
         self.detached = self.ended_here.clone();
@@ -158,14 +158,14 @@ impl LeaseTimes {
             let terms = if no_time { LeaseTerms { ttl: terms.ttl / 16, ..terms } } else { terms };
             self.count(now, lease, terms);
         }
-        // The dead members may include the previous leader. The grace period of their leases starts now.
+        // Start the grace period for the leases held by dead members, which may include the previous leader.
         for peer in self.dead.clone().into_keys() {
             self.lose(now, peer);
         }
     }
 
     /// Records the end of an outage, during which no holder could renew or attach. Each lease gets its full
-    /// TTL again. Leases attached by entries up to `last_index` also get a longer grace period.
+    /// TTL again. If its attachment's log index is at most `last_index`, it also gets a longer grace period.
     pub(crate) fn resume(&mut self, now: Instant, last_index: u64) {
         // A follower records the outage, too, because it may be elected in a moment.
         self.resumed = Some((now, last_index));
@@ -268,7 +268,7 @@ impl LeaseTimes {
 
     fn lose(&mut self, now: Instant, peer: NodeId) {
         if let (Some(lead), Some(grace)) = (&mut self.lead, self.grace) {
-            // The peer's clients may have been promised more time than usual to connect to another member.
+            // The peer's clients may have been promised more than `grace` to reconnect to another member.
             let needed = self.graces.get(&peer).copied().unwrap_or_default();
             lead.lost.insert(peer, now + grace.max(needed));
         }
@@ -285,7 +285,7 @@ impl LeaseTimes {
     }
 
     /// Extends a lease when a renewal request arrives, so that the lease cannot expire before the request is
-    /// answered. This alone promises the holder nothing.
+    /// answered. The holder cannot rely on the extension until it gets the answer.
     pub(crate) fn renew(&mut self, now: Instant, lease: LeaseId) {
         let Some(terms) = self.terms.get(&lease) else { return };
         // Do not renew the lease of a disconnected holder, because the renewal may have been sent before the
@@ -308,8 +308,8 @@ impl LeaseTimes {
         lead.queue.first().map(|(due, _)| *due).into_iter().chain(lost).min()
     }
 
-    /// Returns the leases that have expired, with their attachments. Each is returned again after `timeout`,
-    /// unless it has ended or been attached again by then.
+    /// Returns the leases that have expired, with their attachments. A call after `timeout` returns the same
+    /// lease again, unless the lease has ended or has a new attachment by then.
     pub(crate) fn take_due(&mut self, now: Instant, timeout: Duration) -> Vec<(LeaseId, u64)> {
         let Some(lead) = &mut self.lead else { return Vec::new() };
         let lost: Vec<NodeId> =

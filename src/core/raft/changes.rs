@@ -22,17 +22,17 @@ impl Raft {
         deadline: Instant,
         out: &mut Outbox<Self>,
     ) {
-        // Refuse a second change while one is deferred, unless it removes one of the deferred change's new members.
-        // That member may never catch up, and would then block all changes.
+        // While a change is deferred, refuse any other change, unless it removes a member that the deferred
+        // change adds. Without this exception, a new member that never catches up would block all changes.
         let is_removed = |newcomer| changes.contains(&MembershipChange::Remove(newcomer));
         if !self.deferred_changes.is_empty() && !added_voters(&self.deferred_changes).any(is_removed) {
             return out.answer(id, Err(RaftError::ChangeInProgress));
         }
-        // Build the error for the change being replaced now, because `timeout_error` reads `deferred_changes`.
+        // Build the replaced change's error before clearing `deferred_changes`, which `timeout_error` reads.
         let why = self.timeout_error();
         let given_up = std::mem::take(&mut self.deferred_changes);
         if let Err(error) = self.begin_change(changes, out) {
-            // The pending change continues: a refused request changes nothing.
+            // The new request is refused, so restore the change that it would have replaced.
             self.deferred_changes = given_up;
             return out.answer(id, Err(error));
         }
@@ -142,7 +142,7 @@ impl Raft {
         if *index > self.commit || membership.is_voter(self.id) {
             return;
         }
-        // All members have been sent the commit index by now, though messages may be lost.
+        // The leader has already sent the commit index to all members, though those messages may be lost.
         if let Some(to) = self.best_successor() {
             out.send(to, RaftMessage::TimeoutNow { term: self.hard.term, round: self.round });
         }
@@ -175,8 +175,8 @@ impl Raft {
     /// Tells `peer` to campaign if it is the target of a transfer and has the whole log.
     pub(super) fn target_may_be_ready(&mut self, peer: NodeId, out: &mut Outbox<Self>) {
         if let Some(transfer) = self.transfer.as_mut().filter(|it| it.to == peer && !it.sent_timeout_now)
-            // Wait for `proposal_batch` too: those proposals were accepted before the transfer began, but are not
-            // in the log yet.
+            // `proposal_batch` must be empty. Its proposals were accepted before the transfer began, but are
+            // not in the log yet.
             && self.proposal_batch.is_empty()
             && self.peers.iter().any(|it| it.id == peer && it.matched == self.log.last().index)
         {
@@ -201,7 +201,7 @@ impl Raft {
         }
     }
 
-    /// Answers the request for a transfer once the next leader is known.
+    /// Answers the pending leadership transfer request, if the next leader is known.
     pub(super) fn answer_transfer(&mut self, out: &mut Outbox<Self>) {
         let Some(leader) = self.leader else { return };
         if let Some(id) = self.transfer_request.take() {

@@ -28,7 +28,7 @@ impl Decode for Entries {
     #[inline]
     fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
         let count = input.count(Run::SIZE_MIN)?;
-        // Usually there is a single run, which needs no allocation for the list.
+        // Usually there is only one run of entries, which `Entries` can hold without allocating.
         let entries = match count {
             1 => Self::one(Run::decode(input)?),
             _ => (0..count).map(|_| Run::decode(input)).collect::<Result<Self, _>>()?,

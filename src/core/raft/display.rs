@@ -59,7 +59,7 @@ impl Debug for Run {
 
 fn write_run(run: &Run, f: &mut Formatter, commands: fn(&CommandBatch, &mut Formatter) -> Result) -> Result {
     write!(f, "{}/{}", run.term, run.first)?;
-    // A run from the network may be malformed: without entries, or with a last index beyond `u64`.
+    // A run received from a peer may be malformed: it may be empty, or its last index may overflow `u64`.
     if run.len() > 1 {
         write!(f, "..{}", run.first.saturating_add(run.len() - 1))?;
     }

@@ -17,7 +17,7 @@ use crate::base::protocol::Outbox;
 use crate::base::quorum::VoteStatus;
 use crate::base::time::Instant;
 
-/// A member's promise to vote for nobody until a certain time.
+/// A lease that this member has granted to the leader: a promise not to vote until a certain time.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct LeasePromise {
     until: Instant,
@@ -45,8 +45,8 @@ impl Raft {
     }
 
     /// Returns a random back-off between 1/60 and 1/15 of an election timeout (5 to 20 ms for a timeout of
-    /// 300 ms), doubled after each attempt. Adds the time needed to store the votes, because with slow disks
-    /// another candidate may still be about to win.
+    /// 300 ms), doubled after each attempt. The result also includes the estimated time to write the votes to
+    /// disk, because with slow disks another candidate may still be about to win.
     fn backoff(&mut self) -> Duration {
         let timeout = self.settings.election_timeout.as_nanos() as u64;
         let (least, most) = (timeout / 60, timeout / 15);
@@ -55,8 +55,8 @@ impl Raft {
         Duration::from_nanos((drawn << self.attempts.min(5)).min(timeout * 2)) + self.vote_round()
     }
 
-    /// Estimates the time that an election spends on disk writes: first the candidate's, then the voters'. The
-    /// estimate for each write is the time that this member took to store its own vote in its latest campaign.
+    /// Estimates how long an election waits for disks: the candidate stores its vote, then the voters store theirs.
+    /// Each step is assumed to take as long as this member needed to store its own vote in its latest campaign.
     fn vote_round(&self) -> Duration {
         self.vote_stored_in * 2
     }
@@ -130,7 +130,7 @@ impl Raft {
         if self.role == RaftRole::Leader || !self.may_campaign() {
             return out.answer(id, Err(RaftError::NoTarget { to: self.id }));
         }
-        // This member also stops ignoring other candidates. A lease that it has granted still applies.
+        // Clear `last_contact`, so that this member stops ignoring candidates. A lease that it granted still applies.
         self.last_contact = None;
         self.election_expired(out);
         out.answer(id, Ok(RaftAnswer::Done));
@@ -154,7 +154,7 @@ impl Raft {
         self.campaign_after_backoff(out);
         // Answers to earlier requests for pre-votes are out of date (raft-rs#83).
         self.votes.clear();
-        // Count this member's own pre-vote last, because a sole voter then campaigns at once, which resets the timer.
+        // Count this member's own pre-vote last. A sole voter then campaigns at once and sets its own timer.
         self.count_pre_vote(self.id, true, out);
     }
 
@@ -168,8 +168,8 @@ impl Raft {
         }
     }
 
-    /// Starts a new term, votes for itself, and requests votes from the other voters (§3.4). The requests are
-    /// sent once its own vote is durable.
+    /// Starts a new term, in which this member votes for itself and requests votes from the other voters
+    /// (§3.4). The requests are sent once its own vote is durable.
     pub(super) fn campaign(&mut self, transfer: Option<(Term, Round)>, out: &mut Outbox<Self>) {
         self.role = RaftRole::Candidate;
         self.leader = None;
@@ -240,7 +240,7 @@ impl Raft {
 
     /// Records a voter's answer, and returns the result of the vote so far.
     fn note_vote(&mut self, from: NodeId, granted: bool) -> VoteStatus {
-        // Keep a grant: a refusal that arrives after it is a late answer to an earlier request.
+        // Never overwrite a granted vote. A refusal that arrives afterwards is a late answer to an earlier request.
         *self.votes.entry(from).or_default() |= granted;
         self.vote_result()
     }
@@ -261,7 +261,7 @@ impl Raft {
             RaftRole::Follower => {
                 let heard_lately =
                     self.last_contact.is_some_and(|heard| self.now < heard + self.settings.election_timeout);
-                // If the leader itself campaigns, it has stopped leading, and there is nobody to protect.
+                // If the candidate is the leader itself, it has stepped down, so there is no leader to protect.
                 heard_lately && self.leader.is_some_and(|leader| leader != candidate)
             }
             RaftRole::PreCandidate | RaftRole::Candidate => false,
@@ -294,8 +294,8 @@ impl Raft {
         if granted {
             self.yield_to_candidate(term, out);
             // If two members ask each other for pre-votes at the same time, both would campaign and split the vote.
-            // So the one with the older log gives up, or the one with the lower id if the logs are equal. It gives
-            // up only once per term, because a rival that cannot receive answers would keep asking forever.
+            // So the one with the older log yields. If the logs are equal, the one with the lower id yields. A member
+            // yields only once per term, because a rival that cannot receive answers would keep asking forever.
             if self.role == RaftRole::PreCandidate
                 && term > self.pre_voted
                 && (last, from) > (self.log.last(), self.id)
@@ -382,8 +382,8 @@ impl Raft {
         out: &mut Outbox<Self>,
     ) -> bool {
         if term < self.hard.term {
-            // The stale leader needs only the term, so a placeholder will do if its message carried no
-            // heartbeat.
+            // The stale leader only needs to learn the current term. If its message carried no heartbeat,
+            // answer with a placeholder heartbeat.
             let beat = beat.unwrap_or(Heartbeat { round: 0, sent: Instant::ZERO });
             out.send(from, RaftMessage::HeartbeatResponse { term: self.hard.term, beat, lease: false });
             return false;
@@ -446,7 +446,7 @@ impl Raft {
             self.suspected.push(peer);
         }
         if self.role == RaftRole::Candidate {
-            // The suspected peer counts as a refusal, which may decide that this election is lost.
+            // Treat the suspected peer as having refused its vote. This member may then have lost the election.
             self.settle_vote(self.vote_result(), out);
         }
         if self.role == RaftRole::Leader {
@@ -468,8 +468,8 @@ impl Raft {
     pub(super) fn handle_timeout_now(&mut self, from: NodeId, round: Round, out: &mut Outbox<Self>) {
         let transfer = Some((self.hard.term, round));
         let follows = self.role == RaftRole::Follower && self.leader == Some(from);
-        // If leases are enabled, a late `TimeoutNow` from an aborted transfer is ignored here, because this member has
-        // granted a lease in a later round.
+        // If leases are enabled, `is_leased` filters out a late `TimeoutNow` from an aborted transfer,
+        // because this member has since granted a lease in a later heartbeat round.
         if follows && self.may_campaign() && !self.is_leased(transfer) {
             self.campaign(transfer, out);
         }

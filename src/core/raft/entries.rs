@@ -1,8 +1,8 @@
-//! Log entries, in runs that share their bytes.
+//! Log entries, grouped into runs of consecutive entries.
 //!
 //! A [`Run`] is a range of the log that one leader appended in one term. Its commands are stored in one
-//! immutable buffer, which the log, the messages, the records and the events share: the bytes are copied only
-//! once, when they are proposed or received.
+//! immutable buffer, which is shared by the log, messages, disk records and events. So the commands are
+//! copied only once, when they are proposed or received.
 
 use std::fmt;
 use std::sync::Arc;
@@ -127,7 +127,7 @@ impl CommandBatch {
     #[must_use]
     pub fn slice(&self, from: usize, to: usize) -> Self {
         let (from, to) = (from.min(self.len()), to.min(self.len()));
-        // Computing an offset walks over the preceding commands, which is unnecessary for the whole batch.
+        // Fast path for the whole batch: avoid `offset`, which has to walk over the commands.
         if from == 0 && to == self.len() {
             return self.clone();
         }
@@ -257,7 +257,7 @@ impl Run {
         }
     }
 
-    /// Returns how many leading entries fit into `bytes`.
+    /// Returns how many entries, counted from the start of the run, fit into `bytes` bytes.
     pub(super) fn fit(&self, bytes: usize) -> u64 {
         match &self.payload {
             RunPayload::Commands(batch) => batch.fit(bytes) as u64,
@@ -279,8 +279,8 @@ impl Run {
     }
 }
 
-/// Runs that follow each other without a gap, in index order; usually a single run. The runs are shared, so
-/// that a message, a record or an event that carries them stays small.
+/// A sequence of runs, in index order and without gaps. Usually there is just one. The runs are
+/// reference-counted, so a message, record or event that carries them stays small.
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
 pub struct Entries(SmallVec<[Arc<Run>; 1]>);
 

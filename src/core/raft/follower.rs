@@ -54,7 +54,7 @@ impl Raft {
         let known = if mutant!(self, CommitBeyondALostTail) { self.log.last().index } else { end };
         self.commit = self.commit.max(commit.min(known));
         if asks {
-            // One acknowledgement covers this whole batch of inputs. A delayed append must not lower its index.
+            // All appends until the next `flush` share one acknowledgement. A late append must not lower its index.
             let so_far = self.acknowledge.map_or(0, |(so_far, _)| so_far);
             self.acknowledge = Some((so_far.max(end), joined));
             if mutant!(self, DuplicateAppendAcknowledgedEarly) {
@@ -88,7 +88,7 @@ impl Raft {
                 || committed_runs().any(|run| differs(run.last().min(self.commit), run.term)))
     }
 
-    /// Returns whether the log has this entry. At a committed index it always does, because all logs agree there.
+    /// Returns whether the log has this entry. Always true for a committed index, because all logs agree there.
     pub(super) fn has(&self, entry: Position) -> bool {
         entry.index <= self.commit || self.log.term_at(entry.index) == Some(entry.term)
     }
@@ -128,7 +128,7 @@ impl Raft {
     /// message has already added to the log.
     fn first_new(&self, run: &Run, fresh: &Entries) -> Option<Index> {
         let last = self.log.last().index;
-        // The run continues the log, as it usually does, so there is nothing to compare.
+        // Usually the run starts right after the log's last entry, so there is nothing to compare.
         if !fresh.is_empty() || run.first == last + 1 {
             return Some(run.first);
         }
@@ -142,8 +142,8 @@ impl Raft {
     pub(super) fn follow(&mut self, out: &mut Outbox<Self>) {
         let Some(leader) = self.leader else { return };
         if let Some((matched, joined)) = self.acknowledge.take() {
-            // The acknowledgement waits for the sync even if the appends added nothing to the log, because an
-            // earlier append may have added the same entries, which may not be on the disk yet.
+            // The acknowledgement waits for the disk sync even if these appends added nothing to the log. An
+            // earlier append may have added the same entries, and they may not be durable yet.
             out.send_after_sync(leader, RaftMessage::Appended { term: self.hard.term, matched, joined });
         }
         self.forward_reads(leader, out);

@@ -17,7 +17,7 @@ use crate::base::protocol::Outbox;
 use crate::base::quorum::VoteStatus;
 use crate::base::time::Instant;
 
-/// The number of unacknowledged bytes in flight at which a slow connection may delay the next message.
+/// With this many unacknowledged bytes in flight, a slow connection may delay the next message.
 const LARGE: usize = 64 << 10;
 
 /// A proposal that is in the log and awaits its outcome. `at` is the position of its last entry.
@@ -67,8 +67,8 @@ impl Raft {
         // Heartbeat rounds from an earlier term must not grant leases or confirm reads in this term.
         self.lease_floor = self.round;
         self.confirmed_round = self.round;
-        // Forget what the local disk confirmed in earlier terms. With these fields reset, `lead` requests a
-        // new confirmation.
+        // Forget which entries the local disk confirmed as stored in earlier terms. `Self::lead` then asks
+        // the disk for a new confirmation.
         (self.stored, self.storing, self.storing_since) = (0, 0, None);
         self.uncommitted_bytes = 0;
         self.peers.clear();
@@ -121,11 +121,11 @@ impl Raft {
             // The outcome of the transfer is known once the next leader is known.
             self.transfer_request = Some(id);
         }
-        // Keep the reads of this member's own clients, because the next leader can confirm them. Drop the reads of
-        // followers, which ask the next leader themselves.
+        // Keep the read requests from this member's own clients, because the next leader can confirm them.
+        // Drop those that followers forwarded, because the followers will ask the next leader themselves.
         self.local_reads.extend(self.reads.drain(..).filter_map(|read| read.local()));
         self.peers.clear();
-        // `peers` must be cleared before this call, which keeps any older snapshot that a peer is receiving.
+        // Clear `peers` first, because `discard_unused` keeps any older snapshot that a peer is receiving.
         self.discard_unused(out);
         self.timers.unset(RaftTimer::Heartbeat);
         self.timers.unset(RaftTimer::Quorum);
@@ -153,7 +153,7 @@ impl Raft {
         if let Err(error) = self.may_propose(&commands, deadline) {
             return out.answer(id, Err(error));
         }
-        // All proposals in this batch of inputs are appended to the log together, when the batch ends.
+        // Proposals are collected until the next `flush`, which appends them to the log together.
         self.gathered_bytes += commands.bytes().len();
         self.proposal_batch.push((id, commands, deadline));
         self.await_deadline(deadline, out);
@@ -197,7 +197,7 @@ impl Raft {
         Ok(())
     }
 
-    /// Appends the proposals of this batch of inputs as one run.
+    /// Appends the proposals collected since the last `flush` to the log, as one run of entries.
     fn seal(&mut self, out: &mut Outbox<Self>) {
         let Some((_, first, _)) = self.proposal_batch.first() else { return };
         // Merge the proposals, so that they need only one disk record and one message to each member.
@@ -235,8 +235,8 @@ impl Raft {
     /// Finishes a batch of inputs on the leader: appends the proposals, then commits and replicates entries.
     pub(super) fn lead(&mut self, out: &mut Outbox<Self>) {
         self.seal(out);
-        // Commit first, for two reasons. The appends below then carry the newest commit index. And committing may
-        // append the entry that ends a joint membership, which `last` must include.
+        // Commit first, so that the appends below carry the newest commit index. Also, a commit may append
+        // the entry that ends a joint membership, and `last` must include that entry.
         self.try_commit(out);
         let last = self.log.last().index;
         if last > self.storing {
@@ -246,7 +246,7 @@ impl Raft {
             // only after they are stored (§10.2.1).
             out.send_after_sync(self.id, RaftMessage::Stored { term: self.hard.term, last });
         }
-        // Send one extra heartbeat round for all reads in this batch, instead of waiting for the next one (§6.4).
+        // Confirm all new reads with one extra heartbeat round, instead of waiting for a scheduled one (§6.4).
         if self.begin_read_round() {
             self.broadcast_beat(out);
         }
@@ -309,12 +309,12 @@ impl Raft {
     /// to send the snapshot instead and returns false.
     fn send_append(&mut self, at: usize, beat: Option<Heartbeat>, out: &mut Outbox<Self>) -> bool {
         let peer = &self.peers[at];
-        // The peer's consistency check needs the previous entry's term (§3.5). If it is compacted, send a snapshot.
+        // The consistency check (§3.5) needs the previous entry's term. If that entry is compacted, send a snapshot.
         let Some(previous) = self.log.position(peer.next - 1) else {
             self.begin_snapshot(at, out);
             return false;
         };
-        // A heartbeat carries entries only if it is the first probe, in the hope that the logs agree.
+        // A heartbeat carries entries only if it also serves as a new probe. The leader hopes that the logs match.
         let with_entries = beat.is_none() || peer.stage == ProgressState::Probe { sent: false };
         let entries = if with_entries && peer.next <= self.log.last().index {
             self.log.entries(peer.next, Index::MAX, self.settings.message_bytes_max)
@@ -334,8 +334,8 @@ impl Raft {
         self.timers.set(RaftTimer::Heartbeat, self.now + self.settings.heartbeat_interval, out);
         self.forget_slow_vote();
         if let Some(Transfer { to, sent_timeout_now: true, .. }) = self.transfer {
-            // Repeat `TimeoutNow`, in case it was lost. Begin no new round, because the leases of a new round would
-            // keep the voters from voting for the transfer's target.
+            // Repeat `TimeoutNow`, in case it was lost. Do not start a new heartbeat round: the voters would
+            // grant new leases, which would keep them from voting for the transfer's target.
             out.send(to, RaftMessage::TimeoutNow { term: self.hard.term, round: self.round });
         } else {
             self.round += 1;
@@ -362,8 +362,8 @@ impl Raft {
     fn send_beat(&mut self, at: usize, beat: Heartbeat, out: &mut Outbox<Self>) {
         let peer = &self.peers[at];
         if peer.receiving().is_none() && peer.next > self.log.base().index {
-            // A bare heartbeat carries `acknowledged`, which lets a peer detect that its disk has lost entries. The
-            // peer forgets the loss if it restarts, so keep sending bare heartbeats until it has the entries again.
+            // A bare heartbeat carries `acknowledged`, so the peer can detect that its disk has lost entries. A
+            // restart makes the peer forget the loss, so keep sending bare heartbeats until it has the entries again.
             if peer.in_flight_bytes >= LARGE || peer.matched < peer.acknowledged {
                 self.send_bare_beat(at, beat, out);
             }
@@ -371,8 +371,8 @@ impl Raft {
             return;
         }
         if peer.stage == ProgressState::Replicate {
-            // The entries in flight may be lost. An append cannot check that, because its `previous` entry has been
-            // compacted. So switch to probing, which sends the peer a snapshot once it answers.
+            // The entries in flight may be lost. An append cannot check that, because its `previous` entry has
+            // been compacted. So switch to probing. Once the peer answers, the leader sends it a snapshot.
             let next = peer.next;
             self.peers[at].probe(next, true);
         }
@@ -421,13 +421,13 @@ impl Raft {
         if stale {
             return;
         }
-        // If the hint is below `matched`, the peer has lost acknowledged entries (its disk has damaged the
-        // last batch). Count only the entries that it still has.
+        // If the hint is below `matched`, the peer has lost acknowledged entries (the last batch written to
+        // its disk was corrupted). Count only the entries that it still has.
         peer.matched = peer.matched.min(hint.index);
-        // Entries of a later term than the hint's cannot match, so whole terms are skipped at once.
+        // Entries whose term is greater than `hint.term` cannot match, so skip those terms entirely.
         let agreement = self.log.agreement(hint.index.min(previous.saturating_sub(1)), hint.term);
-        // `None` means that the logs can agree only at compacted entries. In that case probe at the base, so that
-        // `send_append` finds no previous entry and sends a snapshot instead.
+        // `None` means that the logs can agree only at compacted entries. In that case, probe at the log's
+        // base. `send_append` then finds no previous entry and sends a snapshot instead.
         peer.probe(agreement.map_or(self.log.base().index, |position| position.index + 1), false);
     }
 
@@ -525,7 +525,7 @@ impl Raft {
         }
     }
 
-    /// Returns the voter that should take over. Prefers active voters, and among them the highest `matched` index.
+    /// Returns the voter that should take over. Prefers active voters, then the one with the highest `matched`.
     pub(super) fn best_successor(&self) -> Option<NodeId> {
         // A voter of weight 0 never campaigns, and an outgoing voter would soon have to step down.
         let candidates = self.peers.iter().filter(|peer| self.membership().weight(peer.id) > Some(0));

@@ -1,4 +1,4 @@
-//! The log in memory: the runs of entries that are not compacted. The write-ahead log may hold older ones.
+//! The in-memory log, which holds the entries that are not compacted. The write-ahead log may hold older ones.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -156,7 +156,7 @@ impl Log {
                 break;
             }
         }
-        // The base keeps its term, for the consistency check of the first entry after it (chapter 5).
+        // Remember the base entry's term, because the next entry's consistency check needs it (chapter 5).
         self.base = base;
         self.forget_memberships();
     }
@@ -223,8 +223,8 @@ impl Log {
         entries
     }
 
-    /// Returns the last entry where this log may agree with another log, which has `term` at `index`. That is the last
-    /// entry up to `index` whose term is at most `term`. Returns `None` if that entry is before the base.
+    /// Given that another log has `term` at `index`, returns the last entry at which the two logs may match. That is
+    /// the last entry up to `index` whose term is at most `term`. Returns `None` if that entry is before the base.
     pub(super) fn agreement(&self, index: Index, term: Term) -> Option<Position> {
         if index < self.base.index {
             return None;

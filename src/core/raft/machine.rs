@@ -42,7 +42,7 @@ pub struct Raft {
 
     // Persistent state, which the write-ahead log holds.
     pub(super) hard: HardState,
-    /// Whether `hard` has changed and is not yet in the outbox.
+    /// Whether the term or vote has changed since `hard` was last sent to the write-ahead log.
     hard_changed: bool,
     pub(super) log: Log,
     pub(super) snapshot: Option<Arc<Snapshot>>,
@@ -58,14 +58,14 @@ pub struct Raft {
     pub(super) last_applied: Index,
     /// The size of the delivered entries that no snapshot covers, in bytes.
     delivered_bytes: usize,
-    /// Set while the application owes a snapshot. Holds the time of the most recent request for it, and the
-    /// applied index at the time of the first request.
+    /// Set while the application has not yet delivered a requested snapshot. Holds the time of the latest
+    /// request, and the applied index at the time of the first request.
     pub(super) snapshot_asked: Option<(Instant, Index)>,
     /// Whether a follower needs a snapshot that is newer than the latest one.
     pub(super) snapshot_needed: bool,
 
     // Elections.
-    /// When the leader was last heard from; `None` after evidence that the leader is gone.
+    /// When the leader was last heard from. Reset to `None` if the leader seems to be gone.
     pub(super) last_contact: Option<Instant>,
     pub(super) lease_promise: LeasePromise,
     /// The latest term for which this member has given a pre-vote.
@@ -88,11 +88,11 @@ pub struct Raft {
     pub(super) election_wait_min: Duration,
 
     // Follower state.
-    /// The `matched` and `joined` fields of the [`RaftMessage::Appended`] to send at the end of this batch of inputs.
+    /// The `matched` and `joined` fields of the [`RaftMessage::Appended`] that the next `flush` will send.
     pub(super) acknowledge: Option<(Index, Index)>,
     pub(super) installing: Option<ArrivingSnapshot>,
-    /// Set if the disk has lost acknowledged entries. Holds the leader's term and the last acknowledged index.
-    /// This member does not vote for any candidate whose log ends before this position, including itself.
+    /// Set if the disk has lost acknowledged entries. Holds the leader's term and the last acknowledged
+    /// index. This member votes for no candidate, not even itself, whose log ends before this position.
     pub(super) lost: Position,
 
     // Leader state.
@@ -106,7 +106,7 @@ pub struct Raft {
     /// When the leader began to wait for its disk, and the index that it waits for. `None` if it is not waiting.
     pub(super) storing_since: Option<(Instant, Index)>,
     pub(super) uncommitted_bytes: usize,
-    /// Proposals received in this batch of inputs. They are not in the log yet.
+    /// Proposals received since the last `flush`. They are not in the log yet.
     pub(super) proposal_batch: Vec<(RequestId, CommandBatch, Instant)>,
     pub(super) gathered_bytes: usize,
     pub(super) pending: VecDeque<PendingProposal>,
@@ -124,7 +124,7 @@ pub struct Raft {
     /// transfer has ended them.
     pub(super) lease_floor: Round,
     pub(super) reads: VecDeque<LeaderRead>,
-    /// The latest round that a quorum has answered.
+    /// The latest heartbeat round that a quorum has answered.
     pub(super) confirmed_round: Round,
 
     // Read requests from this member's own clients, while it is not the leader.
@@ -308,7 +308,7 @@ impl Protocol for Raft {
         if !self.begin_input(now) || !is_valid(&message) {
             return;
         }
-        // A message from this member to itself confirms that the records persisted before it are durable.
+        // A member uses messages to itself to learn that the records that it wrote earlier are now durable.
         if from == self.id {
             self.receive_from_oneself(&message, out);
         } else {
@@ -393,7 +393,7 @@ impl Protocol for Raft {
         } else {
             self.follow(out);
         }
-        // Call this after `lead`, which advances a leader's commit index. One event covers the whole batch.
+        // Deliver after `lead`, which advances a leader's commit index. One event covers all newly committed entries.
         self.deliver_committed(out);
         self.end_input(out);
     }
@@ -476,7 +476,7 @@ impl Raft {
     /// Advances the clock to the time of an input. Returns false if the machine has halted.
     #[inline]
     fn begin_input(&mut self, now: Instant) -> bool {
-        // Time never goes back here, whatever the driver passes in: an expired lease must stay expired.
+        // Never move the clock back, even if the caller passes an earlier time: an expired lease must stay expired.
         self.now = self.now.max(now);
         self.halted.is_none()
     }
@@ -521,7 +521,7 @@ impl Raft {
     /// Becomes a follower of `leader` (`None` if unknown). `term` must be at least the current term (thesis §3.3).
     pub(super) fn become_follower(&mut self, term: Term, leader: Option<NodeId>, out: &mut Outbox<Self>) {
         let deposed = self.role == RaftRole::Leader && term > self.hard.term && leader.is_none();
-        // Give the target of a leadership transfer time to win, because its disk and its voters' disks may be slow.
+        // After `TimeoutNow`, do not campaign early. The transfer's target needs time to win, as disks may be slow.
         let hands_over = self.transfer.is_some_and(|transfer| transfer.sent_timeout_now);
         if self.role == RaftRole::Leader {
             self.step_down(out);
@@ -532,8 +532,8 @@ impl Raft {
         if self.leader != leader {
             self.forwarded_reads.forward_again(&mut self.local_reads);
         }
-        // A follower that only learns of a new term keeps its election timer. Otherwise a candidate that
-        // cannot win would keep postponing the campaigns of members that can.
+        // A follower that learns of a new term, but not of a leader, keeps its election timer. Otherwise a
+        // candidate that cannot win would keep postponing the campaigns of members that can.
         let waits = self.role == RaftRole::Follower && leader.is_none();
         self.role = RaftRole::Follower;
         self.leader = leader;
@@ -600,8 +600,8 @@ impl Raft {
     /// Handles a peer's response to a message that this member sent as leader.
     fn answered(&mut self, from: NodeId, answer: &RaftMessage, out: &mut Outbox<Self>) {
         let Some(at) = self.peer_at(from) else { return };
-        // If an answer's `joined` index differs, it was sent before the peer was removed and added again. It
-        // says nothing about the peer's log, because the peer may have restarted with an empty disk.
+        // An answer with a different `joined` index was sent before the peer was removed and added again. Such
+        // an answer says nothing about the peer's log, because the peer may have restarted with an empty disk.
         let current = self.peers[at].joined;
         match *answer {
             RaftMessage::Appended { matched, joined, .. } if joined == current => {
@@ -634,7 +634,7 @@ impl Raft {
                 self.replay_identity(cluster, id)?;
                 self.hard = hard;
                 self.snapshot = snapshot.map(Arc::new);
-                // A checkpoint replaces all records before it, so nothing that they restored is kept.
+                // A checkpoint replaces all earlier records, so discard the log that was replayed from them.
                 self.log = Log::after(base);
                 self.log.reset_membership(membership);
                 self.replay_entries(entries)?;
@@ -669,7 +669,7 @@ impl Raft {
     }
 
     fn bootstrap(&mut self, id: RequestId, membership: Membership, out: &mut Outbox<Self>) {
-        // The log must be empty. It starts at index 0, or after a restored snapshot that all initial members have.
+        // The log must be empty. Its base is either index 0 or the end of a snapshot that all initial members restored.
         let base = self.log.base();
         let fresh = self.hard.term == base.term && self.log.last() == base && self.membership().is_empty();
         let is_valid =
@@ -678,8 +678,8 @@ impl Raft {
         if !fresh || !is_valid {
             return out.answer(id, Err(RaftError::Bootstrapped));
         }
-        // The first entry gets the base's term, which precedes all elections. So all members that bootstrap with
-        // the same membership start with the same log.
+        // The first entry takes the term of the log's base, which is lower than the term of any election. So
+        // all members that bootstrap with the same membership start with the same log.
         let payload = RunPayload::Membership(Arc::new(membership));
         let run = Arc::new(Run { term: base.term, first: base.index + 1, payload });
         self.log.append(Arc::clone(&run));
@@ -702,16 +702,16 @@ impl Raft {
             self.uncommitted_bytes = self.uncommitted_bytes.saturating_sub(bytes);
             self.last_applied = through;
             out.notify(RaftEvent::Committed(entries));
-            // Proposals are answered after the event, so that the application sees an entry before it learns that the
-            // entry's proposal succeeded.
+            // Answer proposals after the `Committed` event, so that the application sees an entry before it
+            // learns that the entry's proposal succeeded.
             self.answer_decided(out);
         }
         let commit = self.commit;
         // Abandon an incoming snapshot once appends have delivered all the entries that it covers.
         self.give_up_installing(|arriving| arriving.last.index <= commit, out);
         self.ask_for_snapshot(out);
-        // This must come after `ask_for_snapshot`, which records the entries that the next checkpoint needs.
-        // Those entries must not be released.
+        // `release_applied` frees applied entries. It must run after `ask_for_snapshot`, which records the
+        // entries that must be kept for the next checkpoint.
         self.release_applied();
     }
 
@@ -842,9 +842,9 @@ impl Default for RaftTimers {
 }
 
 impl RaftTimers {
-    /// Sets `timer` to fire at `at`. If the driver's alarm is already set for an earlier time, it is left
-    /// alone, and `is_due` sets it again when it fires. This way, a follower can postpone its election timer
-    /// on every append without resetting the alarm.
+    /// Sets `timer` to fire at `at`. If the driver's alarm (the real timer) is set for an earlier time, the
+    /// alarm is left unchanged, and `is_due` sets it again when it fires. So a follower can postpone its
+    /// election timer on every append without resetting the alarm.
     #[inline]
     pub(super) fn set(&mut self, timer: RaftTimer, at: Instant, out: &mut Outbox<Raft>) {
         let slot = timer as usize;
@@ -864,7 +864,7 @@ impl RaftTimers {
         self.due[timer as usize]
     }
 
-    /// Returns whether `timer` is due. If its alarm fires too early, sets the alarm again.
+    /// Returns whether `timer` is due. If the driver's alarm has fired before the deadline, sets a new alarm.
     fn is_due(&mut self, now: Instant, timer: RaftTimer, out: &mut Outbox<Raft>) -> bool {
         let slot = timer as usize;
         // A driver may deliver an alarm that was replaced or has already fired. That must have no effect.

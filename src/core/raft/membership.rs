@@ -21,10 +21,10 @@ pub const WEIGHT: Weight = 1;
 /// The voters and learners of a cluster, and the outgoing voters while a change is in progress.
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
 pub struct Membership {
-    /// The voters that may lead, with their weights. Kept as a sorted list, because the leader iterates over
-    /// them for each commit.
+    /// The voters and their weights; during a change, only the new voters. Kept as a sorted list, because the
+    /// leader iterates over them for each commit.
     voters: Vec<(NodeId, Weight)>,
-    /// The previous voters, which also vote until the change to `voters` is committed.
+    /// The previous voters. They keep voting until the change that replaces them with `voters` is committed.
     outgoing: Vec<NodeId>,
     /// The non-voting members, which only receive the log.
     learners: Vec<NodeId>,
@@ -107,7 +107,7 @@ impl Membership {
         }
     }
 
-    /// The voters that may lead, with their weights, sorted.
+    /// The voters and their weights, sorted by id. During a change, these are the new voters.
     pub fn voters(&self) -> &[(NodeId, Weight)] {
         &self.voters
     }
@@ -176,8 +176,8 @@ impl Membership {
     /// Returns the result of a vote. `answer` gives each voter's answer, or `None` if it has not answered yet.
     pub fn vote(&self, mut answer: impl FnMut(NodeId) -> Option<bool>) -> VoteStatus {
         let incoming = majority_vote(self.voters.iter().map(|(id, _)| *id), &mut answer);
-        // The old and the new voters each need their own majority. A majority of their union could be disjoint from a
-        // majority of one set, and the two majorities could decide differently (§4.3).
+        // The old and the new voters each need their own majority. A single majority of all voters is not
+        // enough: it might not overlap with a majority of one set, and the two could decide differently (§4.3).
         if self.is_joint() {
             both(incoming, majority_vote(self.outgoing.iter().copied(), answer))
         } else {
@@ -185,14 +185,14 @@ impl Membership {
         }
     }
 
-    /// Returns the greatest value that a quorum has reached, where `reached` gives the value of each voter.
+    /// Returns the greatest value, such as a log index, that a quorum has reached. `reached` gives each voter's value.
     #[inline]
     pub fn reached<V: Ord + Copy>(&self, mut reached: impl FnMut(NodeId) -> V) -> Option<V> {
         let incoming = reached_by_majority(self.voters.iter().map(|(id, _)| *id), &mut reached)?;
         if !self.is_joint() {
             return Some(incoming);
         }
-        // A value counts only once a majority of each set has reached it (§4.3).
+        // Take the lower value, because a majority of both the old and the new voters must reach it (§4.3).
         reached_by_majority(self.outgoing.iter().copied(), reached).map(|outgoing| outgoing.min(incoming))
     }
 
@@ -252,8 +252,8 @@ impl Membership {
 }
 
 impl fmt::Debug for Membership {
-    /// Writes `{1 2 3}` or `{1 2:5 4}-{1 2 3}+{9}`: the voters (with weights other than 1), then `-` and the
-    /// outgoing voters, then `+` and the learners.
+    /// Writes `{1 2 3}` or `{1 2:5 4}-{1 2 3}+{9}`: the voters (each with its weight, unless that is 1), then
+    /// `-` and the outgoing voters, then `+` and the learners.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let list = |ids: &[NodeId]| ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
         let voter = |&(id, weight)| if weight == WEIGHT { format!("{id}") } else { format!("{id}:{weight}") };

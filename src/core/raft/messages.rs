@@ -97,8 +97,8 @@ pub enum RaftMessage {
         /// The leader's commit index. It is 0 in a bare heartbeat: an empty append with `previous` at index 0.
         /// The leader sends a bare heartbeat if, for example, the follower needs a snapshot first.
         commit: Index,
-        /// The highest index that the leader knows the follower has stored. In a bare heartbeat, this is
-        /// instead the highest index that the follower has ever acknowledged to this leader. If the
+        /// The highest index that the follower has stored, as far as the leader knows. In a bare heartbeat,
+        /// this is instead the highest index that the follower has ever acknowledged to this leader. If the
         /// follower's log ends before `matched`, the follower knows that its disk has lost entries.
         #[line(usual)]
         matched: Index,
@@ -147,10 +147,10 @@ pub enum RaftMessage {
         term: Term,
         /// The heartbeat that this message answers.
         beat: Heartbeat,
-        /// Whether the sender also promises not to vote until the lease has expired.
+        /// Whether the sender grants the leader a lease, which is a promise not to vote until the lease expires.
         lease: bool,
     },
-    /// Sends a snapshot chunk to a follower that needs entries that are no longer in the leader's log (§5).
+    /// Sends a snapshot chunk to a follower, because the leader has compacted entries that it needs (§5).
     #[tag(9)]
     Install {
         /// The leader's term.
@@ -200,7 +200,7 @@ pub enum RaftMessage {
     },
     /// The answer to [`RaftMessage::RequestRead`].
     ///
-    /// The leader first checks with a quorum that it was still the leader when the request arrived.
+    /// Before it answers, the leader confirms with a quorum that it was still leading when the request arrived.
     #[tag(13)]
     Read {
         /// The leader's term.
@@ -234,7 +234,7 @@ impl RaftMessage {
     /// stay in order. Otherwise the receiver would see a gap, and assume that a message was lost.
     pub const fn may_pass(&self) -> bool {
         match self {
-            // An append that starts at index 0 fits any log, so it is accepted even if it arrives out of order.
+            // An append whose `previous` is index 0 matches any log, so it is accepted even out of order.
             Self::Append { previous, .. } => previous.index == 0,
             Self::Install { .. } => false,
             _ => true,
@@ -281,7 +281,7 @@ pub enum RaftRecord {
         /// The member's id.
         id: NodeId,
     },
-    /// A member's term and vote, in one record so that no crash can separate them (hashicorp/raft#661).
+    /// A member's term and vote, in one record so that both are persisted atomically (hashicorp/raft#661).
     #[tag(2)]
     #[python(itself)]
     HardState(HardState),
@@ -298,7 +298,7 @@ pub enum RaftRecord {
     Checkpoint(Box<Checkpoint>),
 }
 
-/// A member's term and vote, in one record so that no crash can separate them.
+/// A member's term and vote, in one record so that both are persisted atomically.
 ///
 /// ```pycon
 /// >>> print(HardState(term=2))
@@ -419,7 +419,7 @@ pub enum RaftEvent {
         #[python(name = "snapshot")]
         Arc<Snapshot>,
     ),
-    /// These entries are committed: apply them in order. Successive events leave no gap between entries.
+    /// These entries are committed: apply them in order. Each event continues where the previous one ended.
     Committed(
         /// The entries.
         #[python(name = "entries")]
@@ -526,7 +526,7 @@ pub enum RaftRequest {
         #[python(default = "inf")]
         deadline: Instant,
     },
-    /// Change the membership. Only the leader accepts this, one change at a time.
+    /// Change the membership. Only the leader accepts this request, and only one change at a time.
     ///
     /// The answer comes once the new membership is committed.
     Change {
@@ -660,7 +660,7 @@ pub enum RaftError {
         /// The member that cannot become the leader.
         to: NodeId,
     },
-    /// Another change is not committed yet, or the leader has not committed an entry of its own term yet.
+    /// Another membership change is still uncommitted, or the leader has not yet committed an entry of its own term.
     #[error("another change of the membership is under way")]
     ChangeInProgress,
     /// The change is not valid for the current membership.
@@ -678,7 +678,7 @@ pub enum RaftError {
         /// How many entries the learner lacks.
         entries: u64,
     },
-    /// The write-ahead log is not empty, or the initial membership is invalid.
+    /// The bootstrap request was refused: the write-ahead log is not empty, or the initial membership is invalid.
     #[error("this member has a cluster already")]
     Bootstrapped,
     /// A later leader's entry has replaced the proposed entry.

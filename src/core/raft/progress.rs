@@ -20,9 +20,9 @@ pub(super) enum ProgressState {
     Snapshot {
         /// The snapshot that is being sent.
         snapshot: SnapshotId,
-        /// How many bytes of the snapshot have arrived.
+        /// How many bytes of the snapshot the member has acknowledged.
         offset: u64,
-        /// The number of heartbeats since the last chunk arrived or was sent again.
+        /// The number of heartbeats since the member last acknowledged a chunk, or the leader last resent one.
         waited: u32,
     },
 }
@@ -96,7 +96,7 @@ impl FollowerProgress {
             // An empty append also counts as a probe, and only one probe may be in flight at a time.
             (ProgressState::Probe { sent }, _) => *sent = true,
             (ProgressState::Replicate, Some(last)) => {
-                // Pipelining (§10.2.2): the next append assumes that this one arrives.
+                // Pipelining (§10.2.2): advance `next` now, on the assumption that this append will arrive.
                 self.next = last.index + 1;
                 let bytes = entries.bytes();
                 self.in_flight.push_back((last.index, bytes));
@@ -118,7 +118,7 @@ impl FollowerProgress {
         self.matched = self.matched.max(matched);
         self.acknowledged = self.acknowledged.max(matched);
         match self.stage {
-            // Stop probing if the acknowledgement is new or covers the probed entry. Any other is a late duplicate.
+            // Stop probing if the acknowledgement is new or covers the probed entry. Otherwise it is a late duplicate.
             ProgressState::Probe { .. } if has_advanced || matched + 1 >= self.next => self.replicate(),
             // Replication from the log resumes once the member has all entries that the snapshot covers,
             // whether they came by the snapshot or by appends.
@@ -141,7 +141,7 @@ impl FollowerProgress {
         self.next = next.max(self.matched + 1);
     }
 
-    /// Changes how entries are sent, and forgets the appends in flight.
+    /// Switches to the replication state `stage`, and stops tracking the appends in flight.
     pub(super) fn enter(&mut self, stage: ProgressState) {
         self.stage = stage;
         self.in_flight.clear();

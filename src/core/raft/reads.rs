@@ -1,7 +1,7 @@
 //! Linearizable reads that need no log entry (thesis §6.4).
 //!
 //! For each read, the leader records its commit index and asks all members whether they still follow it. If a
-//! quorum says yes, it was still the leader after the read arrived. One *round* of heartbeats confirms all reads
+//! quorum does, the leader was still leading after the read arrived. One *round* of heartbeats confirms all reads
 //! that arrived before the round began. A follower asks the leader for the read index, then serves the read itself.
 
 use std::collections::VecDeque;
@@ -26,7 +26,7 @@ pub(super) struct LeaderRead {
     asker: ReadOrigin,
     /// The index that must be applied before the read is served.
     index: Index,
-    /// The round that confirms the read; `None` until that round begins.
+    /// The heartbeat round that confirms the read; `None` until that round begins.
     round: Option<Round>,
 }
 
@@ -37,7 +37,7 @@ pub(super) enum ReadOrigin {
 }
 
 impl LeaderRead {
-    /// Returns the read if a client of this member requested it.
+    /// Returns the read request if it came from a client of this member, and `None` if a follower forwarded it.
     pub(super) const fn local(&self) -> Option<LocalRead> {
         match self.asker {
             ReadOrigin::Local(read) => Some(read),
@@ -49,8 +49,8 @@ impl LeaderRead {
 /// The groups of read requests that a follower has forwarded to its leader.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct FollowerReads {
-    /// The token of the next group. The first token is random, so that an answer to a request from before a
-    /// restart matches no group.
+    /// The token that will identify the next group of reads. The first token is random, so that a late answer
+    /// to a request sent before a restart does not match a new group.
     pub(super) next: ReadToken,
     groups: VecDeque<ReadGroup>,
 }
@@ -107,8 +107,8 @@ impl Raft {
         if self.role == RaftRole::Leader {
             self.gather_read(ReadOrigin::Local(read));
         } else {
-            // The reads are forwarded in one message at the end of this batch of inputs, or once a leader is
-            // known.
+            // The queued reads are forwarded in one message on the next `flush`. If no leader is known yet,
+            // they wait until one is.
             self.local_reads.push(read);
         }
         self.await_deadline(deadline, out);
@@ -136,7 +136,7 @@ impl Raft {
         }
     }
 
-    /// Begins a round for the reads that arrived since the last round began. Returns whether a round was begun.
+    /// Begins a heartbeat round if any reads have arrived since the last round began. Returns whether it began one.
     pub(super) fn begin_read_round(&mut self) -> bool {
         // Do not start a round during a leadership transfer. The voters would grant new leases in that round,
         // which would stop them from voting for the transfer's target.
@@ -144,8 +144,8 @@ impl Raft {
         if handing_over || self.reads.back().is_none_or(|read| read.round.is_some()) {
             return false;
         }
-        // A read cannot join a round in progress. The round's answers may have been sent before the read arrived, and
-        // another leader may have committed a write in between.
+        // A round that is already in progress cannot confirm a new read. The followers may have answered that
+        // round before the read arrived, and another leader may have committed a write in between.
         self.round += 1;
         for read in self.reads.iter_mut().rev().take_while(|read| read.round.is_none()) {
             read.round = Some(self.round);
@@ -155,8 +155,8 @@ impl Raft {
         true
     }
 
-    /// Updates `confirmed_round`, the latest round that a quorum has answered. The confirmed reads are
-    /// answered at the end of the batch of inputs.
+    /// Updates `confirmed_round`, the latest heartbeat round that a quorum has answered. The next `flush`
+    /// answers the confirmed reads.
     pub(super) fn confirm_reads(&mut self) {
         if self.reads.is_empty() {
             return;

@@ -33,19 +33,19 @@ pub struct RaftSettings {
     /// Default 64 MiB.
     pub uncommitted_bytes_max: usize,
     /// The maximum size of the log in memory, in bytes; beyond it, proposals are refused. Default 128 MiB, at
-    /// most 1 GiB. Applied entries are normally released before the limit is reached. They are kept while a
+    /// most 1 GiB. Applied entries are normally freed before the limit is reached. But they are kept while a
     /// snapshot is being made, because the next checkpoint must contain the entries appended in the meantime.
     pub log_bytes_max: usize,
     /// The application is asked for a snapshot after this many bytes of committed entries. Default 32 MiB. If
-    /// the last snapshot was larger than this limit, the limit grows to the snapshot's size. This way,
-    /// writing snapshots of a large state costs about as much as writing the log. `snapshot_log_entries` and
-    /// `log_bytes_max` then grow by the same factor, but `log_bytes_max` stops growing at 512 MiB.
+    /// the last snapshot was larger than this limit, the limit grows to the snapshot's size. So even with a
+    /// large state, writing snapshots costs about as much as writing the log. `snapshot_log_entries` and
+    /// `log_bytes_max` grow by the same factor, but `log_bytes_max` stops growing at 512 MiB.
     pub snapshot_log_bytes: usize,
     /// The number of committed entries after which the application is asked for a snapshot, unless
     /// `snapshot_log_bytes` is reached first. Default 100,000.
     pub snapshot_log_entries: u64,
-    /// How many of the entries that a snapshot covers are kept in the log, so that slightly lagging followers
-    /// can catch up. Default 1,024.
+    /// How many entries stay in the log even though a snapshot covers them, so that slightly lagging
+    /// followers can catch up. Default 1,024.
     pub retained_entries: u64,
     /// The maximum size of a snapshot's chunk in one message, in bytes. Default 256 KiB.
     pub chunk_bytes: usize,
@@ -102,7 +102,7 @@ impl Default for RaftSettings {
     }
 }
 
-/// An invalid setting. Nothing was started.
+/// The error for an invalid setting. It is returned before anything is started.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{setting}: {complaint}")]
 pub struct InvalidSetting {
@@ -172,7 +172,7 @@ pub enum RaftMutant {
     VoteRequestBeforeItsRecord,
     /// A duplicate append is acknowledged before its entries have reached the disk (yugabyte#32875).
     DuplicateAppendAcknowledgedEarly,
-    /// A follower that suspects its leader is gone drops its lease promise. It should only stop ignoring candidates.
+    /// A follower drops its lease promise when its leader seems to be gone. It should only stop ignoring candidates.
     EvidenceEndsTheLease,
     /// A lease is measured from when the leader receives the answer, not from when it sent the heartbeat.
     LeaseCountsFromTheAnswer,
@@ -186,7 +186,7 @@ pub enum RaftMutant {
     ConflictingLogUnderSnapshot,
     /// A read is confirmed by a round of heartbeats that began before the read arrived.
     ReusedReadRound,
-    /// The leader commits up to the next higher match index, instead of the index that a quorum has reached
+    /// The leader commits too far: up to the lowest match index above the one that a quorum has reached
     /// (openraft#1802).
     MatchAboveTheQuorum,
     /// A late append truncates committed entries (nebula PR 2483).
@@ -208,8 +208,8 @@ pub enum RaftMutant {
 
 #[cfg(feature = "mutants")]
 impl RaftMutant {
-    /// The bugs that break a guarantee, so that a checker can detect them. The other bugs only cost time, or
-    /// need a disk that loses synced writes.
+    /// The bugs that a checker can detect, because they break a guarantee. The other bugs only cause delays,
+    /// or show up only if a disk loses synced writes.
     pub const ALL: &[Self] = &[
         Self::CommitOfAnEarlierTerm,
         Self::VoteBeforeItsRecord,
