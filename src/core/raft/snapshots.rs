@@ -23,7 +23,7 @@ use crate::base::protocol::Outbox;
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct ArrivingSnapshot {
     snapshot: Arc<Snapshot>,
-    /// The `joined` index of the leader's messages.
+    /// The `joined` field of the leader's messages. See [`RaftMessage::Append`].
     joined: Index,
 }
 
@@ -31,8 +31,8 @@ pub(super) struct ArrivingSnapshot {
 const CHUNK_BEATS: u32 = 2;
 
 impl Raft {
-    /// Compacts the log after the application has stored a durable snapshot through `last`. Keeps some
-    /// entries for slow followers.
+    /// Compacts the log once the application has durably stored a snapshot that ends at index `last`. Keeps
+    /// some entries for slow followers.
     pub(super) fn snapshotted(&mut self, id: RequestId, last: Index, length: u64, out: &mut Outbox<Self>) {
         let newest = self.snapshot.as_ref().map_or(0, |snapshot| snapshot.id.last.index);
         // Refuse an outdated snapshot. While the application was making it, a newer one may have come from the leader.
@@ -53,7 +53,7 @@ impl Raft {
     ///
     /// The log keeps its newest entries for slightly lagging followers, within a count limit and a size
     /// limit. A follower may also still be receiving an older snapshot. If there is room, the log keeps the
-    /// entries after that snapshot, or the follower would need a second snapshot right after the first.
+    /// entries after that snapshot. Without them, the follower would need a second snapshot right away.
     fn retained(&self, last: Index) -> Index {
         let settings = &self.settings;
         let entries = last.saturating_sub(settings.retained_entries);
@@ -66,11 +66,11 @@ impl Raft {
         late.min(older.unwrap_or(late)).max(self.log.base().index)
     }
 
-    /// Releases applied entries from memory. The write-ahead log keeps them for a restart until the next checkpoint.
+    /// Releases applied entries from memory. Until the next checkpoint, a restart can reload them from disk.
     ///
     /// A follower that needs released entries must be sent a whole new snapshot, so some entries are kept.
-    /// The newest entries are kept up to a sixteenth of a snapshot's size. Entries that a follower still
-    /// lacks are kept up to half of the log's size limit.
+    /// The newest entries may take up a sixteenth of a snapshot's size. Entries that a follower still lacks
+    /// may take up half of the log's size limit.
     pub(super) fn release_applied(&mut self) {
         let least = self.settings.snapshot_log_bytes / 4;
         if self.log.bytes() <= least.min(self.settings.log_bytes_max / 2) {
@@ -188,7 +188,7 @@ impl Raft {
         let length = self.known_snapshot(id).map_or(0, |snapshot| snapshot.length);
         let ProgressState::Snapshot { snapshot, offset, waited } = &mut self.peers[at].stage else { return };
         // Ignore a duplicate answer. If it triggered another chunk, two chunks would be in flight from then
-        // on. Accept a smaller offset, because only the follower knows what it has stored.
+        // on. Accept an offset that moves backwards, because only the follower knows what it has stored.
         if *snapshot != id || *offset == stored || stored > length {
             return;
         }
@@ -263,8 +263,8 @@ impl Raft {
     /// Installs a fully received snapshot, which replaces the log.
     fn installed(&mut self, ArrivingSnapshot { snapshot, joined }: ArrivingSnapshot, out: &mut Outbox<Self>) {
         let last = snapshot.id.last;
-        // While the last chunk was being stored, a leader with a lagging commit index may have appended entries up to
-        // `last` or beyond. That leader relies on the entries that this member has acknowledged, so keep the log.
+        // While the last chunk was being stored, a leader with a lagging commit index may have appended entries up
+        // to `last` or beyond. This member has acknowledged them and that leader relies on them, so keep the log.
         if self.acknowledge_if_logged(last, joined) {
             return self.give_up_installing(|_| true, out);
         }

@@ -60,7 +60,7 @@ pub(super) struct AnswerTracker {
     pub(super) pending: usize,
     /// The number of pending commands that the leader has proposed itself.
     pub(super) own: usize,
-    /// The replies to other members, which are sent at the end of the batch of inputs.
+    /// Queued replies to other members. They are sent when the current input batch ends.
     replies: BTreeMap<NodeId, ForwardReplies>,
     lease_replies: BTreeMap<NodeId, LeaseReplies>,
 }
@@ -149,7 +149,7 @@ fn client_answer(outcome: EntryOutcome) -> Result<MemberAnswer, ReplicaError> {
         EntryOutcome::SessionExpired => Err(ReplicaError::SessionExpired),
         EntryOutcome::TooManyResults => Err(ReplicaError::Overloaded { limit: "results_max".into() }),
         EntryOutcome::Malformed => Err(ReplicaError::Malformed),
-        // No result is available: it was dropped after the client acknowledged it, or it does not exist yet.
+        // No result is available. Either the client has already acknowledged it, so it was dropped, or none exists yet.
         EntryOutcome::Answered | EntryOutcome::Nothing | EntryOutcome::Waiting { .. } => {
             Err(ReplicaError::Unknown)
         }

@@ -6,8 +6,8 @@
 //! ```
 //!
 //! Each request has an id that is unique on its connection. A client's time limit is a duration, not an instant,
-//! because client and member clocks are never compared. Any member accepts any request, except for membership
-//! changes and leadership transfers. Only the leader accepts those; other members reply with the leader's id.
+//! because client and member clocks are never compared. Any member accepts any request, but only the leader changes the
+//! membership or transfers leadership. Other members reply with the leader's id, or forward a transfer if they can.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -23,10 +23,10 @@ use crate::base::wire::{Decode, Encode, Malformed, WireReader};
 use crate::raft::{self, Index, RaftRole, Term, Weight};
 use crate::state::LeaseId;
 
-/// The kind of frame that carries requests: a count, followed by that many [`RequestEnvelope`]s.
+/// The frame type for requests. The frame holds a count, followed by that many [`RequestEnvelope`]s.
 pub const ASKS: u8 = 32;
 
-/// The kind of frame that carries replies: a count, followed by that many [`AnswerEnvelope`]s.
+/// The frame type for replies. The frame holds a count, followed by that many [`AnswerEnvelope`]s.
 pub const REPLIES: u8 = 33;
 
 /// A request on the wire.
@@ -65,7 +65,7 @@ pub enum MemberRequest {
     /// Apply a command to the store ([`ReplicaRequest::Command`]).
     #[tag(3)]
     Command {
-        /// The command's session stamp, which is needed to apply it exactly once.
+        /// The command's session id and sequence number, which are needed to apply it exactly once.
         stamp: Option<SessionStamp>,
         /// A `store::StoreCommand`.
         command: Bytes,
@@ -86,8 +86,8 @@ pub enum MemberRequest {
         /// Whether to restart the lease's TTL.
         renew: bool,
     },
-    /// Tie a lease to this connection, which is the lease holder's only connection. When the holder closes the
-    /// connection, the member reports [`ReplicaRequest::Detached`]. Answered at once with [`MemberAnswer::Done`].
+    /// Tie a lease to this connection, the holder's only one. When the holder closes it, the member sends
+    /// [`ReplicaRequest::Detached`] to its replica. Answered at once with [`MemberAnswer::Done`].
     #[tag(6)]
     Hold {
         /// The lease that is held.
@@ -114,8 +114,8 @@ pub enum MemberRequest {
     /// [`MemberAnswer::Changed`].
     #[tag(10)]
     Change(Vec<MemberChange>),
-    /// Transfer leadership to this voter. The leader answers with [`MemberAnswer::Transferred`]. A follower forwards
-    /// the request if the leader's software version supports that, and then answers with [`ReplicaError::Unknown`].
+    /// Transfer leadership to this voter. The leader answers with [`MemberAnswer::Transferred`]. If the leader's
+    /// software supports it, a follower forwards the request and answers with [`ReplicaError::Unknown`].
     #[tag(11)]
     Transfer(NodeId),
     /// Watch keys, starting at a given revision. The member sends [`MemberAnswer::Queried`] for each batch of
@@ -129,8 +129,8 @@ pub enum MemberRequest {
     /// [`MemberAnswer::Done`], at once.
     #[tag(13)]
     Unwatch(u64),
-    /// Ask for the member's health report and its diagnostic log, starting at this record number. Answered at
-    /// once with [`MemberAnswer::Report`]. Needs frame version 4.
+    /// Ask for the member's health report, including its diagnostic log from the given record number on.
+    /// Answered at once with [`MemberAnswer::Report`]. Needs frame version 4.
     #[tag(14)]
     Report(u64),
     /// Like [`MemberRequest::Hold`], but for a holder that also has a second connection, called a witness
@@ -150,8 +150,8 @@ pub enum MemberRequest {
 /// A membership change that affects one member.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
 pub enum MemberChange {
-    /// Adds a learner, which receives the log and does not vote yet. Its id is obtained by connecting to its
-    /// address.
+    /// Adds a learner, which receives the log but does not vote yet. The request carries no id: the learner
+    /// reports its id when it is contacted at `address`.
     #[tag(1)]
     Add {
         /// The new member's name.
@@ -200,7 +200,7 @@ pub enum MemberAnswer {
     Lease {
         /// How long the lease lasts without being renewed.
         ttl: Duration,
-        /// How much of that time is left, counted from when the request arrived.
+        /// The lease's remaining time, measured from when the request arrived.
         left: Duration,
     },
     /// The change is committed. The entry at this index holds the new membership.
@@ -294,7 +294,7 @@ pub enum ReplicaError {
     #[error("the command has {bytes} bytes; at most {limit} are allowed")]
     #[tag(3)]
     TooLarge {
-        /// The command's size with its header, in bytes.
+        /// The size of the command in bytes, including its header.
         bytes: u64,
         /// The limit, in bytes.
         limit: u64,
@@ -346,8 +346,8 @@ pub fn is_transient(limit: &str) -> bool {
     ![WATCHES_LIMIT, LEASES_LIMIT, CLIENTS_LIMIT].contains(&limit)
 }
 
-/// The request id that a client reserves for its own [`MemberRequest::Members`] requests. A member that shuts down
-/// sends an unsolicited answer with this id, so that its clients move to the leader.
+/// The request id that a client reserves for its [`MemberRequest::Members`] requests. When a member shuts
+/// down, it sends an unsolicited answer with this id, which makes its clients reconnect to the leader.
 pub const MEMBERS_REQUEST_ID: u64 = 0;
 
 impl MemberRequest {
@@ -373,7 +373,7 @@ impl MemberRequest {
         })
     }
 
-    /// Whether the request is read-only, whatever its outcome.
+    /// Whether the request is read-only, so that it changes nothing whether it succeeds or fails.
     pub const fn only_reads(&self) -> bool {
         matches!(
             self,
@@ -396,7 +396,7 @@ impl MemberRequest {
 }
 
 /// The Raft error that caused a request to be refused. It is sent over the wire as text. Simulations skip
-/// that encoding, so Python code that runs in a simulation sees the original error class.
+/// that conversion, so Python code that runs in a simulation sees the original error class.
 #[derive(Clone, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum RefusalReason {
     /// The original Raft error, before it is sent over the wire.
@@ -475,7 +475,7 @@ impl Encode for AnswerEnvelope {
 }
 
 impl Decode for AnswerEnvelope {
-    // The id, the flag for success, and the tag of the answer or the error.
+    // The id, plus one byte for the success flag and one for the tag of the answer or error.
     const SIZE_MIN: usize = u64::SIZE_MIN + 2;
 
     #[inline]

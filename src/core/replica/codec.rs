@@ -22,15 +22,15 @@ pub enum LogCommand<'a> {
         /// since then, this entry has no effect.
         attachment: u64,
     },
-    /// Drops the history before this revision. Proposed by the leader, when that history is old.
+    /// Drops the store's history before this revision. The leader proposes this once that history is old.
     Compact(Revision),
     /// Switches to a newer version of the command semantics. Proposed by the leader once all members support it.
     Upgrade {
-        /// The version of the semantics.
+        /// The semantics version to switch to.
         semantics: u16,
     },
-    /// Sets the quota, in bytes. The leader proposes this only if all members support semantics version
-    /// [`LOGGED_QUOTA_FROM`](crate::state::LOGGED_QUOTA_FROM).
+    /// Sets the store's size quota, in bytes. The leader proposes this only if all members support semantics
+    /// version [`LOGGED_QUOTA_FROM`](crate::state::LOGGED_QUOTA_FROM).
     Quota(u64),
 }
 
@@ -73,7 +73,7 @@ impl<'a> LogCommand<'a> {
         }
     }
 
-    /// Decodes an entry. Returns `None` if no correct member could have written it.
+    /// Decodes an entry. Returns `None` if it is malformed. A correct member never writes such an entry.
     pub fn decode(entry: &'a [u8]) -> Option<Self> {
         let [VERSION, kind, rest @ ..] = entry else { return None };
         let word = u64::from_le_bytes;
@@ -94,8 +94,8 @@ impl<'a> LogCommand<'a> {
         })
     }
 
-    /// Whether applying the command twice has the same effect as applying it once. If so, the command may be sent again
-    /// while the first outcome is unknown. Repeating `Open` only leaves an unused session, which expires (thesis §6.3).
+    /// Whether applying the command twice has the same effect as applying it once. If so, it may be resent before
+    /// its outcome is known. A duplicate `Open` only leaves an unused session, which expires (thesis §6.3).
     pub const fn is_repeatable(&self) -> bool {
         !matches!(self, Self::Plain(_))
     }

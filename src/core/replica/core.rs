@@ -44,9 +44,9 @@ pub struct Replica {
     proposals: Proposals,
     /// Committed commands that were handed to the application, in the order of the log.
     committed: VecDeque<(Index, CommandWaiter)>,
-    /// Callers of applied commands whose result will come from a later entry. The key is the command's log index.
+    /// Callers whose command is applied, but whose result will come from a later entry. Keyed by the command's index.
     parked: BTreeMap<Index, Vec<CommandWaiter>>,
-    /// Whether a snapshot was just installed. It may cover the entries that produced the results of parked commands.
+    /// Whether a snapshot was just installed. If so, the callers in `parked` may have missed their results.
     results_missed: bool,
     queries: PendingQueries,
     renewals: Renewals,
@@ -61,7 +61,7 @@ pub struct Replica {
     /// Whether queued commands were refused. If so, they wait until the leadership changes or the retry timer fires.
     blocked: bool,
 
-    /// The last entry that was handed to the application, and the last entry that it has applied.
+    /// The index of the last entry handed to the application. `applied` is the last one that it has applied.
     handed: Index,
     applied: Index,
     /// The time for which each timer is set, if it is set.
@@ -77,7 +77,7 @@ pub struct Replica {
 
 type RaftResult = Result<RaftAnswer, RaftError>;
 
-/// The effects of the inner Raft machine. Always empty between calls to the replica.
+/// Buffers the effects that the inner Raft machine emits. Always empty between calls to the replica.
 #[derive(Debug, Default)]
 struct RaftOutbox(Outbox<Raft>);
 
@@ -164,7 +164,7 @@ impl Replica {
         self.leases.attachment(lease) == Some(attachment)
     }
 
-    /// Whether the lease has ended or was attached again after `attachment`, judging by this member's applied entries.
+    /// Whether the lease has ended or has an attachment newer than `attachment`, according to the applied entries.
     pub fn is_outdated(&self, lease: LeaseId, attachment: u64) -> bool {
         self.leases.is_outdated(lease, attachment)
     }
@@ -202,7 +202,7 @@ impl Protocol for Replica {
         if self.halted.is_some() {
             return;
         }
-        // Any message shows that the peer is alive, so the leases held in its process must not be ended.
+        // Any message shows that the peer is alive, so do not end the leases whose holders run in its process.
         self.leases.heard(from);
         match message {
             ReplicaMessage::Raft(message) => {
@@ -278,7 +278,7 @@ impl Protocol for Replica {
                 return;
             }
             ReplicaRequest::Raft(request) => return self.pass(now, id, request, out),
-            // All other requests are reports, which are acknowledged at once unless they are out of date.
+            // The remaining requests only report something. Each is acknowledged at once, unless it is out of date.
             ReplicaRequest::Applied { through, outcomes } => {
                 // The application cannot have applied more entries than it was given, or fewer than it last reported.
                 if through > self.handed || through < self.applied || outcomes.len() as u64 > through {
@@ -368,8 +368,8 @@ impl Protocol for Replica {
             self.ask_raft_for_reads(now, out);
             self.ask_about_leases(now, out);
             self.report_detached(out);
-            // Raft is flushed after it has received all requests of the batch, so that they share its
-            // messages and writes.
+            // Flush Raft only after it has received every request in the batch, so that the requests share
+            // network messages and disk writes.
             self.raft.flush(now, &mut self.inner.0);
             self.relay(out);
             // Raft's latest effects may let waiting requests proceed, so loop again. The loop ends, because
@@ -460,7 +460,7 @@ impl Replica {
         self.passed.insert(asked, id);
         self.ask_raft(now, asked, request, out);
         if !self.passed.contains_key(&asked) {
-            // Raft has answered at once, so undo `next_request`. A refused request must leave the state unchanged.
+            // Raft answered at once, so release the request id. A refused request must leave the state unchanged.
             self.asked.0 -= 1;
         }
     }
@@ -504,7 +504,7 @@ impl Replica {
             return;
         }
         let route = self.route();
-        // Skip the scan in the usual case, where this member is the leader and all queued commands come from clients.
+        // Usually this member is the leader and has queued no commands of its own, so there is nothing to refuse.
         if self.answers.own > 0 || route != CommandRoute::Propose {
             self.refuse_unroutable(route, out);
         }
@@ -536,8 +536,8 @@ impl Replica {
         let (led_term, not_leader) = (self.led_term(), self.not_leader());
         for waiter in &mut self.gathered.waiters {
             let error = match waiter.asker {
-                // This member created the command in an earlier term, when a lease or history timer expired. A new
-                // leader restarts those timers, so the command is out of date.
+                // This member created the command as leader of an earlier term, when a lease timer or
+                // compaction timer fired. Each new leader restarts those timers, so the command is out of date.
                 CommandSource::Own(term) if Some(term) != led_term => ReplicaError::Unknown,
                 // Let the peer find the new leader, so that no command is forwarded more than once.
                 CommandSource::Peer(..) if route != CommandRoute::Propose => not_leader.clone(),
@@ -547,7 +547,7 @@ impl Replica {
         }
     }
 
-    /// Queues a command that the leader itself proposes, together with the clients' commands.
+    /// Adds one of the leader's own commands to the same queue as the clients' commands.
     fn propose_own(&mut self, command: &LogCommand) {
         let mut entry = Vec::new();
         command.encode(&mut entry);
@@ -558,8 +558,8 @@ impl Replica {
         self.gathered.push(&entry, CommandWaiter::new(asker, Instant::NEVER, false));
     }
 
-    /// Proposes this member's quota if it is the leader. Also proposes an upgrade to newer semantics once all
-    /// members support them.
+    /// If this member is the leader, proposes its storage quota. Also proposes an upgrade to a newer version
+    /// of the command semantics, once all members support that version.
     fn propose_upgrade(&mut self, now: Instant) {
         if self.raft.role() != RaftRole::Leader || now < self.releases.again_at {
             return;
@@ -636,11 +636,11 @@ impl Replica {
         // The bound on `first` keeps token arithmetic from overflowing.
         let ordered = life <= settled && settled <= first && first <= u64::MAX / 2 && count > 0;
         let limit = self.settings.raft.entry_bytes_max;
-        // Only the leader's clock may end leases and compact history, so a peer cannot forward such entries.
+        // Only the leader decides when to end leases or compact history, so a peer may not forward such commands.
         let of_clients = |entry| LogCommand::decode(entry).is_some_and(|command| command.is_of_clients());
         let sound = commands.iter().all(|entry| entry.len() <= limit && of_clients(entry));
-        // The sender believes that this member is the leader of `term`. A `term` that this member has not
-        // reached yet is therefore invalid.
+        // The sender claims that this member is the leader of `term`. That is impossible if this member has
+        // not reached `term` yet.
         if !ordered || !sound || term > self.raft.term() {
             self.malformed_count += 1;
             return;
@@ -650,8 +650,8 @@ impl Replica {
             // no effect.
             return;
         }
-        // The tokens stay claimed even if the commands are refused below. The sender is told that they had no
-        // effect, so a duplicate of this message must not apply them later.
+        // Keep the tokens marked as seen even if the commands are refused below. A refusal tells the sender
+        // that the commands had no effect, so a duplicate of this message must not apply them later.
         let leads = self.led_term() == Some(term);
         for (token, entry) in (first..).zip(commands.iter()) {
             // Mark the command as not repeatable: only the member that forwarded it may retry it.
@@ -672,7 +672,7 @@ impl Replica {
     }
 
     fn take_replies(&mut self, from: NodeId, replies: ForwardReplies, out: &mut Outbox<Self>) {
-        // A refused command had no effect, so it is sent again even if it has no stamp.
+        // A refused command had no effect, so it is safe to resend even without a session stamp.
         let refused_by = self.forwards.take_refused(from, &replies, &mut self.gathered);
         for (token, reply) in replies {
             let completion = match reply {
@@ -704,7 +704,7 @@ impl Replica {
         }
     }
 
-    /// Answers the callers of parked commands with the results that the application reports.
+    /// Passes deferred results from the application to the callers that are waiting for them.
     fn take_woken(&mut self, woken: Vec<(Index, Option<Bytes>)>, out: &mut Outbox<Self>) {
         for (ticket, result) in woken {
             let outcome = result.map(|result| EntryOutcome::Result { index: ticket, result });
@@ -715,14 +715,14 @@ impl Replica {
     }
 
     fn note_hint(&mut self, from: NodeId, term: Term, leader: Option<NodeId>) {
-        // A member that refuses a request may name itself as the leader. Accept such a hint only if the
-        // hint's term is later than the local term.
+        // A member may refuse a request and still name itself as the leader. Believe that only if the term it
+        // reports is later than this member's term.
         let leader = leader.filter(|leader| *leader != from || term > self.raft.term());
         self.hint = self.hint.max(leader.map(|id| Leader { term, id }));
     }
 
-    /// Takes back the repeatable requests that were sent to the leader of an earlier term, to send them to
-    /// the new leader.
+    /// Requeues the repeatable requests that were forwarded to the leader of an earlier term, so that they go
+    /// to the new leader.
     fn reclaim_forwarded(&mut self) {
         let term = self.raft.term();
         // Without a known leader, the commands have nowhere to go, and the old leader may still reply.
@@ -776,8 +776,8 @@ impl Replica {
 
     fn read_answered(&mut self, queries: Vec<PendingQuery>, answer: RaftResult, out: &mut Outbox<Self>) {
         match answer {
-            // A read sees all acknowledged writes only once the state has reached the read index (thesis
-            // §6.4).
+            // A read sees all acknowledged writes only after the application has applied the log up to the
+            // read index (thesis §6.4).
             Ok(RaftAnswer::Read(index)) if index <= self.applied => self.hand_queries(queries, out),
             Ok(RaftAnswer::Read(index)) => self.queries.reads.wait_for(index, queries),
             Err(error @ (RaftError::Overloaded { .. } | RaftError::Halted(_))) => {
@@ -865,7 +865,7 @@ impl Replica {
             self.proposals.decide(run, &mut self.committed, &mut self.gathered);
         }
         self.handed = entries.last().map_or(self.handed, |last| last.index);
-        // The outcomes are needed only if a caller waits for one of these entries.
+        // The application has to report outcomes only if a caller is waiting for one of these entries.
         out.notify(ReplicaEvent::Apply { entries, wanted: self.committed.len() > before });
     }
 
@@ -887,7 +887,7 @@ impl Replica {
 
     /// Handles the application's report of the entries that it has applied.
     fn take_applied(&mut self, through: Index, mut outcomes: Vec<EntryOutcome>, out: &mut Outbox<Self>) {
-        // `outcomes` covers only the last applied entries. A command at an earlier index gets `Unknown`.
+        // `outcomes` may omit the earliest of the applied entries. A command whose outcome is omitted gets `Unknown`.
         let first = through + 1 - outcomes.len() as u64;
         while let Some(&(index, mut waiter)) = self.committed.front().filter(|(index, _)| *index <= through) {
             self.committed.pop_front();
@@ -904,8 +904,8 @@ impl Replica {
             }
         }
         self.applied = through;
-        // The entries inside an installed snapshot were never applied here, so their results were not reported. Ask
-        // the application about each applied command that still waits for a deferred result.
+        // This member never applied the entries that an installed snapshot covers, so it missed their results.
+        // Ask the application about each applied command that is still waiting for a deferred result.
         if std::mem::take(&mut self.results_missed) {
             let tickets: Vec<Index> = self.parked.range(..=through).map(|(ticket, _)| *ticket).collect();
             if !tickets.is_empty() {
@@ -966,8 +966,8 @@ impl Replica {
                 answers.answer_caller(waiter, Err(error.clone()), out);
             }
         };
-        // A queued command is not in any log yet, so it fails with `error`. It gets `Unknown` instead if an
-        // earlier attempt may have been applied. Commands outside the queue may still take effect.
+        // A queued command is not in any log yet, so it fails with `error`, or with `Unknown` if an earlier attempt
+        // may have been applied. Commands that have left the queue may still take effect, so they get `Unknown`.
         self.gathered.waiters.iter_mut().for_each(|waiter| end(waiter, error));
         self.gathered.drop_answered();
         let committed = self.committed.iter_mut().map(|(_, waiter)| waiter);
@@ -1002,7 +1002,7 @@ impl Replica {
     fn halt(&mut self, why: &'static str, out: &mut Outbox<Self>) {
         self.halted = Some(why);
         self.end_requests(|_, _| true, &ReplicaError::Stopped(why.into()), out);
-        // Raft is not called again, but a membership change or leadership transfer in progress may still succeed.
+        // Raft is never called again. A pending membership change or transfer may still succeed, so report `Unknown`.
         while let Some((_, asker)) = self.passed.pop_first() {
             out.answer(asker, Err(ReplicaError::Unknown));
         }

@@ -13,7 +13,7 @@ use crate::raft::Term;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct ForwardDedup {
     term: Term,
-    /// Ranges of tokens, which neither touch nor overlap: (member, first token) → the token after the last.
+    /// The tokens seen, as ranges that neither touch nor overlap. Maps (member, first token) to the exclusive end.
     ranges: BTreeMap<(NodeId, RequestToken), RequestToken>,
 }
 
@@ -23,8 +23,8 @@ type Tokens = Range<RequestToken>;
 const RANGES_MAX: usize = 1 << 14;
 
 impl ForwardDedup {
-    /// Creates a table that accepts nothing for terms up to `term`, because the same commands may have been
-    /// accepted before a restart.
+    /// Creates a table that rejects all commands for terms up to `term`, because this member may have
+    /// accepted them before it restarted.
     pub(super) const fn after(term: Term) -> Self {
         Self { term: term + 1, ranges: BTreeMap::new() }
     }
@@ -40,8 +40,8 @@ impl ForwardDedup {
         }
         // Add the settled tokens before checking the limit, because they may merge many ranges into one.
         self.cover(from, settled);
-        // When the table is full, refuse new tokens, because forgetting a range could apply a command twice. To the
-        // sender, the refusal looks like a lost message.
+        // When the table is full, refuse new tokens. Evicting a range instead could let a command be applied
+        // twice. To the sender, the refusal looks like a lost message.
         if self.ranges.len() >= RANGES_MAX {
             return false;
         }

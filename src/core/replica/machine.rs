@@ -1,4 +1,4 @@
-//! The replica's application. It wraps a user's state machine, and adds snapshots and exactly-once commands.
+//! The application that a replica drives. It adds snapshots and exactly-once commands to a user's state machine.
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
@@ -41,8 +41,8 @@ pub trait StateMachine {
         0
     }
 
-    /// Ends a lease that has expired according to the leader's clock, unless its attachment is no longer
-    /// `attachment`. Like `apply`, this is called when a log entry is applied.
+    /// Ends a lease that has expired according to the leader's clock. Does nothing if the holder has attached
+    /// a newer connection than `attachment`. Like `apply`, this is called when a log entry is applied.
     fn expire(&mut self, _lease: LeaseId, _attachment: u64) {}
 
     /// Drops the history before `revision`. The leader has decided that this history is old enough. Like
@@ -63,7 +63,7 @@ pub trait StateMachine {
     /// Sets the maximum size of the state, in bytes. Like `apply`, this is called when a log entry is applied.
     fn set_quota(&mut self, _bytes: u64) {}
 
-    /// Returns the version of the semantics in use; `None` if the machine has no versions.
+    /// Returns the version of the command semantics in use, or `None` if the machine is not versioned.
     fn semantics(&self) -> Option<u16> {
         None
     }
@@ -76,12 +76,12 @@ pub trait StateMachine {
         false
     }
 
-    /// Removes and returns the new results of deferred commands, each with its command's index.
+    /// Removes and returns the deferred command results that are now ready, each with its command's index.
     fn take_woken(&mut self) -> Vec<(Index, Bytes)> {
         Vec::new()
     }
 
-    /// Removes and returns the new answers to deferred queries, each with its query's token.
+    /// Removes and returns the deferred query answers that are now ready, each with its query's token.
     fn take_watched(&mut self) -> Vec<(RequestToken, Bytes)> {
         Vec::new()
     }
@@ -102,7 +102,7 @@ pub trait StateMachine {
     }
 }
 
-/// A state machine with its session table and its snapshots: the application of a [`Replica`].
+/// The application of a [`Replica`]: a state machine, together with its session table and its snapshots.
 #[derive(Clone, Debug)]
 pub struct Machine<S> {
     id: NodeId,
@@ -112,7 +112,7 @@ pub struct Machine<S> {
     snapshots: SnapshotStore,
     /// The latest revision that was reported to the replica.
     noted: Revision,
-    /// The version of the semantics that was reported to the replica.
+    /// The version of the command semantics that was last reported to the replica.
     announced_semantics: Option<u16>,
     /// The history that should be dropped, as last reported to the replica.
     excess: HistoryExcess,
@@ -153,8 +153,8 @@ impl<S: StateMachine> Machine<S> {
         &self.state
     }
 
-    /// Returns the user's state machine, so that the caller can take its collected output. The caller must
-    /// not change its replicated state.
+    /// Returns the user's state machine, so that the caller can take the output that it has buffered. The
+    /// caller must not change the replicated state.
     pub const fn state_mut(&mut self) -> &mut S {
         &mut self.state
     }
@@ -208,7 +208,7 @@ impl<S: StateMachine> Application<Replica> for Machine<S> {
                 self.load_snapshot(&snapshot)
             }
             ReplicaEvent::Raft(RaftEvent::Install(snapshot)) => {
-                // Complete snapshots stay until Raft discards them: the write-ahead log may still name one of them.
+                // Keep complete snapshots until Raft discards them, because the write-ahead log may still refer to one.
                 self.snapshots.discard_parts_before(snapshot.id.last);
                 self.load_snapshot(&snapshot)
             }
@@ -265,7 +265,7 @@ impl<S: StateMachine> Machine<S> {
         requests.extend(self.note(false));
         requests.push(ReplicaRequest::Applied { through: last.index, outcomes });
         // Report `Woken` after `Applied`. A command may start and finish waiting within one batch, and the
-        // replica parks its caller only when it handles `Applied`.
+        // replica learns that the command is waiting only from `Applied`.
         if !woken.is_empty() {
             requests.push(ReplicaRequest::Woken(woken));
         }
@@ -286,7 +286,7 @@ impl<S: StateMachine> Machine<S> {
                 };
             }
             LogCommand::Stamped(stamp, command) => {
-                // Reject the command if another user owns the session. Ids are guessable, and sessions hold results.
+                // Reject commands in another user's session. Session ids are guessable, and sessions store results.
                 if !self.sessions.claim(stamp.session, self.state.sender(command)) {
                     return EntryOutcome::SessionExpired;
                 }
@@ -301,13 +301,13 @@ impl<S: StateMachine> Machine<S> {
             LogCommand::Expire { lease, attachment } => self.state.expire(lease, attachment),
             LogCommand::Compact(revision) => {
                 self.state.compact(revision);
-                // Reset the last report. If the history is still too large after this compaction, the excess
-                // is then reported again.
+                // Forget the last compaction request, so that a new one is sent if the history is still too
+                // large after this compaction.
                 self.excess = HistoryExcess::default();
             }
             LogCommand::Upgrade { semantics } => {
-                // Stop if this build lacks the new semantics. With the older semantics, later commands would have
-                // different results here than on other members.
+                // Stop if this build does not support the new semantics version. Under the old version, this
+                // member would get different results for later commands than the other members.
                 if !self.state.upgrade(semantics) {
                     self.damage =
                         Some("the log was written by a later release than this build; start that release");
@@ -354,13 +354,13 @@ impl<S: StateMachine> Machine<S> {
         Some(ReplicaRequest::Noted { anew, leases, revision })
     }
 
-    /// Asks the replica to compact the history. The request is made only if the compaction has become urgent,
-    /// or if the number of revisions to drop has grown by at least half the number that would be kept.
+    /// Asks the replica to compact the history, but only in two cases. Either the compaction has become urgent, or
+    /// the cutoff revision has advanced since the last request by at least half the number of revisions to keep.
     fn crowded(&mut self) -> Option<ReplicaRequest> {
         let (latest, excess, before) = (self.state.revision()?, self.state.crowded()?, self.excess);
         let has_become_urgent = before.awaited.is_some() && excess.awaited.is_none();
-        // Reports are throttled because each one makes the leader propose an entry. Otherwise, once the history is
-        // full, every write would cause a proposal.
+        // Throttle these requests, because each one makes the leader propose an entry. Without throttling,
+        // every write would cause a proposal once the history is full.
         let advance = excess.revision.saturating_sub(before.revision);
         if !has_become_urgent && advance < ((latest - excess.revision) / 2).max(1) {
             return None;
@@ -369,7 +369,7 @@ impl<S: StateMachine> Machine<S> {
         Some(ReplicaRequest::Crowded(excess))
     }
 
-    /// Reports the semantics in use, if the replica does not know them yet.
+    /// Reports the version of the command semantics in use, if the replica does not know it yet.
     fn report_semantics(&mut self) -> Option<ReplicaRequest> {
         let semantics = self.state.semantics().filter(|now| Some(*now) != self.announced_semantics)?;
         self.announced_semantics = Some(semantics);
@@ -400,8 +400,8 @@ impl<S: StateMachine> Machine<S> {
         self.install(snapshot, bytes)
     }
 
-    /// Loads a snapshot, for drivers that keep the bytes outside of memory. `bytes` is `None` if the driver
-    /// does not have them.
+    /// Loads a snapshot from bytes that the caller supplies, for callers that do not keep snapshots in
+    /// memory. `bytes` is `None` if the caller does not have the snapshot.
     pub fn install(&mut self, snapshot: &Snapshot, bytes: Option<Bytes>) -> Vec<ReplicaRequest> {
         let Some(bytes) = bytes else { return self.damaged("the snapshot is not there") };
         match self.restore(bytes) {
@@ -481,8 +481,8 @@ impl<S: SnapshotPieces> SnapshotWriting<S> {
         self.id
     }
 
-    /// Returns whether the whole snapshot was written. If this is false although nothing is left to write,
-    /// the state was replaced by an installed snapshot in the meantime.
+    /// Returns whether the whole snapshot was written. Writing ends early, with an incomplete snapshot, if an
+    /// installed snapshot has replaced the state in the meantime.
     pub fn is_whole(&self) -> bool {
         S::is_whole(&self.pinned)
     }

@@ -32,12 +32,12 @@ pub struct SessionStamp {
 /// How recent the queried state must be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire)]
 pub enum Consistency {
-    /// The query sees every write that was acknowledged before it arrived. The leader asks a quorum whether
-    /// it still leads (§6.4).
+    /// The query sees every write that was acknowledged before the query arrived. The leader first confirms
+    /// its leadership with a quorum (§6.4).
     #[tag(1)]
     Linearizable,
-    /// Like [`Consistency::Linearizable`], but a leader with a valid lease may skip asking the quorum (§6.4.1). This
-    /// is correct as long as clock drift stays within the configured limit. Without a valid lease, the leader asks.
+    /// Like [`Consistency::Linearizable`], but the leader skips the quorum check while it holds a valid lease
+    /// (§6.4.1). This is correct as long as clock drift stays within the configured limit.
     #[tag(2)]
     Lease,
     /// The query reads this member's applied state at once, however old that is.
@@ -57,9 +57,9 @@ pub enum ReplicaMessage {
     Forward {
         /// The term in which the receiver is believed to lead.
         term: Term,
-        /// The sender's first token since its last start.
+        /// The first token that the sender has used since its latest start.
         life: RequestToken,
-        /// All tokens before this one are settled: the sender no longer waits for them.
+        /// The sender is no longer waiting for a reply to any token below this one.
         settled: RequestToken,
         /// The token of the first command. The remaining commands are numbered consecutively from it.
         first: RequestToken,
@@ -83,8 +83,8 @@ pub enum ReplicaMessage {
     /// The answers to [`ReplicaMessage::AskLeases`].
     #[tag(5)]
     Leases(Vec<(RequestToken, LeaseReply)>),
-    /// Reports disconnected lease holders, as pairs of a lease and an attachment. Each holder has closed all
-    /// connections of that attachment without releasing the lease.
+    /// Reports disconnected lease holders, as (lease, attachment number) pairs. Each holder has closed all
+    /// the connections that its attachment number identifies, without releasing the lease.
     #[tag(6)]
     Detached(Vec<(LeaseId, u64)>),
     /// The holders of these leases have closed their connections to the sender. Each holder has a second connection, to
@@ -92,7 +92,7 @@ pub enum ReplicaMessage {
     #[tag(7)]
     HalfClosed(Vec<(LeaseId, u64)>),
     /// Asks the leader of `term` to transfer leadership. No reply is sent, because the sender will see who
-    /// becomes leader. Only members that support witness connections understand this message.
+    /// becomes leader. A member understands this message only if it also supports [`ReplicaMessage::HalfClosed`].
     #[tag(8)]
     Transfer {
         /// The term in which the receiver is believed to lead.
@@ -122,16 +122,16 @@ pub enum LeaseReply {
     Alive {
         /// How long the lease lasts without being renewed.
         ttl: Duration,
-        /// How much of that time is left, counted from when the request arrived.
+        /// The lease's remaining time, measured from when the request arrived.
         left: Duration,
     },
     /// The lease has expired, or never existed.
     #[tag(2)]
     Over,
-    /// The receiver is not the leader, or cannot confirm that it still is.
+    /// The replying member is not the leader, or cannot confirm that it still is.
     #[tag(3)]
     Refused {
-        /// The receiver's term.
+        /// The replying member's term.
         term: Term,
         /// The leader of the term, if known.
         leader: Option<NodeId>,
@@ -144,10 +144,10 @@ pub enum ForwardReply {
     /// The command was committed and applied.
     #[tag(1)]
     Applied(EntryOutcome),
-    /// The command had no effect and never will. The receiver is not the leader of that term, or lost the entry.
+    /// The command had no effect and never will. The replying member is not that term's leader, or lost the entry.
     #[tag(2)]
     Refused {
-        /// The receiver's term.
+        /// The replying member's term.
         term: Term,
         /// The leader of the term, if known.
         leader: Option<NodeId>,
@@ -169,7 +169,7 @@ pub enum EntryOutcome {
     /// The state machine returned a result.
     #[tag(2)]
     Result {
-        /// The index of the entry that applied the command; for a duplicate, that of the first attempt.
+        /// The index at which the command was applied. For a duplicate, this is the index of the first attempt.
         index: Index,
         /// The result itself.
         result: Bytes,
@@ -197,7 +197,7 @@ pub enum EntryOutcome {
     /// A later entry will produce the result, which is then reported with [`ReplicaRequest::Woken`].
     #[tag(9)]
     Waiting {
-        /// The index of the entry that applied the command; for a duplicate, that of the first attempt.
+        /// The index at which the command was applied. For a duplicate, this is the index of the first attempt.
         ticket: Index,
     },
 }
@@ -228,7 +228,7 @@ pub enum ReplicaEvent {
     Apply {
         /// The entries. They start right after the last applied entry.
         entries: Entries,
-        /// Whether the outcomes are needed. If false, the application may leave them out.
+        /// Whether the replica needs the entries' outcomes. If false, the application may leave them out.
         wanted: bool,
     },
     /// Answer this query from the current state, with [`ReplicaRequest::Queried`].
@@ -264,8 +264,8 @@ pub enum ReplicaRequest {
         /// The time at which the caller gives up.
         deadline: Instant,
     },
-    /// Apply this command on every member. Without a stamp, the command is applied at most once. With a
-    /// stamp, repeating the request until an answer comes applies the command exactly once.
+    /// Apply this command on every member. Without a session stamp, it is applied at most once. With a stamp,
+    /// it is applied exactly once if the caller retries until it gets an answer.
     Command {
         /// The stamp: the session, and the command's number in it.
         session: Option<SessionStamp>,
@@ -283,8 +283,8 @@ pub enum ReplicaRequest {
         /// The time at which the caller gives up.
         deadline: Instant,
     },
-    /// Renew a lease, or ask how much of its time is left. Any member accepts this request. The leader
-    /// answers by its own clock, once it has made sure that it still leads. No log entry is needed.
+    /// Renew a lease, or ask how much of its time is left. Any member accepts this request. The leader confirms
+    /// that it is still the leader, and then measures the time on its own clock. No log entry is needed.
     Lease {
         /// The lease to renew or to inspect.
         lease: LeaseId,
@@ -299,8 +299,8 @@ pub enum ReplicaRequest {
     Detached {
         /// The lease whose holder has disconnected.
         lease: LeaseId,
-        /// The attachment, which identifies the closed connection. If the lease has a later attachment, the
-        /// report has no effect.
+        /// The attachment number, which identifies the closed connection. The report has no effect if the
+        /// holder has attached a newer connection since then.
         attachment: u64,
     },
     /// A lease holder has closed its connection to this member, but still has a second connection. When that
@@ -308,7 +308,7 @@ pub enum ReplicaRequest {
     HalfClosed {
         /// The member at the other end of the second connection.
         other: NodeId,
-        /// The leases with their attachments.
+        /// The holder's leases, each with the attachment number that identifies its connections.
         leases: Vec<(LeaseId, u64)>,
     },
     /// Stop waiting for these requests, as if their deadlines had passed. This does not cancel membership
@@ -318,8 +318,8 @@ pub enum ReplicaRequest {
     Applied {
         /// The index of the last applied entry.
         through: Index,
-        /// The outcomes of the last applied entries, one for each entry up to `through`, including entries
-        /// without a command. May be empty.
+        /// One outcome for each of the most recently applied entries, ending at `through`. Entries without a
+        /// command have an outcome too. May be empty.
         outcomes: Vec<EntryOutcome>,
     },
     /// The answer to [`ReplicaEvent::Query`].
@@ -341,11 +341,11 @@ pub enum ReplicaRequest {
     Met {
         /// The member that has connected.
         member: NodeId,
-        /// The newest version of the semantics that the member supports.
+        /// The newest version of the command semantics that the member supports.
         semantics: u16,
     },
-    /// A member has reported how long its clients need to reconnect. Only release 0.4.0 reports more than
-    /// zero.
+    /// A member has reported how long its clients need to reconnect. Only members that run release 0.4.0
+    /// report a nonzero time.
     Grace {
         /// The member.
         member: NodeId,
@@ -353,12 +353,12 @@ pub enum ReplicaRequest {
         /// [`ReplicaSettings::grace`](super::ReplicaSettings::grace).
         grace: Duration,
     },
-    /// The application uses this version of the semantics from now on.
+    /// The application uses this version of the command semantics from now on.
     WorksBy(u16),
     /// The application's history exceeds its limit, and should be compacted.
     Crowded(HistoryExcess),
-    /// Reports changes to the application's leases. Must come before [`ReplicaRequest::Applied`] for the
-    /// entries that changed them.
+    /// Reports changes to the application's leases. Send this before the [`ReplicaRequest::Applied`] that
+    /// covers the entries that made those changes.
     Noted {
         /// Whether `leases` replace all leases that the replica knew before.
         anew: bool,
@@ -369,7 +369,7 @@ pub enum ReplicaRequest {
     },
     /// The application's state or disk is damaged: this member must not vote or lead until it is repaired.
     Damaged(&'static str),
-    /// Reports the application's quota, at startup and after each change.
+    /// Reports the application's storage quota, at startup and after each change.
     Quota {
         /// The quota in effect, in bytes.
         present: u64,

@@ -9,9 +9,9 @@
 //! ```
 //!
 //! Any member accepts commands and queries. Requests that need the leader wait inside the library until a
-//! leader is known, and are forwarded to that leader. They are retried only if that is provably safe: if the
-//! first attempt had no effect, or if the command carries a session's stamp, by which duplicates are
-//! detected. Otherwise, the answer at the deadline is [`ReplicaError::Unknown`].
+//! leader is known, and are forwarded to that leader. They are retried only if that is provably safe: either
+//! the first attempt had no effect, or the command carries a [`SessionStamp`], which lets members detect
+//! duplicates. Otherwise, the answer at the deadline is [`ReplicaError::Unknown`].
 //!
 //! **Leases** belong to the application, but the leader's clock measures their TTL. The TTL counts from when a lease
 //! was granted, attached or renewed, or from when the leader was elected. The leader proposes an entry to end each
@@ -19,15 +19,15 @@
 //! leader confirms a renewal, it makes sure that it still leads. Any future leader is therefore elected after the
 //! renewal. That leader grants the full TTL again, so the lease lasts at least as long as promised.
 //!
-//! **Releases.** The meaning of commands may change from one release to the next. New semantics begin with a
-//! log entry, which the leader proposes once every member, observers included, has reported that it supports
-//! them.
+//! **Releases.** The meaning of commands may change from one release to the next. A log entry switches the
+//! cluster to a new version of these semantics. The leader proposes that entry once every member, including
+//! learners, has reported that it supports the version.
 //!
 //! **Waiting.** The result of a command may come with a later entry: a client that queues for a lock is
 //! answered when it gets the lock. The client waits at the member to which it sent the command. That member
 //! learns the result from its own application, even if the leader changes in the meantime.
 
-/// Whether the given bug is planted in this replica. Always false without the `mutants` feature.
+/// Whether a test has injected the given bug into this replica. Always false without the `mutants` feature.
 macro_rules! mutant {
     ($replica:expr, $name:ident) => {
         crate::base::protocol::planted!($replica.settings, crate::replica::ReplicaMutant::$name)

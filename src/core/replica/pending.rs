@@ -4,7 +4,7 @@
 //!   request ──► gathered ──► proposed ──► committed ──► answered
 //!                 ▲  │           │
 //!                 │  └► forwarded┤ (to the leader)
-//!                 └──────────────┘ provably nothing happened, or repeating is harmless
+//!                 └──────────────┘ retried if it provably had no effect, or is safe to repeat
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -29,7 +29,7 @@ pub(super) struct GatheredCommands {
     pub(super) waiters: Vec<CommandWaiter>,
 }
 
-/// Commands with the callers that wait for them, in the same order.
+/// A batch of commands, and the caller that is waiting for each one. Both lists have the same order.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct CommandParcel {
     pub(super) commands: CommandBatch,
@@ -106,7 +106,7 @@ pub(super) struct Proposal {
     pub(super) term: Term,
     pub(super) first: Index,
     pub(super) parcel: CommandParcel,
-    /// The number of commands whose outcome is decided, counted from the first.
+    /// How many commands at the start of `parcel` have a known outcome.
     pub(super) decided: usize,
 }
 
@@ -155,7 +155,7 @@ impl Proposals {
             proposal.is_decided()
         };
         while let Some(proposal) = self.current.front_mut().filter(|proposal| proposal.first <= run.last()) {
-            // If the run ends inside this proposal, it cannot decide any later proposal.
+            // If the committed entries end inside this proposal, they say nothing about later proposals.
             if !decide(proposal) {
                 break;
             }
@@ -177,7 +177,7 @@ impl Proposals {
 
     pub(super) fn waiters_mut(&mut self) -> impl Iterator<Item = &mut CommandWaiter> {
         let proposals = self.current.iter_mut().chain(&mut self.earlier);
-        // The waiters of decided commands were copied to another queue, and are answered there.
+        // Skip commands whose outcome is known. Their waiters were copied to another queue and are answered there.
         proposals.flat_map(|proposal| proposal.parcel.waiters.iter_mut().skip(proposal.decided))
     }
 }
@@ -231,7 +231,7 @@ pub(super) struct ForwardedParcel {
     left: usize,
 }
 
-/// The forwarded commands that have no reply yet. Each parcel is keyed by the token of its first command.
+/// The forwarded commands that have no reply yet. Each batch is keyed by the token of its first command.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Forwards {
     parcels: BTreeMap<RequestToken, ForwardedParcel>,
@@ -245,14 +245,14 @@ impl Forwards {
     pub(super) fn push(&mut self, now: Instant, to: Leader, parcel: CommandParcel) -> ReplicaMessage {
         let (life, first, left) = (self.tokens.start, self.tokens.end, parcel.waiters.len());
         self.tokens.end += left as u64;
-        // No caller is waiting for a token below `settled`. The leader uses this bound to fill the gaps in
-        // its `ForwardDedup` table that were caused by lost messages.
+        // No caller is waiting for a token below `settled`. Lost messages leave gaps in the leader's
+        // `ForwardDedup` table, and the leader uses this bound to fill them.
         let settled = self.parcels.keys().next().copied().unwrap_or(first);
         // The clocks of members are not compared, so the latest deadline is sent as a duration.
         let timeout = parcel.waiters.iter().map(|waiter| waiter.deadline).max().unwrap_or(now).since(now);
         let commands = parcel.commands.clone();
         self.bytes += commands.bytes().len();
-        // This parcel queues behind all unanswered parcels, so their bytes count towards its travel time.
+        // This batch queues behind all unanswered batches, so their bytes count towards its travel time.
         let travel_max = SLOW_BLOCK * (self.bytes / BLOCK_BYTES) as u32;
         self.parcels.insert(first, ForwardedParcel { to, sent: now, travel_max, parcel, left });
         ReplicaMessage::Forward { term: to.term, life, settled, first, timeout, commands }
@@ -278,7 +278,7 @@ impl Forwards {
         (!taken.is_gone()).then_some(taken)
     }
 
-    /// Returns the first token of the parcel that contains `token`; `None` if that parcel is already settled.
+    /// Returns the first token of the batch that contains `token`, or `None` if that batch is no longer pending.
     fn parcel_of(&self, token: RequestToken) -> Option<RequestToken> {
         let (&first, forwarded) = self.parcels.range(..=token).next_back()?;
         (token - first < forwarded.parcel.waiters.len() as u64).then_some(first)
@@ -319,7 +319,7 @@ impl Forwards {
         mut is_lost: impl FnMut(&ForwardedParcel) -> bool,
     ) {
         for forwarded in self.parcels.values_mut().filter(|forwarded| is_lost(forwarded)) {
-            // A retry could apply a non-repeatable command twice, so those stay here until their reply or deadline.
+            // A retry could apply a non-repeatable command twice, so such commands wait for their reply or deadline.
             for waiter in forwarded.parcel.waiters.iter_mut().filter(|waiter| waiter.repeatable) {
                 waiter.uncertain = true;
                 waiter.tries = waiter.tries.saturating_add(1);
@@ -329,7 +329,7 @@ impl Forwards {
         self.forget_settled();
     }
 
-    /// Drops the parcels that no caller is waiting for. Call this after answering any of a parcel's callers in place.
+    /// Drops the batches that no caller is waiting for. Call this after marking any waiter in a batch as answered.
     pub(super) fn forget_settled(&mut self) {
         self.parcels.retain(|_, forwarded| {
             forwarded.left = forwarded.parcel.waiters.iter().filter(|waiter| !waiter.is_gone()).count();

@@ -31,7 +31,7 @@ struct HandedQuery {
 /// application to reach that index, or for the application's answer.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct PendingQueries {
-    /// The queued queries, in two lists: those that need a quorum, and those for which a lease is enough.
+    /// The queued queries, in two lists: those that need a quorum check, and those that can rely on the leader's lease.
     pub(super) gathered: [Vec<PendingQuery>; 2],
     pub(super) reads: ReadBarrier<PendingQuery>,
     /// Queries that were handed to the application, by token.
@@ -78,7 +78,7 @@ impl PendingQueries {
         Some(handed.id)
     }
 
-    /// Returns the request of a query that the application has yet to answer.
+    /// Returns the request id of a query that the application has yet to answer.
     pub(super) fn request_of(&self, token: RequestToken) -> Option<RequestId> {
         self.handed.get(&token).map(|handed| handed.id)
     }
@@ -90,8 +90,8 @@ impl PendingQueries {
             queries.retain(|query| keep(query.id, query.deadline));
         }
         self.reads.retain(|query| keep(query.id, query.deadline));
-        // Return only the queries that are already deferred. If the application defers one of the other
-        // removed queries later, the replica sends `Forget` for it at that point.
+        // Return only the tokens of deferred queries. Any other removed query may still be deferred later,
+        // and the replica then sends `Forget` for it.
         let mut forgotten = Vec::new();
         self.handed.retain(|token, handed| {
             let waits = keep(handed.id, handed.deadline);
@@ -109,9 +109,9 @@ impl PendingQueries {
 /// index, and then for the application to apply the log up to that index.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct ReadBarrier<T> {
-    /// The requests that wait for a read index, by the id of the request to Raft.
+    /// The requests that are waiting for a read index, keyed by the id of the Raft read request.
     pub(super) asked: BTreeMap<RequestId, Vec<T>>,
-    /// The requests that wait for the application, by their read index.
+    /// The requests that are waiting for the application to catch up, keyed by their read index.
     unapplied: BTreeMap<Index, Vec<T>>,
 }
 
@@ -133,7 +133,7 @@ impl<T> ReadBarrier<T> {
     }
 
     pub(super) fn retain(&mut self, mut keep: impl FnMut(&T) -> bool) {
-        // Keep even an empty list. Raft will still answer, and the id in `asked` shows that the answer is for a read.
+        // Keep even an empty list. Raft will still answer, and the replica recognizes a read by its id in `asked`.
         for requests in self.asked.values_mut() {
             requests.retain(&mut keep);
         }

@@ -14,12 +14,12 @@ use crate::state::LOGGED_QUOTA_FROM;
 pub(super) struct MemberReleases {
     /// The newest semantics version that each member has reported since the local member started.
     pub(super) known: BTreeMap<NodeId, u16>,
-    /// The semantics that this member's application uses; 0 if it has no versions, or has not reported them
-    /// yet.
+    /// The semantics version that this member's application uses. It is 0 if the application is not
+    /// versioned, or has not reported its version yet.
     pub(super) present: u16,
     /// The earliest time at which the leader may propose an upgrade or a quota again, in case the entry was lost.
     pub(super) again_at: Instant,
-    /// The quota in effect, and the quota that this member proposes while it leads. `None` if there are no quotas.
+    /// The storage quota in effect, and the one that this member proposes as leader. `None` if there is no quota.
     pub(super) quota: Option<(u64, u64)>,
 }
 
@@ -41,8 +41,8 @@ impl MemberReleases {
         let is_due = if self.present >= LOGGED_QUOTA_FROM {
             present != wanted
         } else {
-            // Before this upgrade, each member has its own quota. So the upgrade must write the leader's
-            // quota to the log, even if that value is unchanged.
+            // Before version `LOGGED_QUOTA_FROM`, each member has its own quota. So the upgrade to that
+            // version must write the leader's quota to the log, even if that value is unchanged.
             next >= Some(LOGGED_QUOTA_FROM)
         };
         is_due.then_some(wanted)

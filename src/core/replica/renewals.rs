@@ -28,8 +28,8 @@ pub(super) struct Renewal {
     pub(super) deadline: Instant,
     /// When the leader began to handle the request. The reply measures the lease's remaining time from this instant.
     pub(super) came: Instant,
-    /// The lease's expiry time, as it stood at time `came`. The reply ignores later extensions of the lease,
-    /// because this member may no longer have been the leader when it made them.
+    /// The lease's expiry time as of `came`. The reply ignores later extensions of the lease, because this
+    /// member may have lost its leadership before it made them.
     pub(super) due: Option<Instant>,
 }
 
@@ -47,7 +47,7 @@ pub(super) struct Renewals {
     pub(super) gathered: Vec<Renewal>,
     /// Requests that wait for Raft to confirm that this member still leads, and then for the application to catch up.
     pub(super) reads: ReadBarrier<Renewal>,
-    /// Requests for leases whose expiry has been proposed.
+    /// Requests that are waiting to see whether a proposed expiry of their lease takes effect.
     pub(super) undecided: Vec<Renewal>,
     forwarded: BTreeMap<RequestToken, SentRenewal>,
     pub(super) token: RequestToken,
@@ -91,8 +91,8 @@ impl Renewals {
         self.forwarded.remove(&token)
     }
 
-    /// Takes back the requests that were sent before `before`, or to the leader of a term earlier than
-    /// `term`.
+    /// Requeues each request that was sent earlier than the time `before`, or that was sent to the leader of
+    /// a term earlier than `term`.
     pub(super) fn reclaim(&mut self, before: Instant, term: Term) {
         self.forwarded.retain(|_, sent| {
             let lost = sent.at < before || sent.to.term < term;

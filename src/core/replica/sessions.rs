@@ -66,12 +66,12 @@ struct ClientSession {
 #[derive(Clone, Debug, PartialEq, Eq, Wire)]
 struct KeptOutcome {
     sequence: u64,
-    /// The index of the command's entry, with the bit [`WAITING`] set while the result is still to come.
+    /// The index of the command's entry. The [`WAITING`] bit is set until the result is available.
     index: Index,
     result: Bytes,
 }
 
-/// Marks the index of a command whose result is still to come. No log is long enough to need this bit.
+/// A flag bit in the index of a command that has no result yet. No log grows long enough to use this bit.
 const WAITING: Index = 1 << 63;
 
 /// The first format version in which sessions have owners.
@@ -93,7 +93,7 @@ impl SessionTable {
 
     /// Opens the session that the entry at `index` asks for.
     pub fn open(&mut self, index: Index) -> EntryOutcome {
-        // No existing session is spared: `index` is the id of the new session, which is not in the table yet.
+        // Any existing session may be evicted. The only exempt id is `index`, which is not in the table yet.
         while self.open.len() >= self.limits.sessions_max.max(1) && self.expire_oldest_but(index) {}
         let session = ClientSession { last_used: index, queued_at: index, ..ClientSession::default() };
         self.open.insert(index, session);
@@ -134,7 +134,7 @@ impl SessionTable {
             return Err(EntryOutcome::SessionExpired);
         };
         session.last_used = index;
-        // Commands may be applied out of order, so an older stamp must not lower the bound.
+        // Commands may be applied out of order, so an older command must not lower `answered_below`.
         session.answered_below = session.answered_below.max(stamp.answered_below);
         while let Some(kept) = session.results.front().filter(|kept| kept.sequence < stamp.answered_below) {
             self.result_bytes -= kept.weight();
@@ -316,8 +316,8 @@ impl Decode for SessionTable {
                     return Err(input.malformed("a place in the log of its own before this"));
                 }
             }
-            // Sessions must be in order, so that a table has only one encoding. Their last uses must differ, or two
-            // sessions would share a key in `uses` and one of them could never expire.
+            // Sessions must be sorted by id, so that a table has only one encoding. Their `last_used` indexes must
+            // differ. Otherwise two sessions would share a key in `uses`, and one of them could never expire.
             let in_order = sessions.open.last_key_value().is_none_or(|(last, _)| *last < id);
             if !in_order || sessions.uses.insert(session.last_used, id).is_some() {
                 return Err(input.malformed("a session of its own, in order, before this"));

@@ -28,15 +28,15 @@ pub struct ReplicaSettings {
     /// an earlier compaction. With `None`, revisions stay until a client compacts the history. Default 1 h.
     pub history: Option<Duration>,
     /// The newest version of the command [semantics](crate::state::SEMANTICS) that this member may use. Set
-    /// it below the build's newest version to keep a downgrade to an earlier release possible. Default: the
+    /// it lower than this build supports if you may need to downgrade to an earlier release. Default: the
     /// newest version that this build supports.
     pub semantics: u16,
-    /// The planted bug, if any.
+    /// The bug that a test has injected, if any.
     #[cfg(feature = "mutants")]
     pub mutant: Option<ReplicaMutant>,
 }
 
-/// Bugs that a test can plant in a replica.
+/// Bugs that a test can inject into a replica.
 #[cfg(feature = "mutants")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplicaMutant {
@@ -56,7 +56,7 @@ pub enum ReplicaMutant {
 
 #[cfg(feature = "mutants")]
 impl ReplicaMutant {
-    /// All bugs.
+    /// All bugs that a test can inject.
     pub const ALL: &[Self] = &[
         Self::RenewalIsForgotten,
         Self::RenewalOfADeposedLeader,

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use crate::raft::{Position, Snapshot, SnapshotId};
 
 /// Holds complete snapshots and the chunks of incoming ones. The store acts as a disk whose writes are
-/// immediately durable. [`Snapshotted`](crate::raft::RaftRequest::Snapshotted) and
-/// [`Written`](crate::raft::RaftRequest::Written) require that durability.
+/// immediately durable. This matters because [`Snapshotted`](crate::raft::RaftRequest::Snapshotted) and
+/// [`Written`](crate::raft::RaftRequest::Written) may only report durable data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotStore {
     finished: BTreeMap<SnapshotId, Bytes>,

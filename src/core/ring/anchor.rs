@@ -54,7 +54,7 @@ impl Anchor {
         }
         admit_all(&nodes)?;
         nodes.iter().try_for_each(|node| refuse_weight("Anchor", node))?;
-        // The state may come from a pickle, and lookups use its buckets as indices without a further check.
+        // Validate the state, which may come from a Python pickle. Lookups use its buckets as indices without checking.
         let mut all: Vec<u32> = removed.iter().chain(&buckets).copied().collect();
         all.sort_unstable();
         if buckets.len() != nodes.len() || !all.into_iter().eq(0..capacity as u32) {
@@ -70,7 +70,7 @@ impl Anchor {
         let mut ring =
             Self { nodes, buckets, positions, removed_at, successor, working, location, removed: Vec::new() };
         // The ring starts with all buckets in use. Replaying the removals in `removed` is enough to restore
-        // the arrays, because every other removal was exactly undone when its bucket was added back.
+        // the arrays. Any other past removal left no trace, because adding the bucket back undid it exactly.
         for &bucket in removed {
             ring.remove_bucket(bucket);
         }
@@ -90,7 +90,7 @@ impl Anchor {
             if left == 0 {
                 return self.positions[bucket as usize];
             }
-            // Each removed bucket has its own hash function, seeded with its number.
+            // Each removed bucket has its own hash function, seeded with the bucket's number.
             let word = mix(hash.wrapping_add((u64::from(bucket) + 1).wrapping_mul(GOLDEN)));
             let mut next = scale(word, u64::from(left)) as u32;
             // Find the bucket that was at `W[next]` when `bucket` was removed. That is bucket `next` itself,

@@ -89,7 +89,7 @@ impl BoundedLoad {
         &self.loads
     }
 
-    /// Returns the maximum load per unit of weight when one more key is placed.
+    /// Returns the maximum load per unit of weight, counting the key that is about to be placed.
     fn allowance(&self) -> f64 {
         (1.0 + self.epsilon) * (self.total + 1) as f64 / self.weight
     }
@@ -131,13 +131,13 @@ impl Ring for BoundedLoad {
     fn several(&self, key: RingKey<'_>, count: usize) -> Vec<u32> {
         let allowed = self.allowance();
         let with_room = self.ring.walk(key).filter(|&owner| self.has_room(owner, allowed));
-        // The second pass adds only full nodes, because the first pass has returned all others. The second pass is
-        // rarely needed, so it hashes the key lazily.
+        // The second pass adds only full nodes, because the first pass has returned all others. It is rarely
+        // needed, so its iterator, which hashes the key again, is created lazily.
         let all = iter::once_with(|| self.ring.walk(key)).flatten();
         first_distinct(with_room.chain(all), self.nodes().len(), count)
     }
 
-    /// Returns the shares of the underlying ring. They are accurate as long as no node is full.
+    /// Returns each node's share of the keys in the underlying ring. This is accurate as long as no node is full.
     fn shares(&self) -> Vec<f64> {
         self.ring.shares()
     }

@@ -42,7 +42,7 @@ impl ConsistentHash {
         Ok(ring)
     }
 
-    /// Returns the owners of all points, starting at the key and going once around the circle. Each node occurs once
+    /// Returns the owner of each point, going once around the circle from the key's hash. A node appears once
     /// for each of its points.
     pub(super) fn walk(&self, key: RingKey<'_>) -> impl Iterator<Item = u32> {
         let (high, low) = self.hash.of(key);
@@ -129,7 +129,7 @@ impl Ring for ConsistentHash {
         admit(&self.nodes, &node)?;
         self.check_size(self.nodes.iter().chain([&node]))?;
         let placed = self.place(&node, self.nodes.len() as u32);
-        // The node is added first, because equal points are ordered by the names of their owners.
+        // Add the node before its points, because ties between points are broken by the names of their nodes.
         self.nodes.push(node);
         self.points = self.points.with(placed, &self.nodes);
         Ok(())
@@ -142,7 +142,7 @@ impl Ring for ConsistentHash {
         Ok(owner as u32)
     }
 
-    /// Compares two non-empty rings with the same hash function. The result is exact to within 2^-64.
+    /// Returns the share of keys that move, to within 2^-64. Needs two non-empty rings with the same hash function.
     fn moved(&self, other: &dyn Ring) -> Option<f64> {
         let other = downcast::<Self>(other).filter(|other| other.hash == self.hash)?;
         let same =

@@ -32,7 +32,7 @@ impl Jump {
     }
 }
 
-/// Returns the hash of a key. An integer is its own hash, because the paper's keys are 64-bit words.
+/// Returns the hash of a key. An integer key is used as is, because the paper's keys are 64-bit words.
 #[inline]
 fn hash(key: RingKey<'_>) -> u64 {
     match key {

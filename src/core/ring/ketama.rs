@@ -1,7 +1,7 @@
-//! Ketama: places keys exactly as libmemcached, so that different clients of the same cache agree.
+//! Ketama: places keys exactly as libmemcached does, so that different clients of the same cache agree.
 //!
 //! Points are 32-bit little-endian words of MD5 digests. A key's hash is the first word of its digest. The variants
-//! differ in how many points a server gets and in how its name is written. `Pylibmc` also uses another hash.
+//! differ in how many points a server gets and in how its name is written. `Pylibmc` also uses a different hash.
 
 use super::points::{Placed, Points};
 use super::{
@@ -14,7 +14,7 @@ pub enum Variant {
     /// Each server gets 100 points, one per digest. If any weight is not 1, this variant behaves like
     /// `KetamaWeighted`.
     Ketama,
-    /// A server of average weight gets 40 digests, and each digest gives four points.
+    /// A server of average weight gets 40 MD5 digests, and each digest yields four points on the ring.
     KetamaWeighted,
     /// Like `KetamaWeighted`, but formats server names as the Java client `SpyMemcached` does.
     Spy,

@@ -1,4 +1,4 @@
-//! Maglev hashing: one table read per lookup, nearly perfect balance, and slightly more moved keys than necessary.
+//! Maglev hashing: one table access per lookup and near-perfect balance, but it moves slightly more keys than needed.
 //!
 //! Eisenbud et al., "Maglev: a fast and reliable software network load balancer", NSDI 2016, section 3.4.
 //! Weights work as in Envoy: a node with half the largest weight takes a slot in every second round.
@@ -43,11 +43,11 @@ struct NodeTurn {
     owner: u32,
     /// The next slot in the node's permutation of all slots.
     slot: usize,
-    /// The distance between two slots of the permutation.
+    /// The step from one slot of the permutation to the next.
     skip: usize,
     /// The node's weight relative to the largest weight.
     weight: f64,
-    /// The accumulated weight at which the node takes its next slot.
+    /// The node takes its next slot when the running sum of its weight reaches this value.
     due: f64,
 }
 
@@ -79,8 +79,8 @@ fn populate(nodes: &[RingNode], size: usize) -> Vec<u32> {
     loop {
         gathered += 1.0;
         for turn in &mut turns {
-            // Weights are an addition to the paper's algorithm. In every round, a node adds its weight to a
-            // running sum. It takes a slot each time that sum has grown by one.
+            // The paper's algorithm has no weights. Here, each node adds its weight to a running sum in every
+            // round. It takes a slot each time that sum has grown by one.
             if gathered * turn.weight < turn.due {
                 continue;
             }

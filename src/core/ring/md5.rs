@@ -99,8 +99,8 @@ fn digest_lanes(keys: &[RingKey<'_>], out: &mut [Md5Digest]) {
     let state = compress(&message);
     for (lane, (&key, out)) in keys.iter().zip(out).enumerate() {
         *out = match key {
-            // A text that is too long for one block was left out of the lanes above, so hash it separately.
-            // An integer has at most 20 characters, and always fits.
+            // A text key that is too long for one block was skipped above, so hash it separately. An integer
+            // key has at most 20 characters, so it always fits.
             RingKey::Text(text) if text.len() > SINGLE_BLOCK_MAX => digest(text),
             _ => std::array::from_fn(|word| state[word][lane]),
         };

@@ -74,8 +74,8 @@ pub trait Ring: Any + CopyRing + Debug + Send + Sync {
     /// Returns `count` distinct nodes for `key`, starting with its owner. A ring with fewer nodes returns them all.
     fn several(&self, key: RingKey<'_>, count: usize) -> Vec<u32>;
 
-    /// Returns the share of the key space that each node owns. The shares add up to 1. The default suits
-    /// rings that divide the keys exactly by weight.
+    /// Returns the share of the key space that each node owns. The shares add up to 1. The default
+    /// implementation assumes that the ring divides the keys exactly by weight.
     fn shares(&self) -> Vec<f64> {
         let total: f64 = self.nodes().iter().map(|node| node.weight).sum();
         self.nodes().iter().map(|node| node.weight / total).collect()
@@ -87,20 +87,20 @@ pub trait Ring: Any + CopyRing + Debug + Send + Sync {
     /// Removes a node, and returns its former position.
     fn remove(&mut self, name: &str) -> Result<u32, RingError>;
 
-    /// Returns the exact share of keys whose owner has a different name in `other`. Returns `None` if the two rings can
-    /// only be compared on a [sample](moved).
+    /// Returns the exact share of keys that `other` assigns to a different node, comparing nodes by name.
+    /// Returns `None` if the share can only be [estimated from a sample](moved).
     fn moved(&self, _other: &dyn Ring) -> Option<f64> {
         None
     }
 
-    /// Returns the extra state that another process needs to rebuild the ring. This excludes the ring's
-    /// settings, nodes and weights.
+    /// Returns the state that another process needs to rebuild the ring, in addition to the ring's settings,
+    /// nodes and weights.
     fn memory(&self) -> RingMemory {
         RingMemory::default()
     }
 
-    /// Returns how callers should pass an integer key that does not fit in 64 bits: modulo 2^64 if true, or
-    /// as decimal text if false.
+    /// Returns true if callers should reduce an integer key modulo 2^64 when it does not fit in 64 bits.
+    /// Returns false if they should pass such a key as decimal text.
     fn wraps(&self) -> bool {
         false
     }
@@ -118,8 +118,8 @@ impl<R: Ring + Clone> CopyRing for R {
     }
 }
 
-/// The extra state in a pickled ring: the removed buckets and each node's bucket (for [`Anchor`]), and each
-/// node's load (for [`BoundedLoad`]).
+/// The extra state that is saved when a ring is pickled. [`Anchor`] uses the first two vectors, for the
+/// removed buckets and each node's bucket. [`BoundedLoad`] uses the third, for each node's load.
 pub type RingMemory = (Vec<u32>, Vec<u32>, Vec<u64>);
 
 /// Downcasts a ring to its concrete type; `None` if it has a different type.
@@ -153,8 +153,8 @@ impl RingNode {
 pub enum RingKey<'a> {
     /// Raw bytes or a UTF-8 string. Rings do not distinguish the two.
     Text(&'a [u8]),
-    /// An integer. It is hashed as its decimal text, so that `7` and `"7"` belong to the same node; only
-    /// [`Jump`] uses the 64 bits themselves.
+    /// An integer. It is hashed as its decimal text, so that `7` and `"7"` belong to the same node. The
+    /// exception is [`Jump`], which uses the integer directly.
     Integer(i64),
 }
 
@@ -187,7 +187,7 @@ pub enum RingError {
     /// This node's weight is not a finite, positive number.
     #[error("node '{}' has weight {}; a weight is finite and above 0", .0.name, .0.weight)]
     Weight(RingNode),
-    /// The node has a weight, but the named algorithm does not support weights.
+    /// The node's weight is not 1, but the algorithm does not support weights. The string names the algorithm.
     #[error(
         "{} takes no weights, but node '{}' has weight {}; use ConsistentHash, Rendezvous or Maglev",
         .0, .1.name, .1.weight
@@ -229,7 +229,7 @@ pub enum RingError {
     /// A saved state is inconsistent. The string gives the reason.
     #[error("this is not the state of a ring: {0}")]
     State(&'static str),
-    /// [`BoundedLoad`]'s epsilon is not a finite, positive number. Without slack, placing a key could visit every node.
+    /// [`BoundedLoad`]'s epsilon is not a finite, positive number. If it were 0, placing a key could visit every node.
     #[error("epsilon is {0}; it must be finite and above 0")]
     Epsilon(f64),
     /// More keys were released from this node than it holds.
@@ -278,7 +278,7 @@ fn admit_all(nodes: &[RingNode]) -> Result<(), RingError> {
     refuse_duplicates(nodes.iter().map(|node| (&node.name, &node.name)).collect())
 }
 
-/// Fails if two nodes have the same identity. Each tuple holds a node's identity and its name for the error.
+/// Fails if two nodes have the same identity. Each tuple is (identity, name to show in the error).
 fn refuse_duplicates(mut nodes: Vec<(impl Ord, &Arc<str>)>) -> Result<(), RingError> {
     // Sorting finds duplicates in O(n log n); comparing all pairs would take O(n²).
     nodes.sort();
@@ -303,8 +303,8 @@ fn by_name(nodes: &[RingNode]) -> Vec<u32> {
     order
 }
 
-/// Returns the first `count` distinct positions in `owners`. If `owners` has too few, the other positions in
-/// `0..nodes` follow in ascending order. If `nodes` is 0, `owners` is not read.
+/// Returns the first `count` distinct positions in `owners`. If there are too few, pads the result with the
+/// remaining positions in `0..nodes`, in ascending order. If `nodes` is 0, `owners` is not read.
 fn first_distinct(owners: impl Iterator<Item = u32>, nodes: usize, count: usize) -> Vec<u32> {
     let count = count.min(nodes);
     let (mut seen, mut distinct) = (vec![false; nodes], Vec::with_capacity(count));
@@ -317,8 +317,8 @@ fn first_distinct(owners: impl Iterator<Item = u32>, nodes: usize, count: usize)
 ///
 /// The first node is the owner of `hash`. The others are the owners of `hash` salted with 1, 2, 3 and so on.
 fn several_by_salt(hash: u64, nodes: usize, count: usize, owner: impl Fn(u64) -> u32) -> Vec<u32> {
-    // Finding half of the nodes takes about 1.4 draws per node, but finding the last few would take many
-    // more. So limit the draws; `first_distinct` appends any missing nodes in order of position.
+    // Finding half of the nodes takes about 1.4 salted hashes per node, but finding the last few would take many
+    // more. So limit the number of hashes. `first_distinct` appends any missing nodes in order of position.
     let draws = 4 * count.min(nodes) as u64 + 32;
     let salted = (1..draws).map(|salt| mix(hash.wrapping_add(salt.wrapping_mul(GOLDEN))));
     first_distinct(std::iter::once(hash).chain(salted).map(owner), nodes, count)

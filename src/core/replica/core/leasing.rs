@@ -30,8 +30,8 @@ impl Replica {
         !self.leases.is_empty()
     }
 
-    /// Gives lease holders time to reconnect after an outage. The driver must detect the outage and call this
-    /// method. The call only extends deadlines, so the lease timer need not be reset.
+    /// Gives lease holders time to reconnect after an outage. The code that drives the replica must detect
+    /// the outage and call this method. Deadlines only move later, so the lease timer need not be reset.
     pub fn resume_leases(&mut self, now: Instant) {
         self.update_leadership(now);
         self.leases.resume(now, self.raft.last().index);
@@ -76,7 +76,7 @@ impl Replica {
         }
     }
 
-    /// Answers or forwards all gathered lease requests, if a leader is known.
+    /// Answers or forwards all queued lease requests, if a leader is known.
     pub(super) fn ask_about_leases(&mut self, now: Instant, out: &mut Outbox<Self>) {
         if self.raft.role() != RaftRole::Leader {
             self.renewals.step_down();
@@ -88,8 +88,8 @@ impl Replica {
         if route == CommandRoute::Propose {
             return self.confirm_leases(now, out);
         }
-        // A peer that mistook this member for the leader is told who leads now. Forwarding the request
-        // again could create a loop.
+        // Refuse requests from peers that mistook this member for the leader, and tell them who the leader
+        // is. Forwarding a request a second time could create a loop.
         let refusal = LeaseReply::Refused { term: self.raft.term(), leader: self.raft.leader() };
         for renewal in self.renewals.gathered.extract_if(.., |it| matches!(it.asker, CommandSource::Peer(..)))
         {
@@ -102,8 +102,8 @@ impl Replica {
         }
     }
 
-    /// Asks Raft to confirm that this member is still the leader. If it is, these requests arrived before any future
-    /// leader's election. A new leader restarts every TTL, so no lease ends earlier than this member promises.
+    /// Asks Raft to confirm that this member is still the leader. If it is, any future leader is elected after
+    /// these requests arrived. A new leader restarts every TTL, so no lease ends earlier than this member promises.
     fn confirm_leases(&mut self, now: Instant, out: &mut Outbox<Self>) {
         let mut renewals = std::mem::take(&mut self.renewals.gathered);
         let latest = renewals.iter().map(|renewal| renewal.deadline).max().unwrap_or(now);
@@ -161,8 +161,8 @@ impl Replica {
                 Some(LeaseStatus::Ending) => self.renewals.undecided.push(renewal),
                 Some(LeaseStatus::Over) => self.answers.answer_lease(renewal.asker, LeaseReply::Over, out),
                 Some(LeaseStatus::Alive(terms, due)) => {
-                    // Ignore any extension of the lease by later requests, because this member may no longer
-                    // have been the leader when they arrived.
+                    // Ignore any time that later requests added to the lease, because this member may have
+                    // lost its leadership before they arrived.
                     let full = renewal.came + terms.ttl;
                     let due = due.min(renewal.due.unwrap_or(full));
                     let due = if mutant!(self, RenewalIsForgotten) { full } else { due };
@@ -190,8 +190,8 @@ impl Replica {
         }
     }
 
-    /// Records that the holder of each lease has closed one of its two connections. Detaches a lease once
-    /// both connections are closed.
+    /// Records that the holder of each lease has closed one of its two connections. Once both are closed, the
+    /// holder counts as disconnected.
     pub(super) fn close_halves(&mut self, now: Instant, leases: &[(LeaseId, u64)], here: bool) {
         self.update_leadership(now);
         for lease in leases.iter().copied() {
