@@ -103,7 +103,7 @@ fn class(variant: &Variant) -> Result<TokenStream> {
     })
 }
 
-/// Returns a field's default in Python. If none is declared, it is the value that `derive(Line)` omits.
+/// Returns a field's Python default. If none is declared, returns the value at which `derive(Line)` omits the field.
 fn default(field: &Field) -> Result<String> {
     let line_option = |wanted: &str| option(&field.attributes, "line", wanted);
     Ok(match option(&field.attributes, "python", "default")? {

@@ -105,7 +105,7 @@ pub(crate) fn option(attributes: &[Attribute], name: &str, option: &str) -> Resu
     Ok(setting)
 }
 
-/// Returns the documentation among `attributes`, line by line.
+/// Returns the text of the doc comments in `attributes`, joined by newlines.
 pub(crate) fn documentation(attributes: &[Attribute]) -> String {
     let line = |attribute: &Attribute| {
         let pair = attribute.meta.require_name_value().ok().filter(|pair| pair.path.is_ident("doc"))?;

@@ -206,8 +206,8 @@ _load_name = exports.import_on_use(__name__, _LAZY_NAMES)
 
 
 def _load(name: str) -> object:
-    # The compiled module is loaded on first use, so that `import coterie` stays fast. Pytest imports the
-    # plugins of all installed packages at every start, and must not pay for unused features.
+    # Load the compiled module on first use, so that `import coterie` stays fast. This matters because pytest
+    # imports every installed plugin at startup, including Coterie's, even if no test uses it.
     if name in _MODULES or name in _OPTIONAL_MODULES:
         return import_module(f"coterie.{name}")
     # The version comes from the compiled module, because reading the package's metadata would take milliseconds.

@@ -46,7 +46,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     named = next((word for word in words if not word.startswith("-")), None)
     for name, (home, summary) in COMMANDS.items():
         command = commands.add_parser(name, help=summary)
-        # Import only the command that runs, so that it starts quickly. Completion needs the options of all commands.
+        # For a fast start, import only the requested command. `completion` is the exception: it needs all commands.
         if named in (name, "completion"):
             module, suffix = import_module(f"coterie._cli.{home}"), name.replace("-", "_")
             getattr(module, f"declare_{suffix}")(command)

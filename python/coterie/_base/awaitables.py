@@ -21,7 +21,7 @@ async def in_thread(function: Callable[[], _T]) -> _T:
     A cancellation takes effect only after the call has ended, so that the caller can undo the call and nothing is left
     half started.
     """
-    # Re-register on each call, so that `atexit` joins the threads before older handlers close what the threads use.
+    # `atexit` runs the newest handler first. Re-register ours, so that it joins the threads before other cleanup runs.
     atexit.unregister(_coterie.awaitable_join)
     atexit.register(_coterie.awaitable_join)
     future: asyncio.Future[_T] = _coterie.awaitable_call(function)

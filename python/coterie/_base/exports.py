@@ -19,8 +19,8 @@ def public(module: str) -> Callable[[_Class], _Class]:
     """
 
     def publish(kind: _Class) -> _Class:
-        # Bind string annotations to the defining module. Otherwise `typing.get_type_hints` would resolve them in the
-        # public module.
+        # Bind string annotations to the module that defines the class. Otherwise `typing.get_type_hints`
+        # would look up their names in the public module.
         annotations = kind.__annotations__
         for name, hint in annotations.items():
             text = hint.__forward_arg__ if isinstance(hint, ForwardRef) else hint

@@ -29,8 +29,8 @@ def _after_fork(*, child: bool = False) -> None:
         gc.enable()
 
 
-# These hooks run at every fork, whether by this package or by the user's program. No pool or proxy thread may hold one
-# of Python's locks during a fork, because the lock would stay locked in the child.
+# These hooks run at every fork, including forks that the user's program makes. No pool or proxy thread may
+# hold one of Python's locks during a fork, because the lock would stay locked in the child.
 os.register_at_fork(
     before=_before_fork, after_in_parent=_after_fork, after_in_child=lambda: _after_fork(child=True)
 )

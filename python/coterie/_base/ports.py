@@ -15,7 +15,7 @@ def free_ports(count: int) -> list[int]:
     server listens there, or while a server restarts.
     """
     ports: list[int] = []
-    # All probes stay open until the end, so that no port is chosen twice.
+    # Keep each socket open until all ports are chosen, so that no port is chosen twice.
     with contextlib.ExitStack() as probes:
         while len(ports) < count:
             # The global random generator is not used, because programs with the same seed would try the same ports.

@@ -20,7 +20,7 @@ from coterie.exceptions import ConfigError
 
 DEFAULT_URL = "coterie://127.0.0.1:7433"
 
-#: The attributes that the options of `add_trust` set.
+#: The attributes of the parsed arguments that hold the secret and TLS options. `add_trust` adds those options.
 TRUST_OPTIONS = ("secret_file", "tls_certificate", "tls_key", "tls_authority")
 
 # The options whose names differ from those of their Python parameters.
@@ -142,8 +142,8 @@ class Parser(argparse.ArgumentParser):
 
         If `words` has no value for the positional argument of `add_source`, also remove that argument from the parser.
         """
-        # Turn the address into an option. As an optional positional argument, it would make argparse misparse
-        # a command line that has an option between the address and the next argument.
+        # Rewrite the address as a `--url` option. If the address were an optional positional argument,
+        # argparse would misparse a command line that has an option between the address and the next argument.
         words, arguments = [*words], self._argument_positions(words)
         own = words[: words.index("--")] if "--" in words else words
         has_url = any(word.partition("=")[0] in ("--u", "--ur", "--url") for word in own)
@@ -152,7 +152,7 @@ class Parser(argparse.ArgumentParser):
         if first.startswith("coterie://") and not has_url and takes_url:
             words[arguments[0]], has_url = f"--url={first}", True
         source = self.get_default("source_argument")
-        # A single positional argument means that the source was omitted, unless it is a keyword such as `verify`.
+        # A lone positional argument is not the source (see `add_source`), unless it is a keyword such as `verify`.
         if source and (has_url or (len(arguments) == 1 and first not in source.metavar.split("|"))):
             self._actions.remove(source)
         return words
@@ -174,7 +174,7 @@ class Parser(argparse.ArgumentParser):
         """Rewrite an error message of `Member` or `connect` so that it names command options instead of parameters."""
         arguments = {action.dest: action for action in self._actions}
         names = {name: it.option_strings[-1] for name, it in arguments.items() if it.option_strings}
-        # Add the renamed options, but only those that this command has.
+        # Add the entries of `_OPTION_FOR`, but only for options that this command has.
         names |= {name: text for name, text in _OPTION_FOR.items() if text.split(",")[0] in names.values()}
 
         def option(match: re.Match[str]) -> str:

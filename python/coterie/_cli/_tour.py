@@ -80,7 +80,7 @@ def pickers() -> Output:
             arrival += gaps.expovariate(66)
             while running and running[0][0] <= arrival:
                 now, backend, latency = heapq.heappop(running)
-                # Report the responses in time order. Setting `now` advances the balancer's clock to each response.
+                # Report the responses in time order. The balancer's clock reads `now`, the time of this response.
                 picker.done(backend, latency, latency < 0.2)  # slower requests count as failed
             now = arrival
             backend = picker.pick(f"user:{number % 100}")
@@ -195,7 +195,7 @@ def _depth(x: int, y: int) -> int:
     for depth in range(DEPTH):
         z = z * z + point
         if z.real * z.real + z.imag * z.imag > 4:
-            # Most points diverge after few iterations: stretch the scale, so that details near the edge show.
+            # Most points diverge after a few iterations. Scale the count up to show detail near the set's edge.
             return min(DEPTH - 1, depth * DEPTH // 40)
     return DEPTH
 
@@ -218,7 +218,7 @@ def members() -> Output:
                 waits[key] = began, time.perf_counter()
 
     def wait_for(count: int) -> None:
-        # Stop waiting if a writer has finished. It must have raised, so the count might never be reached.
+        # A writer finishes early only if it raises. Stop waiting then, because `count` might never be reached.
         while len(waits) < count and not any(writer.done() for writer in writers):
             time.sleep(0.005)
 
@@ -307,7 +307,7 @@ def run(*, plain: bool = False) -> None:
     finally:
         logger.setLevel(level)
     print("\ndocs/recipes.md has complete programs to start from.")
-    # Print the path of this interpreter, because Coterie may not be installed for any other.
+    # Print this interpreter's path, because other Python installations may not have Coterie.
     here = min(os.path.relpath(sys.executable), sys.executable, key=len)
     print(f'Next: {shlex.quote(here)} -c "import coterie; help(coterie)"')
 

@@ -79,8 +79,8 @@ You can restore and continue archives of releases before 0.4.0. Their files are 
 def declare_backup(command: Parser) -> None:
     """Add the command's description and arguments."""
     command.describe(_BACKUP_HELP)
-    # The argument is called `data_dir` to match the name in error messages. `with_options` then recognizes
-    # the name as a positional argument, and strips it from the message.
+    # Name the argument `data_dir`, because error messages use that name. `with_options` can then tell that
+    # the name belongs to a positional argument, and removes it from the message.
     text = "coterie://host:port,… or the data directory of a stopped member"
     command.add_source("data_dir", metavar="source", text=text)
     text = "the file to write; an existing file is replaced once the backup is complete"
@@ -206,7 +206,7 @@ def _state_of_archive(args: argparse.Namespace) -> bytes:
     if args.base is not None:
         raise ConfigError("--base is for differential backups, and an archive has its own full copies")
     revision, state = archive_reader.extract(args.file, args.at)
-    # All members must start from the same state, but the archive may grow before the next one is restored.
+    # Print the revision, because the archive may grow between restores and all members must start from the same state.
     print(f"{args.file}: revision {revision}. For the other members of the new cluster, use --at {revision}")
     return encode_state(max(revision, args.above or 0), state)
 

@@ -15,12 +15,12 @@ from coterie._cluster.client.synchronous.contexts import context_of
 from coterie._cluster.connect.synchronous import Lock
 from coterie.exceptions import ConfigError, CoterieError, LockLostError
 
-# The exit statuses for a lock that another client holds, and for one that was lost.
+# The exit statuses: `_BUSY` if another client holds the lock, and `_LOST` if the lock was lost.
 _BUSY, _LOST = 75, 76
-# Seconds between two checks of the command. The loss of the lock ends this wait at once.
+# Seconds between checks of whether the command is still running. Losing the lock ends the wait at once.
 _POLL_INTERVAL = 0.02
-# A shell script that reads a process id, and kills that process when stdin closes. It stops the command if
-# `coterie lock` gets SIGKILL, because the lock is then released.
+# A shell script that reads a process id, and kills that process when stdin closes. If `coterie lock` gets
+# SIGKILL, its lock is released, so this script must stop the command.
 _GUARD = 'read target && { read _; kill -s KILL -- "$target"; } 2>/dev/null'
 
 _HELP = f"""
@@ -46,7 +46,7 @@ def declare_lock(command: Parser) -> None:
     command.usage = "%(prog)s [options] NAME -- COMMAND [ARGUMENT ...]"
     command.describe(_HELP)
     command.add_argument("name", metavar="NAME", help="the lock's name")
-    # Unlike "+", `argparse.PARSER` keeps a further -- among the command's arguments in all versions of Python.
+    # `argparse.PARSER` preserves a second `--` in the command on all Python versions. `nargs="+"` does not.
     text = "the command and its arguments"
     command.add_argument("words", metavar="COMMAND", nargs=argparse.PARSER, help=text)
     waiting = command.add_mutually_exclusive_group()
@@ -111,7 +111,7 @@ def _supervise(args: argparse.Namespace, words: list[str], lock: Lock) -> int | 
             child = subprocess.Popen(  # noqa: S603 - the user's own command
                 words,
                 env=environment,
-                # Pass on inherited descriptors, which `cat <(…)` needs. Those opened here are close-on-exec.
+                # Keep inherited descriptors open for commands like `cat <(…)`. Those we opened are close-on-exec.
                 close_fds=False,
                 process_group=0 if has_group else None,
                 preexec_fn=announce,  # noqa: PLW1509 - it takes no lock

@@ -141,7 +141,7 @@ def _supervise(member: Member, signals: list[int]) -> None:
 
 def _reload(member: Member) -> None:
     try:
-        # Asking for a report makes the member reread its secret and certificate files.
+        # Request a status report, which also makes the member reread its secret and certificate files.
         report = reports.report(runtime_of(member).client, context_of(member).timeout) or {}
         trouble = report.get("secret_trouble") or report.get("certificate_trouble")
     except CoterieError as error:

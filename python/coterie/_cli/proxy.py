@@ -129,7 +129,7 @@ def _configured(args: argparse.Namespace) -> argparse.Namespace:
         args = command.parse_args(words, argparse.Namespace(command_line=args.command_line))
     if args.to is None:
         command.error("the following arguments are required: --to")
-    # Fill in the defaults, so that adding a default value to the file does not count as a change on reload.
+    # Fill in the defaults, so that a reload sees no change if the config file merely spells out a default.
     args.policy = args.policy or ("client" if _needs_hash(args) else "least-connections")
     args.timeout = args.timeout or (3600.0 if args.tcp else 60.0)
     if args.listen is None:
@@ -150,7 +150,7 @@ class _Running:
 
     def __init__(self, args: argparse.Namespace, stack: contextlib.ExitStack) -> None:
         self._args = args
-        #: The followed services, by URL and policy.
+        #: The services that supply the proxy's backends, keyed by URL and policy.
         self.sources: dict[tuple[str, str], _Source] = {}
         stack.callback(self._close_sources, ())
         _raise_descriptor_limit(args.connections)
@@ -287,7 +287,7 @@ def _serve_until_signal(running: _Running) -> None:
     proxy, signals, hangups = running.proxy, list[Callable[[], bool]](), list[int]()
 
     def stop(*_: object) -> None:
-        # Set an alarm that kills the process, in case this thread is stuck on a cluster or on a full pipe.
+        # Set an alarm that kills the process, in case this thread hangs on a cluster request or a full pipe.
         signal.alarm(3 if signals else _GRACE + 15)
         signals.append(stop_accepting(proxy))
 
@@ -305,7 +305,7 @@ def _serve_until_signal(running: _Running) -> None:
             running.reload()
         for source in running.sources.values():
             source.renew()
-    # Wait here, because a second signal could not interrupt a wait inside `proxy.close`.
+    # Wait for open requests here rather than in `proxy.close`, because a second signal could not interrupt that call.
     is_busy, began = signals[0], time.monotonic()
     if count := proxy.stats().requests_open:
         text = "waiting up to %d seconds for %s; press Ctrl-C or send SIGTERM again to exit now"
@@ -335,7 +335,7 @@ def _check(args: argparse.Namespace, backends: list[str]) -> None:
 
 
 def _raise_descriptor_limit(connections: int) -> None:
-    # Each client needs three descriptors: its own connection, a connection to a backend, and a file for its body.
+    # Each client needs three descriptors: its own connection, a backend connection, and a file for the message body.
     wanted = 3 * connections + 256
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY or soft >= wanted:

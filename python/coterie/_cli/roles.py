@@ -90,7 +90,7 @@ def declare_roles(command: Parser) -> None:
 
 def run_roles(args: argparse.Namespace) -> None:
     """Change the roles if asked to, and print them."""
-    # The optional URL comes before the action, so argparse cannot tell the two apart by position.
+    # Find the URL by its "://". It is optional and comes before the action, so argparse cannot find it by position.
     url = args.url or next((word for word in args.words if "://" in word), default_url())
     action, *names = [word for word in args.words if word != url] or ["list"]
     if _ACTIONS.get(action) != len(names):
@@ -102,7 +102,7 @@ def run_roles(args: argparse.Namespace) -> None:
     if action == "secret":
         if not user_name(names[0]).strip() or args.json:
             raise ConfigError("a named secret needs a name, and is printed as it is")
-        # Named secrets are derived from the cluster's secret, so no request to a member is needed.
+        # A user's secret is derived from the cluster's secret, so there is no need to contact a member.
         print(_coterie.named_secret(names[0], args.cluster, trust(args)["secret"]))
         return
     core = dialer_of(args).open(url)

@@ -80,7 +80,7 @@ def run_status(args: argparse.Namespace) -> int:
     given = [] if args.url.startswith("memory:") else member_addresses(args.url)
     addresses = [*given, *(member.address for member in members)]
     answers = _ask_all(dialer, addresses)
-    # The member that answered first may be behind, or may not know that it was removed.
+    # Use the newest member list. The member that we asked first may lag, or may not know that it was removed.
     latest = latest_view(answers.values())
     members = sorted(latest.members if latest else members, key=lambda member: member.name)
     if latest and status and all(member.id != status.member for member in members):
@@ -200,8 +200,8 @@ def _progress(status: Status | None, view: MemberView | None) -> str:
     if view is None:
         return "no answer"
     if status is None:
-        # Show the last index instead of `applied`, because a member that has just started applies its log only once
-        # there is a leader.
+        # Show the last log index instead of `applied`, because a member that has just started applies no
+        # entries until there is a leader.
         return f"answers, has {counted(view.last, 'entry', 'entries')}"
     behind = status.committed - view.applied
     return "up to date" if behind <= 0 else f"{counted(behind, 'entry', 'entries')} behind"

@@ -102,7 +102,7 @@ class Ticket(Claim):
 
     def __init__(self, core: Queues, queue: bytes, value: bytes, ttl: float) -> None:
         self.core, self.queue, self.value, self.ttl = core, queue, value, ttl
-        #: This claim's entry in the queue. It is still called a waiter once it holds the lock.
+        #: This claim's entry in the lock's queue. The name `waiter` also applies after it has acquired the lock.
         self.waiter: RenewedHold | None = None
         self._before: Entry | None = None
 

@@ -111,7 +111,7 @@ def _refusal(request: str) -> Callable[..., None]:
     return lambda backend, *_: backend.refuse(request.replace("_", " "))
 
 
-# By default, a backend refuses each request of `Core` that `Backend` does not define.
+# Give `Backend` a default for each `Core` method that it lacks. The default refuses the request.
 for _request in vars(Core).keys() - vars(Backend).keys():
     if not _request.startswith("_"):
         setattr(Backend, _request, _refusal(_request))

@@ -26,10 +26,10 @@ from coterie._cluster.client.values import Key, RawEntry, Value
 from coterie._coterie import Bell
 from coterie.exceptions import ConfigError, StoppedError, StorageError, UnavailableError
 
-# Seconds between a waiter's attempts to lock the file. A release wakes the waiter at once, but the death of
-# the holder does not.
+# Seconds between a waiter's attempts to lock the file. The waiter wakes at once if the holder releases the
+# lock, but not if the holder dies.
 _NAP = 0.02
-# Seconds before a candidate retries, if the file is only locked briefly by a client that is looking up the leader.
+# Seconds before an election candidate retries, if a leader lookup has locked the file for a moment.
 _PROBE = 0.0005
 # The maximum number of leaderless elections that a client remembers.
 _VACANT_MAX = 1024
@@ -41,9 +41,9 @@ _SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 - this is the standard path of s
 _POLL_INTERVAL = 0.5
 # File systems allow names of 255 bytes. This limit leaves room for the file extension.
 _NAME_MAX = 200
-# How long an open file in shared memory is reused for further acquisitions, in seconds. Opening the file is
-# most of the cost of an acquisition, so reuse saves time. But the period is short, so that a process that
-# locks in a loop has to reopen the file often. That gives waiters a chance to get the lock.
+# How many seconds an open file in shared memory is reused for further acquisitions. Reuse saves time, because
+# opening the file is most of an acquisition's cost. The period is short, so a process that locks in a loop
+# must often reopen the file, which gives waiters a chance to get the lock.
 _REUSE_FOR = 0.005
 # The maximum number of unlocked files that a process keeps open.
 _IDLE_MAX = 16
@@ -171,8 +171,8 @@ class _FileHold:
 
     def release(self, _timeout: float) -> bool | None:
         was_held = not self.is_lost()
-        # Check and remove in one step, so that only one of two releasing threads continues. This matters because the
-        # file may soon be reused for another acquisition.
+        # Check and remove in one step, so that only one thread continues if two release at once. A second
+        # release could otherwise unlock the file after it has been reused for another acquisition.
         if _HELD.pop(self, None) is None:
             return None
         # Closing alone would not unlock the file while a forked child process still has its copy open.
@@ -187,7 +187,7 @@ class _FileHold:
 _OPEN: set[_File] = set()
 # Maps each lock that this process holds to the client that acquired it.
 _HELD: dict[_FileHold, object] = {}
-# Open files that are not locked. A thread takes a file out before it uses it.
+# Open files that are not locked. A thread removes a file from this dict before using the file.
 _IDLE: dict[Path, _File] = {}
 
 
@@ -262,8 +262,8 @@ class FilesCore(Backend):
         if self._closed or (file := _IDLE.pop(path, None)) is None or file.process != os.getpid():
             return None
         try:
-            # Check the size, because if somebody has truncated the file, the bell's mapped memory is gone, and ringing
-            # the bell would crash the process.
+            # Check the size, because the file's futex (`bell`) is mapped into memory. If somebody has
+            # truncated the file, accessing the futex would crash the process.
             if now() < file.reusable_until and file.lock() and (size := file.size() or 0) >= _HEAD:
                 return _FileHold(file, file.stamp(value, size), self)
         except BaseException:
@@ -279,7 +279,7 @@ class FilesCore(Backend):
         file, is_probed = _File(path, self._reuse_for), False
         try:
             while not self._closed:
-                # Read the count before trying the lock, so that the wait below cannot miss a release.
+                # Read the futex's counter before trying the lock, so that the wait below cannot miss a release.
                 rung = file.bell.count()
                 is_locked = file.lock()
                 # Check for deletion after trying the lock, because an earlier check could be out of date by then.
@@ -315,8 +315,8 @@ class FilesCore(Backend):
         """Return an election's leader as an entry with the file's path as its key; None without a leader."""
         path = _path(self._directory, encoded(name), True)
         with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
-            # If there was no leader, probe again only once the file changes. Every new leader changes it. A probe
-            # locks the file briefly, and candidates on an older Coterie release give up if they find it locked.
+            # If there was no leader, skip the lookup until the file changes, as it does with every new leader. A lookup
+            # locks the file briefly, and candidates on older Coterie releases give up if they find it locked.
             if self._vacant.get(path) == _state(file.fileno()):
                 return None
             try:

@@ -91,7 +91,7 @@ class Keys(Backend):
     def compare_and_swap(
         self, key: Key, expected: Value | None, revision: int | None, value: Value | None, timeout: float
     ) -> bool:
-        # A missing key has revision 0, so the same condition can require either a given revision or no key.
+        # A missing key has revision 0, so this condition can also require that the key does not exist.
         compare: Compare = ("mod_revision", "==", key, False, revision or 0)
         if expected is not None:
             compare = ("value", "==", key, False, expected)

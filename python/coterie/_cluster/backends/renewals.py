@@ -18,7 +18,7 @@ from coterie.exceptions import CoterieError
 
 #: The safety margin for clock drift, as a fraction of a lock's time to live.
 DRIFT = 0.01
-#: The timeout, in seconds, for releasing a lock when the client closes or gives up.
+#: The timeout, in seconds, for releasing a lock when the client closes or abandons the lock.
 CLOSE_TIMEOUT = 2.0
 # On a slow network, renewing many locks one by one could let some expire, so helper threads share the work.
 # There is one helper for every `_LOCKS_PER_HELPER` locks that are due, up to `_HELPERS_MAX` helpers.
@@ -169,8 +169,8 @@ def _work_all(reference: weakref.ref[Background], news: threading.Event, pause: 
 class Renewals(Background):
     """Renews locks."""
 
-    # The thread starts after a pause, because a client may be dropped right after it acquires a lock. If this thread
-    # were using the client at that moment, the client would survive until the next garbage collection.
+    # Delay the thread's start, because the program may drop a client right after acquiring a lock. If the
+    # thread were using the client at that moment, the client would survive until the next garbage collection.
     _pause = 0.05
 
     def _begin(self) -> None:

@@ -41,11 +41,11 @@ class NoAnswer(Exception):  # noqa: N818 - never leaves the backends
 class Server(Backend):
     """The base class of backends with a server."""
 
-    #: Whether a forked child process may go on to use the client.
+    #: Whether a forked child process can keep using the client.
     survives_fork = False
 
     def __init__(self, hosts: str, timeout: float, files: Sequence[str] = ()) -> None:
-        # `_shown` has ``host:port`` of each server, separated by commas.
+        # `_shown` lists each server's ``host:port``, separated by commas, for use in messages.
         self._shown, self.timeout = hosts, timeout
         #: The paths of the client's certificate, its private key and the CA certificate, if there are any.
         self.files = files
@@ -85,9 +85,9 @@ class Server(Backend):
                 answer = call(max(_TIMEOUT_MIN, min(limit, until - now())))
             except NoAnswer as error:
                 self._failed(error)
-                # A refused certificate can look like an outage, but retrying would never help.
+                # Check for a refused certificate. It can look like an outage, but retrying would never help.
                 self._check_certificate(min(1.0, until - now()))
-                # Once an attempt may have reached the server, the outcome is unknown, even if retries are refused.
+                # If any attempt may have reached the server, the outcome stays unknown even if later ones do not.
                 if error.sent:
                     sent, call = True, resend or call
                 if now() + PAUSE >= until or (sent and not repeatable):

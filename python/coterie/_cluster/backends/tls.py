@@ -76,7 +76,7 @@ def hidden_refusal(host: str, files: Sequence[str], limit: float) -> str | None:
         ):
             encrypted.recv(1)
     except OSError as error:
-        # A refusal by the server arrives as a TLS alert. Without an alert, it was this client that refused.
+        # If the server refuses a certificate, it sends a TLS alert. No alert means that the refusal came from us.
         if "alert" in str(error) and is_refusal(str(error)):
             return str(error)
     return None

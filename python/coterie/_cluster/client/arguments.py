@@ -18,7 +18,7 @@ from coterie.exceptions import ConfigError, RequestError
 
 #: The content of a file, or its path.
 File = str | os.PathLike[str] | bytes
-#: The minimum length of a secret. The core checks this too, but cannot say where the secret came from.
+#: The minimum length of a secret. The Rust code also checks it, but its error cannot name the secret's source.
 SECRET_BYTES_MIN = 16
 
 
@@ -133,7 +133,7 @@ def certificates(tls: Iterable[File] | None) -> tuple[File, File, File] | None:
     """Return certificate, private key and certificate of the authority. Errors never show a key."""
     if tls is None:
         return None
-    # A single path is iterable, too, and must not pass as a sequence of characters.
+    # Exclude strings and bytes. They are iterable, so a single path would be split into characters.
     files = tuple(tls) if isinstance(tls, Iterable) and not isinstance(tls, (str, bytes)) else ()
     if len(files) == 3 and all(isinstance(file, (str, bytes, os.PathLike)) for file in files):
         return files

@@ -124,8 +124,8 @@ class ClientState(Requester[_Closable], Generic[_Closable, _L]):
     def __init__(self, url: str, core: _Closable, timeout: float, capabilities: Capabilities) -> None:
         super().__init__(core, timeout)
         self._url, self._capabilities = url, capabilities
-        # Label locks only on Coterie's own members. On other backends, third-party software such as etcd's
-        # election API may read a lock's value.
+        # Store a label (time, pid and host) in a lock's value only on Coterie's own members. On other
+        # backends, third-party software such as etcd's election API may read that value.
         self._labels = Labels() if capabilities.has_members else None
         # The references are weak, so that a program that uses many lock names does not keep state for each name.
         # `_reentered` keeps the held locks alive.
@@ -187,7 +187,7 @@ class BaseLost(Generic[_H]):
         return self._hold.is_lost()
 
     def __bool__(self) -> bool:
-        # Otherwise `if lock.lost:` would always be true.
+        # Without this method, `if lock.lost:` would always be true.
         raise TypeError("an event is neither true nor false; ask lost.is_set()")
 
     def __repr__(self) -> str:

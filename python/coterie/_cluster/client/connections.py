@@ -19,10 +19,10 @@ _connections: weakref.WeakSet[Connection[Any]] = weakref.WeakSet()
 # because closing a copy must not close the original.
 _clients: weakref.WeakValueDictionary[bytes, PortableClient] = weakref.WeakValueDictionary()
 _unpickled: dict[bytes, PortableClient] = {}
-#: Guards the opening of clients, cores and shared objects. It is in a list, so that a forked child can replace it.
+#: Held while opening a client, its core or a shared object. The list lets a forked child replace the lock.
 opening = [threading.RLock()]
-# The cores inherited from the parent process. They are kept, because dropping them could close descriptors whose
-# numbers have been reused.
+# The client cores inherited from the parent process. They are kept alive, because freeing one could close a
+# descriptor number that has since been reused.
 _inherited: list[object] = []
 
 

@@ -31,7 +31,7 @@ Step = tuple[str, Key, Value | bool]
 TransactionReply = tuple[bool, list[Any], int]
 #: The entries, whether there are more, the total number of keys in the range, and the revision.
 RangeReply = tuple[list[RawEntry], bool, int, int]
-#: The outcome of a request for a queue's item, like `WorkOffer` in `store/messages.rs`.
+#: The outcome of a request to take an item from a work queue. It mirrors `WorkOffer` in `store/messages.rs`.
 OfferKind = Literal["taken", "exhausted", "empty", "expired"]
 
 #: The arguments of the smallest range request. Its reply contains the current revision.
@@ -49,10 +49,10 @@ class Capabilities(NamedTuple):
     scheme: str
     #: Whether keys can have leases. Queues, barriers and services need them.
     has_leases: bool = False
-    #: Whether the core talks to Coterie's own members. Only those members support roles, and only they store
-    #: each lock request in a labeled key.
+    #: Whether the client connects to Coterie's own members rather than to another backend. Only members
+    #: support roles, and only members store each lock request in a key with a label (see `Labels`).
     has_members: bool = False
-    #: Whether its store is in this process's memory. Such a store has the latest format, and other processes cannot reach it.
+    #: Whether the store is in this process's memory. If so, it has the latest format and no other process can reach it.
     is_in_memory: bool = False
 
     def check_roles(self) -> None:

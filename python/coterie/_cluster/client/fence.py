@@ -87,7 +87,7 @@ class Fence:
         """Record a token, and return whether no greater token was seen."""
         whole_number("token", token)
         with self._lock:
-            # Tokens only grow, so a token that is older than the local copy is rejected without a request.
+            # Tokens only grow, so one that is older than `_latest` can be rejected without asking the cluster.
             if token < max(self._latest, 1):
                 return False
             kv, key = self._kv, self._key
@@ -103,6 +103,6 @@ def _raise_to(kv: KeyValue, key: Key, token: int) -> int:
             raise refused(f"the value of the key {shown(key)}", entry.value, "a fencing token")
         if entry is not None and int(entry.value) >= token:
             return int(entry.value)
-        # If another process has changed the key since the read, its token may be the greater one.
+        # If another process has changed the key since we read it, loop again: that process's token may be greater.
         if kv.compare_and_swap(key, entry, str(token)):
             return token

@@ -15,7 +15,7 @@ from coterie._cluster.client.values import Entry, LockInfo, LockKind
 PLACES = b"\0queue/"
 #: Each `client.lease()` holds a lock whose name has this prefix.
 LEASES = b"coterie/lease/"
-#: A lock's key contains its purpose. This maps each purpose to (kind of lock, purposes that block it).
+#: Each lock key names a purpose, such as "reader". This maps a purpose to (kind of lock, purposes that block it).
 PURPOSES: dict[str, tuple[LockKind, tuple[str, ...]]] = {
     "lock": ("lock", ("lock", "any")),
     "any": ("lock", ("lock", "election", "any")),

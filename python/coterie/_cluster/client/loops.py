@@ -22,7 +22,7 @@ _P = ParamSpec("_P")
 _T = TypeVar("_T")
 _Batch = list[RawEvent] | None
 
-# Seconds for which a closed client still receives the answers to its pending calls.
+# How many seconds a client keeps receiving responses to pending requests after it is closed.
 _LINGER = 1.0
 # The requests that change something on a backend's server.
 _CHANGES = ("put", "put_many", "delete", "compare_and_swap", "transaction")
@@ -96,7 +96,7 @@ class ClientCore(_Requests):
         loop = asyncio.get_running_loop()
         if loop is not self.loop or self._queue is None:
             self.expect()
-        # The usual case of `expect` is inlined, because a busy event loop spends most of its time in this method.
+        # Inline the common case of `expect` here, because a busy event loop spends most of its time in `ask`.
         future = loop.create_future()
         method(*arguments[:-1], (arguments[-1], self._queue, future))
         return future
@@ -146,7 +146,7 @@ class ClientCore(_Requests):
             hold: _coterie.ClientHold | None = await future
         except asyncio.CancelledError:
             queueing.cancel()
-            # Cancel the future, or it could still receive the lock. The traceback would then keep that lock held.
+            # Cancel the future. Otherwise it could still receive the lock, and the traceback would keep the lock alive.
             future.cancel()
             # The lock may have been granted just before the cancellation.
             if not future.cancelled() and future.exception() is None and (hold := future.result()):
@@ -213,7 +213,7 @@ class _CompiledHold:
 class _CompiledWatch:
     def __init__(self, core: ClientCore, compiled: _coterie.ClientWatch) -> None:
         self._core, self._compiled = core, compiled
-        # The future of a batch that was requested and not yet read.
+        # The future for a batch of events that has been requested but not yet read.
         self._late: asyncio.Future[_Batch] | None = None
 
     @property
@@ -256,7 +256,7 @@ class BackendCore(_Requests):
     def __init__(self, backend: cores.StoppableCore, timeout: float) -> None:
         super().__init__(backend, timeout)
         self._backend = backend
-        # The changes that continue in their threads although their tasks were canceled.
+        # Write requests whose tasks were canceled, but whose threads are still running.
         self._abandoned: set[asyncio.Future[object]] = set()
 
     def awaitable(self, name: str) -> Callable[..., Awaitable[object]]:
@@ -347,7 +347,7 @@ class _BackendWatch:
         # Prevents two watches from starting at once: a canceled task's thread may still be starting one when
         # the next task tries.
         self._beginning = threading.Lock()
-        # The future of a batch that was requested and not yet read.
+        # The future for a batch of events that has been requested but not yet read.
         self._late: asyncio.Future[_Batch] | None = None
 
     @property
@@ -370,7 +370,7 @@ class _BackendWatch:
         await self.begun()
         if self._is_closed or self._watch is None:
             return None
-        # The thread waits without a timeout. If it outlives this call, the next call gets its batch.
+        # The thread waits with no timeout. If this call times out first, the next call gets the thread's events.
         if self._late is None:
             self._late = _in_thread(self._watch.next, None)
         done, _ = await asyncio.wait([self._late], timeout=timeout)

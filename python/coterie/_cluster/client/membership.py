@@ -23,7 +23,7 @@ def id_among(known: Sequence[MemberInfo], name: MemberName) -> int:
     if isinstance(name, MemberInfo):
         return name.id
     for member in known:
-        # Files, logs and `coterie status` have ids in hexadecimal.
+        # Also accept hexadecimal ids, because files, logs and `coterie status` show ids that way.
         if name in (member.name, member.id, f"{member.id:016x}", f"{member.id:x}"):
             return member.id
     names = ", ".join(sorted(member.name for member in known))

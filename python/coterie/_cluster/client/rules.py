@@ -12,7 +12,7 @@ from coterie._cluster.client.values import Key
 from coterie.exceptions import ConfigError
 
 ROLES_KEY = b"\0queue/roles"
-#: Passing this as the number of the first log record asks a member for a report without records.
+#: Pass this as the first log record's number to get a member's report without any log records.
 NO_RECORDS = (1 << 64) - 1
 #: A substring of the error that a member returns if it is too old to support reports.
 NO_REPORT = "does not understand the request"

@@ -21,7 +21,7 @@ _Ts = TypeVarTuple("_Ts")
 
 Mutex = asyncio.Lock
 owner, sleep = asyncio.current_task, asyncio.sleep
-#: Whether an operator such as ``x[key] = value`` can wait for the cluster.
+#: Whether operators such as ``x[key] = value`` may block while they wait for the cluster.
 OPERATORS_WAIT: Final = False
 
 

@@ -24,12 +24,12 @@ _Ts = TypeVarTuple("_Ts")
 Condition = threading.Condition
 Mutex = threading.Lock
 owner, sleep = threading.get_ident, time.sleep
-#: Whether an operator such as ``x[key] = value`` can wait for the cluster.
+#: Whether operators such as ``x[key] = value`` may block while they wait for the cluster.
 OPERATORS_WAIT: Final = True
 # Seconds that an exiting program waits for each background thread.
 _JOIN_TIMEOUT = 1.0
-# The pool for gevent is large because each waiting greenlet occupies a thread, and a greenlet that holds a lock needs a
-# free thread to release the lock.
+# The size of the thread pool under gevent. It is large because each waiting greenlet occupies a thread, and a
+# greenlet that holds a lock needs a free thread to release it.
 _GEVENT_THREADS = 1000
 _COMPILED = (_coterie.ClientCore, _coterie.ClientHold, _coterie.ClientQueue, _coterie.ClientWatch)
 
@@ -191,7 +191,7 @@ def run_later(
             reply.take(delay)
         function()
 
-    # Register on first use: `atexit` runs the newest handler first, and this one must run before members close.
+    # `_end_delays` must run before members close. Register it on first use, because `atexit` runs newer handlers first.
     _at_exit_once(_end_delays)
     spawn(run, end=(end := _EndOfDelay(reply, is_progressing)))
     return end

@@ -17,7 +17,7 @@ LockKind: TypeAlias = Literal["lock", "reader", "writer", "semaphore", "election
 # A client's core returns plain tuples, which are faster to create than named ones.
 #: The fields of an `Entry`.
 RawEntry: TypeAlias = tuple[bytes, bytes, int, int, int, int]
-#: Whether a key was set, its entry, and its previous entry.
+#: (is_put, entry, previous entry). `is_put` is false if the key was deleted.
 RawEvent: TypeAlias = tuple[bool, RawEntry, RawEntry | None]
 #: (term, leader id, members). Each member is (id, name, address, vote), as in `MemberInfo`.
 MemberList: TypeAlias = tuple[int, int | None, list[tuple[int, str, str, int | None]]]

@@ -99,7 +99,7 @@ def secret_in(name: str) -> bytes | str | SecretLines | None:
         return path or None
     value = os.fsencode(secret).strip()  # strip whitespace, as for a secret in a file
     secrets = [each.strip() for each in value.split(b"\nalso-accept:")]
-    # A mistyped line would become part of the secret, and lock everybody out.
+    # Reject a mistyped `also-accept:` line, because it would become part of the secret and lock everybody out.
     if any(re.search(rb"(?i)also.?accept", each) for each in secrets):
         raise ConfigError(f"in {name}, `also-accept: SECRET` must be a line of its own, below the secret")
     if min(map(len, secrets)) < SECRET_BYTES_MIN:

@@ -52,7 +52,7 @@ class JobState(NamedTuple):
 
     status: JobStatus
     revision: int
-    #: The item of a job that is waiting, running or failed.
+    #: The job's item in the work queue, if the job is waiting, running or failed.
     item: StoredItem | None = None
     #: The result of a job that is done, as JSON.
     result: bytes = b""

@@ -151,7 +151,7 @@ class Cluster:
     @property
     def leader(self) -> int | None:
         """The leader's number, or None while there is no leader."""
-        # A leader that is cut off may not know yet that it was replaced, so the latest term decides.
+        # An isolated leader may not know yet that it was replaced, so choose the leader with the highest term.
         terms = {
             status["term"]: number
             for number, status in enumerate(self._statuses())
@@ -291,8 +291,8 @@ class Cluster:
     # Internals
 
     def _wait_until_formed(self, timeout: float) -> None:
-        # When the first leader is elected, the other members may not know yet that they belong to the
-        # cluster. If the leader were killed then, no other member could be elected until it is back.
+        # Wait for all members, because some may not know yet that they belong to the cluster when the first leader
+        # is elected. If the leader were killed at that point, no new one could be elected until it came back.
         until = time.monotonic() + timeout
         self.wait_for_leader(timeout)
         while any(status is None or status["role"] == "waiting" for status in self._statuses()):

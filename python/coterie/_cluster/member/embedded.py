@@ -77,7 +77,7 @@ def open_embedded(
     shared = {each: options.get(each, DEFAULTS.get(each)) for each in (*DEFAULTS, "secret", "tls")}
     shared = anchored(completed("coterie:", **shared))
     host = Host(name, Path(directory_path("data_dir", data_dir)).absolute(), options | shared)
-    # `Origin` gets the base class, so that the client is pickled as an ordinary client without the member.
+    # Pass the base class to `Origin`, so that the client is pickled as an ordinary client, without the member.
     client = Origin(plain, _url(name, options), shared).new_client(kind)
     client._host = host  # noqa: SLF001 - the subclasses have no constructor of their own
     host.start()
@@ -86,8 +86,8 @@ def open_embedded(
     except BaseException:
         host.stop()
         raise
-    # A forked child starts its standby thread only at its first request, so that children that never use the client get
-    # no thread.
+    # In a forked child, start the standby thread only at the client's first request. A child that never uses
+    # the client then has no such thread.
     connection_of(client).on_open = host.stand_by
     return client
 

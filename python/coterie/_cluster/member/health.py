@@ -9,7 +9,7 @@ from coterie._cluster.member import reports
 from coterie._cluster.member.member import Member, runtime_of
 from coterie.exceptions import AuthError, CoterieError
 
-# Seconds to wait for each request of a check.
+# The timeout, in seconds, for each request that a health check sends.
 _TIMEOUT = 1.0
 
 
@@ -39,8 +39,8 @@ def why_not_ready(member: Member) -> str:
     """Return why a supervisor should not continue with the next member yet; an empty string if it may."""
     runtime = runtime_of(member)
     joining, status = runtime.joining, runtime.last_status()
-    # An empty member is reported as not ready only once it has found a cluster. This rule cannot block the
-    # cluster's first start, because no cluster exists until all members are running.
+    # If the member has not joined a cluster yet, report it as not ready only after it has found one. This cannot
+    # block a new cluster from starting, because the cluster does not exist until all members are running.
     if not status["members"] and (status["has_met_cluster"] or (joining and joining.has_met_cluster)):
         obstacle = f": {joining.obstacle}" if joining and joining.obstacle else ""
         reason = f"{member.name}: it is empty, and has not joined the cluster{obstacle}"
@@ -55,8 +55,8 @@ def why_not_ready(member: Member) -> str:
                 return f"{member.name}: {refusal}"
         if was_removed(member):
             return f"{member.name}: it was removed from the cluster"
-        # Without a leader, report ready. A supervisor may be waiting for that before it starts the other
-        # members, which the cluster needs to elect a leader.
+        # If there is no leader, report the member as ready. A supervisor may wait for this member to be ready
+        # before it starts the others, and the cluster needs them to elect a leader.
         if runtime.last_status()["leader"] is not None:
             return f"{member.name}: it is catching up with the leader"
     return f"{member.name}: it is joining" if joining and joining.obstacle and joining.has_majority else ""
@@ -68,8 +68,8 @@ def was_removed(member: Member) -> bool:
     with contextlib.suppress(CoterieError):
         status, report = runtime.status(), _report(member)
         others = {each["id"]: each["address"] for each in status["members"] if each["id"] != status["id"]}
-        # A removed member is not notified, so it must ask the cluster as a client would. Also check `connected`:
-        # a replaced member may receive heartbeats meant for its successor, but it cannot connect to the leader.
+        # A member is not told when it is removed, so it must ask the cluster as a client would. Heartbeats alone do
+        # not prove membership: a replaced member may get those of its successor, but cannot connect to the leader.
         has_leader = status["role"] == "leader" or any(
             each["id"] == status["leader"] and each["connected"] and each["silent_for"] < _TIMEOUT
             for each in report.get("peers", ())

@@ -28,9 +28,9 @@ _log = logging.getLogger("coterie.node")
 MARKER = "joining"
 # Seconds between two attempts to join.
 _RETRY_INTERVAL = 0.2
-# Seconds after which a single member that does not answer counts as stopped.
+# A member counts as stopped if it does not answer a direct request within this many seconds.
 _ANSWER_TIMEOUT = 2.0
-# Seconds between two checks of whether an empty member has found a peer that belongs to a cluster.
+# While a member has no cluster, it checks at this interval, in seconds, whether it has found a peer that has one.
 _POLL_INTERVAL = 0.05
 # Seconds that a member waits to be added by `members.add` before it adds itself. This applies only to a
 # member with a new name that was started with `peers` but without `join`.
@@ -55,7 +55,7 @@ def refuse_copy(data_dir: Path, listen: str, dialer: Dialer) -> None:
         [address] = [each["address"] for each in identity["members"] if each["id"] == own]
     except (OSError, ValueError, KeyError, TypeError):
         return  # the member has never run in a cluster
-    # Skip the check if the original uses the same address or directory. If it is running, startup fails anyway.
+    # Skip the check if the original member has the same address or directory. If it is running, we cannot start anyway.
     if listen in (address, f"{address.rpartition(':')[0]}:0") or _is_locked(data_dir):
         return
     try:
@@ -96,8 +96,8 @@ def must_join(known: Sequence[MemberInfo], url: str, data_dir: Path, dialer: Dia
         )
     if not known or (data_dir / MARKER).exists():
         return True
-    # A member that was first started without `join` has formed its own cluster. Refuse to join, because the
-    # other cluster would never get this member's writes.
+    # If this member was first started without `join`, it has formed its own cluster. Refuse to join another
+    # one, because that cluster would never get this member's writes.
     for address in member_addresses(url) if len(known) == 1 else ():
         others = _members_at(address, dialer)
         if others and all(each.id != known[0].id for each in others):
@@ -176,8 +176,8 @@ class Joining:
     def _run(self) -> None:
         try:
             if self._meets_cluster():
-                # Add the address of the peer through which this member found the cluster. The configured peers may
-                # all be empty, like this member, if the cluster now consists of members that joined later.
+                # Add the address of the peer through which this member found the cluster. If the cluster now
+                # consists only of members that joined later, none of the configured peers may belong to it.
                 if (met := self._member.status()["met_address"]) and met not in member_addresses(self._url):
                     self._url += f",{met}"
                 with self._connecting:
@@ -194,8 +194,8 @@ class Joining:
     def _meets_cluster(self) -> bool:
         """Wait until it is known whether the member must join a cluster, and return whether it must."""
         while not self._marker.exists():
-            # A founding member sets `has_met_cluster` just before it receives the log. Wait before calling
-            # `_was_added`, so that this member does not try to join the cluster that it has just formed.
+            # In a new cluster, `has_met_cluster` becomes true just before a member receives the log. Pause before
+            # calling `_was_added`, so that this member does not try to join the cluster that it has just formed.
             has_met_cluster = self._member.status()["has_met_cluster"]
             if self._stopping.wait(_POLL_INTERVAL) or self._member.has_ended() or self._was_added():
                 return False
@@ -236,7 +236,7 @@ class Joining:
         Do nothing and return False if another client has added the member, or may still add it.
         """
         member, members = self._member, client.members
-        # Use one client per address. A shared client might stay with a member that has joined no cluster yet.
+        # Use one client per address. A shared client might keep asking a member that has joined no cluster yet.
         answers = (_members_at(address, self._dialer) for address in member_addresses(self._url))
         self.has_met_cluster = self.has_met_cluster or any(answers)
         try:
@@ -246,7 +246,7 @@ class Joining:
         except CoterieError as error:
             self.has_majority = False
             if self.has_met_cluster and isinstance(error, UnavailableError):
-                # Replace the error. If it came from this empty member, it says nothing about the cluster.
+                # Replace the error, because it may describe this member, which has not joined, and not the cluster.
                 raise UnavailableError("no majority of the voters answers: start the missing ones") from error
             raise
         self.has_majority = True

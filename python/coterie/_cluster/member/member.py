@@ -250,7 +250,7 @@ class Member(Client):
             **{each: whole_number(each, value, 1) for each, value in numbers.items() if value is not None},
         }
         self._member = MemberCore(config)
-        # Also try the next secret, because the leader may have switched to it and accept no other.
+        # Fall back to `next_secret`, because the leader may already have switched to it and reject the old secret.
         fallback = [] if next_secret is None else [dialer._replace(secret=next_secret, tls=None)]
         self._runtime = runtime = MemberRuntime(self._member, grace, [dialer, *fallback])
         super().__init__(f"member:{name}", runtime.client, timeout)

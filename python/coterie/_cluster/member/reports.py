@@ -13,7 +13,7 @@ from coterie._cluster.client.values import MemberInfo, members_of
 from coterie._coterie import ClientCore
 from coterie.exceptions import AuthError, RequestError
 
-#: The prefix of the keys and of the lock of `coterie archive`.
+#: The prefix of the keys and the lock name that `coterie archive` uses.
 ARCHIVE = "coterie/archive/"
 
 
@@ -91,7 +91,7 @@ class MemberView(NamedTuple):
     committed: int
     applied: int
     members: list[MemberInfo]
-    #: None if the member's release has no reports.
+    #: None if the member runs a release that is too old to send reports.
     report: Report | None
 
 
@@ -142,7 +142,7 @@ def report(core: ClientCore, timeout: float, first_record: int = NO_RECORDS) -> 
         if NO_REPORT in str(error):
             return None
         raise
-    # The member read its clock during the request, so the offset is how far its time lies outside that interval.
+    # The member read its clock between `asked` and now. The offset is how far its time lies outside that interval.
     fields["ahead"] = fields["time"] - min(max(fields["time"], asked), time.time())
     return fields
 

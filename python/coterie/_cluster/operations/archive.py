@@ -49,19 +49,19 @@ from coterie.exceptions import (
 
 _log = logging.getLogger("coterie.archive")
 
-# The timeout for each step after SIGTERM or Ctrl-C, in seconds.
+# The timeout, in seconds, for each shutdown step after SIGTERM or Ctrl-C.
 _FINISH_TIMEOUT = 2.0
 # Seconds for which changes are collected before they are written.
 _BATCH_TIME = 0.5
 # Seconds between requests for the cluster's current revision. Each result is a `Reading`.
 _READING_INTERVAL = 0.25
-# The maximum number of readings to keep while the archive is not writable: seven hours' worth on a busy cluster.
+# The maximum number of `Reading`s to keep while the archive is not writable (seven hours on a busy cluster).
 _READINGS_MAX = 100_000
 # Seconds between two checkpoints of an idle archive. A checkpoint rewrites the file `identity`.
 _CHECKPOINT_INTERVAL = 30.0
-# Seconds after which an unresponsive location counts as unavailable. The second value applies after SIGTERM or Ctrl-C.
+# Seconds until unresponsive archive storage counts as unavailable. The second value applies after SIGTERM or Ctrl-C.
 _LOCATION_TIMEOUT, _LOCATION_TIMEOUT_FINISHING = 20.0, 10.0
-# The number of recent writes to compare with the cluster's history. The same number applies to deletions.
+# How many recently archived writes, and how many deletions, to compare with the cluster's history.
 _SAMPLES = 4
 # The maximum number of files that are read for these samples.
 _SAMPLED_FILES = 20
@@ -70,8 +70,8 @@ _SAMPLED_FILES = 20
 _PAUSE, _PAUSE_MAX = 1.0, 10.0
 #: Seconds for each request, and for each step of a full copy.
 TIMEOUT = 30.0
-# A marker file, written when the archiver refuses to continue because the cluster has lost writes. It keeps
-# the refusal in force after the cluster has compacted the history that shows the loss.
+# A marker file that the archiver writes when it refuses to continue because the cluster has lost writes. The
+# marker makes it keep refusing, even after compaction has removed the evidence of the loss.
 _DIVERGED = ".diverged"
 # Transient errors. `CompactedError` occurs if a compaction discards the revision that a full copy is reading.
 _OUTAGES = (CompactedError, LockLostError, OverloadedError, UnavailableError, UnknownOutcomeError)
@@ -153,7 +153,7 @@ class _RoleChanges:
         self._client = client
         #: The changes that have arrived, and are not archived yet.
         self.pending: list[Change] = []
-        # The revision up to which all changes have arrived, and whether roles existed at that revision.
+        # All role changes up to revision `_seen` have arrived. `_exist` is whether any roles existed at that revision.
         self._seen, self._exist = archived, False
         self._watch = client.watch(ROLES_KEY, start_revision=archived + 1)
         with contextlib.suppress(CompactedError):  # if changes were lost, the watches raise this error too
@@ -164,7 +164,7 @@ class _RoleChanges:
         try:
             events = self._watch.next_batch(timeout)
         except CompactedError:
-            # A compaction can overtake an idle watch even if the archive lacks nothing. Restart it after `_seen`.
+            # An idle watch can fall behind a compaction without missing any changes. Restart the watch after `_seen`.
             self._watch.close()
             self._watch = self._client.watch(ROLES_KEY, start_revision=self._seen + 1)
             events = self._watch.next_batch(max(timeout, _BATCH_TIME))
@@ -222,7 +222,7 @@ class _Samples:
 
     def add(self, changes: Iterable[Change], copied: int = 0) -> None:
         """Sample the latest of `changes`. If they come from a full copy, `copied` is its revision."""
-        # A transaction may change a key twice.
+        # A transaction may change a key twice, so keep only the key's last change in each revision.
         last = {(change.revision, change.key): change for change in changes}
         for samples, is_deletion in ((self._writes, False), (self._deletions, True)):
             new = (it for it in last.values() if (it.value is None) == is_deletion)
@@ -259,9 +259,9 @@ class Archiver:
         self._identity = Identity("", 0, 0)
         # The monotonic time of the last full copy. It is kept across outages, so that resuming makes no extra copy.
         self._copied = -math.inf
-        # The keys that still have to be stored, because the cluster was full.
+        # The keys that the archiver could not write to the cluster yet, because the cluster was full.
         self._unstored: dict[bytes, str] = {}
-        # Seconds to wait before the next attempt to use the location; 0 while the location works.
+        # Seconds to wait before retrying the archive's storage location; 0 while the location works.
         self._pause = 0.0
 
     def run(self) -> None:
@@ -275,7 +275,7 @@ class Archiver:
                     _log.warning("nothing is archived until the cluster answers again: %s", outage)
                     time.sleep(_PAUSE)
                 except StorageError as outage:
-                    # The lock is released by now, so the doctor and the metrics show that nothing is archived.
+                    # The lock has been released, so `coterie doctor` and the metrics show that archiving has stopped.
                     is_silent = isinstance(outage.__cause__, TimeoutError)
                     is_lasting = not is_silent and (self._location.is_local or _is_refusal(outage))
                     if is_lasting and not self._identity.revision:
@@ -293,7 +293,7 @@ class Archiver:
         with contextlib.ExitStack() as held:
             while True:
                 cluster = self._identify()
-                # The doctor also uses this lock to see whether an archiver runs.
+                # `coterie doctor` also checks this lock to see whether an archiver is running.
                 lock = self._client.lock(f"{ARCHIVE}{cluster}")
                 with contextlib.suppress(QuotaError):
                     if not lock.acquire(timeout=_PAUSE):
@@ -306,7 +306,7 @@ class Archiver:
                     is_held = True
                     break
                 if self._claim(held):
-                    # Another process may have begun the archive meanwhile.
+                    # Read the identity again, because another process may have created the archive meanwhile.
                     cluster, is_held = self._identify(), False
                     break
             self._resume(cluster)
@@ -438,7 +438,7 @@ class Archiver:
             raise
 
     def _has_turn(self, lock: Lock | None) -> bool:
-        # `lock` is None if the cluster was too full to store it. In that case, the turn lasts until there is room.
+        # If the cluster was too full to store a lock, `lock` is None. This process then archives until there is room.
         return self._client.status().alarm if lock is None else not lock.lost.is_set()
 
     def _announce(self) -> None:
@@ -469,14 +469,14 @@ class Archiver:
         with self._watches() as (watch, roles):
             while self._has_turn(lock):
                 events = watch.next_batch(_BATCH_TIME)
-                # Collect for a moment, so that a busy cluster does not get a file for each batch.
+                # Keep collecting events briefly, so that a busy cluster does not produce one file per batch.
                 end = time.monotonic() + _BATCH_TIME
                 while events and (left := end - time.monotonic()) > 0:
                     events += watch.next_batch(left)
                 is_due = time.monotonic() - checkpointed > _CHECKPOINT_INTERVAL
                 if events:
                     self._add(events, roles)
-                    # A client may have deleted all keys.
+                    # Restore the archive's own keys if they were deleted, as when a client deletes all keys.
                     if any(it.value is None and it.key in (IDENTITY_KEY, LOCATION_KEY) for it in events):
                         self._announce()
                 elif is_due and self._readings.take(TIMEOUT) == self._identity.revision:
@@ -499,7 +499,7 @@ class Archiver:
             "the changes after revision %d are lost for the archive, which continues with a new full copy: %s"
         )
         _log.error(text, after, cause)
-        # Store the gap before writing the checkpoint. If the process is killed in between, it finds the gap again.
+        # Store the gap before writing the checkpoint. If the process is killed in between, its next run finds the gap.
         self._store({GAP_KEY: f"after revision {after}, up to revision {revision}"})
         self._identity = self._identity._replace(gaps=(*self._identity.gaps, (after, revision)))
         self._checkpoint(revision)

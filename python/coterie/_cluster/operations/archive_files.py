@@ -40,7 +40,7 @@ from coterie.exceptions import ConfigError, CoterieError, StorageError
 
 #: The key that identifies the cluster of an archive.
 IDENTITY_KEY = b"coterie/archive"
-#: The keys that tell the doctor about the archive and about a gap in it.
+#: The keys from which `coterie doctor` learns the archive's location, and whether the archive has a gap.
 LOCATION_KEY, GAP_KEY = f"{ARCHIVE}place".encode(), f"{ARCHIVE}gap".encode()
 #: Keys that a restore leaves out, because the restored cluster is a new one and needs its own archive.
 OWN_KEYS = (IDENTITY_KEY, LOCATION_KEY, GAP_KEY)
@@ -103,7 +103,7 @@ class Identity(NamedTuple):
     # The revisions of the full copies, and the pairs of revisions between which nothing was archived.
     copies: tuple[int, ...] = ()
     gaps: tuple[tuple[int, int], ...] = ()
-    # The readings since the last file of changes; None if an earlier release wrote the file.
+    # The `Reading`s taken since the last changes file; None if an earlier release wrote `identity`.
     readings: tuple[Reading, ...] | None = None
     # The members' ids. They identify the cluster while it is too full to store `IDENTITY_KEY`.
     members: tuple[int, ...] = ()
@@ -125,7 +125,7 @@ class Location:
         self.address = re.sub(r"//[^/@]*@", "//", address)
         #: Seconds after which an unresponsive location counts as unavailable; None uses the storage library's timeout.
         self.timeout: float | None = None
-        # The most recent access, which keeps running even if its caller has stopped waiting.
+        # The latest storage operation. It keeps running even if its caller has stopped waiting.
         self._accessing: Future[Any] | None = None
         # The fsspec file system, or None for a local directory. It is `Any` because fsspec has no type hints.
         self._files: Any = None
@@ -216,7 +216,7 @@ class Location:
         return self._access(lambda: self._read(name), None if Piece.named(name) else 0)
 
     def _read(self, name: str) -> bytes | None:
-        # `exists` is not used, because some stores return False from it when they cannot be reached.
+        # Do not call `exists` first, because it returns False for some object stores when they are unreachable.
         with contextlib.suppress(FileNotFoundError):
             if self._files is None:
                 return Path(self._path, name).read_bytes()
@@ -239,7 +239,7 @@ class Location:
             self._files.pipe_file(f"{self._path}/{name}", content)
 
     def _make_directory(self) -> None:
-        # Check the bucket first. `makedirs` would create a mistyped one, without the access rules of the real bucket.
+        # Check that the bucket exists. After a typo, `makedirs` would create a new one without the right access rules.
         bucket = self._path.partition("/")[0]
         if bucket and not self._files.exists(bucket):
             raise ConfigError(

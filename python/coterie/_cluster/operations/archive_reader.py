@@ -56,7 +56,7 @@ def verify(address: str, *, accepts_gaps: bool = False) -> tuple[list[str], str]
     accepted = ""
     for after, revision in archive.holes():
         gap = f"after revision {after}, up to revision {revision}"
-        # A gap ends with a full copy, from which later states can be restored.
+        # The archiver makes a full copy at the end of each gap, so states after the gap can be restored.
         is_known = any(first <= after and revision == last for first, last in archive.identity.gaps)
         if is_known and accepts_gaps and any(copy.revision == revision for copy in copies):
             accepted += f", but not {gap}"
@@ -88,7 +88,7 @@ class Archive:
     def holes(self) -> Iterator[tuple[int, int]]:
         """Yield the pairs of revisions between which changes are missing, from the first full copy to the end."""
         reached = self.copies[0].revision
-        # The changes must reach each revision in `ends`. Add an empty span at each, to detect a hole just before it.
+        # The archive must cover each revision in `ends`. An empty span at each one reveals a hole just before it.
         ends = [self.identity.revision, *(last for _, last in self.identity.gaps)]
         spans = [(piece.after, piece.revision) for piece in self.changes] + [(end, end) for end in ends]
         for after, revision in sorted(spans):
@@ -157,7 +157,7 @@ class Archive:
                 f"nothing was archived at {_date(moment)}: the archive begins with {next(first, 'no full copy')}"
             )
         readings = self._readings_around(moment)
-        # A file's time is only an upper bound for the times of its changes.
+        # A file's timestamp only shows that its changes happened at or before that time.
         bounds = [(piece.revision, piece.time) for piece in self.pieces]
         bounds += [(it.revision, it.answered) for it in readings if it.revision <= self.end]
         revision, since = max(bound for bound in bounds if bound[1] <= moment)
@@ -210,7 +210,7 @@ class Archive:
             if piece.time - before.time > _PRECISION or piece.time - following[0].time > _CATCH_UP_MAX:
                 break
             values = [it.value for it in self.location.read_changes(piece)[0] if it.key == LOCATION_KEY]
-            # A write after a deletion does not imply a restart: a running archiver also rewrites a deleted key.
+            # A running archiver rewrites `LOCATION_KEY` if it is deleted, so such a write does not imply a restart.
             if any(values) and not is_deleted:
                 return piece.revision, piece.time
             is_deleted = values[-1] is None if values else is_deleted

@@ -38,7 +38,7 @@ class _File:
 
     path: str
     head: _Head = _BEGINNING
-    # The line number, in the whole trail, after which this file begins; 0 if it is the first file.
+    # The number of audit trail lines that come before this file; 0 for the first file.
     begins_after: int = 0
 
 

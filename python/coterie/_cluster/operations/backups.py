@@ -37,7 +37,7 @@ def _check_cluster(url: str, serving: set[int], dialer: Dialer) -> None:
     may have taken over the peers' addresses.
     """
     addresses, has_other_cluster = member_addresses(url), False
-    # A lone member may have lost its directory and formed an empty cluster. Try each address for the real cluster.
+    # A one-member cluster may be a member that lost its directory and started over. Look for the real cluster.
     for address in addresses if len(serving) == 1 < len(addresses) else ():
         try:
             members = _member_ids(f"coterie://{address}", dialer)
@@ -127,7 +127,7 @@ def record_restore(source: str, member: str, revision: int, *, is_archive: bool)
     location = Location(source if is_archive else str(file.parent))
     name = ".restores" if is_archive else f".{file.name}.restores"
     earlier: list[int] = []
-    # Ignore errors, because backups may be read-only. If earlier restores are unknown, the warning is generic.
+    # Ignore errors, because backups may be read-only. Without a record of restores, the caller gives a generic warning.
     with contextlib.suppress(StorageError, ConfigError, ValueError, TypeError):
         recorded = [(str(other), int(start)) for other, start in json.loads(location.read(name) or "[]")]
         # A record of another member with the same start revision belongs to this restore, not to an earlier one.

@@ -41,7 +41,7 @@ def issue(directory: Path, name: str, hosts: Sequence[str] = LOOPBACK) -> tuple[
 
 def _authority_in(directory: Path) -> tuple[Path, Path]:
     certificate, key = directory / f"{_AUTHORITY}.pem", directory / f"{_AUTHORITY}-key.pem"
-    # A new authority would silently make all certificates of the old one useless.
+    # Do not create a new authority if one file is missing. That would silently invalidate all existing certificates.
     if certificate.exists() != key.exists():
         there, missing = (certificate, key) if certificate.exists() else (key, certificate)
         raise ConfigError(

@@ -22,7 +22,7 @@ def chain_at(address: str, tls: list[str], timeout: float) -> list[Certificate]:
     """Return the certificate chain that a member sends. The caller has already verified the member."""
     (host, _, port), (certificate, key, _) = address.rpartition(":"), tls
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    # Only the dates are read, and nothing is sent over this connection.
+    # Skip verification, because we only read the certificates' dates and send nothing over this connection.
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     try:
         context.load_cert_chain(certificate, key)
@@ -55,5 +55,5 @@ def path_of(chain: list[Certificate], authorities: list[Certificate]) -> list[Ce
 
 
 def _parse(text: bytes) -> list[Certificate]:
-    # A damaged certificate is left out: the connection's error reports the damage.
+    # Damaged certificates are skipped, because the connection error already reports them.
     return [Certificate(*fields) for fields in read_certificates(text)]

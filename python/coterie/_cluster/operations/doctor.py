@@ -26,7 +26,7 @@ _NEARLY = 0.8
 _SLOW_SYNC, _HANGING_SYNC = 0.2, 2.0
 # Seconds by which a clock may differ from the others.
 _SKEW = 1.0
-# The first format in which the quota can change: `LOGGED_QUOTA_FROM` in `src/core/store`.
+# The first store format in which the quota can change. See `LOGGED_QUOTA_FROM` in `src/core/state.rs`.
 _LOGGED_QUOTA_FROM = 5
 # The settings that must be equal on all members, and the risk if they differ.
 _SHARED_SETTINGS: dict[Literal["quota", "read_lease"], str] = {
@@ -39,7 +39,7 @@ _RENEW = "coterie certs DIRECTORY NAME=HOST  # or your own authority; then repla
 class Finding(NamedTuple):
     """A problem of a cluster."""
 
-    #: The kind of fault, for programs.
+    #: The kind of fault, as a machine-readable name.
     fault: str
     #: The name or the address of the member that has the fault; None for a fault of the whole cluster.
     member: str | None
@@ -125,7 +125,7 @@ def _silent_members(facts: Facts) -> Iterator[Finding]:
         follows = f". Writes need {len(voters) // 2 + 1} of {len(voters)} voters, and {up} of them answered"
     for member in facts.members:
         silence = facts.silence_of(member)
-        # Other rules cover a member that has moved, refuses this client, is still the leader, or is empty.
+        # Other rules report a member that has moved, refuses this client, is still the leader, or has lost its data.
         has_other_rule = member.id in answering or member == facts.majority_leader or facts.is_wiped(member)
         if silence is None or silence.fault in REFUSALS or has_other_rule:
             continue
@@ -142,7 +142,7 @@ def _silent_members(facts: Facts) -> Iterator[Finding]:
             why = f"its disk is full. {local.free >> 20:,} MiB are free for {local.path}, and it needs {local.needed >> 20:,} MiB"
         text = f"{member.name} ({member.address}) does not answer: {why}{follows}"
         yield Finding(fault, member.name, text, command)
-        # The lost majority is mentioned once, with the first member.
+        # Mention the loss of the majority only in the first finding.
         follows = ""
 
 
@@ -192,7 +192,7 @@ def _refusals(facts: Facts) -> Iterator[Finding]:
         for peer in report["peers"]
         if peer["id"] in names and re.search("certificate|it refuses|this end refused", peer["trouble"] or "")
     }
-    # Blame the member that occurs in the most pairs.
+    # Blame the member that is involved in the most refused connections.
     for name, _ in Counter(name for pair in pairs for name in pair).most_common(1):
         (one, other), trouble = next(each for each in pairs.items() if name in each[0])
         text = f"{name} and other members do not accept each other. When {one} connects to {other}, {trouble}"
@@ -235,7 +235,7 @@ def _unformed(facts: Facts) -> Iterator[Finding]:
         return
     for address, answer in facts.answers.items():
         is_restored = answer.id & 1 == 0
-        # Skip an empty member that can join an existing cluster by itself. A restored member cannot.
+        # Skip a member that has no cluster yet but can join the existing one by itself. Restored members cannot.
         if not answer.members and (is_restored or not facts.members):
             names = " and ".join((answer.report or {}).get("awaited", ()))
             awaited = names or "the other members in its --peers"
@@ -376,7 +376,7 @@ def _disk(facts: Facts) -> Iterator[Finding]:
 def _slow_disk(facts: Facts) -> Iterator[Finding]:
     for report in facts.reports:
         name, running, last = report["name"], report["syncing_for"] or 0, report["sync_seconds"] or 0
-        # On a disk that is always slow, a long sync is no sign that it hangs.
+        # Compare with the last sync too, because a long sync is normal on a disk that is always slow.
         if running > max(_HANGING_SYNC, 2 * last):
             fault, symptom = "hanging disk", f"has not finished a sync for {running:.1f} s"
         elif last > _SLOW_SYNC:

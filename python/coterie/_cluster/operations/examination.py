@@ -36,13 +36,13 @@ from coterie._cluster.member.reports import (
 from coterie._cluster.operations.chains import Certificate, certificates_in, chain_at
 from coterie.exceptions import AuthError, CoterieError
 
-#: The default number of seconds for which members may run different releases.
+#: By default, members may run different releases for this many seconds before `coterie doctor` reports it.
 UPGRADE_TIME = 3600.0
 # The number of members that are asked at the same time.
 _THREADS = 16
 # Seconds to wait for an election before reporting that the cluster has no leader.
 _ELECTION = 1.5
-# The timeout, in seconds, for a plain connection to a member that does not answer.
+# The timeout, in seconds, for a plain TCP connection that probes an unresponsive member.
 _CONNECT = 0.5
 #: The address that Debian and Ubuntu give to a machine's own name in /etc/hosts.
 DEBIAN_LOOPBACK = "127.0.1.1"
@@ -100,7 +100,7 @@ class Facts:
     archive: ArchiveState | None = None
     # The sender and receiver ids of each link that was broken at every check.
     broken: set[tuple[int, int]] = field(default_factory=set)
-    # How long members may use different formats before the doctor reports it, in seconds.
+    # How many seconds members may use different format versions before `coterie doctor` reports it.
     upgrade_time: float = UPGRADE_TIME
     # The addresses of members whose names this machine resolves to `DEBIAN_LOOPBACK`.
     loopback_names: set[str] = field(default_factory=set)
@@ -208,7 +208,7 @@ def gather(url: str, dialer: Dialer, data_dirs: Iterable[str] = ()) -> Facts:
     facts = Facts()
     until = time.monotonic() + max(dialer.timeout, _ELECTION)
     _ask_all(facts, member_addresses(url), dialer)
-    # Compare the followers with this fixed index, because under load they always trail the current commit index.
+    # Measure the followers' lag against this fixed index. Under load, they always trail the current commit index.
     facts.committed = max((answer.committed for answer in facts.member_answers), default=0)
     is_late, is_first = False, True
     while facts.has_majority:
@@ -217,12 +217,12 @@ def gather(url: str, dialer: Dialer, data_dirs: Iterable[str] = ()) -> Facts:
             _read_store(facts, facts.leader.address, dialer)
         if is_late or (facts.store is not None and not facts.late and not facts.broken):
             break
-        # Ask again, because the first answers may predate an election that took place during the wait for a silent
-        # member.
+        # Ask again, because an election may have taken place while we waited for an unresponsive member. The
+        # first answers would then be out of date.
         is_late, is_first = time.monotonic() > until, False
         time.sleep(0.1)
         _ask_all(facts, list(facts.replies), dialer)
-    # Check only members that have no leader: a loopback name does no harm if all members are on one machine.
+    # Check only members without a leader. A name that resolves to loopback is harmless if all members share a machine.
     facts.loopback_names = {
         address for address, it in facts.replies.items() if it.leader is None and _is_loopback_name(address)
     }

@@ -80,14 +80,14 @@ class _Reader:
         if reply["records"] is None:
             raise AuthError("only administrators may read the logs, because they name keys and users")
         self.name, start = reply["name"], (reply["id"], reply["start"])
-        # If the member has restarted, `_next` is stale and made us skip the start of its new log. Read again from 0.
+        # If the member has restarted, the stale `_next` made us skip the start of its new log. Read again from 0.
         if start != self._start and self._next:
             self._start, self._next = start, 0
             return self.read(timeout)
         records = reply["records"]
         new = [Record(at - reply["ahead"], self.name, level, text) for _, at, level, text in records]
         if records:
-            # Records are numbered without gaps. Records that were discarded before the first read need no warning.
+            # Record numbers are consecutive, so a gap means lost records. Do not warn about that on the first read.
             lost = records[-1][0] + 1 - self._next - len(records)
             if lost and self._next:
                 self._warn(f"{self.name} has discarded {lost:,} records before they could be read")

@@ -60,7 +60,7 @@ class Arrivals(View):
     def group(self, participant: str) -> list[str]:
         """Return the group that a participant completes, or an empty list if it completes no group."""
         group = sorted(self.waiting, key=self.waiting.__getitem__)[: self.parties]
-        # Only the last participant opens the barrier, so that the others send no transactions that would fail.
+        # Only the last participant to arrive opens the barrier. If the others tried, their transactions would fail.
         return group if len(group) == self.parties and group[-1] == participant else []
 
     def install(self, entries: Entries) -> None:

@@ -61,7 +61,7 @@ class EtcdKeys(EtcdServer, Keys):
         except AuthError:
             if question[:-1] != PRESENT:
                 raise
-            # An empty transaction gives the revision (perhaps slightly stale) even to a user with limited access.
+            # A user with limited access can still get the revision from an empty transaction. It may be slightly stale.
             response = self.request("kv/txn", {}, timeout)
         entries = [decode_entry(entry) for entry in response.get("kvs", [])]
         count, revision = int(response.get("count", 0)), int(response["header"]["revision"])

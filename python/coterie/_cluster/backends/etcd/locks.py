@@ -32,7 +32,7 @@ class _Lease:
     def __init__(self, id: int, wanted: int, ttl: float, until: float) -> None:
         # `wanted` is the requested time to live, `ttl` the granted one, and `until` the time of expiry.
         self.id, self.wanted, self.ttl, self.until = id, wanted, ttl, until
-        # Whether a request with this lease was retried, so that a delayed duplicate could still create a key.
+        # Whether a request with this lease was retried. If so, a delayed duplicate could still create a key.
         self.is_doubtful = False
 
 
@@ -165,7 +165,7 @@ class EtcdCore(EtcdKeys, Queues):
         try:
             response = self.request("kv/txn", question, timeout)
         finally:
-            # `troubles` also counts other threads' unanswered requests, but a false alarm only prevents lease reuse.
+            # Other threads' unanswered requests also increase `troubles`. At worst, we then fail to reuse the lease.
             lease.is_doubtful = lease.is_doubtful or troubles != self.troubles
         waiters = _waiters(queue, response["responses"][-1]["response_range"])
         token = next(entry.create_revision for entry in waiters if entry.key == key)
@@ -177,7 +177,7 @@ class EtcdCore(EtcdKeys, Queues):
         # Watch from the revision after the one that was read, so that a deletion since that read is not missed.
         watch = self.watch(waiter.key, False, waiter.mod_revision + 1, False)
         until = min(until, now() + _POLL_INTERVAL)
-        # After an error, reread the queue: the waiter's deletion may be in history that was compacted or lost.
+        # After an error, return so that the queue is reread. The deletion event may have been compacted or lost.
         with contextlib.closing(watch), contextlib.suppress(CompactedError, StoppedError):
             while not (should_stop(until, stop) or self.is_closed()):
                 # Only a deletion ends the wait. A put just means that the key's owner has set it again.

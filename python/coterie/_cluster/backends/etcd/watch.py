@@ -18,7 +18,7 @@ from coterie._cluster.backends.server import PAUSE, NoAnswer
 from coterie._cluster.client.values import RawEntry, RawEvent
 from coterie.exceptions import CompactedError
 
-# After `_QUIET` seconds without data, a watch requests a progress report, which is due within `_SILENT` seconds.
+# After `_QUIET` idle seconds, a watch requests a progress report. The report must arrive within `_SILENT` seconds.
 _QUIET, _SILENT = 0.5, 3.0
 # The minimum timeout for opening a connection, in seconds, even if the caller has less time left.
 _CONNECT_TIMEOUT_MIN = 0.5
@@ -204,7 +204,7 @@ class EtcdWatch(BackendWatch):
         if self.next_revision is None:
             self.next_revision = revision + 1
         elif response.get("created") and revision + 1 < self.next_revision:
-            # Either the cluster has lost data, or only this member is behind the others.
+            # The member's revision is older than expected. Either the cluster has lost data, or just this member lags.
             present = self._server.request("kv/range", {"key": "AA=="}, self._server.timeout)
             self._server.check_age(int(present["header"]["revision"]), self.next_revision - 1)
         received = map(_event, response.get("events", []))
@@ -214,9 +214,9 @@ class EtcdWatch(BackendWatch):
         if events:
             self.next_revision = max(self.next_revision, _revision(events[-1]) + 1)
         elif response.get("watch_id") == "-1" and self._stream is not None:
-            # A progress report means that no event was missed up to this revision, even if the revision is compacted
-            # soon. Members before 3.4.25 and 3.5.8 may send the report before the last events, so it is trusted only
-            # once a second report has arrived.
+            # A progress report confirms that the watch has missed no event up to this revision, even if etcd
+            # compacts the revision soon after. But etcd before 3.4.25 and 3.5.8 may send a report ahead of
+            # the last events, so trust a report only after the next one has arrived.
             if revision > self._reached:
                 self._stream.send({"progress_request": {}})
             self.next_revision, self._reached = max(self.next_revision, self._reached + 1), revision

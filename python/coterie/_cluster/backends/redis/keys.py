@@ -33,8 +33,8 @@ _WRITTEN = b"coterie:written"
 #: The key prefixes for locks, for elections, and for the lists that waiting clients block on.
 LOCK, ELECTION, FREED = b"coterie:lock:", b"coterie:election:", b"coterie:freed:"
 
-# Deletes a key that never exists. This does nothing on a primary, but fails on a replica, which refuses every
-# deletion. It keeps clients from reading stale values from a former primary.
+# Lua code that fails on a replica, so that clients cannot read stale values from a former primary. It deletes
+# a key that never exists, which does nothing on a primary. A replica refuses every deletion.
 _ONLY_PRIMARY = "redis.call('DEL', 'coterie:none')"
 # `read` presents a lock's key as an ordinary record, so that transactions can require that the lock is held.
 _READ = """
@@ -52,8 +52,8 @@ end
 
 _ENTRY = _ONLY_PRIMARY + _READ + "return read(KEYS[1], KEYS[2])"
 
-# A record is "created modified version value". `order` compares bytes, because Lua compares strings by the
-# server's locale.
+# A record has the format "created modified version value". The script's `order` function compares bytes,
+# because Lua's own string comparison depends on the server's locale.
 _COMMIT = (
     _READ
     + """
@@ -262,7 +262,7 @@ class RedisKeys(RedisServer, RecordKeys):
         arguments: list[object] = [len(conditions), *(part for each in conditions for part in each)]
         for steps in (success, failure):
             arguments += [len(steps), *_steps(steps)]
-        # After a lost answer, the script looks for this id among the changes since revision `seen`.
+        # If the response is lost, the retried script looks for this id among the changes since revision `seen`.
         id, seen = secrets.token_bytes(12), self._revision
 
         # Searching the history is slow, so `since` is passed only on a retry.
@@ -309,8 +309,8 @@ class RedisKeys(RedisServer, RecordKeys):
         question = ("XREAD", "COUNT", 100, "BLOCK", max(1, round(1000 * block)), "STREAMS", _CHANGES)
         answer = self.wait_for(block, *question, f"{revision}-0")
         if not answer:
-            # Check for data loss: a server that has lost data continues from a lower revision, and the watch would
-            # silently miss those changes.
+            # Check for data loss. A server that has lost data goes back to a lower revision, so the watch
+            # would silently miss the server's next changes.
             with contextlib.suppress(NoAnswer):
                 self.check_age(int(self._execute(self.timeout, "GET", _REVISION) or 1), revision)
             return []

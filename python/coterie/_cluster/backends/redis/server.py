@@ -101,7 +101,7 @@ class RedisServer(Server):
                 f"{self._shown} belongs to a Redis Cluster, where the keys of one transaction may be on several servers; use a server that is not in cluster mode"
             )
         if about.get(b"role") == b"slave":
-            # Treat a replica as an outage, because after a failover this address may soon point to the primary.
+            # Treat connecting to a replica as an outage: after a failover, this address may soon point to the primary.
             raise self._errors.ReadOnlyError("it is a replica at present")
         policy = about.get(b"maxmemory_policy", b"").decode()
         if not policy:
@@ -174,8 +174,8 @@ class RedisServer(Server):
         """Return Coterie's exception for a redis-py error, and keep or drop the connection on which it occurred."""
         errors, message = self._errors, str(error)
         is_elsewhere = isinstance(error, errors.ReadOnlyError) or _NOT_PRIMARY.search(message)
-        # A refusal leaves the connection usable. But if its server is no longer the primary, a new
-        # connection may reach the right one.
+        # The connection is still usable after the server refuses a command. But drop it if the server is no
+        # longer the primary, because a new connection may reach the new primary.
         if isinstance(error, errors.ResponseError) and connection and not is_elsewhere:
             self._idle.append(connection)
         else:

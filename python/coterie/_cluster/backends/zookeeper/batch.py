@@ -21,7 +21,7 @@ from coterie.exceptions import RequestError, UnknownOutcomeError
 
 #: The bytes that each key adds to a request, in addition to its name and value.
 BYTES_PER_KEY = 100
-# The maximum size of a request, in bytes. Servers accept messages of about this size.
+# The maximum size of a request, in bytes. This is roughly the largest message that ZooKeeper accepts.
 _BYTES_MAX = 1_000_000
 # Extra seconds that a caller waits after its deadline, to learn why a commit has failed.
 _ERROR_GRACE = 0.2
@@ -61,7 +61,7 @@ class Commits(Background):
 
     def __init__(self, commit: Callable[[list[Transaction]], None]) -> None:
         super().__init__()
-        # This function tries to commit transactions, and sets the result of each one that it commits.
+        # A callback that tries to commit transactions. It sets the result of each one that it commits.
         self._commit = commit
 
     def _begin(self) -> None:
@@ -85,8 +85,8 @@ class Commits(Background):
 
     def claim(self, transaction: Transaction) -> bool:
         """Mark a transaction as sent, and return True; return False if nobody waits for it any more."""
-        # A caller gives up under this same lock. So a caller that finds its transaction unsent knows that the
-        # transaction will never be sent.
+        # `submit` sets `is_given_up` under this same lock. So if a transaction is unsent when its caller
+        # gives up, it will never be sent.
         with self._lock:
             transaction.is_sent = not transaction.is_given_up
         return transaction.is_sent
@@ -130,7 +130,7 @@ class Batch:
         keys = [key for key in draft.after if key not in self._locks]  # watches do not report locks
         changes = [(key, draft.after[key], self._new.get(key, b"")) for key in keys]
         history = packed(changes)
-        # Keys are quoted in paths, where one byte may take three characters.
+        # Keys are escaped in ZooKeeper paths, so one byte may take three characters.
         size = len(history) + sum(3 * len(key) + len(after) + BYTES_PER_KEY for key, after, _ in changes)
         # A transaction that is too large on its own fails. A transaction that merely does not fit into this batch waits
         # for the next batch.
@@ -154,7 +154,7 @@ class Batch:
 
     def locks(self) -> Iterator[tuple[bytes, bool]]:
         """Return the locks that must be held until the commit, and whether the commit frees each of them."""
-        # Locks change without creating a revision, so checking the revision node's version would miss their changes.
+        # Locks need their own check, because acquiring or releasing one does not update the revision node.
         return ((key, not self._new[key]) for key in self._locks if self._old[key])
 
 

@@ -45,7 +45,7 @@ HISTORY = 1_000
 _READ_BATCH = 100
 # The longest random wait, in seconds, before retrying a read that overlapped with a change.
 _PAUSE = 0.01
-# For this many seconds after a conflict, a client waits for its turn before each commit.
+# For this many seconds after a conflict, a client queues up with other writers before each commit.
 _CONTENTION_TIME = 5.0
 # Seconds after which a watch polls for changes, even if no notification has arrived.
 _POLL_INTERVAL = 1.0
@@ -99,8 +99,8 @@ class ZookeeperKeys(ZookeeperServer, RecordKeys):
         self._revision = f"{self.root}/revision"
         self.notifications = _Notifications()
         self._commits = Commits(self._commit_waiting)
-        # Until this time, the client waits for its turn before each change, because other clients are changing the
-        # store too.
+        # Until this time, the client queues up with other writers before each commit, because it has recently
+        # conflicted with one of them.
         self._contended_until = 0.0
 
     def is_lock(self, key: bytes) -> bool:
@@ -159,7 +159,7 @@ class ZookeeperKeys(ZookeeperServer, RecordKeys):
         conditions = [condition(*compare) for compare in compares]
         transaction = Transaction(conditions, success, failure, now() + timeout)
         if self._commits.submit(transaction):
-            # If conflicts caused the timeout, skip the stored `UnavailableError` and raise the more specific one below.
+            # If conflicts caused the timeout, ignore the generic `UnavailableError`. A clearer error is raised below.
             if not (transaction.conflicted and isinstance(transaction.answer.exception(), UnavailableError)):
                 return transaction.answer.result()
         elif transaction.is_sent:
@@ -183,7 +183,7 @@ class ZookeeperKeys(ZookeeperServer, RecordKeys):
     def _commit_waiting(self, waiting: Sequence[Transaction]) -> None:
         """Try to commit transactions, and answer those that were committed."""
         until = max(each.until for each in waiting)
-        # Spend at most 75% of the remaining time waiting for a turn, because the client ahead may have died.
+        # Queue behind other writers for at most 75% of the remaining time, because the one ahead may have died.
         is_contended = now() < self._contended_until
         with self._turn((until - now()) * 0.75) if is_contended else contextlib.nullcontext() as turn:
             self._commit_batch(waiting, until, turn)
@@ -231,7 +231,7 @@ class ZookeeperKeys(ZookeeperServer, RecordKeys):
         resend, timeout = functools.partial(commit, is_resent=True), max(0.0, until - now())
         is_resent, done = self.ask(commit, timeout, changes=True, size=batch.size, resend=resend)
         if turn is not None and isinstance(done[1], self.errors.NoNodeError):
-            # The lock for taking turns was lost when its session expired. That is not a conflict: retry without it.
+            # The writers' lock (`turn`) expired with its session. That is not a conflict, so retry without the lock.
             return self._try_commit(present, batch, until, None)
         if any(isinstance(result, Exception) for result in done):
             # A resent request may conflict with its own first attempt, if that succeeded but the response was lost.
@@ -346,7 +346,7 @@ class ZookeeperKeys(ZookeeperServer, RecordKeys):
 
     def changes_after(self, revision: int, seconds: float) -> list[tuple[int, bytes]]:
         try:
-            # The same request reads the revision and sets a watch, so that no change is missed.
+            # Read the revision and set a watch in a single request, so that no change is missed.
             count, notify = self.notifications.count, self.notifications.notify
             latest, _ = self.request(lambda client: client.get_async(self._revision, notify), self.timeout)
             last = int(latest)

@@ -47,8 +47,8 @@ class _Waiter(RenewedHold):
     def renew(self, timeout: float) -> None:
         asked = 0.0
 
-        # Use a transaction, because it needs a majority. A read could be answered by a server that is cut off
-        # from the others.
+        # Check with a transaction, because a transaction needs a majority of the servers. A plain read could
+        # be answered by a server that is cut off from the others.
         def check(client: KazooClient) -> Any:
             nonlocal asked
             asked = now()
@@ -125,7 +125,7 @@ class _Ticket(Ticket):
                 stat = core.request(lambda client: client.exists_async(path), until - now(), session)  # noqa: B023 - called at once
                 if stat is not None and stat.ephemeralOwner == (session.client.client_id or [None])[0]:
                     return path, stat
-                # Delete the node. It belongs to an earlier session, so it would disappear when that session ends.
+                # The node belongs to an earlier session and would vanish with it, so delete it instead of using it.
                 core.free(path, session, until - now())
         return None
 

@@ -22,14 +22,14 @@ if TYPE_CHECKING:
 
     from coterie._cluster.backends.zookeeper.session import Session
 
-    #: Sends requests through a client.
+    #: A function that sends requests through a kazoo client.
     _Call = Callable[[KazooClient], "Pending"]
 
 _FORM = "zookeeper://user:password@a:2181,b:2181/directory"
 #: The time to live of the session that is used for everything but locks, in seconds.
 SESSION_TTL = 10.0
-# Session TTLs are rounded up to steps that grow by this factor, so that locks with similar TTLs share a
-# session. Sharing matters because each session costs a connection and some threads.
+# Session TTLs are rounded up to a fixed series of values, each this many times the previous one. Locks with
+# similar TTLs can then share a session, which matters because each session costs a connection and some threads.
 _STEP = 1.1
 
 
@@ -98,7 +98,7 @@ class ZookeeperServer(Server):
 
     def session(self, ttl: float = SESSION_TTL) -> Session:
         """Return a session that expires `ttl` seconds after its process dies, or a little later."""
-        # Round the TTL up in steps of `_STEP`. The 0.001 keeps a TTL that is already on a step unchanged.
+        # Round up to `SESSION_TTL` times a power of `_STEP`. Subtracting 0.001 leaves such a value unchanged.
         ttl = SESSION_TTL * _STEP ** ceil(log(ttl / SESSION_TTL, _STEP) - 0.001)
         with self._opening:
             self._check_open()

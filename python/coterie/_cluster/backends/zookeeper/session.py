@@ -18,9 +18,9 @@ from coterie._cluster.backends.tls import is_refusal
 
 # The timeout for ending a session, in seconds.
 _END_TIMEOUT = 2.0
-# The client relies on only this fraction of a session's timeout. Servers report active sessions to their
-# leader twice per `tickTime`, and a timeout is at least two `tickTime`s. So the leader may learn of a request
-# up to a quarter of the timeout late.
+# The client relies on only this fraction of a session's timeout, because ZooKeeper's leader may learn of a
+# request up to a quarter of the timeout late. That is because servers report active sessions to the leader
+# twice per `tickTime`, and a timeout is at least twice `tickTime`.
 _RELIABLE_SHARE = 0.74
 # The longest session timeout that the protocol can express, in seconds. Servers enforce a much lower limit.
 _TTL_MAX = 2_000_000.0
@@ -82,7 +82,7 @@ class Session(logging.LoggerAdapter[logging.Logger]):
         self.heard_at = 0.0
         self._connecting_took = 0.0
         self._connected_at = now()
-        # With this limit for each attempt, trying all servers takes half of the time to live.
+        # Limit each connection attempt, so that trying all servers takes at most half of the session's TTL.
         self._handler = _Handler(ttl / (2 * servers), self._forget_history, self._note_data)
         self.client = KazooClient(
             timeout=min(ttl / _RELIABLE_SHARE, _TTL_MAX), logger=self, handler=self._handler, **settings
@@ -93,7 +93,7 @@ class Session(logging.LoggerAdapter[logging.Logger]):
     def log(self, level: int, msg: object, *args: object, **named: Any) -> None:
         """Extract the facts that kazoo reports only to its logger, and log the message."""
         if str(msg).startswith("Session created") and isinstance(args[2], int):
-            # The granted time is in milliseconds.
+            # Kazoo logs the granted session timeout in milliseconds.
             self.ttl = _RELIABLE_SHARE * args[2] / 1000
         elif str(msg).startswith("Connection dropped") and is_refusal(str(args)):
             self.refused = str(args[0])

@@ -19,7 +19,7 @@ from coterie.exceptions import AuthError, CoterieError
 
 # In seconds: the minimum and maximum time to cache a result, and the time span of the charts.
 _REUSE, _REUSE_MAX, _HISTORY = 1.0, 30.0, 600
-# A table is cached for `_REST` times as long as it took to read. Reads can be slow: members count keys one by one.
+# Cache a table for `_REST` times the duration of its query. Queries can be slow: members count keys one by one.
 _REST = 20
 
 
@@ -33,7 +33,7 @@ class Overview:
     def __init__(self, url: str, dialer: Dialer) -> None:
         self._given, self._dialer = member_addresses(url), dialer
         self._lock = threading.Lock()
-        # The latest facts that included a member list. The page keeps showing that list while all members are down.
+        # The latest `Facts` that had a member list. The page keeps showing that list while all members are down.
         self._known = Facts()
         self._history: deque[Row] = deque(maxlen=_HISTORY)
         # The totals of each member since it started: reads, writes, and the seconds spent on writes.
@@ -84,8 +84,8 @@ class Overview:
             point["writes"] = writes / (now - self._examined)
             point["latency"] = spent / writes if writes else None
         self._history.append(point)
-        # Count the dashboard's own reads, to subtract them from the next point. `gather` made them after it
-        # fetched the reports: it read the store's status and the archive's state.
+        # Count the dashboard's own reads, to subtract them from the chart's next point. `gather` read the store's
+        # status and the archive's state after it fetched the reports, so the totals do not include those reads yet.
         self._own_reads = 2 * bool(facts.store) + bool(facts.archive)
         self._totals, self._examined = totals, now
 
