@@ -577,7 +577,7 @@ class Array(base.BaseArray):
 
     def transpose(self, *axes: Any) -> Array:
         """Permute the axes; without arguments, reverse them."""
-        # Check `np.ndim` as well, because NumPy arrays of any shape have `__index__`.
+        # An axis argument has `__index__`, but so does a NumPy array of any shape, so check `np.ndim` too.
         is_packed = len(axes) == 1 and (np.ndim(axes[0]) or not isinstance(axes[0], SupportsIndex))
         order = axes[0] if is_packed else axes
         return shapes.transpose(self, order if np.size(order) else None)
@@ -686,7 +686,7 @@ base.register_array_class(Array)
 
 
 def _unpickled(expression: bytes) -> Array:
-    # The hooks are usually installed when xarray looks up `__array_function__`, but unpickling skips that lookup.
+    # Unpickling skips xarray's lookup of `__array_function__`, which is what usually installs the hooks.
     xarray_hooks.install()
     return pickle.loads(expression)  # noqa: S301 - a part of the caller's own pickle
 

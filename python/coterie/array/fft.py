@@ -36,7 +36,8 @@ def __dir__() -> list[str]:
     return __all__
 
 
-# Real input has a symmetric spectrum. `_TO_HALF` transforms return half of it, and `_FROM_HALF` ones accept half.
+# Real input has a symmetric spectrum. The `_TO_HALF` transforms return only half of it, and the `_FROM_HALF`
+# transforms take such a half as input.
 _TO_HALF, _FROM_HALF = ("rfft", "ihfft"), ("irfft", "hfft")
 # For real input shorter than this, the complex transform is as fast as the real transform.
 _LONG_LINE = 64
@@ -55,7 +56,7 @@ def _transformed(
     axes = tuple(lengths)
     points = [known_shape(a)[axis] if length is None else length for axis, length in lengths.items()]
     if kind in _FROM_HALF and lengths[axes[-1]] is None:
-        # Half a spectrum does not show whether the line had an odd length. Like NumPy, assume an even one.
+        # A half spectrum does not show whether the signal's length was odd or even. Like NumPy, assume even.
         points[-1] = 2 * (points[-1] - 1)
     if not is_multi_axis and points[0] < 1:
         raise ValueError(f"Invalid number of FFT data points ({points[0]}) specified.")
@@ -149,8 +150,8 @@ def fft_wrap(
         }
         if module is not np.fft:  # another module may have no functions for single axes
             return _transformed(fft_func, kind, a, points, norm, dtype)
-        # As in NumPy, the real transform runs along the last axis. It is the first step of a forward transform, and the
-        # last step of an inverse one.
+        # As in NumPy, only the last axis uses the real FFT. That axis is transformed first in a forward
+        # transform, and last in an inverse one.
         for along in all_axes if one == "irfft" else all_axes[::-1]:
             name = one if along == all_axes[-1] else one.replace("rfft", "fft")
             a = _transformed(getattr(module, name), name, a, {along: points[along]}, norm, dtype)
@@ -219,7 +220,7 @@ def rfftfreq(
 def _shifted(x: ArrayLike, axes: Axes, sign: int) -> Array:
     x = elementwise.asarray(x)
     shifted_axes = axes_of(axes, x.ndim)
-    # `sign` matters for odd lengths, where a second forward shift would not undo the first.
+    # `sign` gives the direction. It matters for odd lengths, where shifting forward twice does not restore the array.
     return roll(x, [sign * (known_shape(x)[one] // 2) for one in shifted_axes], shifted_axes)
 
 

@@ -90,8 +90,8 @@ def _results(function: _Function, name: str, arrays: Sequence[Array], shapes: Se
     A single input may be a stack of matrices, which is computed piece by piece. `shapes` has the shape of each
     result for one matrix.
     """
-    # An engine call has a single result. To factorize only once, pack all results into one row and split it
-    # afterwards. The results then share a dtype, which is why callers take `.real` of some of them.
+    # A function that the engine calls has a single result. To factorize only once, pack all results into one row,
+    # and split it afterwards. The results then share a dtype, which is why callers take `.real` of some of them.
     sizes = [math.prod(shape) for shape in shapes]
     dtype = np.result_type(*(array.dtype for array in arrays))
     batch = arrays[0].shape[:-2]
@@ -141,7 +141,7 @@ def _in_place(function: _Function, name: str, *matrices: Array) -> Array:
     """Call a function that overwrites its last matrix, and return that matrix."""
     # Use at least single precision, because LAPACK has no routines for float16.
     dtype = np.result_type(*(one.dtype for one in matrices), np.float32)
-    # LAPACK works in place only if the columns are contiguous. So compute the transposes, whose rows are contiguous.
+    # LAPACK works in place only on column-major matrices. So compute the transposes, and transpose back in `call`.
     transposed = [elementwise.astype(one, dtype).T for one in matrices]
 
     def call(*blocks: NDArray) -> NDArray:
@@ -523,7 +523,7 @@ def lstsq(a: ArrayLike, b: ArrayLike) -> tuple[Array, Array, Array, Array]:
     real = np.finfo(dtype).dtype
     a = elementwise.astype(a, np.result_type(a.dtype, np.float64))
     q, r = qr(a)
-    # This is NumPy's default `rcond` for `a`. For R, which has fewer rows, NumPy would choose a smaller value.
+    # Use NumPy's default `rcond` for `a`. Its default for R would be smaller, because R has fewer rows.
     limit = np.finfo(a.dtype).eps * max(rows, columns)
 
     def solve_small(r: NDArray, b: NDArray) -> list[ArrayLike]:
@@ -631,7 +631,7 @@ def matrix_power(x: ArrayLike, n: int, /) -> Array:
     x = elementwise.asarray(x)
     _matrix(x, is_square=True)
     factor = inv(x) if n < 0 else x
-    # Repeated squaring. The last square is never used, but costs nothing, as it is never computed.
+    # Use repeated squaring. The last square is unused, but it is lazy and so costs nothing.
     powers = []
     for digit in reversed(f"{abs(n):b}"):
         if digit == "1":

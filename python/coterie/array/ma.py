@@ -52,7 +52,7 @@ def _fill_value(value: Any, dtype: DType) -> object:
         return None
     if np.ndim(value):
         raise ValueError("fill_value must be a single value, not an array")
-    # NumPy's setter converts the value, and raises its own errors.
+    # Let NumPy's `fill_value` setter convert the value, or reject it with NumPy's own error.
     probe = np.ma.MaskedArray(np.empty(0, dtype))
     probe.fill_value = value.compute() if isinstance(value, Array) else value
     return probe.fill_value

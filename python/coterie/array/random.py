@@ -138,7 +138,7 @@ class Generator:
 
     def _draw(self, law: str, size: _Size, chunks: ChunksLike, bound: int = 0) -> Array:
         shape = _shape(size)
-        # Each array gets a stream of its own when it is built, so computing it twice gives the same numbers.
+        # Each array is assigned its own random stream now, so computing it twice gives the same numbers.
         drawn = ArrayNode.random(list(shape), law, bound, self._seed, next(self._draws))
         kind = np.dtype(np.uint64 if law == "integers" else float)
         return from_node(drawn, chunking.normalize(chunks, shape, kind), kind)
@@ -242,7 +242,7 @@ class Generator:
         if weights and weights[0].shape != (length,):
             raise ValueError("a and p must have same size")
         if weights and not isinstance(p, Array):
-            # This raises NumPy's errors for the weights now.
+            # Make a trial call, so that NumPy rejects invalid weights now.
             self._numpy((), draw).choice(length, 0, replace=replace, p=np.asarray(p))
 
         def pick(weights: NDArray | None = None) -> NDArray:
@@ -279,9 +279,9 @@ class Generator:
             shape = _shape(size, *parameters)
         arrays, with_blocks = arrays_in(parameters), template_of(parameters)
         if not arrays:
-            # This raises NumPy's errors for the parameters now, and not when the array is computed.
+            # Make a trial call, so that NumPy rejects invalid parameters now rather than at compute time.
             getattr(np.random.default_rng(0), name)(*parameters, size=1, **options)
-        # The blocks depend only on the shape, so the numbers do not depend on the chunks.
+        # Choose the blocks from the shape alone, so that the random numbers do not depend on `chunks`.
         cuts: list[list[int]] = []
         left = max(math.prod(shape) // _BLOCK, 1)
         for length in shape:

@@ -97,7 +97,7 @@ class Bag(Lazy):
     """
 
     def __init__(self, expressions: Iterable[Expression]) -> None:
-        # Mark each `Call` as a partition. This tells `shared` that its result consists of elements that can be stored.
+        # Mark each `Call` as a partition, so that `shared` knows that the call returns elements that can be stored.
         self._expressions = tuple(
             part._replace(is_partition=True) if type(part) is Call and not part.is_partition else part
             for part in expressions
@@ -541,7 +541,7 @@ class Bag(Lazy):
         if other.npartitions == 1 and not keeps_others:
             table = once(expressions_of(other)[0])
             return chained(self, keys.looked_up, table, others, mine, keeps=keeps_mine)
-        # A shuffle join: both bags go into one shuffle, with a mark on each element for its side.
+        # A shuffle join: both bags go into one shuffle, and each element is tagged with the bag it came from.
         left, right = chained(self, keys.sided, 1, mine), chained(other, keys.sided, 0, others)
         sides = Bag([*expressions_of(right), *expressions_of(left)])
         groups = shuffled(sides, keys.whole, max(self.npartitions, other.npartitions))

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, SupportsIndex
 from coterie.bag._tasks import Stored
 from coterie.exceptions import WorkerDiedError
 
-#: The maximum number of bundles into which a task divides its input.
+#: The maximum number of bundles that one task splits its input into.
 FAN_OUT = 32
 
 

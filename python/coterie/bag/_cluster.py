@@ -38,7 +38,7 @@ _UNSHUFFLED = tasks.alone, each.accumulated
 
 # The elements that a task has skipped, and its warnings.
 Report = tuple[tasks.Skipped, list[str]]
-# A function that runs on a worker. It takes an expression, a memory budget, and the values of the expression's slots.
+# A function that runs on a worker. It takes an expression, a memory budget, and the values for its `Slot` arguments.
 _Worker = Callable[[Expression, int, list[object]], object]
 
 
@@ -50,8 +50,8 @@ class _Column(NamedTuple):
     end: int
     sources: Sequence[graph.Source]
     sizes: Sequence[int] = ()
-    #: Set only for bundles that come directly from the senders. Regrouped bundles need no checksums, because regrouping
-    #: is deterministic.
+    #: Set only for bundles that come directly from a shuffle's sending tasks. Regrouped bundles need no
+    #: checksums, because regrouping is deterministic.
     checksums: Sequence[int] = ()
 
 
@@ -182,7 +182,7 @@ class ClusterRun(Run):
         for task, own in sent.items():
             rows = []
             for sender, (handle, (size, checksum, inputs, report)) in zip(own, outcomes, strict=False):
-                # Senders must agree on their shared inputs, such as the bounds of a sort.
+                # All sending tasks must have seen the same shared inputs, such as the bounds of a sort.
                 *_, dependencies = sender.args
                 if list(map(versions.setdefault, dependencies, inputs)) != inputs:
                     raise bundles.ChangedError
@@ -278,7 +278,7 @@ class ClusterRun(Run):
 
     def _sharing(self, expressions: Sequence[Expression]) -> Sequence[Expression]:
         """Extract the arguments that several expressions share, so that they are pickled only once."""
-        # Pickle arguments together if the same expressions use them, so that objects they share are not duplicated.
+        # Pickle arguments together if the same expressions use them, so that objects inside them are not duplicated.
         groups = defaultdict[frozenset[int], list[object]](list)
         for leaf, users in tasks.common_leaves(expressions):
             if type(leaf) not in (Piece, Held, Stored, int, bool, type(None)):
@@ -321,7 +321,7 @@ def _reported(expression: Expression, budget: int, inputs: list[object]) -> list
     """Evaluate an expression. Return its stored streams, followed by a `Report`."""
     warnings: list[str] = []
     extents, skipped = tasks.work(inputs, None, budget, call(tasks.store, expression), warnings)
-    # Copy to `bytes`, because a stream that was passed on unchanged may be a view into a whole bundle.
+    # Copy to `bytes`. A stream that the task forwards unchanged may be a view into a whole bundle's buffer.
     return [*(Stored(None, list(map(bytes, stream))) for stream in extents), (skipped, warnings)]
 
 

@@ -94,7 +94,7 @@ def _reader(source: Iterable[str], dialect: Dialect) -> Reader:
 def _records(source: Iterable[str], dialect: Dialect, text: Text) -> Iterator[list[str]]:
     """Yield the cells of each row. Raise an error if an unclosed quote swallows the following rows."""
     taken: list[str] = []
-    # Append a blank line, so that an unclosed quote in the last line also spans two lines and is detected.
+    # Append a blank line, so that even a quote left open in the last line makes a multi-line row for the check below.
     for cells in _reader(itertools.filterfalse(taken.append, itertools.chain(source, ["\n"])), dialect):
         # Parse a row strictly only if it spans several lines. A stray quote in a single-line row, as in
         # `"12" pizza`, does not cause data loss.
@@ -199,14 +199,14 @@ class _Table:
         widths = list(map(_filled, self.rows))
         usual, count = max(Counter(widths[1:]).items(), key=lambda pair: pair[::-1], default=(0, 0))
         if usual <= 1:
-            # Most rows have one cell, so the title may have more lines than the table. Look for the table at the end.
+            # Most rows have one cell, so a long title may precede a short table. Look for the table at the end.
             wide = len(list(itertools.takewhile(lambda width: width > 1, reversed(widths))))
             return self.starts[-wide] if wide > 1 and chosen.width == 1 else None
         line = self.starts[widths.index(usual)]
         if self is chosen:
             # A title row is either narrower than the usual row, or has one filled cell (spreadsheets pad the rest).
             return line if usual > self.width or widths[0] == 1 else None
-        # The delimiter of `chosen` may have been guessed from a title row. The real header may use `self`'s delimiter.
+        # `chosen` may have guessed its delimiter from a title row, while the real header uses this table's delimiter.
         is_one_cell = line in chosen.starts and _filled(chosen.rows[chosen.starts.index(line)]) == 1
         return line if is_one_cell and usual > widths[0] and count > max(1, len(widths) / 3) else None
 

@@ -63,7 +63,7 @@ def mapped(function: Function, elements: Part, *more: Part, skips: Skips = NONE)
     """Apply a function to each element. Leave out elements for which it raises one of the errors in `skips`."""
     if skips.errors:
         return starmapped(function, zip(elements, *more, strict=False), skips)
-    # If the function has a compiled version, `Lines` records it now and runs it later.
+    # If `function` has a compiled equivalent, add it to the steps that `Lines` runs later.
     known = elements.then(function) if isinstance(elements, Lines) and not more else None
     return known or _applied(map, function, elements, *more)
 
@@ -169,7 +169,7 @@ def decoded(*texts: Text, skips: Skips) -> Iterator[object]:
         if text.errors != "strict":
             yield from lines(text)
             continue
-        # A decoder cannot continue after an error, so let it mark the invalid bytes instead of raising.
+        # A decoder cannot continue after raising an error, so have it replace invalid bytes with a marker instead.
         for line in lines(text._replace(errors="coterie.mark")):
             if _UNDECODED in (line[0] if text.with_path else line):
                 skip(UnicodeError("the line has bytes that are not in the file's encoding"), skips.number)
@@ -286,7 +286,7 @@ def zipped(*parts: Part, pairing: Pairing = Pairing.PLAIN) -> Iterator[tuple[obj
             else:
                 yield from [elements, *(later for later, _ in rows)]
     except ValueError as error:
-        # Only translate the error of zip() itself. A user's function may raise `ValueError` while a part is read.
+        # Reword only the error from `zip` itself. A user's function may also raise `ValueError` during iteration.
         if not str(error).startswith("zip() argument"):
             raise
         raise ValueError(
@@ -342,7 +342,7 @@ def reduced(function: Function, part: Part) -> Iterator[object]:
     """Yield the result for a partition, or nothing if the partition is empty."""
     iterator = iter(part := unstored(part))
     for first in itertools.islice(iterator, 1):
-        # A `Whole` without a length may be an iterator that has already yielded `first`, so do not pass it on.
+        # Do not pass on a `Whole` that has no length. It may wrap an iterator from which `first` was just taken.
         is_whole = type(part) is Whole and isinstance(part.value, Sized)
         yield function(part if is_whole else itertools.chain((first,), iterator))
 

@@ -70,7 +70,7 @@ class Text(NamedTuple):
     @contextlib.contextmanager
     def open(self) -> Iterator[IO[bytes]]:
         """Open the whole file as decompressed bytes."""
-        # Use little read-ahead for a part of a file, because the whole part is read in one request.
+        # When reading part of a file, keep the read-ahead small, because one request fetches the whole part anyway.
         with opened(self.path, self.options, *[_STEP] * (self.end is not None)) as file:
             yield decompressed(file, self.compression, self.shown)
 

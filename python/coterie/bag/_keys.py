@@ -29,7 +29,7 @@ from coterie.bag._spilling import GROWTH, divided, pickled_size
 from coterie.bag._tasks import Batched, Part, Spill, Stored, here
 
 T = TypeVar("T")
-# A key with its value: an element, a list of elements, or a partial result.
+# A key and its value. The value is an element, a list of elements, or a partial result.
 Pair = tuple[object, Any]
 # One partial result for each key.
 Groups = dict[object, object]
@@ -42,8 +42,8 @@ _Hasher = Callable[[Any], int]
 _KEYS = 1 << 18
 # How many values are reduced at a time.
 _VALUES = 1 << 20
-# A shuffle's pairs are subdivided at most `_LEVELS` times, into at most `_PARTS` parts each time. The values
-# of a single key cannot be divided.
+# Shuffled pairs that do not fit in memory are subdivided at most `_LEVELS` times, into at most `_PARTS` parts
+# each time. The values of a single key always stay together.
 _LEVELS = 3
 _PARTS = 256
 
@@ -107,7 +107,7 @@ def merged(merge: Merge, *parts: Stored) -> Iterable[Pair]:
     batches = itertools.chain.from_iterable(part.batches() for part in parts)
     if merge in (sum, total) and (words := merged_words(batches)) is not None:
         return Batched([words])
-    # Estimate the memory with a factor of 2, not `GROWTH`. The parts share most keys, so merging shrinks the data.
+    # Use a factor of 2 instead of `GROWTH`, because the parts have most keys in common, so merging shrinks the data.
     if 2 * sum(part.size for part in parts) > here.budget:
         groups = _regrouped((key, (number, value)) for number, (key, value) in enumerate(pairs))
         return _in_order((rows[0][0], (key, merge([value for _, value in rows]))) for key, rows in groups)
@@ -165,9 +165,9 @@ def gather(merge: Merge, *parts: Stored, level: int = 0) -> Iterator[Pair]:
     if size <= here.budget or level == _LEVELS:
         return _merged(lambda packed: merge(bag_unpacked(packed)), _grouped(pairs))
     count = min(size // here.budget + 2, _PARTS)
-    # Include the level in the hash, so that keys which landed in the same part are now spread out. Python's
-    # own hash is a safe fallback here, because all these keys are in one process. The smaller parts go to a
-    # separate file, which is freed as soon as they are merged.
+    # Include the level in the hash, so that keys which landed in the same part are now spread out. Falling
+    # back to Python's `hash` is safe, because all these keys are in one process. The smaller parts are
+    # written to a separate file, which is freed as soon as they are merged.
     level += 1
     smaller = divided(pairs, lambda pair: hash((stable_hash(pair[0], hash), level)) % count, count, Spill())
     return itertools.chain.from_iterable(gather(merge, part, level=level) for part in smaller)

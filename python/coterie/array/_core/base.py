@@ -38,7 +38,7 @@ class BaseArray:
 
     # This class has no `__slots__`, because they would prevent subclassing both this class and Dask's array class.
 
-    # The priority is the same as Dask's. `is_operand()` lets any class with a higher one handle the operation.
+    # Dask's arrays have the same priority. Our operators defer to any class with a higher one (see `is_operand`).
     __array_priority__ = 11
 
     chunks: Chunks

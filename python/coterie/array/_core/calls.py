@@ -22,7 +22,7 @@ from coterie.exceptions import InternalError
 OnBlocks = Callable[[Block, Region, list[NDArray]], object]
 #: The inputs of a call, each with a span for each of its axes.
 Inputs = Sequence[tuple[Array, Sequence[Span]]]
-# Arrays, each with a letter for each of its axes.
+# The operands of a call: each array, with a label for each of its axes, as in `einsum`.
 _Operands = Sequence[tuple[Array, Sequence[Hashable]]]
 
 
@@ -64,7 +64,7 @@ def wrap(function: OnBlocks, name: str, inputs: Sequence[DType], dtype: DType) -
         result = _computing(function, block, region, arrays)
         shape = tuple(end - start for start, end in region)
         if result.shape != shape:
-            # The engine relies on the declared shape. Broadcast a single value, and reshape a result that lacks axes.
+            # The engine relies on the declared shape. Broadcast a single value to it, or add any missing axes.
             if result.ndim > len(shape) or result.size not in (1, math.prod(shape)):
                 raise ValueError(f"{name} gave an array of shape {result.shape} for a block of shape {shape}")
             result = np.broadcast_to(result, shape) if result.size == 1 else result.reshape(shape)
@@ -266,7 +266,7 @@ def function_of(array: Array) -> BlockFunction:
 def _is_transposed(array: Array) -> bool:
     """Whether a matrix is the transpose of another one. That other matrix is faster to compute, row by row."""
     operation = last_operation(node(array)) if array.ndim == 2 else None
-    # Each entry is `(result_axis, start, step)`. This particular list swaps the two axes.
+    # Each entry of `operation.axes` is `(result_axis, start, step)`. The list below swaps the two axes.
     return isinstance(operation, View) and operation.axes == [(1, 0, 1), (0, 0, 1)]
 
 

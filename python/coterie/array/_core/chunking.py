@@ -17,7 +17,7 @@ from coterie.array._core.types import Chunks, DType, Shape
 
 # The size of an "auto" chunk in bytes, which is dask's default.
 TARGET = 128 << 20
-# As in Dask, a chunk of selected elements may be up to this many times as long as the source's mean chunk.
+# As in Dask, a chunk of an indexing result may exceed the source's mean chunk length by up to this factor.
 TOLERANCE = 1.25
 
 
@@ -144,7 +144,7 @@ def common(candidates: Iterable[Shape]) -> Shape:
     """Return chunks that have a boundary wherever any of the candidates has one."""
     different = set(candidates)
     divided = {chunks for chunks in different if len(chunks) > 1}
-    # If only one candidate has several chunks, use it. No lengths are added up, so they may be unknown.
+    # If only one candidate has several chunks, return it as is. This works even if its lengths are unknown.
     if len(divided) == 1:
         return divided.pop()
     if not divided:
@@ -175,7 +175,7 @@ def joined(chunks: Chunks, size: int) -> Chunks:
         parts = result[axis]
         if room > 1:
             result[axis] = tuple(sum(parts[start : start + room]) for start in range(0, len(parts), room))
-            # If this axis has become a single chunk, use any remaining `room` to merge along the preceding axis.
+            # If this axis is now a single chunk and there is still `room`, join chunks along the previous axis too.
             room //= len(parts)
     return tuple(result)
 
@@ -217,7 +217,7 @@ def reshaped(chunks: Chunks, shape: Sequence[int], merges: bool = True) -> Chunk
     first = sum(takewhile(bool, map(operator.eq, old, new)))
     last = sum(takewhile(bool, map(operator.eq, reversed(old[first:]), reversed(new[first:]))))
     middle = new[first : len(new) - last]
-    # In general the old chunks are not rectangular in the new shape, so only the number of chunks is kept.
+    # The old chunks are usually not rectangular in the new shape, so preserve only how many there are.
     blocks = math.prod(len(parts) for parts in chunks[first : len(chunks) - last])
     # Split the first axis that has more than one element.
     divided = next((axis for axis, length in enumerate(middle) if length > 1), 0)

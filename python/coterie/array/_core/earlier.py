@@ -51,7 +51,7 @@ def astype(dtype: object, casting: object, copy: object = True) -> _Arguments:
 
 
 def moment(order: object, axis: object, keepdims: object, **others: object) -> _Arguments:
-    # A bool or an int here must be `keepdims`. Dask's signature has `dtype` here, and a dtype is never a number.
+    # Dask's signature has `dtype` in this position. A dtype is never a bool or an int, so those mean `keepdims`.
     is_flag = isinstance(keepdims, (*_BOOL, int))
     return {"order": order, "axis": axis, "keepdims": keepdims, **others} if is_flag else None
 

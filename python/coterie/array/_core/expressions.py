@@ -25,7 +25,7 @@ Region = tuple[tuple[int, int], ...]
 BlockSpan = tuple[int, Sequence[tuple[int, int]]] | None
 #: Like `ViewAxis`, but the indices may be a list, which is how the engine returns them.
 ListedAxis = ViewAxis | tuple[int, list[int]]
-# The expression in each slot.
+# The expressions that have been built so far, indexed by slot.
 _Nodes = Sequence[ArrayNode] | Mapping[int, ArrayNode]
 
 
@@ -177,7 +177,7 @@ class Call(NamedTuple):
     dtype: str
     #: The bounds of the blocks along each axis.
     cuts: list[list[int]]
-    #: Whether the engine may choose other blocks. True for an elementwise function, or a source read with no inputs.
+    #: Whether the engine may choose its own block boundaries. True for elementwise functions and reads from a source.
     is_elastic: bool
     #: Whether the function neither changes nor keeps its inputs.
     borrows: bool

@@ -49,7 +49,7 @@ def describe(
             continue
         if len(examples) == 3:
             return _promised(examples, unresolved, typed)
-    # If no example fits, the call needs the real lengths, so they are computed now.
+    # If the call failed for every trial length, it needs the real lengths, so compute them now.
     return _promised(examples, unresolved, typed) if examples else running.resolve(unresolved)
 
 
@@ -57,7 +57,7 @@ def _example(array: Array, length: int, is_object: bool) -> Array:
     """Return a lazy array like `array`, but with `length` elements along each axis of unknown length."""
     if not is_unresolved(array) and not is_object:
         return array
-    # The engine cannot hold objects, so use integers, which give the same shapes. `call_on_ones` finds the dtypes.
+    # The engine cannot hold objects, but integers give the same shapes. `call_on_ones` finds the real dtypes.
     dtype = np.dtype(int) if is_object and array.dtype.kind not in "biuf" else array.dtype
     # Keep the number of chunks, because it determines the number of chunks in the result.
     chunks = [

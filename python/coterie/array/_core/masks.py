@@ -25,7 +25,7 @@ class Masked(Unresolved):
 
     def step(self, resolver: Resolver) -> Array:
         data, mask = resolver.known(self.inputs)
-        # If the inputs are resolved, the result refers to `self`. That tells `Resolver.resolve()` to stop here.
+        # Once the inputs are resolved, return an array backed by `self`, which tells `Resolver.resolve()` to stop.
         return promise(Masked(data, mask, self.fill_value) if self.needs else self, data.chunks, data.dtype)
 
     def check_as_input(self) -> None:

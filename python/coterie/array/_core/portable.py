@@ -16,7 +16,7 @@ from typing import Any
 from coterie.array._core.stored import is_from, library_lock, protocols_of
 
 _LOCKS = (type(threading.Lock()), type(threading.RLock()))
-# Locks cannot be pickled, so every lock is unpickled as this one.
+# Locks cannot be pickled, so unpickling replaces every lock with this process-wide lock.
 _lock = threading.RLock()
 # The `ExitStack` that will close any files opened during unpickling, or None.
 _closer: ContextVar[contextlib.ExitStack | None] = ContextVar("closer", default=None)

@@ -64,7 +64,7 @@ class Resolver:
     def resolve_all(self, arrays: Sequence[Array]) -> list[Array | NDArray]:
         """Replace unresolved arrays by their elements, or by arrays that the engine can compute."""
         steps = list(map(unresolved_of, arrays))
-        # All uses are counted before the first array is resolved, or a shared input would be dropped too soon.
+        # Count all uses before resolving the first array. Otherwise a shared input would be dropped too soon.
         for step in filter(None, steps):
             self._expect(step)
         resolved = [self.resolve(step) if step else one for one, step in zip(arrays, steps, strict=True)]
@@ -127,7 +127,7 @@ class Resolver:
         if (unresolved := unresolved_of(array)) is None:
             return array
         resolved: Array = self._resolved[unresolved]
-        # Check the lengths that were declared in advance, because an expression like `x / len(x)` may have used them.
+        # Verify the lengths that were declared in advance. An expression like `x / len(x)` may already rely on them.
         pairs = zip(array.shape, resolved.shape, strict=False)
         if array.ndim == resolved.ndim and any(old != new and not math.isnan(old) for old, new in pairs):
             raise ValueError(
@@ -158,7 +158,7 @@ class Resolver:
         if id(array) not in self._memory or (self.limit < math.inf and not array.dtype.hasobject):
             return array
         elements = self._memory[id(array)][1]
-        # The same array may be asked for twice, and two results must not share their memory.
+        # Keep a copy, because the caller may request this array again, and two results must not share memory.
         self.keep(array, elements.copy())
         return elements
 

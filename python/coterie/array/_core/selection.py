@@ -85,7 +85,7 @@ def before_selection(
     """
     arrays = arrays_in([args, kwargs])
     selections = list(filter(None, map(selection_of, arrays)))
-    # Give up if an operand is a NumPy array or a list. Its shape matches the selection, not the unfiltered array.
+    # Give up on a NumPy array or list operand, because its shape matches `x[mask]` rather than `x`.
     if not selections or any(isinstance(one, (np.ndarray, list, tuple)) for one in args):
         return None
     mask, ndim = selections[0].mask, selections[0].values.ndim

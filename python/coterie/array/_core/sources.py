@@ -54,7 +54,7 @@ def exact(block: NDArray, dtype: DType, name: str) -> NDArray:
         return block
     with np.errstate(all="ignore"):
         converted = block.astype(dtype)
-    # A narrower dtype is accepted if converting to it changes no element of this block.
+    # The declared dtype may be narrower than the block's, as long as the conversion changes no element.
     rounds = dtype.kind in "fc" and (block.dtype.hasobject or np.can_cast(block.dtype, dtype, "same_kind"))
     if not rounds and not np.can_cast(block.dtype, dtype, "safe") and not np.array_equal(converted, block):
         raise TypeError(
@@ -153,7 +153,7 @@ class Reader:
                 "get the numbers that are stored"
             )
         filled = block.astype(self.dtype)
-        # Even float64 cannot represent every integer above 2**53.
+        # Refuse integers above 2**53, because even float64 cannot represent all of them exactly.
         if block.dtype.kind in "iu" and np.any(np.abs(filled[~missing]) > 2**53):
             raise ValueError(
                 f"{self._name} has missing elements and integers beyond 2**53, which {self.dtype} cannot both "

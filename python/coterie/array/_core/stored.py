@@ -23,7 +23,7 @@ _XARRAY_NETCDF_MODULES = (*_XARRAY_HDF5_MODULES, "xarray.backends.scipy_")
 
 #: The number of threads that read from an object store. It may exceed the CPU count, because they mostly wait.
 REMOTE_THREADS = 16
-# Small chunks are batched into reads of up to this many bytes, because each read takes a fraction of a millisecond.
+# Small chunks are batched into reads of up to this many bytes, as even a tiny read costs a fraction of a millisecond.
 _SHORT_READ = 1 << 20
 # The largest read in bytes. Longer reads are no faster, and take more memory.
 _LONG_READ = 1 << 23
@@ -31,7 +31,7 @@ _LONG_READ = 1 << 23
 
 def is_from(thing: object, *modules: str) -> bool:
     """Whether an object's class is defined in one of these modules or packages, which need not be imported."""
-    # Base classes count, so that a user's subclass of a library's variable is recognized, too.
+    # Check the base classes too, to recognize a user's subclass of a library's class.
     homes = [f"{kind.__module__}." for kind in type(thing).__mro__]
     return any(home.startswith(f"{module}.") for home in homes for module in modules)
 

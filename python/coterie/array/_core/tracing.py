@@ -67,7 +67,7 @@ def is_plain(value: object) -> bool:
 def _names(code: types.CodeType) -> tuple[str, ...]:
     """Return the global and closure names that code reads; raise an error if it does more than combine values."""
     # Refuse unknown keyword arguments, such as `out=`, which could change an array. Their names are in `co_consts`.
-    # Refuse exception handlers too, which could swallow the error raised when a traced function asks for a value.
+    # Refuse exception handlers too. Reading a value during tracing raises an error, which a handler could swallow.
     keywords = {name for one in code.co_consts if type(one) is tuple for name in one if isinstance(name, str)}
     if code.co_exceptiontable or keywords - _KEYWORDS:
         raise _NotTraceableError
@@ -90,14 +90,14 @@ def _outside(function: object, callers: tuple[object, ...] = ()) -> list[object]
     name = getattr(function, "__name__", "")
     if name in _ATTRIBUTES and getattr(np, name, None) is function:
         return [function]
-    # Refuse other callables, which have no bytecode to check. Also refuse recursion, or this check would never end.
+    # Only Python functions have bytecode to check. Refuse recursive ones too, or this check would never end.
     if type(function) is not types.FunctionType or function in callers or function.__kwdefaults__:
         raise _NotTraceableError
     code, defaults = function.__code__, function.__defaults__
     if not is_plain(defaults):
         raise _NotTraceableError
     cells = dict(zip(code.co_freevars, function.__closure__ or (), strict=True))
-    # Include the code and the defaults, because replacing them also makes the cached traces invalid.
+    # Include the code and the defaults, so that replacing either one invalidates the cached traces.
     values: list[object] = [code, defaults]
     for name in _names(code):
         if name in cells:
@@ -119,7 +119,7 @@ def is_traceable(function: object) -> bool:
         return False
 
 
-# With more operations than this, NumPy's loops over whole blocks are almost as fast as the traced expression.
+# The most operations in a trace. Beyond that, running NumPy on whole blocks is almost as fast as the trace.
 _STEPS = 1000
 # A trace: the expression that computes one kind of block, and the placeholders for the expression's inputs.
 _Trace = tuple[ArrayNode, list[ArrayNode]]
@@ -164,7 +164,7 @@ class Traced(BlockFunction):
         # by identity, because 1 and 1.0 are equal but give different dtypes.
         if len(read) != len(self._read) or any(a is not b for a, b in zip(read, self._read, strict=True)):
             self._known, self._read = {}, read
-        # Blocks at the ends of an axis get their own traces, because they may lack a neighbour's overlap.
+        # Trace the first and last block of an axis separately, because they have no neighbour to overlap on one side.
         ends = tuple((one == 0, one == len(parts) - 1) for one, parts in zip(block, self.chunks, strict=True))
         kind = (ends, shape, *shapes)
         if kind not in self._known:

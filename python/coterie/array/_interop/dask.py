@@ -50,7 +50,7 @@ __all__ = ["PerformanceWarning", "array_expr_enabled", "atop", "from_dask", "fro
 
 atop = blockwise  # its old name
 
-# The name prefix of a task that computes a whole array, from which other tasks then cut the chunks.
+# The name prefix of a task that computes a whole array. Other tasks then slice that array into chunks.
 _WHOLE = "coterie-whole-"
 # The arrays that `token` has named most recently. An equal array reuses the name of one of these.
 _named: collections.deque[weakref.ref[Array]] = collections.deque(maxlen=64)
@@ -182,7 +182,7 @@ def from_delayed(
     chunks = [(length,) for length in shape]
     if not isinstance(meta, np.ma.MaskedArray) and (held := _on_cluster([value], chunks, kind)) is not None:
         return held
-    # The only input is the ID of the running computation, under which shared tasks store their results.
+    # The call's only input is the ID of the running computation. Results of shared tasks are stored under that ID.
     inputs = [(dask_tasks.computation(), ())]
     if any(map(math.isnan, shape)) or kind.hasobject or calls.is_open(kind) or kind.names:
         return call_blocks(call, "from_delayed", inputs, range(len(shape)), chunks, kind)
@@ -374,8 +374,8 @@ class _Task:
         self._x, self._part = x, part
 
     def __call__(self) -> object:
-        # When computing one part, use no extra threads, because Dask's other threads compute the other parts.
-        # Do the same on the main thread, where a task runs only if the user chose a scheduler without threads.
+        # When computing one part, use no extra threads, because Dask's other threads compute the other parts. Use
+        # none on the main thread either: Dask runs a task there only if the user chose a single-threaded scheduler.
         is_alone = self._part is not None or threading.current_thread() is threading.main_thread()
         with inside(deep=is_alone or this_thread.deep):
             return self._computed()

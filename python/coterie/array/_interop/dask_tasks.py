@@ -36,7 +36,7 @@ class _Needs:
         self.new: weakref.WeakSet[Source] = weakref.WeakSet()
         self.gone: list[_Inputs] = []  # the tasks of sources that no longer exist
         self.counts: Counter[Hashable] = Counter()  # how many sources need each task
-        # Maps each task to the tasks that use its result. None means that a source uses the result directly.
+        # Maps each task to the tasks that use its result. A dependent of None stands for a `Source` itself.
         self.dependents: dict[Hashable, Counter[Hashable]] = defaultdict(Counter)
 
     def shared(self, source: Source) -> dict[Hashable, int]:
@@ -53,7 +53,7 @@ class _Needs:
             return {
                 key: count
                 for key in source.inputs
-                # Skip a task if every source that needs it also needs all its dependents. Share their results instead.
+                # If each source that needs a task also needs all of its dependents, share those and skip the task.
                 if (count := self.counts[key]) > 1
                 and any(self.counts[dependent] < count for dependent in self.dependents.get(key, ()))
             }

@@ -26,7 +26,7 @@ from coterie.array._routines import creation, shapes
 from coterie.array._routines.groups import group_runs
 
 FEW_GROUPS = 400  # enough for the days of a year
-# The arguments of the xarray reduction that is being built. flox does not pass all of them on.
+# The arguments of the xarray reduction being built. They are saved here because flox does not forward them all.
 reduction: contextvars.ContextVar[dict[str, Any]] = contextvars.ContextVar("reduction")
 
 

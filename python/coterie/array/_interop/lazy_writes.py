@@ -29,7 +29,8 @@ class _Writes(Layer):
     def __init__(self, arrays: Sequence[Array], targets: Sequence[object]) -> None:
         self.name, self.arrays = f"store-{uuid.uuid4()}", arrays
         self._task = _tasks[self.name] = functools.partial(running.compute, *arrays)
-        # With a distributed client, xarray holds a cluster-wide lock for each netCDF write, and then closes the file.
+        # Whether workers can write to all targets. With a distributed client, xarray sets `autoclose`: it
+        # holds a cluster-wide lock for each netCDF write, and then closes the file.
         self._is_shared = all(getattr(getattr(one, "datastore", None), "autoclose", False) for one in targets)
 
     def local(self) -> dict[Hashable, object]:

@@ -276,7 +276,7 @@ def function(
     If this package has a function of the same name with the same arguments, it is called. Otherwise all
     arrays are computed in one pass, and NumPy's function is called with the results.
     """
-    # If another library's array is among the arguments, call Dask, or let NumPy try that library next.
+    # Let Dask handle a call that involves Dask arrays. For other libraries' arrays, let NumPy try their library next.
     if not all(issubclass(one, (Array, np.ndarray)) for one in types):
         is_dask = all(issubclass(one, (Array, np.ndarray)) or dask.is_array_class(one) for one in types)
         convert = functools.partial(map_arrays, dask.to_dask_array)
@@ -300,7 +300,7 @@ def function(
         result = _computed(function, given.args, given.kwargs)
     if out is None:
         return result
-    # NumPy's reductions convert their result to any type of `out`.
+    # NumPy's reductions cast their result to the dtype of `out`, even if the cast is unsafe.
     is_reduction = ours is not None and ours.__module__ == reductions.__name__
     return write(out, elementwise.asarray(result), "unsafe" if is_reduction else "same_kind")
 
@@ -319,13 +319,13 @@ def _call_ours(given: inspect.BoundArguments, ours: Callable[..., Any]) -> Any:
             args += given.arguments.get(name, ())
         elif one.kind is one.VAR_KEYWORD:
             named.update(given.arguments.get(name, {}))
-        # Pass required arguments by position where possible, because our names are Dask's and differ from NumPy's.
+        # Pass required arguments by position where possible, because we use Dask's parameter names, not NumPy's.
         elif one.default is one.empty or (one.kind is one.POSITIONAL_ONLY and name in given.arguments):
             if name in known and list(known)[len(args)] != name:
                 named[name] = value
             else:
                 args.append(value)
-        # Pass an optional argument unless it is our default. So NumPy's default is passed if it differs from ours.
+        # Omit an optional argument only if its value is our default. NumPy's default is passed if ours differs.
         elif value is not np._NoValue and value is not known.get(name, one).default:  # noqa: SLF001 - NumPy's marker for a missing argument
             named[name] = value
     if not any(one.kind is one.VAR_KEYWORD for one in known.values()):

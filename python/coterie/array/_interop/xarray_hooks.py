@@ -29,7 +29,7 @@ from coterie.array._io import locations
 # The first and the last release of xarray with which this module was tested, as year and month.
 TESTED = (2025, 6), (2026, 12)
 
-# The arguments that xarray's own reductions of groups take. Any other argument is meant for flox.
+# The arguments of xarray's own groupby reductions. Any other argument is meant for flox.
 _OF_XARRAY = {"ddof", "dim", "fill_value", "func", "keep_attrs", "min_count", "numeric_only", "q", "skipna"}
 _Function = Callable[..., Any]
 
@@ -222,7 +222,7 @@ def _with_engine(write: _Function, /, *args: object, **settings: object) -> obje
 
 
 def _variables(data: Any) -> list[Any]:
-    # Test the class, not the instance, because an instance also exposes its variables and attributes by name.
+    # Check the class, because on an instance, a variable or an `attrs` entry of that name would also match.
     if hasattr(type(data), "variable"):
         return [data.variable, *data.coords.variables.values()]
     parts = data.subtree if hasattr(type(data), "subtree") else [data]

@@ -132,7 +132,7 @@ def to_zarr(
         url = zarr.create_array(
             _name(url), name=component, shape=shape, storage_options=storage_options, **kwargs
         )
-    # No lock is needed, as store() gives each stored chunk a single writer.
+    # No lock is needed, because `store` ensures that each Zarr chunk has a single writer.
     return storing.store(arr, url, lock=False, regions=region, **settings)
 
 

@@ -90,7 +90,7 @@ def _sources(x: object) -> Iterator[object]:
             source: Any = function.dask_array if function.reader is None else function.reader.source
             if is_from(source, "dask"):
                 stack += _own_arrays(source)
-                # The Dask array's own sources are the graph layers that hold a single value.
+                # A graph layer that holds a single value is one of the Dask array's data sources.
                 layers = [one for one in source.dask.layers.values() if _array_of(one) is None]
                 yield from (one for layer in layers if len(layer) == 1 for one in layer.values())
             elif source is not None:

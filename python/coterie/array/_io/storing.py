@@ -98,8 +98,8 @@ def store(
 
     # Chunks are written in any order. If a target is also an input, a chunk could be overwritten before it is read.
     is_unsafe = _overwrites_input(sources, targets, each_region)
-    # A write that reads its own target stays in this process: a cluster reruns the tasks of a dead worker, and these
-    # tasks would read their own output.
+    # If a write reads its own target, run it in this process. A cluster reruns the tasks of a dead worker,
+    # and a rerun task would read its own earlier output.
     stays_here = is_unsafe is not None
     # If the write is lazy, it will run on the cluster that is given in `settings`.
     is_named = settings.get("engine") is not None or settings.get("scheduler") is not None
@@ -108,8 +108,8 @@ def store(
 
     def writing(arrays: Sequence[Array]) -> tuple[Array, ...]:
         reads = return_stored and not compute
-        # Another write in the same computation may cover the rest of a stored chunk, and without a lock one of the two
-        # writes could be lost.
+        # Two writes in one computation may each cover part of the same stored chunk. Without a lock, one of
+        # them could be lost.
         is_alone = compute and len(arrays) == 1
         writers = (
             _Writer(target, held, part, reads, shares=not is_alone and _cuts_a_chunk(target, part))
@@ -149,7 +149,7 @@ def _overwrites_input(sources: list[Array], targets: list[object], regions: list
                 for at, target in enumerate(targets):
                     if not _overlaps(read, target):
                         continue
-                    # An overlap is safe only if the array overwrites its own source, and no element changes position.
+                    # An overlap is safe only if an array is written to its own source, and no element moves.
                     is_own = at == number and array is source and regions[at] is None
                     is_same_layout = _layout(read) == _layout(target)
                     if not (is_own and is_same_layout and _stays(steps, slot, source.shape)):
@@ -172,7 +172,7 @@ def _storage(thing: object) -> Hashable:
 
 def _overlaps(read: object, target: object) -> bool:
     if isinstance(read, np.ndarray) and isinstance(target, np.ndarray):
-        # This compares only the bounds. A false alarm costs a temporary copy, but never a wrong result.
+        # This compares only the address ranges. A false positive costs a temporary copy, but is otherwise harmless.
         return bool(np.may_share_memory(read, target))
     return bool(_storage(read) == _storage(target))
 
@@ -320,7 +320,7 @@ class _Writer:
         letters = tuple(range(source.ndim))
         chunks = source.chunks if self.reads else [(1,) * len(parts) for parts in source.chunks]
         dtype = getattr(target, "dtype", source.dtype) if self.reads else np.dtype(bool)
-        # Write from this process unless the target is a shared store. Otherwise a worker would write to its own copy.
+        # Write from this process unless all processes share the target. A worker would only write to its own copy.
         stays_here = stays_here or self.shares or not is_shared_store(target)
         return call_blocks(
             write, "store", [(source, letters)], letters, chunks, dtype, stays_here=stays_here, home=home

@@ -30,7 +30,7 @@ from coterie.array._routines.masking import data_of, make, mask_of
 
 __all__ = ["apply_along_axis", "apply_over_axes", "blockwise", "map_blocks"]
 
-#: A name ("letter") for each axis. Axes with the same letter are matched with each other.
+#: A label for each axis, like the letters in `einsum`. Axes with the same label are matched with each other.
 Letters = Sequence[Hashable]
 #: The arguments of a block function, as pairs: `(array, letters)` for an `Array` or `Blocks`, else `(value, None)`.
 Pairs = Sequence[tuple[Any, Letters | None]]
@@ -248,8 +248,8 @@ def call_blocks(
         None if letters is None else _list_cuts(arg, letters, out_ind) if as_lists else []
         for arg, letters in pairs
     ]
-    # Arrays among the other arguments become inputs too, so that they are computed once, not once per block. They
-    # must follow the inputs that have letters, because `call` relies on that order.
+    # Arrays inside the constant arguments also become inputs, so that they are computed once, not once per
+    # block. They must come after the chunked inputs, because `call` relies on that order.
     constants = [[arg if letters is None else None for arg, letters in pairs], kwargs or {}]
     whole, with_whole, first_whole = arrays_in(constants), template_of(constants), len(chunked)
     arrays = [array.array if isinstance(array, Blocks) else array for array, _ in chunked] + whole
@@ -302,7 +302,7 @@ def _after_inputs(function: _Function, pairs: Pairs, again: Callable[..., Array]
     for position, (array, letters) in enumerate(pairs):
         if letters is None or not is_unresolved(array):
             continue
-        # Call `count()` on a copy. It stores the lengths in its argument, and they may differ in a later computation.
+        # `count()` stores the lengths in its argument. Pass a copy, as a later computation may find other lengths.
         counted = array.copy()
         if selection_of(array):
             running.count(counted)
@@ -411,7 +411,7 @@ def _collected(
 
         def keep(block: Block, _region: Region, given: list[NDArray]) -> NDArray:
             results[block] = np.asarray(call(block, given))
-            # The result is stored above, and the engine only provides the threads, so return a dummy element.
+            # The engine is used only for its threads. The real result is stored above, so return a dummy element.
             return np.zeros((1,) * len(block), bool)
 
         adapted = calls.wrap(keep, name, dtypes, np.dtype(bool))
@@ -427,7 +427,7 @@ def _collected(
             for block, result in cluster.each_block(call, name, inputs, dtypes, blocks, engine):
                 results[block] = result
         joined: NDArray = np.block(results.tolist())
-        # Use `exact` only for fixed-width text, which `astype` would silently truncate.
+        # `astype` would silently truncate fixed-width text, so convert such text with `exact` instead.
         is_text = dtype.kind in "SU" and not calls.is_open(dtype)
         joined = exact(joined, dtype, name) if is_text else joined.astype(dtype, copy=False)
         return joined, _chunks_of(results)
@@ -545,7 +545,7 @@ class Plan:
         added = self._new_lengths(args, made) if made and chunks is None else {}
         # Insert the new axes in ascending order, so that no insertion shifts one that was inserted earlier.
         for axis in sorted(made):
-            # The new letter is at least `ndim`, so it differs from the letters of all inputs.
+            # The new axis label is at least `ndim`, so it differs from the labels of all input axes.
             letter = len(self.letters) + len(dropped)
             self.letters.insert(axis, letter)
             lengths[letter] = (added.get(axis, 1),) if chunks is None else _parts(chunks[axis])
@@ -643,7 +643,7 @@ def apply_along_axis(
     known_shape(arr)
     axis = axis_of(axis, arr.ndim)
     if dtype is None or shape is None:
-        # The trial call gets a slice of the real length, because the shape of the result may depend on that length.
+        # Make the trial input as long as the real axis, because the result's shape may depend on that length.
         probe = np.asarray(func1d(np.ones(arr.shape[axis], arr.dtype), *args, **kwargs))
         dtype = probe.dtype if dtype is None else dtype
         shape = probe.shape if shape is None else shape

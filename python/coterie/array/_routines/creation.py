@@ -241,7 +241,7 @@ def arange(
     start, stop, step = _with_time_unit(dtype, start, stop, step)
     if isinstance(start, np.datetime64) and not isinstance(stop, (np.datetime64, str)):
         stop = start + stop  # as in NumPy, `stop` is then a duration
-    # Let NumPy choose the dtype. Build empty ranges at `start` and at `stop`, so that no elements are allocated.
+    # Let NumPy choose the dtype. Ask it for the empty ranges `[start, start)` and `[stop, stop)`, which use no memory.
     kind = np.result_type(*(np.arange(*(one, one, step), dtype=dtype).dtype for one in (start, stop)))
     if kind.kind in "mM":
         return _dates(start, stop, step, kind, chunks)

@@ -36,8 +36,8 @@ _LOGICAL = frozenset({"logical_and", "logical_or", "logical_xor", "logical_not"}
 
 def is_operand(thing: object) -> bool:
     """Whether the operators accept an object. If not, Python tries that object's reflected operator."""
-    # Defer to objects with a higher priority, such as pandas and xarray objects, which handle other arrays
-    # themselves. Do not defer to NumPy's masked arrays, because they would compute this array eagerly.
+    # Defer to objects with a higher `__array_priority__`, such as pandas and xarray objects, which handle our
+    # arrays themselves. Do not defer to NumPy's masked arrays, because they would compute our array eagerly.
     priority = 0 if isinstance(thing, np.ma.MaskedArray) else getattr(thing, "__array_priority__", 0)
     if priority > Array.__array_priority__:
         return False
@@ -115,7 +115,7 @@ def apply(ufunc: np.ufunc, *operands: Any) -> Any:
     try:
         arrays = list(map(_as_operand, operands, resolved))
     except OverflowError:
-        # NumPy allows an integer that does not fit the array's dtype, but only in comparisons.
+        # A Python integer does not fit the array's dtype. NumPy allows that only in comparisons.
         if ufunc.__name__ not in _COMPARISONS:
             raise
         return apply(ufunc, *(_unbounded(one) if type(one) is int else one for one in operands))
@@ -140,7 +140,7 @@ def _nodes(
     if name in _LOGICAL:
         resolved = (np.dtype(bool),) * len(resolved)
     nodes = [cast(array, kind) for array, kind in zip(arrays, resolved, strict=False)]
-    # The engine's loops need operands of one dtype. NumPy's loops for comparing signed and unsigned integers use two.
+    # The engine needs all operands to have one dtype, but NumPy compares signed with unsigned integers using two.
     if ufunc.nout == 1 and None not in nodes and len(set(resolved[: ufunc.nin])) == 1:
         expression = ArrayNode.map(name, [node for node in nodes if node], list(shape))
         if expression is not None:
@@ -183,7 +183,7 @@ def cast(array: Array, dtype: DType) -> ArrayNode | None:
     """Convert an array to another type in the engine; return None if the engine lacks one of the types."""
     if array.dtype == dtype:
         return node(array)
-    # Cast only real numbers. Dates and 8-byte complex numbers look alike to the engine, so it would not convert them.
+    # Cast only real numbers. The engine cannot tell dates from 8-byte complex numbers, and would skip that cast.
     if array.dtype.kind in "biuf" and dtype.kind in "biuf" and array.dtype.isnative and dtype.isnative:
         return node(array).cast(dtype.str)
     return None
@@ -266,7 +266,7 @@ def view(array: Array, dtype: DTypeLike) -> Array:
         raise ValueError(
             f"the last axis of an array of shape {array.shape} and {array.dtype} cannot be divided into {dtype}"
         )
-    # The bytes of neighbouring elements are regrouped, so a block needs whole lines of the last axis.
+    # The view regroups the bytes of neighbouring elements, so each block must span the whole last axis.
     last = array.ndim - 1
     return calls.along(lambda x: np.ascontiguousarray(x).view(dtype), "view", array, [last], [length], dtype)
 
@@ -405,7 +405,7 @@ def around(x: ArrayLike, decimals: int = 0) -> Array:
         return apply(np.rint, x)
     if x.dtype.kind in "iu" and decimals >= 0:
         return x.copy()
-    # NumPy has its own rules for the dtype here: booleans become floats, for example.
+    # Let NumPy choose the dtype, because `around` has its own rules. For example, booleans become floats.
     dtype = np.around(np.ones(1, x.dtype), decimals).dtype
     return mapped(lambda block: np.around(block, decimals), "around", [x], dtype)
 

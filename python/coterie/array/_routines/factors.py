@@ -15,8 +15,8 @@ from coterie.array._routines.products import one_thread
 # The column counts for which Cholesky-QR is faster than Householder reflections. With fewer columns,
 # reflections are cheap. With more, LAPACK applies them as matrix products.
 _COLUMNS = range(4, 129)
-# The maximum column norm of R's inverse, after the piece's columns are scaled to norm 1. Multiplying by the inverse
-# causes an error that grows with this norm. Up to this limit, it is at most about twice the Householder error.
+# The limit on the column norms of R's inverse, with the piece's columns scaled to norm 1. Multiplying by the inverse
+# adds an error that grows with these norms. Within the limit, that error is at most about twice Householder's.
 _GROWTH = 100
 # The minimum sum of squares in a column. It is far above the range where products underflow.
 _LEAST_SQUARES = 1e-250
@@ -27,7 +27,7 @@ def triangles(piece: NDArray) -> NDArray:
 
     If Householder reflections are used instead, the two matrices after R are zero.
     """
-    # NumPy's own factorizations compute in double precision, too.
+    # Compute in double precision, as NumPy's own factorizations do.
     piece = piece.astype(np.result_type(piece, np.float64), copy=False)
     with one_thread:  # other threads are busy with other pieces
         if (factors := _cholesky_twice(piece)) is not None:

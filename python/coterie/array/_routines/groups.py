@@ -203,8 +203,8 @@ class _Groups:
         label, leading = f"{self._func} of groups", list(range(x.ndim - 1))
         chunks, codes = (*x.chunks[:-1], (self._count,)), creation.from_array(self._codes)
         cuts, runs = calls.block_cuts(x), group_runs(x, -1, self._codes)
-        # Use blocks that hold whole groups, unless they would be too long. With other blocks, each one has to return
-        # a total for every group, which is slow if there are many short groups.
+        # Prefer blocks that hold whole groups, unless they would be too long. Otherwise each block has to
+        # return a total for every group, which is slow if there are many short groups.
         if runs and np.diff(runs[1]).max() <= 4 * np.diff(cuts[-1]).max():
             cuts[-1], span = [*runs[0], self._count], (x.ndim - 1, runs[1])
             inputs: list[tuple[Array, list[Span]]] = [(x, [*leading, span]), (codes, [span])]
@@ -222,7 +222,7 @@ def group_runs(x: Array, axis: int, codes: NDArray) -> tuple[list[int], list[tup
     codes = codes[known]
     if x.size <= calls.PIECE or not known.size or np.any(codes[1:] < codes[:-1]):
         return None
-    # Move each cut back to the start of the group that contains the first element after the cut.
+    # If a block boundary falls inside a group, move it back to the start of that group.
     cuts = calls.block_cuts(x)[axis]
     firsts = np.unique(codes[np.minimum(np.searchsorted(known, cuts[:-1]), len(known) - 1)])
     bounds = [*known[np.searchsorted(codes, firsts)].tolist(), int(known[-1]) + 1]

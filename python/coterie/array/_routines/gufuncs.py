@@ -54,7 +54,7 @@ def _core_sizes(arrays: list[Array], inner: list[_Names]) -> dict[str, int]:
 
 def _trial(func: Callable[..., object], arrays: list[Array], loops: list[int]) -> object:
     """Call a function for one item, to find the dtypes of its results."""
-    # The leading `loops` axes get length one. Core axes keep their lengths, since the function may depend on them.
+    # Give the leading loop axes length one. Keep the core axes' lengths, since the function may depend on them.
     small = [np.ones((1,) * n + array.shape[n:], array.dtype) for array, n in zip(arrays, loops, strict=True)]
     try:
         with np.errstate(all="ignore"):

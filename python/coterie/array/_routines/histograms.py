@@ -50,8 +50,8 @@ def bincount(
         raise ValueError(f"weights has the shape {arrays[-1].shape}, but x has {x.shape}")
     unresolved: Unresolved = AwaitsElements(np.bincount, arrays, {"minlength": minlength})
     if ranking.is_large(x):
-        # The pieces' counts can be added only if they have equal lengths. The first pass counts into `minlength`
-        # bins and finds the greatest element. A second pass is needed if that element is beyond the last bin.
+        # Counts from different pieces can be added only if they have the same number of bins. The first pass uses
+        # `minlength` bins and finds the maximum. A second pass is needed if the maximum is beyond the last bin.
         def count(arrays: list[Array], first: list[NDArray]) -> Array:
             greatest, counts = first
             return asarray(counts) if int(greatest) < minlength else _counts(arrays, int(greatest) + 1, dtype)
@@ -130,7 +130,7 @@ def _shape(thing: ArrayLike) -> Shape:
 def _edges(a: Array, bins: Any, limits: Any, weights: Array | None) -> tuple[Array, NDArray, Any]:
     """Return `a`, the edges of the bins, and their range. An `a` of unknown length may be computed first."""
     if isinstance(bins, str):
-        # A rule such as "auto" finds the number of bins from all elements.
+        # A binning rule such as "auto" needs all elements to choose the number of bins.
         edges = np.histogram_bin_edges(a.compute(), bins, limits, weights)
         return a, edges, (edges[0], edges[-1])
     if np.ndim(bins) == 0 and limits is None:
@@ -166,7 +166,7 @@ def _countable(a: Array) -> Array:
 def _limits(arrays: Sequence[Array]) -> list[tuple[float, float]]:
     """Compute the least and the greatest element of each array, in one pass over all."""
     if any(array.size == 0 for array in arrays):
-        # This is NumPy's range for no elements.
+        # NumPy uses the range (0, 1) for an empty array.
         return [(0, 1)] * len(arrays)
     return list(compute(*((array.min(), array.max()) for array in arrays)))
 

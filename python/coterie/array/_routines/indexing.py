@@ -112,8 +112,8 @@ def get(x: Array, key: object) -> Array:
     parts = _each_axis(key, x.ndim)
     if (dots := _separator(key, parts)) is None:
         return _get_parts(x, parts)
-    # Replace the ellipsis by a new axis, which separates the index arrays in the same way. The new axis is removed
-    # afterwards.
+    # The ellipsis covers no axes, but still separates the index arrays. Replace it by a new axis, which
+    # separates them too, and remove that axis afterwards.
     result = get(x, (*parts[:dots], None, *parts[dots:]))
     axis = result.ndim - 1 - sum(not _is_advanced(part) for part in parts[dots:])
     return result[key_along(axis, 0)]
@@ -124,7 +124,7 @@ def _separator(key: object, parts: list[Any]) -> int | None:
 
     Like any other ellipsis between index arrays, it moves the axes of those arrays to the front.
     """
-    # There are fewer parts than items in the key only if an ellipsis has expanded to zero slices.
+    # `parts` is shorter than `key` only if an ellipsis has expanded to zero slices.
     if not isinstance(key, tuple) or len(parts) >= len(key) or not any(map(np.ndim, parts)):
         return None
     dots = next(position for position, part in enumerate(key) if part is Ellipsis)
@@ -137,7 +137,7 @@ def _get_parts(x: Array, parts: list[Any]) -> Array:
     if len(parts) == x.ndim and all(map(_is_everything, parts, x.shape)):
         return x  # as in dask; NumPy returns a view
     if x.dtype.hasobject:
-        # NumPy selects the objects. The shape follows from the same index on an array of integers.
+        # NumPy selects the objects later. To find the result's shape now, apply the index to an integer array.
         unresolved = AwaitsElements(_elements, [x, parts], {})
         return describe(unresolved, _same_shape, [x, *_placeholders(parts)], {}, np.empty(0, x.dtype))
     if is_unresolved(x) or any(isinstance(part, Array) for part in parts):
@@ -184,7 +184,7 @@ def _get_lazy(x: Array, parts: list[Any]) -> Array:
         if (picked := _get_masked(x, parts[0])) is not None:
             return picked
     elif selection is not None and not lazy and parts and _is_whole(parts[0]):
-        # Allow at most one index array or integer, because two or more could move the masked axis.
+        # With two or more index arrays or integers, NumPy may reorder the axes, which would move the masked axis.
         if sum(map(_is_advanced, parts)) < 2:
             # The index leaves the masked axis alone, so it can be applied before the mask, which stays lazy.
             values = get(selection.values, tuple(parts))
@@ -200,7 +200,7 @@ def _get_lazy(x: Array, parts: list[Any]) -> Array:
         if sum(map(_is_advanced, parts)) == 1:
             # If there is only one index array, the result uses its chunks for the corresponding axes.
             chunks[lazy[0] : lazy[0] + arrays[1].ndim] = arrays[1].chunks
-        # Lazy indices may point anywhere, so NumPy gets the whole array.
+        # Lazy indices may select any element, so pass the whole array to NumPy.
         return calls.whole(lambda x, *indices: x[filled(indices)], name, arrays, tuple(chunks), x.dtype)
     # Compute the index arrays first, so that only the selected elements of `x` need to be computed.
     selected = AwaitsLengths(lambda x, parts: get(x, tuple(parts)), [x], {}, values=parts)
@@ -402,7 +402,7 @@ class Blocks:
         # Index one axis at a time, because several index arrays in one key would be combined point by point.
         for axis, numbers in enumerate(chosen):
             cuts = chunking.cuts(self._array.chunks[axis])
-            # Consecutive chunks are a slice, which needs no index for each element.
+            # Select consecutive chunks with a slice, which avoids building an index array.
             if numbers and numbers == list(range(numbers[0], numbers[-1] + 1)):
                 x = x[key_along(axis, slice(cuts[numbers[0]], cuts[numbers[-1] + 1]))]
             else:
@@ -544,7 +544,7 @@ def take(a: ArrayLike, indices: ArrayLike, axis: int | None = 0, mode: str = "ra
     >>> da.take(da.arange(10) * 2, [1, 3]).compute()
     array([2, 6])
     """
-    # `np.take` dispatches to `_take` and not to this function, because NumPy flattens the array by default.
+    # Only `_take` is registered as `np.take`, because NumPy defaults to `axis=None` rather than 0.
     return _take(a, indices, axis=axis, mode=mode)
 
 
@@ -577,7 +577,7 @@ def shuffle(x: ArrayLike, indexer: Sequence[Sequence[int]], axis: int, chunks: s
     (axis,) = axes_of(axis, x.ndim)
     mean = known_shape(x)[axis] / len(x.chunks[axis])
     sizes = [0]
-    # As in Dask, groups are added to a chunk while it is shorter than the mean chunk of `x`.
+    # As in Dask, keep adding groups to a chunk until it reaches about the mean chunk length of `x`.
     for group in indexer:
         if sizes[-1] and (sizes[-1] > mean or sizes[-1] + len(group) > int(mean * chunking.TOLERANCE)):
             sizes.append(0)
@@ -737,7 +737,7 @@ def ravel_multi_index(
     array([1, 5])
     """
     arrays = [elementwise.asarray(one) for one in multi_index]
-    # This raises NumPy's errors for the arguments now, and not when the array is computed.
+    # Make a trial call, so that NumPy rejects invalid arguments now rather than at compute time.
     np.ravel_multi_index([np.zeros(1, one.dtype) for one in arrays], np.maximum(dims, 1), mode, order)
     return elementwise.mapped(
         lambda *blocks: np.ravel_multi_index(blocks, dims, mode, order), "ravel_multi_index", arrays, np.int64

@@ -97,7 +97,7 @@ def _like(_: object, routine: _Routine, x: Array, *args: object, **kwargs: objec
 def _padded(
     function: object, routine: _Routine, x: Array, width: object, mode: object = "constant", **kwargs: object
 ) -> Array:
-    # Refuse the other modes, because they would compute the border from masked elements too.
+    # Refuse any other mode, because it would compute the padding from masked elements as well as valid ones.
     if mode not in ("constant", "edge", "reflect", "symmetric", "wrap"):
         raise refuse_mask(function)
     # A constant border is not masked, whatever its value is.

@@ -37,7 +37,7 @@ def _ranked(
     """Apply one of NumPy's median or quantile functions along axes. The axes of `q` come first in the result."""
     a, name = asarray(a), function.__name__
     if not name.endswith("median"):
-        # In Dask, the third argument of percentile() is the method.
+        # Dask's `percentile` takes the method as its third argument, so a string in `axis` is really the method.
         axis, method = (None, axis) if isinstance(axis, str) else (axis, method)
         q = q.compute() if isinstance(q, Array) else q
         q = q if np.isscalar(q) else np.array(q)
@@ -243,7 +243,7 @@ def _along_top(a: Array, k: int, axis: int, as_indices: bool) -> Array:
     # Work piece by piece only if `k` is small. Otherwise, taking `k` from each piece would keep much of the array.
     if not (a.ndim == 1 and ranking.is_large(a) and 0 < length < calls.PIECE // 4):
         return calls.along(lambda block: _top(block, k, one, as_indices), name, a, [one], [length], dtype)
-    # The `k` greatest elements of the array are among the `k` greatest of its pieces.
+    # Take the top `k` elements of each piece. The top `k` of the whole array must be among them.
     cuts = node(a).cuts(0, calls.PIECE)
     pieces = a.rechunk((tuple(end - start for start, end in pairwise(cuts)),))
     chunks = (tuple(min(length, part) for part in pieces.chunks[0]),)

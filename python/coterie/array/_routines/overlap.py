@@ -110,7 +110,7 @@ def map_overlap(
     borders = [borders_of(*settings, x.ndim) for x, *settings in zip(arrays, depths, boundaries, strict=True)]
     arrays = _aligned(arrays, borders, align_arrays, allow_rechunk)
     plan = Plan(func, *map(_widened, arrays, borders), **kwargs)
-    # The first array with the most axes decides how much is trimmed. `plan.letters` numbers axes from the end.
+    # Trim by the borders of the first array of maximal `ndim`. `plan.letters` counts axes from the end.
     most = max(range(len(arrays)), key=lambda index: arrays[index].ndim)
     edges = dict(enumerate(reversed(borders[most])))
     edges = {one: edge for one, edge in edges.items() if (edge.before or edge.after) and one in plan.letters}
@@ -123,7 +123,7 @@ def map_overlap(
                 for letter, parts in zip(plan.letters, plan.chunks, strict=True)
             ]
         return plan.array()
-    # `whole` holds the lengths of the untrimmed blocks. `call` trims the blocks, so the plan gets the trimmed lengths.
+    # `whole` holds the untrimmed block lengths. Give `plan` the trimmed lengths, because `call` trims each block.
     whole = plan.chunks
     kept = [edges.get(letter, _NO_BORDER).inner(whole[axis]) for axis, letter in enumerate(plan.letters)]
 
@@ -200,7 +200,7 @@ def _widened(array: Array, borders: Sequence[Border]) -> Blocks:
             ranges.append(tuple((max(a - before, 0), min(b + after, length)) for a, b in parts))
         else:
             widened = _padded(widened, axis, before, after, edge) if before or after else widened
-            # The padding has moved all elements by `before`, so the extended block starts at `a`.
+            # Padding shifts all elements right by `before`, so the block and its left overlap now start at `a`.
             ranges.append(tuple((a, b + before + after) for a, b in parts))
     return Blocks(widened, ranges)
 

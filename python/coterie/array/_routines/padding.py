@@ -39,7 +39,7 @@ def pad(array: ArrayLike, pad_width: Any, mode: Any = "constant", **kwargs: Any)
     if any(width < 0 for pair in widths for width in pair):
         raise ValueError("index can't contain negative values")
     if not callable(mode):
-        # This raises NumPy's error for an argument that the mode does not have.
+        # Make a trial call, so that NumPy rejects any argument that `mode` does not accept.
         np.pad(np.ones((1,) * array.ndim, array.dtype), 0, mode, **kwargs)
     modes = ("constant", "edge", "reflect", "symmetric", "wrap", "empty", *_SUMMARIES)
     # Other modes and arguments need NumPy, which gets the whole array.

@@ -56,8 +56,8 @@ def _pieces(array: NDArray, start: int = 0) -> Iterator[tuple[int, NDArray]]:
 def _fold(function: Callable[[NDArray, int], _T], merge: Callable[[_T, _T], _T], array: NDArray) -> _T:
     """Call a function for the elements of each piece, and join the results in their order."""
     count, pieces = max(thread_count(), 1), _pieces(array)
-    # Join two results only if they cover the same number of pieces, much as a binary counter carries. This
-    # way, no result is copied many times.
+    # Merge two results only if they cover the same number of pieces. The merges then form a balanced binary
+    # tree, so no result is copied many times.
     joined: list[tuple[int, _T]] = []
     with ThreadPoolExecutor(count) as threads:
         # Submit only a few pieces per thread at a time, because `map` queues all work at once and keeps the results.
@@ -107,7 +107,7 @@ def is_for(array: Array, axes: Sequence[int], weights: object, method: str) -> b
 def of_all(array: Array, name: str, q: Any, method: str, chunks: Chunks, dtype: DType) -> Array:
     """Return the result of the NumPy function `name` for all elements."""
     q = np.true_divide(q, 100) if name.endswith("percentile") else q
-    # Convert to native byte order, because a cluster's tasks would get non-native numbers as raw bytes.
+    # Convert to native byte order. Otherwise the tasks on a cluster would receive the numbers as raw bytes.
     array = array.astype(array.dtype.newbyteorder("="))
     least = 1 if name.startswith("nan") else array.size
     ranks = Ranks(functools.partial(_wanted, q, method), functools.partial(_statistic, q, method, least))
@@ -193,8 +193,8 @@ def _at(array: NDArray, span: _Span, ranks: list[int]) -> NDArray:
         return span.known[ranks]
     by_rank: dict[int, object] = {}
     near = dict.fromkeys(ranks, span)
-    # Each round makes one pass over the array. The sample suggests a narrow span for each rank, and the pass
-    # checks it with exact counts. A bad sample therefore costs another round, but never gives a wrong result.
+    # Each round makes one pass over the array. It uses the sample to guess a narrow range of values for each rank,
+    # and checks the guess with exact counts. A bad sample thus costs another round, but never gives a wrong result.
     while near:
         wanted = {rank: _narrowed(one, rank) for rank, one in near.items()}
         spans = sorted(set(wanted.values()))
@@ -208,7 +208,7 @@ def _at(array: NDArray, span: _Span, ranks: list[int]) -> NDArray:
             elif one.low == one.high:
                 by_rank[rank] = one.low
             elif shares[index] == 1:
-                # All elements of the span were kept, so the rank can be read off.
+                # The pass kept every element of this span, so look up the element by its rank.
                 by_rank[rank] = one.known[rank - one.below]
             else:
                 near[rank] = one
@@ -223,7 +223,7 @@ def _count(span: _Span, low: float, high: float) -> float:
 
 def _share(count: float, spans: int) -> float:
     """Return the share of a span's `count` elements to keep: all of them, or a sample if there are many."""
-    # Divide `_SORTED` and `_SAMPLE` among the spans, so that many quantiles need little more memory than one.
+    # The spans share the budgets `_SORTED` and `_SAMPLE`, so that many quantiles need little more memory than one.
     return 1 if count <= max(_SORTED / spans, 4 * _LEAST) else max(_SAMPLE / spans, _LEAST) / count
 
 
@@ -235,8 +235,8 @@ def _narrowed(span: _Span, rank: int) -> tuple[Any, Any]:
     # The rank's position in the sample is binomially distributed, with a standard deviation of at most √n / 2.
     middle = int((rank - below) / count * len(known))
     step = math.isqrt(len(known)) // 4
-    # The ends are at least three standard deviations from `middle`. They are rounded to multiples of `step`, so that
-    # neighbouring ranks get the same span.
+    # Put the ends of the new span at least three standard deviations from `middle`. Round them to multiples
+    # of `step`, so that neighbouring ranks get the same span.
     first = (middle // step - 6) * step
     last = first + 13 * step
     ends = known[first] if first >= 0 else low, known[last] if last < len(known) else high
@@ -279,7 +279,7 @@ def _look(array: NDArray, spans: Sequence[tuple[Any, Any]], shares: Sequence[flo
                 is_below = piece < low
                 first = int(np.count_nonzero(is_below))
                 inside = piece[np.flatnonzero((piece <= high) ^ is_below)]
-            # If all these elements are equal, their count is enough.
+            # If `low == high`, all elements in the span are equal, so count them without keeping a sample.
             kept = _sample(inside, 0 if low == high else share, random)
             tallies.append(_Tally(first, len(inside), [kept]))
         return tallies

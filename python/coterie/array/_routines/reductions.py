@@ -122,7 +122,7 @@ def _over_windows(
     """Reduce sliding windows without building them; return None if `axes` are not the window axes of `x`."""
     source = state_of(x).windows
     if function is np.mean and source is not None and x.size and dtype is None:
-        # No single ufunc combines the means of two windows, so compute the sums and divide.
+        # No ufunc combines the means of two windows, so compute the sums and divide them by the window size.
         total = _over_windows(np.sum, x, axes, float)
         kind = x.dtype if x.dtype.kind == "f" else float
         return None if total is None else astype(total / count_along(x, axes), kind)
@@ -187,7 +187,7 @@ def _before_selection(
     if selection is None or is_unresolved([selection.values, selection.mask]):
         return None
     if (chosen := settings.get("where")) is not None:
-        # If `where` is `w[mask]` with the same mask, replace it by `w`, just as `x` is replaced by `y`.
+        # `x` is `y[mask]`. If `where` is `w[mask]` with the same mask, use `w` as the `where` for reducing `y`.
         inner = selection_of(asarray(chosen))
         if inner is None or not is_same(inner.mask, selection.mask) or chosen.ndim != x.ndim:
             return None
@@ -206,7 +206,7 @@ def _before_selection(
 
 def _by_numpy(function: _Function, x: Array, chunks: Chunks, **settings: object) -> Array:
     """Return an array for the call of a NumPy function on an array of objects."""
-    # A trial call on one element gives the result's dtype. `keepdims` keeps the result an array, even of objects.
+    # A trial call on one element gives the dtype. With `keepdims`, NumPy returns an array rather than a bare object.
     probe = np.ones((1,) * x.ndim, x.dtype)
     kept = {"keepdims": True} if "keepdims" in settings else {}
     named = {name: value for name, value in settings.items() if name not in ("where", "mean")} | kept
@@ -339,7 +339,7 @@ def _var(
     # The variance of complex numbers is real.
     kind = np.empty(0, x.dtype).real.dtype
     if where is None and mean is None and x.dtype in _NATIVE_FLOATS:
-        # The engine finds the mean and the squared deviations in one pass. The other branch needs two.
+        # The engine finds the mean and the squared deviations in one pass, whereas the `else` branch needs two.
         squares = _fold(x, "deviations", axes, keepdims, float, np.sum)
     else:
         x = astype(x, np.result_type(x.dtype, float))
@@ -499,7 +499,7 @@ def _extreme(
         def of_selected(block: NDArray, mask: NDArray) -> NDArray:
             if initial is not None:
                 return function(block, axis=axes, keepdims=keepdims, where=mask, initial=initial)
-            # Replace the excluded elements by a selected element of the same line, which cannot change the result.
+            # Replace each excluded element by a selected one that is reduced with it. This cannot change the result.
             block, mask = np.broadcast_arrays(block, mask)
             if not mask.any(axis=axes).all():
                 raise ValueError(message)
@@ -695,7 +695,7 @@ def average(
         weights = weights[tuple(slice(None) if one in axes else None for one in range(x.ndim))]
         weights = elementwise.broadcast(weights, x.shape)
     if has_mask:
-        # The weights of masked elements must not count in the divisor either.
+        # Mask the weights of masked elements, so that they are also left out of the divisor.
         weights = masking.make(masking.data_of(weights), masking.mask_of(weights) | masking.mask_of(x))
     scale = sum(weights, axis, kind, keepdims)
     if scale.size and not count_along(x, axes_of(axis, x.ndim)):
@@ -996,7 +996,7 @@ def push(array: ArrayLike, n: int | None, axis: int) -> Array:
 
 def _pushed(n: int | None, axis: int, block: NDArray) -> NDArray:
     indices = np.arange(block.shape[axis]).reshape([-1 if one == axis else 1 for one in range(block.ndim)])
-    # The running maximum of the indices of non-missing elements is the index of the most recent non-missing element.
+    # Find the index of the latest non-missing element at each position, as a running maximum of such indices.
     last = np.maximum.accumulate(np.where(np.isnan(block), 0, indices), axis=axis)
     # An element that is more than `n` past the last non-missing element points at itself, and so stays missing.
     last = last if n is None else np.where(indices - last > n, indices, last)
@@ -1076,7 +1076,7 @@ def reduction(
         def aggregated(_block: object, boxes: list[NDArray]) -> object:
             return last(_unboxed(boxes[0], tuple(sorted(axes)), join))
 
-        # Give each reduced axis a new label in the output, so that `aggregated` gets all boxes along that axis.
+        # Relabel the reduced axes in the output, so that `aggregated` receives all chunk results along those axes.
         kept = [("new", one) if one in axes else one for one in range(x.ndim) if keepdims or one not in axes]
         chunks = [(output_size,) if isinstance(one, tuple) else x.chunks[one] for one in kept]
         inputs = [(_each_boxed(first, label, arrays), range(x.ndim))]

@@ -13,7 +13,7 @@ from coterie.array._core.base import Array
 from coterie.array._core.types import DTypeLike, NDArray, Span
 from coterie.array._routines.arguments import spans_along
 
-# The fan-in of the tree of totals: this many totals on one level are combined into one on the next.
+# The fan-in of the tree of block totals (see `in_blocks`): each node combines this many totals from the level below.
 _FAN = 4
 # The minimum length of a block along the axis, so that combining the totals costs less than scanning the block.
 _LENGTH = 8
@@ -66,7 +66,7 @@ def _total(join: _Join, axis: int, _block: object, _region: object, blocks: list
 
 @np.errstate(all="ignore")
 def _continued(join: _Join, axis: int, _block: object, _region: object, blocks: list[NDArray]) -> NDArray:
-    # Reverse the order of the tree's levels, because the highest one holds the totals of the earliest blocks.
+    # Visit the tree's levels from the top down, because higher levels hold the totals of earlier blocks.
     before = _rows(blocks[:0:-1], axis)
     return join(functools.reduce(join, before), blocks[0]) if before else blocks[0]
 

@@ -58,7 +58,7 @@ def unique(
     chunks = [unknown] if along is None else chunks
     if not any(wanted.values()):
         return promise(call, chunks, ar.dtype)
-    # Only the inverse has a known length. Its number of axes depends on the NumPy version, so find it by a trial.
+    # Only the inverse indices have a known length. Their `ndim` depends on the NumPy version, so make a trial call.
     ndim = np.unique(np.zeros((1,) * ar.ndim), return_inverse=True, axis=along)[1].ndim
     shape = (ar.shape[along],) if along is not None else ar.shape if ndim == ar.ndim else (ar.size,)
     inverse = [(length,) for length in shape]
@@ -109,7 +109,7 @@ class _Distinct(Unresolved):
 
     def step(self, resolver: Resolver) -> Sequence[Array | NDArray]:
         (ar,) = self.inputs
-        # Limit the number of distinct values, because merging needs several arrays of eight bytes per value.
+        # Limit the number of distinct values, because merging needs several arrays, each with eight bytes per value.
         # `ranking.sorts` is false for booleans and float16, which have too few possible values to need a limit.
         most = resolver.limit / 128 if ranking.sorts(ar.dtype) else math.inf
         with contextlib.suppress(ranking.TooManyError):
@@ -118,7 +118,7 @@ class _Distinct(Unresolved):
             if ranking.is_large(ar) and not self._index and running.engine_for([ar]) is not None:
                 return _counted_by_pieces(ar)
             return ranking.distinct(resolver.compute(ar), self._index, self._counts, most)
-        # Sort outside the `with` block. In an `except` block, the traceback would keep the partial results in memory.
+        # Fall back to sorting here, not in an `except` block, where the traceback would keep partial results in memory.
         return self._by_sorting(resolver, ar.ravel())
 
     def _by_sorting(self, resolver: Resolver, flat: Array) -> list[Array]:
@@ -126,7 +126,7 @@ class _Distinct(Unresolved):
         ordered = calls.whole(ranking.sort, "sort", [flat], flat.chunks, flat.dtype, overwrites=True)
         ordered = from_numpy(resolver.compute(ordered))
         before = ordered[:-1]
-        # nan sorts last and differs from itself, so only the first nan may begin a run.
+        # Mark where each run of equal values starts. nan sorts last and never equals itself, so mark only the first.
         is_first = concatenate([asarray([True]), (ordered[1:] != before) & ~apply(np.isnan, before)])
         values = from_numpy(resolver.compute(ordered[is_first]))
         outputs = [values]
@@ -193,7 +193,7 @@ def searchsorted(
     array([2, 5])
     """
     a, v = asarray(a), asarray(v)
-    # This raises NumPy's errors for `side` and for the number of axes.
+    # Make a trial call, so that NumPy rejects an invalid `side` or a wrong number of axes.
     np.searchsorted(np.zeros((1,) * a.ndim), 0, side)
     arrays = [a, v] if sorter is None else [a, v, asarray(sorter)]
 

@@ -137,8 +137,8 @@ class Writer:
         step = self._step
         old = step.inputs[0].shape
         read, made = list(ix.everything(old)), list(ix.everything(step.shape))
-        # Treat each group of merged or split axes as one flat axis. For each group, `flat` holds the number of
-        # elements that are read, and `kept` holds the range of them that forms the wanted rows in the new shape.
+        # Treat each group of merged or split axes as one flat axis. For each group, `flat` holds how many
+        # elements are read. `kept` holds the range of those elements that makes up the requested rows.
         flat: list[int] = []
         kept: list[Indices] = []
         for before, after in groups(old, step.shape):

@@ -32,14 +32,14 @@ from coterie.exceptions import ConfigError
 
 # The most pieces that one task reads in a shuffle, or merges in a reduction.
 FAN = 32
-# A size threshold in bytes. A piece below this size is sent whole to each task that needs part of it. A
-# function is copied into each task if the total size of the copies does not exceed the threshold.
+# A size threshold in bytes. A smaller piece is sent whole to each task that needs part of it. Also, each task
+# gets its own copy of a function if all the copies together fit within this threshold.
 SMALL = 1 << 18
 # The most bytes that a worker is expected to hold. A source that does not fit is not kept, but read again.
 _HELD = 2 << 30
-# A step gets its own tasks if, on average, each task that reads it requests more than this many separate parts.
+# A step runs as separate tasks if the tasks that read it make more than this many requests each, on average.
 _PARTS = 16
-# Merging the pieces of these reductions needs the result of a second reduction, too.
+# Maps a reduction to a second reduction whose result is needed to merge the first one's partial results.
 _ALSO = {"deviations": "sum", "where_minimum": "minimum", "where_maximum": "maximum"}
 
 
@@ -125,7 +125,7 @@ class Plan:
                 "Compute on this machine, or let the function open files and connections itself"
             ) from error
         size = size_of(parcel)
-        # If there are few tasks, avoid a shared input. Dask would run all of them on the worker that holds it.
+        # If there are few tasks, give each a copy. Dask would run them all on the worker that holds a shared input.
         is_few = size <= SMALL and tasks <= 2 * self._steps.workers
         return parcel if is_few or size * tasks <= SMALL else Shared(parcel)
 
@@ -194,7 +194,7 @@ class Plan:
             for (parts, _), job, start, inner in users:
                 self.held[job.task] += ix.volume(inner) * step.itemsize
                 if size > SMALL and 2 * ix.volume(inner) < ix.volume(held):
-                    # The split task runs on the worker that holds the piece, so that only the part is transferred.
+                    # Split the piece on the worker that holds it, so that only the requested part is transferred.
                     part = Task("split", programs.part, source, number, ix.within(held, inner))
                     parts.append((start, job.input(part), 0, ix.everything(ix.lengths(inner))))
                 else:
@@ -235,8 +235,8 @@ class Plan:
     def _rank(self, step: Step, ranks: Ranks, values: Step, requests: list[Request]) -> None:
         name = step.name
         pieces = [self.task(values.name, [(values, box)], numbers) for box in steps.boxes(values.grid)]
-        # A larger sample gives tighter bounds, so fewer elements between the bounds have to be collected. This
-        # fraction makes the sample about as large as the collected set, which keeps the total transfer small.
+        # A larger sample gives tighter bounds, so fewer elements lie between them and have to be collected.
+        # `share` makes the sample about as large as that collected set, which keeps the total transfer small.
         share = min(5 / values.size ** (1 / 3), 1)
         samples = [Task(f"{name} sample", draw, one, share, seed) for seed, one in enumerate(pieces)]
         bounds = Task(f"{name} bounds", find_bounds, samples, ranks)

@@ -49,7 +49,7 @@ class Gathered(NamedTuple):
 class Elastic(NamedTuple):
     """A call of an elementwise function or, if it has no inputs, a read from a source."""
 
-    #: The call's pickled function, name and cuts. An int is the index of the task input that holds this pickle.
+    #: A pickle of the call's function, name and cuts, or the index of the task input that holds that pickle.
     pickled: Parcel | int
     inputs: list[int]
     shape: list[int]
@@ -167,8 +167,8 @@ class _SomeBlocks(BlockFunction):
 
 # Reductions across pieces. A "state" is the reduction of one or more pieces, plus any other values that merging needs.
 
-#: Describes one state in a task's value. The slice selects the state's arrays. The second item holds the
-#: other arguments for `state()`, or is None if the arrays come from a merge and need no conversion.
+#: Locates one state in a task's result. The slice selects the state's arrays. The second item holds the other
+#: arguments for `state()`. It is None if the arrays come from a merge, and so are already a state.
 StateSlice = tuple[slice, tuple[Selection, list[int], list[bool]] | None]
 
 

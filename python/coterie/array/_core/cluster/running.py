@@ -93,7 +93,7 @@ def compute(
         except UnpicklableError:
             if not is_small:
                 raise
-    # Use `rebuilt` instead of `nodes`, because `nodes` would run the nested computations again.
+    # Use `rebuilt` instead of `nodes`, which would repeat the nested computations that have already run.
     return array_compute([rebuilt[slot] for slot in results], 0)
 
 

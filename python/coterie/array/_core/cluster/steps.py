@@ -67,7 +67,7 @@ class Step:
     work: float = 0
     #: How many of those bytes come from a file or a function.
     stored: float = 0
-    #: The length of the longest chain of reductions across pieces that ends at this step.
+    #: The largest number of cross-piece reductions on any path through the graph that ends at this step.
     height: int = 0
     node: ArrayNode | None = None
 
@@ -212,7 +212,7 @@ class Steps:
             step.grid, step.stored = _followed(step, step.inputs[0]), step.work
             return
         elif isinstance(operation, Assemble):
-            # Where parts overlap, only the last one is computed.
+            # Where input parts overlap, only the last one is computed, so scale down the estimated work.
             share = min(step.size / sum(one.size for one in inputs), 1)
             step.work = max(step.work, share * sum(one.work for one in inputs))
             step.stored = share * sum(one.stored for one in inputs)
