@@ -91,7 +91,7 @@ __all__ = [
     "reads",
 ]
 
-# Pickles name this module as the location of these classes, so `coterie` always imports this module.
+# Pickles refer to these classes through this module, so `import coterie` always loads the module.
 _VALUES = ("Entries", "Entry", "Event", "Leader", "LockInfo", "MemberInfo", "Status", "TransactionResult")
 __getattr__ = import_on_use(
     __name__,

@@ -82,7 +82,7 @@ def register(name: str = "coterie", *, make_default: bool = False) -> None:
 
 # joblib's default for `max_nbytes`.
 _MAX_NBYTES = 1 << 20
-# The settings that are passed on to a pool on a cluster.
+# These settings are passed on to the pool if it runs on a cluster.
 _OF_CLUSTERS = ("engine", "resources", "retries")
 # How many times a call on a cluster runs again after its worker has died, as with Dask's backend.
 _RETRIES = 3
@@ -102,12 +102,12 @@ class _MappedFiles:
         wants_files = self.settings != (_MAX_NBYTES, None, "r")
         self._largest = max_nbytes if wants_files and max_nbytes is not None else float("inf")
         self._copies = runtime_of(pool).copies
-        # The large arrays that were sent. They are not compared with their copies again, because joblib's own
-        # backends also assume that an array does not change during a joblib call.
+        # The large arrays that were already sent. They are not checked for changes again, because joblib's
+        # own backends also assume that an array does not change during a joblib call.
         self._sent: set[Key] = set()
         self._unlinked: dict[int, bool] = {}
-        # Keep the copies while the pool is idle. joblib submits its calls a few at a time, so the pool may run out of
-        # work between two calls that use the same array.
+        # Keep the shared copies of arrays even while the pool is idle. joblib submits only a few calls at a
+        # time, so the pool may run out of work between two calls that use the same array.
         self._copies.keep(True)
         self._directories = TemporaryResourcesManager(temp_folder)
         reducers, _ = get_memmapping_reducers(
@@ -185,8 +185,8 @@ class _Call:
         self._reduced: Reduced | None = None
 
     def __reduce__(self) -> Reduced:
-        # Cache the result, because the pool pickles a function again if the first pickle mentions `__main__`.
-        # That happens with scikit-learn's warning filters, for example.
+        # Cache the result, because the pool pickles a function a second time if the first pickle mentions
+        # `__main__`. For example, scikit-learn's warning filters cause this.
         if self._reduced is None:
             data, buffers = self._files.dump(self._call)
             self._reduced = load, (data, *buffers)
@@ -337,7 +337,7 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         done = callback or (lambda _: None)
         if self._files is not None:
             func = _Call(func, self._files)
-        # On a cluster, pass the batch as an argument, because the pool looks for `_SentOnce` pickles only in arguments.
+        # On a cluster, pass the batch as an argument, because only arguments are searched for `_SentOnce` pickles.
         sent_once = self._sent_once
         function, args = (func, []) if sent_once is None else (operator.call, [sent_once.changed(func)])
         return self._pool.apply_async(

@@ -65,9 +65,9 @@ _NO_RESULT = {
 }
 # The retry interval during an outage, in seconds. Also the longest wait between checks for due periodic tasks.
 _INTERVAL = 1.0
-# A shell script that kills its process group when its stdin closes. Stdin closes when the job process exits
-# for any reason. The script detaches into the background, so that it survives when the pool kills the job
-# process's descendants.
+# A shell script that kills its own process group when its stdin closes, which happens whenever the job
+# process exits. The script detaches into the background, so that it survives when the pool kills the
+# descendants of the job process.
 _WATCHDOG = "trap '' TERM; exec 3<&0 >/dev/null 2>&1; (read _ <&3; kill -9 0) &"
 # The registered tasks, keyed by module, qualified name and task name. A worker process looks up a function by this key,
 # so no function is ever pickled.
@@ -341,7 +341,7 @@ class _Worker:
         self._queue, self._executor = store.queue, self._new_executor()
         # Guards the replacement of the executor, which must not happen after an abort.
         self._lock, self._is_aborted = threading.Lock(), False
-        # The error, or None, of each thread that has ended.
+        # One entry for each thread that has ended: its error, or None.
         self._ends: list[BaseException | None] = []
         self._wakeups: SimpleQueue[None] = SimpleQueue()
         # The lease shared by stored results, and the time after which new results need a new lease.
@@ -369,8 +369,8 @@ class _Worker:
         finally:
             with self._lock:
                 self._is_aborted = True
-            # Kill the processes even after a graceful stop, because an idle process would wait for threads that jobs
-            # have left running.
+            # Kill the job processes even after a graceful stop. Otherwise an idle process would not exit
+            # until the threads that its jobs left running had finished.
             self._executor.kill_workers()
             with contextlib.suppress(CoterieError):
                 self._queue.close()
@@ -447,7 +447,7 @@ class _Worker:
             call = json.loads(item.value)
             task, args, kwargs = self._store.tasks[call["task"]], call["args"], call["kwargs"]
         except (ValueError, LookupError, TypeError):
-            # Fail only this attempt, because a worker that runs a later release may know the task.
+            # Fail only this attempt, because another worker with newer code may have the task registered.
             name, outcome = "job", _Outcome("failed", f"no registered task matches {item.value[:200]!r}")
         else:
             name, outcome = task.name, self._call(task, args, kwargs)

@@ -29,9 +29,9 @@ fn count_by_estimates(elements: &[f64], edges: &[f64]) -> Vec<i64> {
     // There is one slot per bin, plus a slot at each end for out-of-range elements.
     let mut slots = vec![0; bins + 2];
     let (factor, last) = (bins as f64 / (high - low), (bins + 1) as f64);
-    // `position` maps the middle of each bin to its slot index, and is monotonic despite rounding. Every
-    // edge's position is more than `certain` away from any slot index. So if an element's position is within
-    // `certain` of a slot index, the element belongs to that slot.
+    // `position` maps the middle of each bin to its slot index, and is monotonic despite rounding. `certain`
+    // is a safe distance: no edge's position is that close to a slot index. So if an element's position is
+    // within `certain` of a slot index, the element belongs to that slot.
     let position = |element: f64| (element - low) * factor + 0.5;
     let errors = edges.iter().enumerate().map(|(number, edge)| (position(*edge) - 0.5 - number as f64).abs());
     let certain = 0.499_999 - errors.max_by(f64::total_cmp).unwrap_or(0.0);

@@ -41,8 +41,8 @@ impl ComputeBudget {
 
     /// Reserves memory until the returned value is dropped; fails if the limit does not allow it.
     pub(super) fn reserve(self: &Arc<Self>, bytes: usize, what: &str) -> Result<Reserved> {
-        // The check and the addition need not be one atomic step: only the thread that runs the solver
-        // reserves memory.
+        // The limit check and the `fetch_add` need not be atomic together, because only the thread that runs
+        // the `Solver` reserves memory.
         if bytes > self.left() {
             let [needed, left, limit] = [bytes, self.left(), self.limit].map(with_unit);
             return Err(ComputeError::OutOfMemory(format!(

@@ -70,8 +70,8 @@ enum State {
 /// The approximate throughput of writing to the spill file and reading back, in bytes per second.
 const SPILL_RATE: f64 = 1e9;
 
-/// The memory limit for cached chunks when the computation has sources, since a source can be of any size. A
-/// low limit costs little, because spilling a chunk takes about as long as allocating new pages for it.
+/// The memory limit for cached chunks if the computation reads from sources such as files, which can be of any
+/// size. A low limit costs little, because spilling a chunk takes about as long as allocating new pages for it.
 const HELD_OF_FILES: usize = 128 << 20;
 
 #[derive(Default)]
@@ -80,7 +80,7 @@ struct Entries {
     /// `held` is the size in bytes of the chunks that are cached in memory, and `room` is its limit.
     held: usize,
     room: usize,
-    /// The chunks that the running passes will make, in order of rank. `arrays` holds the arrays that they belong to.
+    /// The chunks that the current passes over the data will make, in rank order. `arrays` holds their arrays.
     upcoming: VecDeque<ChunkId>,
     arrays: ChunkedArrays,
     /// How many more chunks may be made ahead of their first read.
@@ -143,7 +143,7 @@ impl ChunkCache {
 
     /// Spills a chunk that will be read again. If the chunk cannot be spilled, it stays in memory if there is room.
     fn set_aside(&self, id: ChunkId, chunk: &Chunk, is_source: bool) -> Result<()> {
-        // The chunk of a source can be fetched again, so it is spilled only if the disk has plenty of space.
+        // A chunk that came from a source can be fetched again, so spill it only if the disk has plenty of space.
         let spilled =
             if is_source && !self.spill.has_plenty() { Ok(None) } else { self.spilled(chunk).map(Some) };
         let entries = &mut *self.lock();
@@ -235,8 +235,8 @@ impl<'a> ChunkReader<'a> {
         }
     }
 
-    /// Makes an absent chunk, without holding the lock during the work. After an error, the chunk stays `InProgress`.
-    /// The batch of tasks then calls [`ChunkCache::stop`] to wake the threads that are waiting for the chunk.
+    /// Fetches or computes a chunk, and releases the lock while doing so. On an error, the chunk stays `InProgress`,
+    /// and the code that runs the tasks calls [`ChunkCache::stop`] to wake the threads that are waiting for it.
     fn make(self, mut guard: Lock<'a>, array: &ChunkedArray, chunk: usize, ahead: bool) -> Result<Lock<'a>> {
         let id = array.id(chunk);
         let (demand, state) = guard.chunks.get_mut(&id).ok_or(UNPLANNED)?;

@@ -55,7 +55,7 @@ impl ChunkedArray {
         self.inputs.iter().zip(self.node.input_regions(&coordinates(&self.node.as_call().cuts, chunk)))
     }
 
-    /// Reads `needed` from a source's chunk, or computes the whole block of a function.
+    /// Makes one chunk. For a source, reads only the region `needed`. For a function, computes the whole chunk.
     pub(super) fn make(&self, chunk: usize, needed: Region, reader: ChunkReader<'_>) -> Result<Chunk> {
         let call = self.node.as_call();
         let region = if call.is_source() { needed } else { region(&call.cuts, chunk) };
@@ -154,7 +154,7 @@ unsafe fn gather(read: &ChunkRead, chunk: &Chunk, axes: &[Axis], reader: &Bounds
     let Block { memory, dtype, .. } = &chunk.block;
     assert_eq!(common(&read.region, &chunk.region), read.region, "a chunk lacks elements that are read");
     let from = || axes.iter().zip(&chunk.region).zip(&memory.strides);
-    // The offset in the chunk for index `k` along `dim`. If `dim` is `None`, the total offset along the fixed axes.
+    // Returns the offset in the chunk for index `k` along `dim`, or the total offset of the fixed axes for `None`.
     let offset = |dim: Option<usize>, k: usize| -> isize {
         let along = from().filter(|((axis, _), _)| axis.dim() == dim);
         along.map(|((axis, range), stride)| (axis.index(k) - range.start) as isize * stride).sum()

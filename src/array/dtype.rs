@@ -2,7 +2,7 @@
 
 #![forbid(unsafe_code)]
 
-/// An element type. The engine can compute with the named types. It can only copy elements of any other type.
+/// An element type. The engine can compute with every type except `Opaque`, whose elements it can only copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[expect(missing_docs, reason = "they are called what they are")]
 pub enum DType {

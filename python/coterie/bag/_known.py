@@ -47,8 +47,8 @@ class Stage(Enum):
     JSON_ITEMS = auto()
 
 
-# Word counts are the same whether these methods are applied before or after counting. So they are applied afterwards,
-# once for each distinct word.
+# Word counts are the same whether these `str` methods run before or after the counting. So they run
+# afterwards, once for each distinct word.
 _RECASING = (str.lower, str.upper, str.casefold, str.strip)
 # The functions that may follow each stage, and the stage that they lead to.
 _NEXT: dict[Stage, list[tuple[tuple[Step, ...], Stage]]] = {
@@ -78,7 +78,7 @@ class CountedWords:
 
     #: All words, with spaces between them.
     text: str
-    #: The count of each word, as 64-bit numbers.
+    #: The count of each word in `text`, as packed 64-bit integers.
     counts: bytes
 
     def __iter__(self) -> Iterator[tuple[str, int]]:
@@ -190,8 +190,8 @@ class Lines:
 
     def _completed(self, rows: Iterable[object]) -> Iterator[object]:
         for row in rows:
-            # No JSON value has the type `bytes`, so such a row is a line that the compiled parser gave up on.
-            # Python's parser either parses that line or raises an error.
+            # A parsed JSON value is never `bytes`, so a `bytes` row is a raw line that the compiled parser
+            # could not handle. Python's parser either parses that line or raises an error.
             if type(row) is not bytes:
                 yield row
             elif not_blank(line := row.decode()) or not_blank not in self._steps:

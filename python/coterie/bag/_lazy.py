@@ -43,7 +43,7 @@ class Lazy:
         """Describe the steps that computing this value would run."""
         return explained(self._expressions)
 
-    # Dask's protocol for collections. Each expression has a key.
+    # These methods implement Dask's collection protocol. Each expression gets its own Dask key.
 
     @functools.cached_property
     def _name(self) -> str:
@@ -171,8 +171,8 @@ def compute(*args: object, **settings: Unpack[Settings]) -> tuple[Any, ...]:
         return tuple(_mapped(lambda _: next(values), args))
     args = tuple(Item.from_delayed(arg) if _is_dasks(arg) else arg for arg in args)
     wanted = [
-        # Convert partitions to lists, because results have to be pickled and iterators cannot be. A partition that is
-        # already a list needs no worker.
+        # Convert partitions to lists, because results must be pickled, and iterators cannot be pickled. A
+        # partition that is already a list does not need to go to a worker.
         part if type(part) is list or isinstance(arg, Item) else call(concrete, part)
         for arg in args
         if isinstance(arg, Lazy)
@@ -213,8 +213,8 @@ def as_expression(value: Any) -> Expression:
     if isinstance(value, Item):
         # Give the item its own task, so that it is computed once for all partitions.
         return call(each.only, once(call(as_tuple, *expressions_of(value))))
-    # Replace a result of `to_delayed` by its original expression. If Dask computed it, each partition would repeat
-    # the shuffle that all partitions share.
+    # If the value came from `to_delayed`, use its original expression. If Dask computed the value instead,
+    # the shuffle that all partitions share would run again for each partition.
     if _is_dasks(value) and type(key := getattr(value, "key", None)) is str and key in _DELAYED:
         return expressions_of(_DELAYED[key])[0]
     if is_future(value := layers.started(value)):

@@ -22,7 +22,7 @@ class Run:
     def __init__(self, budget: int, map: Map = map, *, shares_files: bool = True) -> None:
         self._map, self._budget = map, budget
         self._file = Spill() if shares_files else None
-        # An expression for each stream of each finished task.
+        # Maps each finished task to its outputs: one expression for each output stream.
         self._done: dict[Task, list[Expression]] = {}
         # The skipped elements, keyed by `Skips.number`, so that a partition that is computed twice is counted once.
         self._skipped: tasks.Skipped = {}
@@ -46,7 +46,7 @@ class Run:
 
     def _values(self, expressions: Iterable[Expression]) -> Iterator[Any]:
         bound = list(map(self._bound, expressions))
-        # Replace the arguments that several expressions share by slots, so that they are pickled only once.
+        # If several expressions share an argument, replace it with a `Slot` placeholder, so it is pickled only once.
         shared = tuple(leaf for leaf, _ in tasks.common_leaves(bound))
         bound = tasks.replaced(bound, {id(leaf): Slot(index) for index, leaf in enumerate(shared)})
         path = None if self._file is None else self._file.path

@@ -21,9 +21,9 @@ Key = TypeVar("Key")
 Value = TypeVar("Value")
 Result = TypeVar("Result")
 
-# Functions that can reduce the values of a key incrementally, each with the function that merges its partial results.
+# Maps each reducer that can process a key's values incrementally to the function that merges its partial results.
 _STEPWISE: dict[object, keys.Merge] = {min: min, max: max, any: any, all: all, len: sum}
-# How many partitions are merged at a time when summing. This is above the default, as the compiled merge is fast.
+# How many partitions are merged at a time when summing. It exceeds the default, because the compiled merge is fast.
 _MERGED = 32
 # The minimum and maximum number of bytes that one task reads from a file.
 _PART = (1 << 18, 1 << 24)
@@ -87,7 +87,7 @@ def _bag(inputs: Any, options: Options) -> Bag:
     if isinstance(inputs, Bag):
         return inputs
     if not isinstance(inputs, (str, os.PathLike)):
-        # Make a list, because the search for paths would exhaust an iterator.
+        # Convert to a list first, because the check for paths below would exhaust an iterator.
         inputs = list(inputs)
         if not any(isinstance(one, (str, os.PathLike)) for one in inputs):
             return from_sequence(inputs)

@@ -90,7 +90,7 @@ def rounds(shuffle: Task) -> Iterator[list[Piece]]:
     partitions are joined, and if there are many new partitions, the shuffle runs in two rounds with about √n streams
     per task.
     """
-    # The senders differ only in their last argument, the partition.
+    # The senders (the calls that split partitions into streams) differ only in their last argument, the partition.
     count, (first, *_) = shuffle.count, senders(shuffle)
 
     def divided(part: Expression, starts: Sequence[int], **more: object) -> list[Piece]:

@@ -192,7 +192,7 @@ def read_csv(
     names = None if fieldnames is None else list(fieldnames)
     given = _csv.Format(skiprows, names, restkey, restval, settings)
     files = find(urlpath, storage_options)
-    # An empty delimiter means `newline=""`, which the `csv` module needs for line breaks within quoted fields.
+    # The empty line delimiter means `newline=""`. The `csv` module needs that for line breaks in quoted fields.
     how = encoding, errors, "", compression, storage_options
     texts = [_files.Text(path, 0, None, *how, name=name) for path, name, _ in files]
     if blocksize is None:

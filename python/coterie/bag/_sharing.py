@@ -83,5 +83,5 @@ def _is_known(expression: Expression) -> bool:
         *others, source = source.args
         if any(type(other) is Call for other in others):
             return False
-    # `evaluate` reads no file here, because these functions only return lazy iterables.
+    # This `evaluate` call reads no file, because `mapped`, `filtered` and `flattened` only return lazy iterables.
     return type(source) is Call and source.function is Lines and type(evaluate(expression)) is Lines

@@ -12,10 +12,10 @@ from coterie.bag._tasks import Call, Expression, Held, Piece, Stored, joined
 from coterie.exceptions import ConfigError
 
 _numbers = itertools.count(1)
-# The ID of the most recent `skip_errors` call. If it is 0, expressions need not be searched for skips.
+# The ID of the latest `skip_errors` call. While it is 0, `SkipCalls` does not need to search any expressions.
 _last_call = [0]
 _PAIRING = (each.zipped, each.mapped_together)
-# These functions read their input lazily, so `each.zipped` sees the positions at which that input skips elements.
+# These functions read their input lazily, so `each.zipped` can still see where that input skipped an element.
 _LAZY = (*each.SKIPPING, each.zipped, each.sampled, joined)
 
 
@@ -29,7 +29,7 @@ def skip_errors(parts: Sequence[Expression], errors: tuple[type[Exception], ...]
             "call skip_errors after map, filter, pluck or flatten, and before steps such as groupby and sort"
         )
     _last_call[0] = call = next(_numbers)
-    # Each partition counts its skipped elements under its own ID, so that computing it twice does not count them twice.
+    # Give each partition its own ID, so that its skipped elements are counted once even if it is computed twice.
     return [_skipping(part, each.Skips(errors or (Exception,), next(_numbers), call)) for part in parts]
 
 
@@ -40,14 +40,14 @@ def _skipping(expression: Expression, skips: each.Skips) -> Expression:
     if changed.function in _PAIRING:
         sides = [arg for arg in expression.args if _can_skip(arg)]
         hidden = [{id(source) for source in _sources(side) if _can_skip(source)} for side in sides]
-        # An earlier skip_errors() may have required a stricter check.
+        # An earlier `skip_errors` call may have set a stricter pairing check. Keep the stricter of the two.
         earlier = changed.kwds.get("pairing", each.Pairing.PLAIN)
         changed = changed.with_keywords(pairing=max(earlier, _pairing(len(sides), hidden)))
     if changed.function is Lines and issubclass(UnicodeDecodeError, skips.errors):
         changed = changed._replace(function=each.decoded)
     if changed.function not in each.SKIPPING:
         return changed
-    # An earlier skip_errors() still applies, so its errors are kept.
+    # An earlier `skip_errors` call still applies, so keep its exception classes in the list.
     before = changed.kwds.get("skips", each.NONE).errors
     return changed.with_keywords(skips=skips._replace(errors=(*before, *skips.errors)))
 

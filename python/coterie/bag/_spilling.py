@@ -60,8 +60,8 @@ def divided(
             parts[stream_of(element)].append(element)
         blobs = list(map(dump, parts.values()))
         learn(sum(map(len, blobs)))
-        # Store all parts of a batch together. Stored one by one, they might each be too small for the file, and would
-        # pile up in memory.
+        # Store all parts of a batch in one call. A single part might be too small for `keep` to write it to
+        # the file, and such parts would pile up in memory.
         for part, extent in zip(parts, keep(path, blobs), strict=True):
             extents[part].append(extent)
     return [Stored(file, stream) for stream in extents]

@@ -29,8 +29,8 @@ Info = dict[str, Any]
 Paths = str | os.PathLike[str] | Iterable[str | os.PathLike[str]]
 Options = Mapping[str, Any] | None
 
-#: Matches the directory that holds a file's drafts (temporary files), or a draft written by release 0.3.0. In
-#: either case, a group captures the file's name.
+#: Matches the directory that holds an output file's drafts (temporary files), or a draft written by release
+#: 0.3.0. In both cases, a regex group captures the output file's name.
 DRAFTS = re.compile(r"\.(.+)\.unfinished|(.+)\.\d+\.unfinished")
 #: Matches the URL of an object store. Object stores do not require creating directories, and a `::` in such a
 #: URL is part of the object's key.
@@ -132,8 +132,8 @@ def locate(path: str, options: Options) -> Location:
     system, inner = url_to_fs(first + "_" * bool(mark), **options)
     inner = inner[:-1] + mark + rest if mark else inner
     system.invalidate_cache()
-    # Split off the parts of the URL that the file system's own paths lack: a host, a cache prefix, or a
-    # trailing archive path.
+    # Find the parts of the URL that are missing from the file system's internal path: a host, a cache prefix,
+    # or a trailing archive path.
     scheme, _, rest = path.partition("://")
     own, mark, archive = (rest, "", "") if mark or rest.startswith("[") else rest.partition("::")
     url, tail = f"{scheme}://{own}".rstrip("/"), inner.rstrip("/")
@@ -211,7 +211,7 @@ def _files(name: str, options: Options, hidden: tuple[str, ...]) -> Iterator[Fil
     # may forbid.
     while any(kind.__name__ == "CachingFileSystem" for kind in type(system).__mro__):
         system = system.fs
-    # For a relative name, `base` is the working directory. It is left out of the pattern and of the reported names.
+    # If `name` is relative, `base` is the working directory. The pattern and the reported names exclude `base`.
     base = "" if "://" in path else path.removesuffix(os.path.expanduser(name))
     own = inner.removeprefix(base)
     # Some web servers respond to any URL, so `exists` cannot tell a real file from a pattern. In a web URL,

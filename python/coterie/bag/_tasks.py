@@ -151,10 +151,10 @@ def evaluate(expression: Expression) -> Any:
     if type(expression) is not Call:
         return expression
     function, args, kwds, _ = expression
-    # The parts are evaluated one by one as they are reached, so only one is in memory at a time.
+    # Evaluate the arguments of `joined` lazily, so that only one of them is in memory at a time.
     if function is joined:
         return itertools.chain.from_iterable(evaluate(arg) for arg in args)
-    # No `map` here: it would mistake a StopIteration from a user's function for the end of the arguments.
+    # Avoid `map`, which would mistake a `StopIteration` from a user's function for the end of the arguments.
     return function(
         *[evaluate(arg) for arg in args], **{name: evaluate(value) for name, value in kwds.items()}
     )
@@ -256,7 +256,7 @@ def dump(thing: object) -> bytes | memoryview:
 def keep(path: str | None, blobs: Sequence[bytes | memoryview]) -> list[Extent]:
     """Store pickles and return their extents. If they are large, they go to the file together in one write."""
     lengths = list(map(len, blobs))
-    # Keep huge data in memory, because it would need several writes, and another worker could append in between.
+    # Keep huge data in memory. It would take several writes, and another worker could append between two of them.
     if path is None or not _SMALL <= sum(lengths) < _HUGE:
         return list(map(bytes, blobs))
     starts = itertools.accumulate(lengths, initial=_append(path, b"".join(blobs)))
@@ -270,7 +270,7 @@ def _append(path: str, data: bytes) -> int:
     try:
         if os.write(file, data) < len(data):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))  # noqa: TRY301 - the handler below adds its note to this error too
-        # No other call uses this descriptor, so its offset is the end of this write, even after other appends.
+        # The descriptor is not shared, so its offset marks the end of our write even if others have appended since.
         return os.lseek(file, 0, os.SEEK_CUR) - len(data)
     except OSError as error:
         error.add_note("TMPDIR names the directory for temporary files: choose one with more free space.")
@@ -382,7 +382,7 @@ class Stored:
         self.skip_calls = _NO_CALLS
 
     def __reduce__(self) -> tuple[object, ...]:
-        # An open file cannot be pickled, so send its path. This object keeps the `Spill` open in the meantime.
+        # An open file cannot be pickled, so send its path instead. The original object keeps the file open.
         return Stored, (None if self.file is None else str(self.file), self.extents)
 
     def __iter__(self) -> Iterator[Any]:
@@ -423,7 +423,7 @@ class Held:
         held.add(self)
 
 
-#: All `Held` objects that exist. If there are none, expressions need not be searched for them.
+#: All live `Held` objects. If this set is empty, there is no need to search expressions for `Held` objects.
 held = weakref.WeakSet[Held]()
 
 

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 # Maps a partition's number to the text that replaces the `*` in a path pattern.
 NameFunction = Callable[[int], str] | None
-# How many drafts are renamed concurrently. In an object store, each rename takes two requests.
+# How many drafts (temporary files) are renamed at once. In an object store, each rename takes two requests.
 _RENAMES = 16
 # Matches the names of part files from Dask, Spark or pandas, or from a bag that was written with another pattern.
 _PARTS_OF_OTHERS = re.compile(r"(?![._])(\d+\..*|part[.-].*|.*\.parquet|.+=.*)")
@@ -145,7 +145,7 @@ def _listed(system: AbstractFileSystem, directory: str) -> set[str]:
 
 
 def _remove(system: AbstractFileSystem, path: str) -> None:
-    # An error here must not hide the computation's error. Leftover drafts are never read.
+    # A cleanup error must not hide the computation's error. Leftover temporary files are never read.
     with contextlib.suppress(OSError):
         if type(system) is Disk or not glob.has_magic(path):
             system.rm(path, recursive=True)
@@ -156,8 +156,8 @@ def _remove(system: AbstractFileSystem, path: str) -> None:
 
 def _rename(draft: str, path: str, options: Options) -> None:
     system, inner, *_ = locate(path, options)
-    # Copy and remove by hand instead of calling the default `mv()` that object stores inherit. That method does the
-    # same, but it also treats names as patterns and lists directories.
+    # Object stores inherit fsspec's default `mv()`, which copies and then removes the file. Do those two
+    # steps directly, because `mv()` also treats names as patterns and lists directories.
     if system.mv.__qualname__ == "AbstractFileSystem.mv":
         system.cp_file(draft, inner)
         system.rm_file(draft)
@@ -190,7 +190,7 @@ def draft_of(path: str, options: Options) -> Iterator[tuple[IO[bytes], str]]:
         file = system.open(draft, "wb")
     with file:
         if type(system) is Disk:
-            # Set the mode before writing, as the file may be private. Some file systems have no modes.
+            # Copy the permissions before writing, as the file may be private. Some file systems have no permissions.
             with contextlib.suppress(OSError):
                 shutil.copymode(inner, draft)
         yield file, draft

@@ -42,7 +42,7 @@ class Settings(Generic[_Request]):
         self.balancer: Balancer[str] = backends
         self.attempts, self.key = attempts, key
         self._pid = os.getpid()
-        # A service's addresses come from other processes, so an invalid one must not raise an error here.
+        # Skip the address check for a discovered service, because other processes may register invalid addresses.
         self._follows_service = service_of(self.balancer) is not None
         self._unusable: set[str] = set()
         for backend in () if self._follows_service else self.balancer.backends:

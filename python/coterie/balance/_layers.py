@@ -201,8 +201,8 @@ class Trusted(_Layer[Backend]):
             )
         labels = {} if labels is None else labels
         find = labels.get if isinstance(labels, Mapping) else labels
-        # Check all labels before building the layer, because a function in `require` may raise an exception.
-        # Once built, the layer cannot be removed from the shared balancer.
+        # Check all labels first, because a function in `require` may raise an exception. Once this layer is
+        # built, it cannot be detached from the shared balancer `below`.
         refusals = [(backend, _refusal(require, find(backend))) for backend in below.backends]
         self = cls._build(below=below)
         self._below, self._require, self._labels = below, dict(require), find
@@ -214,8 +214,8 @@ class Trusted(_Layer[Backend]):
     def add(self, backend: Backend, weight: SupportsFloat = 1, *, labels: Labels | None = None) -> None:
         # A function in `require` may raise an exception, so check the labels before the backend is added.
         refusal = _refusal(self._require, self._labels(backend) if labels is None else labels)
-        # The layer refuses the new backend until `_judge` has run, so no request can reach it before its
-        # labels are checked.
+        # This layer rejects the new backend until `_judge` has run. So no request can reach the backend
+        # before its labels are checked.
         with self._changes:
             self._below.add(backend, weight, labels=labels if self._trusted_below else None)
             self._judge(backend, refusal)

@@ -320,8 +320,8 @@ class Hashed(Balancer[Backend]):
             raise ConfigError("labels have no effect here: only a Trusted balancer uses them")
         weight = self._checked_weight(backend, weight)
         with self._changes:
-            # Change the ring first, so that it rejects a duplicate node or an unsupported weight before the backend
-            # table changes. `pick` sees the node only after `_place`, when the node has a slot in the table.
+            # Change the ring first, so that a duplicate node or an unsupported weight is rejected before the backend
+            # table changes. `pick` sees the new node only after `_place`, and by then the node is in the table.
             self._ring.add_node(backend, weight)
             try:
                 self._insert(backend, weight, False)

@@ -163,7 +163,7 @@ def _balancer(backends: Balancer[str] | Iterable[str], *, is_keyed: bool) -> Bal
         try:
             checked_backend(backend)
         except ConfigError as error:
-            # Any server can register in a service, so skip an invalid address and keep using the valid ones.
+            # Any server can register with a service, so skip an invalid address and keep using the valid ones.
             if service_of(balancer) is None:
                 raise
             _log.warning("skips an address of the service: %s", error)

@@ -15,7 +15,7 @@ from coterie.exceptions import NoBackendError
 __all__ = ["AsyncTransport", "Transport"]
 
 _UNSENT = (httpx.ConnectError, httpx.ConnectTimeout)
-# Other errors, such as a full pool or a malformed header, are caused by the client and not by the backend.
+# Errors that count against the backend. Others, such as a full pool or a malformed header, are the client's fault.
 _FAILURES = (*_UNSENT, httpx.NetworkError, httpx.ReadTimeout, httpx.WriteTimeout, httpx.RemoteProtocolError)
 # httpx keeps only 20 connections by default, so with more backends each request would open a new one.
 _LIMITS = httpx.Limits(max_connections=100, max_keepalive_connections=100)
@@ -171,7 +171,7 @@ def _attempts(settings: Settings[httpx.Request], request: httpx.Request) -> Atte
 
 
 def _retry_after(error: httpx.TransportError, request: httpx.Request, attempts: Attempts) -> bool:
-    # `error.request` raises a `RuntimeError` if no request is attached to the error yet, as is usual.
+    # `error.request` raises `RuntimeError` in the usual case, where the error has no request attached yet.
     with contextlib.suppress(RuntimeError):
         # Do not retry if the error came from another request, such as a download that supplies this request's body.
         if error.request is not request:

@@ -86,7 +86,7 @@ class Adapter(HTTPAdapter):
         self.poolmanager.pool_classes_by_scheme = pools
 
     def __getstate__(self) -> NoReturn:
-        # The base class would silently drop the balancer.
+        # The base class's `__getstate__` would silently leave out the balancer.
         raise TypeError("an Adapter cannot be copied or pickled; make one in each process")
 
     def send(self, request: requests.PreparedRequest, *args: Any, **options: Any) -> requests.Response:

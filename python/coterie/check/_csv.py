@@ -49,7 +49,7 @@ def read(text: str) -> Iterator[tuple[str, Record]]:
             except ValueError as error:
                 raise ConfigError(f"line {line}, column {name!r}: {error}") from None
         yield f"line {line}", record
-    # A "," or "." may be a decimal mark or a thousands separator. This is decided after all times are read.
+    # A "," or "." in a time may be a decimal mark or a thousands separator. Decide which only after reading all rows.
     times.check()
 
 

@@ -143,7 +143,7 @@ def without_empty_cells(columns: Columns) -> Columns:
 
 def ranked(starts: list[Any], ends: list[Any]) -> tuple[list[Any], list[Any]]:
     """Return numeric times as they are, and all other times (datetimes, fractions, strings) as their ranks."""
-    # The check needs only the order of the times, and the core takes only numbers.
+    # The checker needs only the order of the times, and its Rust code accepts only numbers.
     if all(time is None or isinstance(time, int | float) for time in starts + ends):
         return starts, ends
     starts, ends = [*map(_time, starts)], [*map(_time, ends)]

@@ -23,7 +23,7 @@ class Event(NamedTuple):
     operation: str
     value: Any = None
     key: object = None
-    # Whether the event contains an error, which says why the operation ended this way.
+    # Whether the event includes an error that explains the operation's outcome.
     has_error: bool = False
 
 
@@ -69,7 +69,7 @@ def _answer(record: dict[str, object], time: int, event: Event) -> None:
         return
     record["outcome"] = "ok"
     if is_swap:
-        # A swap that fails without an error has returned a result: the value was not the expected one.
+        # A compare-and-swap that fails without an error has completed, but did not find the expected value.
         record["result"] = event.kind == "ok"
     elif record["operation"] in _READS:
         # Jepsen reports the result of a read as the value of the completion.
@@ -105,8 +105,8 @@ def _of_key(event: Event) -> Event:
         return event._replace(key=event.value[0], value=event.value[1])
     if event.kind == "invoke":
         raise ConfigError(f"line {event.line}: {event.value!r} is not a pair [key value]")
-    # A completion with an error may have a value that is not a pair. The operation already has the key from its
-    # invocation.
+    # A completion event that reports an error may have a value that is not a pair. That is fine, because the
+    # invocation event already supplied the key.
     return event
 
 

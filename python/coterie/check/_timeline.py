@@ -48,11 +48,11 @@ def _short(value: object) -> str:
 def bars(operations: Sequence[Operation], roles: Sequence[str]) -> list[Bar]:
     """Assign lanes and columns to operations, which are sorted by their starts."""
     starts, ends = ranked([it.start for it in operations], [it.end for it in operations])
-    # At equal times a start comes before an end, because such operations overlap.
+    # If one operation starts exactly when another ends, the two overlap. So sort starts before ends.
     marks = sorted({(start, 0) for start in starts} | {(end, 1) for end in ends if end is not None})
     column = {mark: index for index, mark in enumerate(marks)}
     laid_out = []
-    # Maps each process and lane to the last occupied column. Each process numbers its lanes from 0.
+    # `taken[process][lane]` is the last occupied column in that lane. Each process numbers its lanes from 0.
     taken: dict[object, dict[int, int]] = {}
     for operation, role, start, end in zip(operations, roles, starts, ends, strict=True):
         first = column[start, 0]

@@ -239,7 +239,7 @@ def _explanation(verdict: Verdict, name: str, count: int, *, is_minimal: bool) -
 
 def _order(bars: Sequence[_timeline.Bar]) -> str:
     """Describe which operations ended before others began, omitting pairs that follow by transitivity."""
-    # The bar of an operation that may take effect at any later time has no `last`, so it precedes no other bar.
+    # If an operation may take effect at any later time, its `bar.last` is None, and it precedes no other operation.
     ended = [(number, bar.last) for number, bar in enumerate(bars, 1) if bar.last is not None]
     every = [(one, two) for one, last in ended for two, bar in enumerate(bars, 1) if last < bar.first]
     implied = {(one, three) for one, two in every for middle, three in every if middle == two}

@@ -17,8 +17,8 @@ from coterie.ml._rows import Rows
 
 # The size in bytes of the sample from which the initial centers are found.
 _SAMPLE = 1 << 23
-# A sample, and the moments of all rows. The sample holds a list of row blocks, plus a list of weight blocks
-# if the rows are weighted.
+# A pair of a random sample and the moments of all rows. The sample is a tuple with a list of row blocks and,
+# if the rows are weighted, a list of weight blocks.
 _Sample = tuple[tuple[list[NDArray], ...], Moments]
 
 
@@ -55,13 +55,13 @@ class KMeans(OnChunks, cluster.KMeans, blockwise=("predict", "transform")):  # t
     def fit(self, X: Any, y: Any = None, sample_weight: Any = None) -> Self:
         """Find the clusters; see :class:`sklearn.cluster.KMeans`."""
         is_plain = not isinstance(X, Array) and not self._has_settings()
-        # Plain data in memory goes to scikit-learn, whose own loop already uses all CPUs.
+        # Leave in-memory data to scikit-learn, whose implementation already uses all CPUs.
         if is_plain or self._does_not_support(X, algorithm=("lloyd",), verbose=(0,)):
             return super().fit(X, y, sample_weight)  # type: ignore[no-any-return]
         X, _, sample_weight = self._checked(X, None, sample_weight)
         # Sample at least about 100 rows per cluster, even if the rows are wide.
         share = max(_SAMPLE // (X.shape[1] * X.itemsize), 100 * self.n_clusters) / max(len(X), 1)
-        # A row's random number depends only on its position, so the sample is the same for any chunks and engine.
+        # A row's random number depends only on its index, so neither the chunking nor the engine affects the sample.
         chance = random.default_rng(check_random_state(self.random_state).randint(1 << 31)).random(len(X))
         with self._rows(X, sample_weight, chance, keeps=True) as rows:
             sampled, moments = rows.total(_sample, share)
@@ -107,7 +107,7 @@ class KMeans(OnChunks, cluster.KMeans, blockwise=("predict", "transform")):  # t
             new_centers = np.where(weights[:, None] > 0, sums / np.maximum(weights, 1e-300)[:, None], centers)
             moved = ((new_centers - centers) ** 2).sum()
             if not weights.all():
-                # As in scikit-learn, a cluster without rows restarts at the farthest row.
+                # As in scikit-learn, move an empty cluster's center to the row that is farthest from any center.
                 new_centers[weights.argmin()] = rows.total(_distance, middle, centers).farthest_row
             centers = new_centers
             if weights.all() and moved <= least:
@@ -166,5 +166,5 @@ def _distance(
     np.maximum(nearest, 0, out=nearest)
     worst = int(nearest.argmax())
     inertia = nearest.sum() if weight is None else nearest @ weight
-    # The row is copied, as the block may be borrowed memory that must not be kept.
+    # Copy the row, because the block's memory may be borrowed, and the result must not refer to it.
     return _Distances(float(inertia), float(nearest[worst]), x[worst].copy())

@@ -42,14 +42,14 @@ class PCA(OnChunks, decomposition.PCA, blockwise=("transform", "inverse_transfor
 
     _supported = (
         *("copy", "whiten"),
-        # These have no effect on the solvers here.
+        # These parameters have no effect on the supported solvers.
         *("iterated_power", "n_oversamples", "power_iteration_normalizer", "random_state", "tol"),
     )
 
     def fit(self, X: Any, y: Any = None) -> Self:
         """Fit the model; see :class:`sklearn.decomposition.PCA`."""
         wanted = self.n_components
-        # Only "mle" is unsupported. In that case, pass examples of supported values for the error message.
+        # The only unsupported `n_components` is "mle". In that case, the error message lists these examples.
         counts = (None, 0.95, 10) if wanted == "mle" else (wanted,)
         if self._does_not_support(X, svd_solver=("auto", "full", "covariance_eigh"), n_components=counts):
             return super().fit(X, y)  # type: ignore[no-any-return]
@@ -85,7 +85,7 @@ class PCA(OnChunks, decomposition.PCA, blockwise=("transform", "inverse_transfor
 
     def _of_wide(self, X: Array | NDArray) -> tuple[NDArray, NDArray, NDArray]:
         """Like `_of_tall`, but in two passes over the columns, which avoids a matrix of width × width."""
-        # Choose the block size from the element count. A file's chunks often span all columns, so they are no guide.
+        # Size the blocks by element count. Ignore the existing chunks, since a file's chunks often span all columns.
         columns = X.T.rechunk({0: max(PIECE // len(X), 1)}) if isinstance(X, Array) else X.T
         with self._rows(columns, keeps=True) as rows:
             factor = rows.total(_centred_factor, merge=joined_factors, least=4 * len(X))

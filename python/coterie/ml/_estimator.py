@@ -50,7 +50,7 @@ class OnChunks:
     def __init_subclass__(
         cls, blockwise: tuple[str, ...] = (), kept: tuple[inspect.Parameter, ...] = (), **settings: object
     ) -> None:
-        # A user's subclass of an estimator inherits the wrapped methods, so it must not be wrapped a second time.
+        # Wrap methods only in direct subclasses. A user's subclass of an estimator inherits them already wrapped.
         if OnChunks in cls.__bases__:
             _, *parameters = inspect.signature(super().__init__).parameters.values()
             removed = [one for one in kept if one.name not in {parameter.name for parameter in parameters}]
@@ -235,22 +235,22 @@ def _blockwise(method: _Method) -> _Method:
         if not isinstance(X, Array):
             return method(self, X, *args, **settings)
         if (order := stored_order(X)) is not None:
-            # Compute on the rows in their stored order, then reorder the result to match `X`. The next step
-            # of a pipeline can recover the stored order in the same way.
+            # The rows are shuffled. Process them in their stored order, then reorder the result to match `X`.
+            # The next step of a pipeline can then call `stored_order` on that result too.
             return call(self, X[order], *args, **settings)[np.argsort(order)].rechunk({0: X.chunks[0]})
         frozen = self._frozen()
 
         def block(rows: NDArray) -> Any:
             return method(frozen, rows, *args, **settings)
 
-        # A trial with one row gives the dtype and width of the result, and raises any errors for the input now.
+        # Try one row first, to learn the result's dtype and width, and to raise any input errors early.
         example = block(np.zeros((1, *X.shape[1:]), X.dtype))
         # The model needs all columns of a row at once.
         whole = X.rechunk({1: -1})
         shape = {"drop_axis": 1} if example.ndim == 1 else {"chunks": (X.chunks[0], (example.shape[1],))}
         result = whole.map_blocks(block, dtype=example.dtype, **shape)
-        # If the model's engine is a cluster, compute the result there by default. Do not use a pool this way,
-        # because it may be closed before the result is computed.
+        # If the model's engine is a cluster, compute the result on that cluster by default. Do not make a
+        # pool the default, because the pool may be closed before the result is computed.
         is_cluster = self.engine is not None and not isinstance(self.engine, Pool)
         if is_cluster and not is_unresolved(result):
             function_of(result).home = Home(self.engine)

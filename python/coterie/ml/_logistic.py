@@ -163,7 +163,7 @@ class LogisticRegression(
         outputs = 1 if len(self.classes_) == 2 else len(self.classes_)
         is_newton = self.solver_ == "newton-cholesky"
         is_free = np.tile([True] * width + [bool(self.fit_intercept)], (outputs, 1))
-        # The loss is a mean here, so the penalty is divided by the total weight, too. The intercept is not penalized.
+        # The loss is divided by the total weight, so the penalty must be too. The intercept is not penalized.
         penalty = np.tile([self._strength() / total] * width + [0.0], (outputs, 1))[is_free]
         coef, kept = np.zeros(is_free.shape), np.flatnonzero(is_free)
         if self.warm_start and hasattr(self, "coef_"):

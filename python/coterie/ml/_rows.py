@@ -34,7 +34,7 @@ _Merge = Callable[[_T, _T], _T]
 # How many bytes of rows are passed to a function in one call. This is small enough for the rows to stay in
 # the CPU cache while the function reads them several times.
 _IN_CACHE = 1 << 21
-# The size in bytes of the block of rows that a thread reads at a time. A chunk of a file may be larger: see `_cuts`.
+# How many bytes of rows a thread reads at a time. It may read more if a file has larger chunks: see `_cuts`.
 _BLOCK = 1 << 23
 
 
@@ -47,7 +47,7 @@ def with_known_rows(*arrays: object) -> list[Any]:
             return array
         if array.dtype.hasobject:
             return np.asarray(array)
-        # A selection by a mask is converted to indices, so that the selected rows need not be in memory.
+        # Convert a boolean mask to row indices, so that the selected rows do not have to be loaded into memory.
         selection = selection_of(array)
         if selection is None or is_unresolved([selection.values, selection.mask]):
             return array.copy().compute_chunk_sizes() if math.isnan(array.size) else array
@@ -64,7 +64,7 @@ def with_known_rows(*arrays: object) -> list[Any]:
 
 def unlabelled(data: object) -> object:
     """Return the chunked array inside an xarray object, and any other object unchanged."""
-    # Unlike `data`, `_data` does not load a variable that has no chunks.
+    # Use the `_data` attribute, because xarray's public `data` would load a variable that has no chunks.
     inner = getattr(getattr(data, "variable", data), "_data", None) if hasattr(type(data), "dims") else None
     return inner if isinstance(inner, Array) else data
 
@@ -82,7 +82,7 @@ def stored_order(array: object) -> NDArray | None:
     while isinstance(last, Map):  # skip elementwise operations, such as a conversion to floats
         last = operations[last.inputs[0]]
     for axis in last.axes if isinstance(last, View) else ():
-        # A pair stands for indexing with an array. It holds the result's axis and each element's source index.
+        # An axis that is indexed with an array is stored as a pair: (result axis, source index of each element).
         if isinstance(axis, tuple) and len(axis) == 2 and axis[0] == 0:
             table = np.asarray(axis[1])
             if len(table) == len(array) and (table[1:] < table[:-1]).any():
@@ -119,8 +119,8 @@ class Rows:
         if engine is not None and memory_limit is not None:
             raise ConfigError("memory_limit applies only to this machine; it cannot be combined with engine=")
         self._engine, self._limit, self._keeps = engine, memory_limit, keeps
-        # These two are used only with an engine, which splits the blocks into pieces. For each piece, `_pieces`
-        # holds its task or handle, and `_cuts` holds the index of its first block and its block boundaries.
+        # These two fields are used only with an engine, which groups the blocks into pieces. `_pieces` holds each
+        # piece's task or handle. `_cuts` holds the index of each piece's first block, and its block boundaries.
         self._pieces: list[Any] | None = None
         self._cuts: list[tuple[int, list[int]]] = []
         self._is_given = [array is not None for array in arrays]
@@ -189,7 +189,7 @@ class Rows:
 
         def block(index: tuple[int, ...], _region: object, blocks: list[NDArray]) -> NDArray:
             tree.add(index[0], call(blocks))
-            # Return a dummy: the results go to `tree`. The engine is used only to read blocks and run calls on threads.
+            # The results go to `tree`, so return a dummy. `on_blocks` only reads blocks and runs calls on threads.
             return np.zeros(1, bool)
 
         inputs = [(array, [(0, self._ranges), *[None] * (array.ndim - 1)]) for array in self._arrays]

@@ -268,7 +268,7 @@ class Ring(_coterie.Ring, Generic[Node]):
     __copy__ = copy
 
     def __reduce__(self) -> tuple[object, ...]:
-        # `memory` is the remaining state: the earlier removals of an `Anchor`, and the loads of a `BoundedLoad`.
+        # `memory` holds any extra state: an `Anchor` ring's earlier removals, or a `BoundedLoad` ring's loads.
         nodes, names, weights, memory = self._state()
         arguments = (type(self), nodes, names, weights, self._settings, self._name, memory)
         return _restore, arguments, getattr(self, "__dict__", None) or None

@@ -413,7 +413,7 @@ class Faults(Sequence[Fault]):
                 raise ConfigError(
                     f"{fault!r} is not a fault; it must be an instance of a subclass of coterie.sim.Fault"
                 )
-        # Assign each fault's `key` now, so that removing one fault does not change the random draws of the others.
+        # Assign each fault's `key` now, so that removing one fault does not change the others' random numbers.
         self._faults = tuple(
             fault if fault.key else replace(fault, key=position) for position, fault in enumerate(planned, 1)
         )
@@ -552,7 +552,7 @@ class Swarm:
         # runs with early faults is close to `self.early`, even in a test with few seeds.
         if seed_of(seed * 0x9E37_79B9_7F4A_7C15) >= (self.early or 0.0) * 2**64:
             return
-        # Invert the seed, so that these draws differ from those of the simulation and of the swarm's other faults.
+        # Invert the seed to get different random numbers from those that the simulation and the other faults use.
         random = _coterie.SimRandom(seed_of(~seed))
 
         def process() -> int | None:
@@ -594,9 +594,9 @@ def aimed(trace: Iterable[Row], seed: int) -> Fault | None:
     inputs = [row for row in trace if row.verb in {"receive", "request", "expire"}]
     if not inputs:
         return None
-    # There are six choices per input: three crash its process, and the others delay, drop or duplicate its
-    # message. An input that is not a message always gets a crash. The multiplier is derived from the square root
-    # of 2. It spreads consecutive seeds evenly, and is independent of the golden ratio used in `Swarm._early`.
+    # Each input has six possible faults: three crash its process, and the others delay, drop or duplicate its
+    # message. If the input is not a message, the fault is always a crash. The multiplier comes from the square
+    # root of 2. It spreads consecutive seeds evenly, and is independent of the golden ratio in `Swarm._early`.
     number = seed_of(seed * 0x6A09_E667_F3BC_C908) * 6 * len(inputs) >> 64
     row, kind = inputs[number // 6], number % 6
     random = _coterie.SimRandom(seed_of(~seed))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, fields
 from typing import Literal, TypeAlias
 
-#: A violation or a marked step: the step, the time, the process, and the text.
+#: A step that a diagram highlights, such as a violation: (step number, time, process, text).
 MarkedStep: TypeAlias = tuple[int, float, int, str]
 
 VerbName: TypeAlias = Literal[

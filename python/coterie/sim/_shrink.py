@@ -107,8 +107,8 @@ def smallest(
 
     def time_of(plan: Sequence[Fault], within: float) -> float | None:
         world = fails(plan, within)
-        # The test's own assertions may fail merely because the run was cut short. Count such a failure only
-        # if a full-length run with these faults also fails, and an equally short run without faults passes.
+        # The test's own assertions may fail merely because the run was cut short. So count such a failure only if
+        # two checks hold: a full-length run with these faults fails, and an equally short run without faults passes.
         if world and within < seconds and failure_of(world) is None:
             is_early = fails(plan, math.inf) is None or (len(plan) > 0 and fails((), within) is not None)
             return None if is_early else world.now
@@ -141,7 +141,7 @@ def source(value: object) -> str:
         name = getattr(value, "__qualname__", type(value).__qualname__)
         if getattr(value, "__module__", None) == "coterie.raft":
             return f"raft.{name}"
-        # A lambda or a local function has no name that the printed line could use.
+        # The generated code cannot refer to a lambda or a local function by name, so use a placeholder.
         return name if name.isidentifier() else "factory"
     return repr(value)
 

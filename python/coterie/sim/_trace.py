@@ -15,7 +15,7 @@ from coterie.sim._diagram import drawing, story, terminal
 from coterie.sim._diagram.choice import choose
 from coterie.sim._rows import COLUMNS, MarkedStep, Row, VerbName
 
-# Events with a lasting effect, such as a crash or a new role. They determine the initial state of a later slice.
+# Events with a lasting effect, such as a crash or a new role. A slice of a trace gets its initial state from them.
 _LASTING = frozenset({"start", "crash", "begin", "end", "become"})
 
 

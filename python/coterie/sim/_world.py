@@ -186,7 +186,7 @@ class World(_coterie.SimWorld):
                 "membership cannot be combined with clients: with clients, all members begin as voters"
             )
         given = {"latency": latency, "sync": sync, "skew": skew}
-        # If the voters can change, a swarm must heal all members: a quorum chosen now may not be a quorum later.
+        # If the voters can change, the fault plan must heal all members: a quorum chosen now may not be one later.
         changes = clients is not None and "change" in clients.operations
         plan = plan_of(faults, seed_of(seed), members, 60.0, 0.0, everybody=changes)
         world = super().__new__(
@@ -211,7 +211,7 @@ class World(_coterie.SimWorld):
     _voters_change: bool
     # How many times the test has tried to advance past `Script.until`.
     _waits = 0
-    # The error for a violated user invariant, and the step at which traces mark that violation.
+    # The error raised when a user's invariant is violated, and the step that traces highlight for it.
     _violated: InvariantViolated | None = None
     _violation_mark: MarkedStep | None = None
     # How many calls of `run` have added faults.
@@ -309,7 +309,7 @@ class World(_coterie.SimWorld):
             cause, detail = error, f"{type(error).__name__}: {error}"
         trace, problem = self.trace, f"{invariant.name}: {detail}"
         trace._violation = self._violation_mark = (self.steps, self.now, 0, problem)  # noqa: SLF001 - private to this package
-        # Store the exception, so that the simulation stays at its failure even if the caller catches the exception.
+        # Store the exception, so that the simulation cannot advance past the failure even if the caller catches it.
         message = f"seed {self.seed}, step {self.steps}, {self.now:.6f} s: {problem}"
         self._violated = InvariantViolated(
             message, seed=self.seed, step=self.steps, invariant=invariant.name, trace=trace

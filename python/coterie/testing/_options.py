@@ -35,9 +35,9 @@ class Options:
     # Pytest's id of the running test, with the whole path of its file; empty outside of pytest.
     test: str = ""
     replay: Replay | None = None
-    # The directories that failures were saved in, for the summary.
+    # The directories in which failures were saved. Pytest's summary lists them.
     saved: list[Path] = field(default_factory=list)
-    # Warnings about passed tests that had too few faults, for the summary.
+    # Warnings about tests that passed but had too few faults. Pytest's summary lists them.
     remarks: list[str] = field(default_factory=list)
 
 

@@ -56,7 +56,7 @@ def pytest_configure(config: pytest.Config) -> None:
     # The negated comparison also refuses NaN.
     if shrink is not None and not shrink >= 0:
         raise pytest.UsageError(f"--coterie-shrink is {shrink}; it must be a number of seconds, 0 or more")
-    # Keep `replay`, because `coterie.testing.replay` sets it before it starts this session.
+    # Carry over `before.replay`, because `coterie.testing.replay` sets that option before it starts this session.
     _options.current = Options(seed, seeds, shrink, root / artefacts, root, before.test, before.replay)
 
 

@@ -38,8 +38,8 @@ MINOR = frozenset({"set", "cancel", "synced", "link"})
 # The fraction of simulations in which messages are lost, duplicated and delayed from the start. In the
 # others, faults begin later, so that they hit a protocol that is already running.
 EARLY = 0.5
-# A simulation with at most this many steps runs a second time, with a fault that targets one of its steps. Longer runs
-# get enough faults by chance, and would take too much time.
+# A simulation with at most this many steps is run a second time, with a fault that targets one of its steps.
+# Longer simulations get enough faults by chance, and would take too long to repeat.
 SHORT = 1000
 
 
@@ -135,7 +135,7 @@ def worlds(
     plan = Swarm() if faults is None else faults
     if isinstance(plan, Swarm):
         early = EARLY if plan.early is None else plan.early
-        # Set the horizon here, because a simulation would otherwise assume a run of 60 seconds.
+        # Set `horizon` (when new faults stop) now, because the simulation would otherwise assume a 60-second run.
         plan = replace(plan, horizon=horizon_of(plan, seconds), early=early)
     elif isinstance(plan, Iterator):
         plan = list(plan)  # the first simulation would exhaust the iterator
@@ -334,7 +334,7 @@ class _Test:
             # Shrinking cut the run short before any failure occurred.
             return world, None
         except _NotRunError:
-            # The test is defined wrongly, whatever the seed, so there is no failure to shrink.
+            # The test's definition is wrong for every seed, so there is no failure to shrink.
             raise
         except BaseException as error:
             # Also catch `pytest.fail`, whose error does not derive from `Exception`. Let skips and Ctrl-C propagate.

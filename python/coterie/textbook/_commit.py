@@ -27,7 +27,7 @@ class Coordinator:
         """Send a message to a participant, and keep the answer for `receive_all`."""
         if word != self._word:
             self._word, self._answers = word, []
-        # Save the current list before calling `receive`, so that a late answer is not added to a later message's list.
+        # Get the list before calling `receive`, so that a late answer is not added to the list for a later message.
         answers = self._answers
         answers.append(participant.receive(word))
 

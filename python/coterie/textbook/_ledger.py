@@ -25,7 +25,7 @@ from coterie.textbook._group import Group, index_of
 
 __all__ = ["Ledger", "LedgerBlock", "LedgerProof", "picture", "verify_ledger"]
 
-# A block in the core: (height, hash, (parent's height, parent's hash), numbered entries, signatures by member).
+# A block from Rust: (height, hash, (parent's height, parent's hash), numbered entries, signatures by member).
 _Row = tuple[int, str, tuple[int, str], list[tuple[int, str]], list[tuple[int, str]]]
 
 

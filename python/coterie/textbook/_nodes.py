@@ -105,7 +105,7 @@ class Node:
             if other_node._told is _NOTHING or other_node._told != new_data:
                 other_node.update_data(new_data)
             before = self.data
-            # The core compares versions only; the values stay in Python.
+            # The Rust code compares only versions; the values stay in Python.
             if other_node._core.tell(self._core) is not None:
                 self.data = other_node.data
                 if self.data != before:
@@ -214,14 +214,14 @@ _NOTHING = object()
 
 def _elect(nodes: Sequence[Node]) -> Node | None:
     """Let the running nodes elect the heaviest of them; return None if fewer than a majority are running."""
-    # Pass ranks instead of weights to the core, so that weights may be of any comparable type.
+    # Pass ranks instead of weights to the Rust code, so that weights may be of any comparable type.
     order = sorted({node.weight for node in nodes})
     core = TextbookElection([order.index(node.weight) for node in nodes], 0)
     for member, node in enumerate(nodes, 1):
         if not node.running:
             core.crash(member)
     elected = core.elect()
-    # Each election uses a new `TextbookElection`, whose terms start over. Offset them by the highest term so far.
+    # Each election creates a new `TextbookElection`, which restarts the term count. So add the highest term so far.
     before = max(node.term for node in nodes)
     leader = None if elected is None else nodes[elected[0] - 1]
     for node in nodes:
@@ -461,7 +461,7 @@ class _Copies:
         self._values[self._written] = value
         if not self._core.write(self._view[0], self._written):
             raise UnavailableError("the value could not be copied to all backups")
-        # All running nodes have the new sequence number, so older values are no longer read and can be dropped.
+        # Every running node now has this write, so the older values will never be read and can be dropped.
         self._values = {self._written: value}
         self._copy()
 

@@ -104,7 +104,7 @@ class Raft(Group):
     def voted_for(self) -> Any:
         """The node that a majority has elected in the current term; None if there is none."""
         leader = self._world.leader
-        # A partitioned leader may still consider itself the leader of an earlier term.
+        # A leader that was cut off in an earlier term may still believe that it leads, so check its term.
         is_current = leader is not None and self._world.nodes[leader].term == self.current_term
         return self.leader if is_current else None
 
@@ -221,7 +221,7 @@ class Raft(Group):
         command = str(len(self._commands)).encode()
         self._commands[command] = value
         end = self._world.now + TIMEOUT
-        # A refused command is in no log, so proposing it again cannot append it twice.
+        # A refused command was not added to any log, so a retry cannot append it twice.
         while (index := self._propose(command)) is None:
             if self._world.now >= end:
                 raise UnavailableError(f"no leader accepted the value within {TIMEOUT:.0f} simulated seconds")

@@ -50,7 +50,7 @@ class _Machines:
         """Carry out a machine's effects: keep its messages, its timers and the committed values."""
         for effect in [*effects, *machine.flush(self._now)]:
             match effect:
-                # Deliver a node's promise to itself right away. That tells the node that its records are durable.
+                # Deliver a self-addressed `Promise` at once. It tells the node that its records are durable.
                 case protocol.Promise(to, message) if to == machine.id:
                     self._act(machine, machine.receive(self._now, to, message))
                 case protocol.Send(to, message) | protocol.Promise(to, message):

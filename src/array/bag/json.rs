@@ -39,7 +39,7 @@ pub struct JsonReader<'a> {
 }
 
 impl<'a> JsonReader<'a> {
-    /// Begins to read a text.
+    /// Creates a reader at the start of `text`.
     pub const fn new(text: &'a str) -> Self {
         Self { text, at: 0, depth: 0 }
     }

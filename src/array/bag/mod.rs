@@ -14,5 +14,5 @@ pub use sums::{JsonSum, JsonSums};
 pub use table::TextTable;
 pub use words::WordCounts;
 
-/// A word in which every byte is 1.
+/// A `u64` in which every byte is 1.
 const ONES: u64 = 0x0101_0101_0101_0101;

@@ -37,7 +37,7 @@ impl<'a> JsonSums<'a> {
         Self { key, value, sums: Vec::new(), indices: HashTable::new() }
     }
 
-    /// Adds the object in a line. Returns `None` if the line must be left to Python.
+    /// Parses `line` as a JSON object and adds it to the sums. Returns `None` if Python must handle the line.
     pub fn add(&mut self, line: &str) -> Option<()> {
         let mut reader = JsonReader::new(line);
         if reader.token()? != JsonToken::Object {

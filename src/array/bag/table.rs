@@ -78,8 +78,8 @@ fn hash(key: &str, start: u64) -> u64 {
     if key.len() > 8 {
         return xxh3_64(key.as_bytes());
     }
-    // `start` contains the whole key. The hash table uses both the high and the low bits of the hash, so XOR
-    // the two halves of the product to mix every bit of the key into both.
+    // `start` contains the whole key. The hash table uses both the high and the low bits of the hash. XORing
+    // the two halves of the product makes every bit of the key affect both ends of the hash.
     let product = u128::from(start ^ 0x9e37_79b9_7f4a_7c15) * 0xa076_1d64_78bd_642f;
     (product >> 64) as u64 ^ product as u64
 }

@@ -51,7 +51,7 @@ fn marks(block: &[u8]) -> u64 {
         // Test eight bytes at a time. `at_least(n)` sets the highest bit of each byte whose value is at least `n`.
         let words = block.as_chunks().0.iter().map(|bytes| u64::from_le_bytes(*bytes));
         return words.rev().fold(0, |marks, bytes| {
-            // No sum carries into the next byte, because all bytes of ASCII are below 0x80.
+            // The addition never carries into the next byte, because all ASCII bytes are below 0x80.
             let at_least = |least: u64| bytes + (0x80 - least) * ONES;
             let spaces = (at_least(0x09) & !at_least(0x0e) | at_least(0x1c) & !at_least(0x21)) >> 7 & ONES;
             // The multiplication packs the eight flags, one from each byte, into the highest byte of the product.

@@ -14,7 +14,7 @@ from math import log
 from coterie.sim._diagram.story import Band, Mark, Message, Moment, Part, Story, shape_of
 from coterie.sim._rows import MarkedStep
 
-#: An event counts as near a turning point if fewer than `NEAR` other events separate the two.
+#: An event is near a turning point (a crash or a new leader, say) if fewer than `NEAR` events lie between them.
 NEAR = 20
 
 
@@ -105,5 +105,5 @@ def most_informative(
         # The last digits of a logarithm may differ between platforms, and must not change the picture.
         return round(value, 6)
 
-    # Among events of equal weight, take the latest ones. They are adjacent, so they show a whole exchange.
+    # On a tie, prefer the latest events. They are adjacent, so they show a complete exchange of messages.
     return set(sorted(range(len(items)), key=lambda index: (-weight(index), -index))[:events])

@@ -16,10 +16,10 @@ from coterie.sim._diagram.choice import Choice
 from coterie.sim._diagram.story import Band, Mark, Message, name_of, shape_of, short
 
 LEFT, RIGHT, TOP, ROW = 40, 22, 30, 64
-#: Half the height of a band.
+#: Half the height of the band that shows a fault.
 HALF = 28
 WIDTH_MIN, WIDTH_MAX = 620, 1600
-#: The number of colors for terms, used in turn. They are from Okabe and Ito's palette for color-blind readers.
+#: The number of colors that election terms cycle through. They come from Okabe and Ito's color-blind-safe palette.
 COLOURS = 4
 #: Control characters other than tabs and line breaks, surrogates, and the two non-characters that XML excludes.
 FORBIDDEN = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\ud800-\udfff\ufffe\uffff]")
@@ -81,7 +81,7 @@ class Drawing:
         self.axis = Axis(times, LEFT + 8, self.width - RIGHT, linear=linear)
         self.y = {node: TOP + HALF + lane * ROW for lane, node in enumerate(choice.nodes)}
         self.bottom = TOP + HALF + max(len(choice.nodes) - 1, 0) * ROW + HALF + 4
-        #: The lower edge of the picture. The legend moves it down.
+        #: The y coordinate of the picture's lower edge. It increases when the legend is drawn.
         self.height = self.bottom + (64 if choice.left_out else 24)
         #: The space that each label takes: left, top, right and bottom.
         self.boxes: list[tuple[float, float, float, float]] = []
@@ -337,7 +337,7 @@ class Drawing:
         written = Counter[str]()
         for message in sorted(messages, key=lambda message: counts[name_of(message.words)]):
             name = name_of(message.words)
-            # Write a frequent name only a few times; after that, readers recognize the arrow.
+            # Limit how often each message name is written. After a few labels, readers recognize the arrow.
             most = 3 if shape_of(message) in self.beats else 16
             if written[name] < most and (label := self.label(message, name)):
                 written[name] += 1
@@ -354,7 +354,7 @@ class Drawing:
                 return element
         return ""
 
-    # --- Below the lines ---
+    # --- Below the process lines ---
 
     def strip(self) -> Iterator[str]:
         """Yield the strip that shows the times and the number of the events that are not drawn."""

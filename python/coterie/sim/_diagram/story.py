@@ -27,10 +27,10 @@ class Message:
     #: "received", "lost" or "under way".
     fate: str
     words: str
-    #: The index of its row in the trace. The field is named `place`, here and in the classes below, because pickles of
-    #: earlier releases use that name.
+    #: The index of the message's row in the trace. This class and the classes below keep the field name
+    #: `place`, because pickles from earlier releases use it.
     place: int
-    #: The time at which the message was promised, if it was. Such a message is sent only after the disk has synced.
+    #: When the message was passed to `out.promise`, or None. `promise` delays sending until the disk has synced.
     promised: float | None = None
     #: Whether this is a duplicate delivery of a message that was already received.
     again: bool = False
@@ -124,14 +124,14 @@ class Story:
     """The contents of a trace, read from its columns. `before` has the earlier rows that give the initial state."""
 
     def __init__(self, columns: dict[str, list[Any]], before: dict[str, list[Any]]) -> None:
-        # The number of processes is the greatest id in any row. A process that is down may occur only in `before`.
+        # The highest id in any row gives the number of processes. A process that is down may appear only in `before`.
         ids = {id for table in (columns, before) for name in ("node", "peer") for id in table[name]} - {None}
         self.nodes = list(range(1, max(ids, default=0) + 1))
         times: list[float] = columns["at"] or [0.0]
         self.start, self.end = times[0], times[-1]
         self.items: list[Message | Mark] = []
         self.moments: list[Moment] = []
-        #: By process: the time spans in which it was up.
+        #: Maps each process to the time spans during which it was up.
         self.lives: dict[int, list[tuple[float, float]]] = {}
         self.parts: list[Part] = []
         self.bands: list[Band] = []
@@ -238,7 +238,7 @@ class Story:
         self.items.append(message)
         waiting = self._in_flight[sender, receiver, sent_text]
         for index, other in enumerate(waiting):
-            # A promised message is sent only after the disk has synced, so its promise time is before its send time.
+            # `out.promise` delays a message until the disk has synced, so `promised` is earlier than the send time.
             if other.sent == sent or (other.promised is not None and other.promised < sent):
                 message.promised = other.promised
                 del waiting[index]
@@ -273,7 +273,7 @@ class Story:
             self._end_life(node, inf, is_shown=True)
         self.bands += self._faults
         for waiting in self._in_flight.values():
-            # Skip promises, because a promise may never have been sent.
+            # Skip messages from `out.promise`, because they wait for a disk sync and may never have been sent.
             self.items += [it for it in waiting if it.promised is None and it.sender != it.receiver]
         self.items.sort(key=lambda item: (item.at, item.place))
         self.parts.sort(key=lambda part: (part.start, part.node))
