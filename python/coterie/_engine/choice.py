@@ -82,7 +82,7 @@ def use_engine(engine: object) -> Iterator[None]:
 def default_engine() -> Engine | None:
     """Return the engine of the `use_engine` block in which this code runs."""
     block = chosen.get()
-    # A forked worker inherits the variable, but is not inside the block.
+    # A forked worker inherits the context variable, but does not count as being inside the `use_engine` block.
     if not isinstance(block, Chosen) or block.process != os.getpid():
         return None
     return block.engine if block.engine is None or block.engine.is_open else opened(block.name)

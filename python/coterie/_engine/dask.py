@@ -46,8 +46,8 @@ _ERROR_INTERVAL = 2.0
 # A shared argument smaller than this many bytes is embedded in each task, so that the task need not wait for another
 # worker.
 _SMALL = 1 << 14
-# Graphs contain only standard library functions and bytes, which any process can unpickle. The scheduler
-# unpickles every task, and a worker dies if it cannot unpickle one.
+# The scheduler unpickles every task, and a worker dies if it cannot unpickle one. So graphs contain only
+# standard library functions and bytes, which any process can unpickle.
 _ENTER = task_spec.Task(None, pkgutil.resolve_name, ENTRY)
 _ASK_VERSIONS = "'Python %d.%d' % __import__('sys').version_info[:2] + ' and coterie ' + __import__('coterie').__version__"
 # The `close` methods of the client and the cluster, if this module has created those objects.
@@ -88,7 +88,7 @@ def connect(engine: Any, processes: int | None) -> Cluster:
     cluster = named.get(name)
     if cluster is None or not cluster.is_open:
         if is_client:
-            # Store the engine on the client, so that it stays alive for the next use.
+            # Store the `Cluster` on Dask's client, to keep the `Cluster` alive for the next use.
             cluster = engine._coterie_cluster = _identified(engine)  # noqa: SLF001 - our own attribute
         else:
             cluster = _reached(name, getattr(engine, "security", None))
@@ -193,8 +193,8 @@ class DaskCluster(Cluster):
         self._client, self._plugins = client, list[str]()
         super().__init__(_close, client, closers, self._plugins)
         self.address, self.is_ours = client.scheduler.address, len(closers) > 1
-        # Maps each plugin's name to the connection and the version with which it was last sent. After a reconnect, the
-        # plugin is sent again, because the scheduler may have been replaced.
+        # Maps each plugin's name to a pair: the connection over which it was last sent, and the version that
+        # was sent. After a reconnect, the plugin is sent again, because the scheduler may have been replaced.
         self._sent: dict[str, tuple[object, object]] = {}
         self._sending, self._errors_due = threading.Lock(), time.monotonic() + _ERROR_INTERVAL
 

@@ -97,7 +97,7 @@ def started(value: object) -> Any:
 
 def needs_futures(collection: Any) -> bool:
     """Return whether the graph of one of Dask's collections needs values that only a cluster has."""
-    # The conversion drops each future from the graph, so a key that is needed but missing belongs to a future.
+    # `convert_legacy_graph` drops all futures, so any needed key that is missing from its result belongs to a future.
     graph = import_module("dask._task_spec").convert_legacy_graph(dict(collection.dask))
     own = import_module("dask.core").flatten(collection.__dask_keys__())
     return not {*own, *(key for task in graph.values() for key in task.dependencies)} <= graph.keys()

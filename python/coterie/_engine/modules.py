@@ -35,8 +35,8 @@ reserved: set[tuple[int, str]] = set()
 # On a worker: the pickles that were last assigned to the globals of each module.
 _assigned: weakref.WeakKeyDictionary[ModuleType, dict[str, bytes]] = weakref.WeakKeyDictionary()
 _assigning = threading.Lock()
-# A cache on the client. It holds the length of `sys.modules` at the last search for the script's modules, the
-# modules found then, and the modules that were last sent.
+# A client-side cache of the last search for the script's modules: the length of `sys.modules` at that time,
+# the modules that were found, and the `Modules` object that was last sent.
 _search: tuple[int, dict[str, _Imported], Modules | None] = (-1, {}, None)
 
 
@@ -239,8 +239,8 @@ def _values_of(module: ModuleType, groups: list[set[str]]) -> dict[str, bytes]:
         for name, value in list(vars(module).items())
         if not name.startswith("__")
     }
-    # If a function assigns an unsendable global, withhold the other globals that it assigns too. For example,
-    # an `is_loaded` flag must not be sent without the loaded object.
+    # If a function assigns a global that cannot be sent, send none of the globals that it assigns. For
+    # example, an `is_loaded` flag must not be sent without the loaded object.
     unsendable = {name for name, data in pickles.items() if data is None}
     withheld = {name for names in groups if names & unsendable for name in names}
     return {name: data for name, data in pickles.items() if data is not None and name not in withheld}

@@ -34,7 +34,7 @@ class _PoolState(initialized.Record):
     def __init__(self) -> None:
         super().__init__(is_worker=True)
         self.is_ready = False
-        # Each entry describes a global of an imported module: its namespace, its name, and the next value for `swap`.
+        # One entry per global of an imported module: its namespace, its name, and the value that `swap` installs next.
         self.globals: list[tuple[dict[str, object], str, object]] = []
 
     def initialize(self, initializer: Callable[..., object], arguments: tuple[object, ...]) -> None:

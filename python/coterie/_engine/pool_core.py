@@ -41,7 +41,7 @@ _AHEAD = 64 << 20
 _TICK = 1.0
 # The target time, in seconds, for an autoscaling cluster to finish the waiting items. This is Dask's default too.
 _TARGET = 5.0
-# On an autoscaling cluster, a map is split for at least this many workers, unless `processes` is given.
+# On an autoscaling cluster, split a map as if there were at least this many workers, unless `processes` is given.
 _EXPECTED = 16
 # While a chunk's items are being pickled, this list collects the `Pickle` objects inside them.
 _arguments: ContextVar[list[Pickle]] = ContextVar("arguments")
@@ -107,7 +107,7 @@ class RemoteCore(Starter):
         self.changed = threading.Condition()
         self.waiting: OrderedDict[tuple[int, int], _Chunk] = OrderedDict()
         self.running: set[_Chunk] = set()
-        # The ids of the maps that may get more items, and the ids of the jobs that have a listener.
+        # `unsealed` holds the ids of maps that may get more items. `observed` holds those of jobs with a listener.
         self.unsealed: set[int] = set()
         self.observed: set[int] = set()
         # Each event is a chunk that has ended or should be canceled, or None if something else has changed.
@@ -322,8 +322,8 @@ class RemoteCore(Starter):
     def _pass_on(self) -> None:
         while (job := self._notices.get()) is not None:
             self._notify(job)
-        # Deliver all notices before terminating. Once the pool has stopped, a listener fails every call that
-        # has no result yet.
+        # Terminate only after the loop above has notified the listeners. Once the pool has stopped, a
+        # listener fails every call that has no result yet.
         self.terminate()
         for job in list(self.observed):
             self._notify(job)

@@ -20,7 +20,8 @@ from coterie.exceptions import ConfigError
 #: A pickled object: the pickle, and its large out-of-band buffers.
 Parcel = tuple[bytes, list[bytearray]]
 
-#: The function that starts each task. Keep this name and its first parameter, so that any worker can compare versions.
+#: The function that starts each task. Do not change its name or its first parameter (the client's versions),
+#: so that a worker of any release can detect a version mismatch.
 ENTRY = "coterie._engine.graph:enter"
 VERSIONS = f"Python {sys.version_info[0]}.{sys.version_info[1]} and coterie {version()}"
 #: The id of this process, if it has opened a cluster. Tasks use it to detect that they run in the client's process.

@@ -103,7 +103,7 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,unused-ignore]
         generators = [getattr(sys.modules.get(module), kind, None) for module, kind in _GENERATORS]
         for name, value in list(copies.items()):
             if name in self._main.initialized and is_of_main(function):
-                # The worker uses its own value. The value in this process, such as a connection, may not be picklable.
+                # The worker keeps the value that its initializer set. This process's value may not even be picklable.
                 del copies[name]
             elif id(value) in self._main.shared:
                 copies[name] = Call(inherited, self._main.shared[id(value)][0])

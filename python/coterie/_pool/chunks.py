@@ -25,7 +25,7 @@ _VALUES = frozenset(
 )
 # An object of one of these types is constant if all its parts are constant.
 _COMPOSITES = (FunctionType, BuiltinFunctionType, MethodType, functools.partial, tuple, frozenset)
-# Strings, bytes and tuples are immutable, but from this length on they are still sent only once per chunk.
+# Strings, bytes and tuples of at least this length are sent only once per chunk, as mutable objects are.
 _LONG = 4096
 
 
@@ -38,7 +38,7 @@ class Chunk:
     def __call__(self, number: int) -> object:
         function, item = self._function, self._items[number]
         if number == len(self._items) - 1:
-            # Free the contents, because the worker keeps this object until its function number is reused.
+            # Free the function and items now, because the worker keeps this object until its function id is reused.
             del self._function, self._items
         return function(item) if self._style == ONE else function(*item)
 

@@ -35,8 +35,8 @@ from coterie.exceptions import ConfigError, StoppedError, WorkerDiedError
 P = ParamSpec("P")
 R = TypeVar("R")
 
-# For this many seconds, `Future.result` waits on the core directly. After that, the pool's thread delivers the result.
-# That costs two extra wake-ups, which are negligible for a call that takes this long.
+# For this many seconds, `Future.result` waits directly on the pool's core. After that, the pool's background
+# thread delivers the result. That costs two extra thread wake-ups, which are negligible for such a long call.
 _DIRECT_WAIT = 0.001
 # The names of the options that an executor passes on to its pool.
 _POOL_OPTIONS = tuple(Pool.__init__.__kwdefaults__ or ())
@@ -223,7 +223,7 @@ class _ExecutorCalls(Calls[Future[Any]]):
             # Do not take the lock, because Ctrl-C could leave it locked.
             self._receivers.pop(index, None)
         except BaseException:
-            # Unregister a finished future here too. A leftover receiver would disable this fast path for later calls.
+            # Unregister a finished future even after an exception, or later calls could not use this fast path.
             if (future := self._receivers.get(index)) is not None and future.done():
                 self._receivers.pop(index, None)
             raise

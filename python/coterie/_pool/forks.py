@@ -9,7 +9,7 @@ prevents a fork only if it belongs to OpenMP. The other libraries that leave the
 Arrow, TBB) either restart those threads in a child or work without them.
 """
 
-# There is no attempt to tell which other library owns an unnamed thread. That would need private, unstable symbols.
+# Apart from OpenMP, the owner of an unnamed thread is not identified. That would need private, unstable symbols.
 from __future__ import annotations
 
 import functools
@@ -31,7 +31,7 @@ _HARMLESS = ("coterie", "jemalloc_bg_thd", "ZMQbg/", "polars-ooc-clea")
 # A running thread may be about to set its name, to exit, or to sleep, so it is watched for this many ticks of CPU
 # time before it counts as busy. For comparison, OpenBLAS's threads spin for about 10 ticks before they sleep.
 _BUSY_TICKS = 25
-# How long to wait for native threads that are running, in seconds. The wait times out if they get no CPU time.
+# The time limit, in seconds, for watching running native threads. It is reached if they get no CPU time.
 _TIMEOUT = 10.0
 # Bytes at the top of a sleeping thread's stack that are searched for return addresses.
 _STACK_BYTES = 4096
@@ -154,7 +154,7 @@ def blocking_fork() -> list[str]:
     first_ticks: dict[int, int] = {}
     asleep: set[int] = set()
     while suspects := _suspects():
-        # A suspect prevents the fork if it is asleep in two consecutive checks, or has run for `_BUSY_TICKS`.
+        # A suspect thread prevents the fork if two consecutive checks find it asleep, or it runs for `_BUSY_TICKS`.
         is_settled = all(
             task in asleep
             if each.state == "S"
@@ -181,7 +181,7 @@ def _suspects() -> dict[int, Status]:
     native = [task for task in threads.keys() - python if not threads[task].name.startswith(_HARMLESS)]
     if not native:
         return {}
-    # A new thread inherits its creator's name. Add the executable's name too, as the creator may have been renamed.
+    # A new thread inherits its creator's name. The creator may have been renamed since, so add the executable's name.
     inherited = {each.name for task, each in threads.items() if task in python}
     inherited.add(sys.executable.rpartition("/")[2][:_NAME_LENGTH])
     code = _library_code()

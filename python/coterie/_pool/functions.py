@@ -276,8 +276,8 @@ class Dumper:
         return array.copy(order="A").__reduce_ex__(pickle.HIGHEST_PROTOCOL)
 
     def _reduce_view(self, view: memoryview) -> Reduced:
-        # Also accept a buffer that was shared by another pool, or with an earlier cell's workers. Such a buffer is
-        # copied.
+        # Also accept a buffer from the shared memory of another pool, or of an earlier notebook cell's
+        # workers. Such a buffer is copied.
         is_shared = type(view.obj).__name__ == "PoolBuffer" and view.readonly
         if not view.c_contiguous or not (is_shared or self._is_shared(view)):
             raise TypeError("cannot pickle 'memoryview' object")

@@ -43,9 +43,9 @@ class Host:
     loads = staticmethod(loads)
 
     def __init__(self, runtime: _Runtime) -> None:
-        # The reference is weak, because the core's threads keep the host alive, and a dropped pool must still
-        # be collected. `id` is a dummy callback. Since Python 3.15, a weak reference without a callback is
-        # not cleared until after finalizers have run.
+        # Use a weak reference, because the core's threads keep this `Host` alive, and an unused pool must
+        # still be garbage collected. Pass `id` as a dummy callback: since Python 3.15, a weak reference
+        # without a callback is not cleared until after finalizers have run.
         self._runtime, self._owner = weakref.ref(runtime, id), os.getpid()
         self.dumps, self.copies = Dumper(Main()), SharedCopies(self._core)
         self.starter, self.has_begun = Starter(), False

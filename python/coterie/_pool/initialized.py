@@ -34,7 +34,7 @@ class Record:
 
 
 _of_process = Record(is_worker=False)
-#: The record of the current task's pool. Each task sets this on a cluster, where a worker serves several pools.
+#: The `Record` of the current task's pool. Only tasks on a cluster set it, because one worker there serves many pools.
 of_task: ContextVar[Record | None] = ContextVar("record", default=None)
 # For each closure that was sent by value, the addresses that its cells have in the pool's process. Inherited closures
 # need no entry, because a fork preserves addresses.

@@ -25,14 +25,14 @@ R = TypeVar("R")
 
 # Maximum number of items that have been read from the input and have no result yet.
 _WINDOW_MAX = 1 << 15
-# A feed pauses at `_UNREAD_MAX` bytes of unread results. Each result counts as at least `_RESULT_MIN` bytes.
+# A lazy map pauses once its unread results reach `_UNREAD_MAX` bytes. Each counts as at least `_RESULT_MIN` bytes.
 _UNREAD_MAX, _RESULT_MIN = 64 << 20, 256
 # An input that is longer than this, such as `range(sys.maxsize)`, counts as endless.
 _LENGTH_MAX = 1 << 24
-# The interval in seconds between checks of a feed whose results are not being read. `_PAUSE_MIN` applies while results
-# arrive, and `_PAUSE_MAX` while they do not.
+# Seconds between checks of a lazy map whose results are not being read. The interval is `_PAUSE_MIN` while
+# results keep arriving, and `_PAUSE_MAX` otherwise.
 _PAUSE_MIN, _PAUSE_MAX = 0.005, 0.05
-# If its input is finite, a paused feed resumes after this many seconds. The program may be waiting for the
+# A paused lazy map resumes after this many seconds if its input is finite. The program may be waiting for the
 # tasks' side effects instead of their results.
 _STALL_TIMEOUT = 1.0
 # Containers whose iterators never block and run no user code, so that any thread may read many items at once.
@@ -115,8 +115,8 @@ class Feed:
         # `is_sealed` says whether all input has been submitted. `error` is the exception that ended the input, if any.
         self.is_sealed = False
         self.error: BaseException | None = None
-        # `reading` is held while the reader waits, `_drawing` while items are taken from the input, `_offering` while
-        # they are submitted, and `_collecting` while results move to `ready`.
+        # Four locks: `reading` is held while the caller waits for results, `_drawing` while items are taken from
+        # the input, `_offering` while they are submitted, and `_collecting` while results move to `ready`.
         self.reading, self._drawing, self._offering, self._collecting = (threading.RLock() for _ in range(4))
         # The items that were taken from the input but not yet submitted.
         self._drawn: list[object] = []
@@ -302,8 +302,8 @@ class Feed:
                     self._offer(False)
                     may_change = False
             elif not self._is_sender_called and not len(drawn) % size:
-                # Items that cannot change are sent in batches by the sender thread, which gets the GIL as soon as the
-                # iterator blocks.
+                # These items cannot change, so let the sender thread submit them in batches. That thread gets
+                # the GIL as soon as the iterator blocks.
                 self._is_sender_called = True
                 self._call_sender()
 
@@ -359,7 +359,7 @@ class Feed:
 
     def _count_ahead(self) -> int:
         """Return how many items to read ahead while the reader is not reading, or is waiting for a slow item."""
-        # Do not collect while the reader is waiting: it would not wake up for results that this thread has removed.
+        # Do not collect results while another thread waits for them, because that thread would then not wake up.
         if self.reading.acquire(blocking=False):
             try:
                 if values := self.collect():
@@ -449,7 +449,7 @@ class IMapIterator(multiprocessing.pool.IMapIterator, Generic[R]):  # type: igno
 
     def __del__(self) -> None:
         feed = self._feed
-        # Let the map finish on its own if possible. Only a background thread could submit any remaining input.
+        # Let the map finish on its own if it can. It cannot if input remains and no background thread is submitting it.
         if feed.in_background or (feed.is_sealed and feed.is_exhausted):
             feed.abandon()
         else:

@@ -382,8 +382,8 @@ class Pool(multiprocessing.pool.Pool):
 
     def close(self) -> None:
         """Stop accepting work. Workers exit when all accepted work is done."""
-        # Before the first call, terminate instead: there is no work to finish, and no core thread exists yet to stop
-        # the pool.
+        # If no call was ever made, terminate the pool instead. There is no work to finish, and the core has
+        # no thread yet that could stop the pool.
         if not self._runtime.host.has_begun:
             self.terminate()
         elif self._state == RUN:

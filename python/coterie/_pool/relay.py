@@ -54,7 +54,7 @@ class Relay:
             # By default macOS accepts no datagram longer than two kilobytes.
             self.theirs.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _DATAGRAM_MAX)
             self._ours.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 * _DATAGRAM_MAX)
-        # `forwards`: workers may forward text and log records. `is_used`: some worker is set up to forward them.
+        # `forwards`: whether workers may forward text and log records. `is_used`: whether any is set up to do so.
         self.forwards, self.is_used = forwards, False
         # Whether a worker has reported that user code replaced its SIGINT handler.
         self._ignores_ctrl_c = False
@@ -249,7 +249,8 @@ def _forward_records(out_socket: socket.socket, levels: dict[str, int], has_root
                     fields["msg"] = record.getMessage()
                 if record.exc_info:
                     fields["exc_text"] = logging.Formatter().formatException(record.exc_info)
-                # If one of this worker's handlers has seen the record, only the root logger's handlers still need it.
+                # If a handler in this worker has handled the record, the pool's process gives it only to the
+                # root logger.
                 logger = logging.getLogger(record.name)
                 while logger.parent is not None and not logger.handlers:
                     logger = logger.parent

@@ -100,7 +100,7 @@ class Runtime:
         # For each job id, the function that the pool's thread calls when results arrive, or when no more will.
         self.listeners: dict[int, Callable[[Runtime], None]] = {}
         self.feeds: weakref.WeakValueDictionary[int, OpenFeed] = weakref.WeakValueDictionary()
-        # `unread`: single calls whose results may still be requested. `_saved`: results saved by `terminate`.
+        # `unread` holds the single calls whose results may still be requested. `terminate` puts results in `_saved`.
         self.unread: set[int] = set()
         self._saved: dict[int, list[tuple[int, bool, object]]] = {}
         self.threads, self.copies = options.backend == "thread", host.copies
@@ -152,8 +152,9 @@ class Runtime:
         self._choose = functools.partial(choose_starter, options, files, relay)
         if not is_late:
             return self._choose()
-        # An executor starts its workers on the first call, because web applications create the executor before they
-        # define their functions. Native threads may make forking unsafe by then, so fork a reserve template now.
+        # An executor starts its workers on the first call, because web applications create the executor
+        # before they define their functions. By then, native threads may make forking unsafe. So fork a
+        # template process now, and keep it in reserve to fork the workers from.
         needs_reserve = chosen_method(options.context) is None and forks.is_single_threaded()
         return self._choose(is_reserve=True) if needs_reserve else Starter()
 
@@ -175,7 +176,7 @@ class Runtime:
             self.cell = notebooks.cell()
         self.host.begin()
         try:
-            # Templates are already starting their first workers, so the core only has to wait for them.
+            # The template process is already starting the first workers, so the core only has to wait for them.
             if self.starter.starts_early:
                 self.core.expect()
             else:  # a thread executor starts with one thread, and adds more as calls need them
@@ -196,8 +197,8 @@ class Runtime:
         cell = notebooks.cell()
         if cell is None or cell is self.cell:
             return False
-        # If a callback makes the call, keep the current workers, because the call continues earlier work. The
-        # callback thread can be recognized because it blocks signals. New workers would also inherit its signal mask.
+        # Keep the current workers if the call comes from a callback. Such a call continues earlier work, and new
+        # workers would inherit the callback thread's signal mask. That thread is recognized by its blocked signals.
         return signal.SIGINT not in signal.pthread_sigmask(signal.SIG_BLOCK, [])
 
     def retire(self, successor: Runtime) -> None:
@@ -296,7 +297,7 @@ class Runtime:
         """Return the function for a map with chunk size `size`, and the map's `Chunks` if items may share objects."""
         if self.cluster is not None:
             return self._function(func, style), None
-        # With one item per chunk, no item may see the changes that other items make to the function's state.
+        # If each chunk has one item, the function's state must not carry over from one item to the next.
         is_fresh = size <= 1 and not self.threads and not is_constant(func, self.host.starter.main)
         function = self._function(func, style, is_fresh=is_fresh, fails_once=fails_once)
         if self.threads or size <= 1:
@@ -439,7 +440,7 @@ class Calls(Generic[T]):
 
     def register(self, runtime: Runtime, index: int, receiver: T) -> None:
         """Set the receiver of a call that was offered to `job`."""
-        # Calls are offered outside the lock, because pickling may take long. So the result may be here already.
+        # Calls are submitted outside the lock, because pickling may be slow. So the result may have arrived already.
         with self._lock:
             early = self._early.pop(index, None)
             if early is None:

@@ -59,8 +59,8 @@ def serve(channel: socket.socket, plan: Plan) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})  # `FreshTemplate` starts with it blocked
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # The template exits together with the pool's process.
-    # Block the signals that the program handles. The inherited handlers are meant for the workers. If they
-    # ran here, they would treat the template as the program.
+    # Block the signals for which the program has handlers. The inherited handlers are meant for the workers.
+    # If they ran in the template process, they would act as if it were the main program.
     handled = [each for each in range(1, signal.NSIG) if callable(signal.getsignal(each))]
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, handled)
     plan.setup.apply()  # once for all workers
@@ -114,7 +114,7 @@ def fork() -> int:
 
 
 def _start(channel: socket.socket, plan: Plan, worker: int, number: int, mask: Iterable[int]) -> int:
-    # Block SIGTERM during the fork. The worker starts out ignoring it, like the template, and could miss it.
+    # Block SIGTERM during the fork. The worker ignores it at first, as the template does, so the signal could be lost.
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     try:
         child = fork()
@@ -134,7 +134,7 @@ def _start(channel: socket.socket, plan: Plan, worker: int, number: int, mask: I
         if _RUNS_ATEXIT:
             atexit._clear()  # noqa: SLF001 - as in multiprocessing's `popen_fork`
             atexit.register(util._exit_function)  # type: ignore[attr-defined]  # noqa: SLF001 - the same
-        # multiprocessing's own entry point of a child: it sets `current_process`, runs hooks, and waits for threads.
+        # `_bootstrap` is how multiprocessing runs a child. It sets `current_process`, runs hooks, and joins threads.
         code = _process(plan, worker, number)._bootstrap(parent_sentinel=plan.sentinel)  # noqa: SLF001 - the same
     finally:
         if _RUNS_ATEXIT:

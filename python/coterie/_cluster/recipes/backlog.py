@@ -89,8 +89,8 @@ class StoredItem(NamedTuple):
         return self.header() + self.value
 
 
-# Consumers of earlier releases accept exactly these fields, and members accept only this exact encoding
-# (`store/work.rs`). Most items have identical headers, so the two functions below cache their results.
+# Do not change this header: consumers of earlier releases accept only these fields, and cluster members accept only
+# this encoding (`store/work.rs`). Most items have identical headers, so the next two functions cache their results.
 _FIELDS = ("priority", "due", "tries", "consumer")
 
 
@@ -168,7 +168,7 @@ class Layout:
 
     def __init__(self, name: str) -> None:
         self.home = home_of("queue", name).encode()
-        #: Consumers watch the prefix `live`, which contains the keys of the items and of the consumers.
+        #: `live` is the key prefix that consumers watch. It covers both item keys and consumer keys.
         self.live, self.failed = self.home + b"live/", self.home + b"failed/"
         self.items, self.consumers = self.live + b"item/", self.live + b"consumer/"
 

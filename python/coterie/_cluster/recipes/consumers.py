@@ -42,7 +42,7 @@ class TakenItem(Uncopied):
         self._queue, self._stored = queue, stored
         self.value, self.tries = stored.value, stored.tries
         self._is_over, self._process = False, os.getpid()
-        # The argument of a failed `_end` call. It is wrapped in a tuple because it may itself be None.
+        # If `_end` has failed, the argument that it was called with. A tuple wraps it, because it may itself be None.
         self._decided: tuple[Return | None] | None = None
 
     def _is_pending(self) -> bool:
@@ -170,8 +170,8 @@ class Consumer(LocalCopy):
             if self._events is not None:
                 self._events += len(batch)
                 if self._events > _EVENTS_MAX and not self._waiting:
-                    # Pause the events by watching a key that never changes. Do not stop the event reader,
-                    # because it keeps this object alive for a while after its last use.
+                    # To pause the events, switch the watch to a key that never changes. Keep the event reader
+                    # running, because it keeps this object alive for a while after its last use.
                     self._replace_watch(Entry(*batch[-1][1]).mod_revision, is_prefix=False)
                     self._events = None
 

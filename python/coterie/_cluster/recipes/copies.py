@@ -31,7 +31,7 @@ class _Closable(Protocol):
 _T = TypeVar("_T")
 
 _copies: weakref.WeakValueDictionary[int, LocalCopy] = weakref.WeakValueDictionary()
-# The objects to reset in a forked child, keyed by id. Each entry also has a reset function and the client core's id.
+# The objects to reset in a forked child. Maps each id to a weak reference, a reset function and the client core's id.
 _resets: dict[int, tuple[Callable[[], object], Callable[[Any], None], int]] = {}
 
 
@@ -283,7 +283,7 @@ def leave_loop(core: object) -> None:
     """Reset a client and its open objects, as in a forked child, because their event loop is finishing."""
     for copy in all_copies():
         if copy.core is core:
-            # Set `was_open` even if a job has closed the copy. The pool's next job gets the same unpickled
+            # Set `was_open` even if a pool job has closed this copy. The next job gets the same unpickled
             # object, and expects it to be open.
             copy.was_open = copy.is_forked = True
             copy.fail(StoppedError("this object belongs to an event loop that has ended; open it again"))

@@ -37,7 +37,7 @@ def fingerprint_of(kind: type, parts: Iterable[object] = ()) -> str:
     if not reader.is_own(kind.__module__):
         return ""
     description = reader.describe_classes(kinds)
-    # A "constant" that some function mutates is really a cache. If there are any, start over and ignore their contents.
+    # A "constant" that a function mutates is really a cache. If any were found, start over and ignore their contents.
     if caches := reader.constants & reader.changed:
         description = _Reader(kind.__module__, caches).describe_classes(kinds)
     return digest_of(description)[:16]
@@ -49,7 +49,7 @@ class _Reader:
     def __init__(self, home: str, caches: set[str]) -> None:
         self._home, self._caches, self._seen = home, caches, set[int]()
         self._imported = set[str]()
-        #: The names that were treated as constants, and those whose contents some function changes.
+        #: `constants` holds the names that were treated as constants. `changed` holds those that a function mutates.
         self.constants, self.changed = set[str](), set[str]()
         # `_files` maps the source file of each function to its package. `_needs_files` says whether the fingerprint
         # must cover those files in full.
@@ -91,8 +91,8 @@ class _Reader:
                 return None
             parts = value.items() if isinstance(value, dict) else value
             return default, [self.describe(name, each) for each in parts]
-        # A mutable container makes the fingerprint cover whole source files. The internal lists and dicts of
-        # enums and named tuples are exempt.
+        # If the code uses a mutable container, the fingerprint must cover whole source files. This does not
+        # apply to the internal lists and dicts of enums and named tuples.
         if isinstance(value, dict | list | set | deque) and not name.isupper():
             self._needs_files |= not name.endswith(("_", "_field_defaults"))
         if isinstance(value, dict):
@@ -141,7 +141,7 @@ class _Reader:
             return value.__name__
         if isinstance(value, type):
             members = [
-                # A public list or dict of a class is a constant, whatever its name.
+                # A public class attribute that is a list or a dict counts as a constant, even in lower case.
                 (name, self._named(name, each, is_constant=name.isupper() or _is_table(name, each)))
                 for name, each in sorted(vars(value).items())
                 if isinstance(each, FunctionType | staticmethod | classmethod) or not name.startswith("__")

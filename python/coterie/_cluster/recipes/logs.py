@@ -71,7 +71,7 @@ class Behind(NamedTuple):
 class Writer(NamedTuple):
     """The last known state of the key `writer`."""
 
-    #: The tag of the code version that may append to the log. None if the key does not exist; empty if no code may add calls.
+    #: The `Replica.tag` of the code that may append to the log. None if the key does not exist; empty if no code may.
     tag: bytes | None
     revision: int
 
@@ -124,7 +124,7 @@ class Progress:
 
     def __init__(self, clock: Callable[[], float], owner: Callable[[], object]) -> None:
         self._clock, self._owner, self._latest = clock, owner, -inf
-        # The threads or tasks that are inside a `computing` or a `saving` block. `owner` identifies them.
+        # The threads or tasks inside a `computing` or `saving` block, as identified by `owner()`.
         self._computing, self._saving = list[object](), list[object]()
 
     def note(self) -> None:
@@ -168,10 +168,11 @@ class CallLog:
         self.prefix = f"{self.home}log/".encode()
         self.header_key, self.kind_key = self.prefix + b"snapshot", self.prefix + b"kind"
         self.writer_key, self.changed_key = f"{self.home}writer", f"{self.home}changed"
-        #: `revision`: the log is known up to this revision. `created`: the revision that created the object.
-        #: `announced`: the revision that announced its latest snapshot. Each is 0 if there is none yet.
+        #: The log is known up to `revision`. The object was created at revision `created`, and its latest
+        #: snapshot was announced at revision `announced`. Each is 0 until it has a value.
         self.revision = self.created = self.announced = 0
-        #: The command counts of the latest snapshot and of the last migration that this process stored.
+        #: `stored` is the number of commands that the latest snapshot covers. `stored_migration` is the same
+        #: count for the last migration that this process stored.
         self.stored = self.stored_migration = -1
         self.writer = Writer(None, 0)
         self.behind: Behind | None = None
@@ -288,7 +289,7 @@ class CallLog:
     def next_batch(self) -> tuple[bytes, bytes]:
         """Return a key and a value with as many of the waiting calls as fit."""
         batch, size = list[tuple[bytes, Caller]](), 0
-        # The first call is always taken, even if it alone is larger than a part.
+        # Always take the first call, even if it alone exceeds `PART` bytes.
         while self._unsent and (not batch or size + len(self._unsent[0][0]) < PART):
             batch.append(self._unsent.popleft())
             size += len(batch[-1][0])
@@ -424,7 +425,7 @@ class CallLog:
             return
         # If other processes may be unable to apply these calls, each caller stores a snapshot before it returns.
         is_urgent = self._is_mixed() or any(isinstance(each.error, LOCAL_ERRORS) for each in outcomes)
-        # A periodic snapshot usually has one writer: the process whose call reaches the snapshot interval.
+        # Usually only one process writes a periodic snapshot: the one whose call completes the snapshot interval.
         is_due = self.replica.is_at_snapshot() and not self.is_in_doubt()
         saved = self._snapshot(revision) if is_urgent or is_due else None
         for caller, outcome in zip(callers, outcomes, strict=True):
@@ -503,7 +504,7 @@ class CallLog:
 
     def snapshot(self) -> Saved | None:
         """Return the present state; None if this process cannot store it."""
-        # Give the initial state a revision older than `kind_key`. Otherwise earlier releases would skip that key.
+        # Give the initial state a revision older than that of `kind_key`, or earlier releases would skip that key.
         revision = self.revision if self.replica.commands else self.created - 1
         return None if self.behind or not self.created else self._snapshot(revision)
 

@@ -103,7 +103,7 @@ def is_read(kind: type, name: str) -> bool:
     attribute = class_attribute(kind, name)
     if name == "__getitem__" and class_attribute(kind, "__missing__") is not None:
         return attribute in _READS and is_read(kind, "__missing__")  # a defaultdict adds the missing key
-    # Only descriptors run code when they are looked up, and a slot is a plain attribute.
+    # A lookup runs code only if the attribute is a descriptor. A slot's descriptor counts as a plain attribute.
     if not hasattr(attribute, "__get__") or isinstance(attribute, MemberDescriptorType):
         return True
     return is_marked(kind, name) or attribute in _READS
@@ -124,8 +124,8 @@ def is_method(kind: Any, name: str) -> bool:
         return True
     if isinstance(attribute, functools.cached_property) or not inspect.ismethoddescriptor(attribute):
         return False
-    # Look the attribute up, because nothing else distinguishes a descriptor-based decorator from a property.
-    # The instance is uninitialized, so that the lookup cannot affect real state.
+    # Try the lookup on an instance, because nothing else tells a descriptor-based decorator from a property.
+    # Use an uninitialized instance, so that the lookup cannot affect real state.
     try:
         return callable(getattr(kind.__new__(kind), name))
     except Exception:  # noqa: BLE001 - a property may fail on an uninitialized instance

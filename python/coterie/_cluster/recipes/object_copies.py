@@ -20,7 +20,7 @@ from coterie.exceptions import CoterieError
 class ObjectCopy(LocalCopy):
     """The base class of `ObjectFollower` in both clients. It guards a `CallLog` with the copy's lock."""
 
-    # Carries out the effects of the log.
+    # Performs the pending actions that the log has recorded in its `Effects`.
     _act: Callable[[], None]
     # Raises only if the copy has stopped, whereas `check` also raises if it has been behind for too long.
     _check_running = LocalCopy.check

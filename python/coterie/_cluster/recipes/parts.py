@@ -73,8 +73,8 @@ class SqlalchemyHooks(BasePart):
         self._check_kind(wrapper, is_asynchronous=hasattr(wrapper, "run_sync"))
         self._wrapper, self._is_session = wrapper, hasattr(wrapper, "flush")
         self._listeners: list[tuple[object, str, Callable[..., None]]] = []
-        # Whether the program had already begun a transaction on the wrapper. If so, `finish` does not roll it
-        # back, unless this part has joined it.
+        # Whether the program had already begun a transaction on the connection or session. If so, `finish`
+        # rolls that transaction back only if it has become part of the distributed transaction.
         self._was_begun = wrapper.in_transaction()
 
     def _listen(self) -> None:
@@ -99,7 +99,7 @@ class SqlalchemyHooks(BasePart):
         with contextlib.suppress(Exception):  # a broken connection, which SQLAlchemy discards
             adapter = connection.connection.dbapi_connection
             getattr(adapter, "run_async", lambda call: call(None))(lambda _: end())
-        # Do not touch the driver's connection again, because a session returns it to its pool.
+        # Do not touch the driver's connection again, because a SQLAlchemy session returns it to the connection pool.
         self.state, self.has_ended = "rolled back", bool
 
     def _refuse_commit(self, connection: object) -> None:

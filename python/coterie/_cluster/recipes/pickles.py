@@ -183,14 +183,14 @@ class _Classes:
     def _compared(self, kind: Any, name: str) -> object:
         """Compare a class's shape with the stored one, and return the class or its stand-in."""
         shape = shape_of(kind) if isinstance(kind, type) else None
-        # No shape is stored if the class was a plain class at the time. Such values are matched by attribute name.
+        # If no shape was stored, the class was a plain class back then. Its values are matched by attribute name.
         stored = self._shapes.get(name, UNKNOWN if shape and shape[0] not in ("enum", "tuple") else shape)
         if stored == shape:
             return kind
         forms = {stored[0], shape[0] if shape else ""}
         is_another_kind = stored is not UNKNOWN and len(forms) > 1 and forms & {"enum", "tuple", "model"}
         if (migration := self.unconverted) is not None and migration.makes_stand_ins:
-            # Skip `can_hold` for the shared object's own class. That class is subclassed to accept any attribute.
+            # Skip `can_hold` for the shared object's class, which can be subclassed to accept any attribute.
             if is_another_kind or (shape and kind is not self.whole and not can_hold(kind, stored)):
                 return migration.stand_in(kind, stored)
         elif is_another_kind:
@@ -253,7 +253,7 @@ class _CyclePickler(_DigestPickler):
         self.fast = False
 
     def persistent_id(self, value: object) -> object:
-        # Use only integers and new lists as persistent ids, because those never become memo references.
+        # Use only integers and new lists as persistent ids, because pickle never writes back-references to those.
         if type(value) in (str, bytes):
             return int.from_bytes(ascii(value).encode())
         if isinstance(value, _SPECIAL):
@@ -317,7 +317,7 @@ def shapes_in(data: bytes) -> bytes:
 def loads(data: bytes, kind: type, unconverted: Unconverted | None = None) -> Any:
     """Unpickle bytes that a client of the same cluster has written."""
     try:
-        # Fast path: the standard unpickler is enough if the pickle has no shapes and imports nothing.
+        # Fast path: the standard unpickler is enough if the data has no class shapes attached and imports nothing.
         if data.endswith(b".") and pickle.STACK_GLOBAL not in data:
             return pickle.loads(data)  # noqa: S301 - from clients of the same cluster
     except pickle.UnpicklingError:  # The pickle refers to a class in the module that defines `kind`.

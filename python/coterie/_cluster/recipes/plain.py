@@ -36,7 +36,7 @@ def _encoded(value: Any, kind: type) -> object:
     value_type = type(value)
     if value_type in _AS_IT_IS:
         return value
-    # JSON would turn other keys into text, and a key with a dollar sign could be mistaken for a marker.
+    # JSON would turn non-string keys into strings, and a key that starts with "$" could be mistaken for a type marker.
     if value_type is dict and all(type(key) is str and key[:1] != "$" for key in value):
         return {key: _encoded(each, kind) for key, each in value.items()}
     if value_type is dict:
@@ -46,7 +46,7 @@ def _encoded(value: Any, kind: type) -> object:
     if value_type in (list, tuple, set, frozenset):
         parts = [_encoded(each, kind) for each in value]
         return parts if value_type is list else {f"${value_type.__name__}": parts}
-    # Subclasses of these containers are rejected, because their elements are not stored in their attributes.
+    # Reject subclasses of the containers below, because `vars` does not include their elements.
     if value_type is kind and not isinstance(value, (list, set, deque, bytearray)):
         return {"$object": _encoded(dict(value) if isinstance(value, dict) else vars(value), kind)}
     raise TypeError(f"JSON cannot represent a {value_type.__name__}: use codec='pickle'")

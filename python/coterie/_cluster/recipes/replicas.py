@@ -63,7 +63,7 @@ _BYTES_PER_COMMAND = 256
 # Large commands trigger a snapshot earlier: once their total size exceeds both this many bytes and twice the size of
 # the state.
 _LOG_BYTES_MIN = 1 << 20
-# The size limit, in bytes, for checking whether a read method has changed the state. Up to this size, that is cheap.
+# Up to this state size in bytes, it is cheap enough to check whether a read-only method has changed the state.
 _CHECKED_BYTES_MAX = 2048
 
 #: A no-op call that works for every class, and that earlier releases can apply too.
@@ -167,20 +167,20 @@ class Replica:
         self._is_built_in = self.tag.endswith(".")
         #: False for a built-in class without a version, which behaves the same in all releases of a program.
         self.has_code = self.tag != "0."
-        # Track the declared attributes. If the stored state lacks an attribute, nothing else shows whether
-        # the attribute is new or a method has deleted it.
+        # The names of the attributes that the object is known to declare. If the stored state lacks an
+        # attribute, only this set shows whether the attribute is new or was deleted by a method.
         self._declared = set(attributes_of(self.state))
         self._class_containers = class_containers(self.state)
         #: Whether calls are applied on a best-effort basis even if they came from different code, as during a replay.
         self.is_forced = False
-        #: Whether all changes so far came from earlier versions. Processes of those versions may make more
-        #: changes, so this process must not store a snapshot.
+        #: Whether all changes so far were made by processes with a lower `version`. Those processes may make
+        #: more changes, so this process must not store a snapshot.
         self.is_of_earlier_version = False
         # `_unmigrated` is the input for `migrate`, kept until this version changes the object.
         # `_needs_migration` is true if that input has changed since `state` was last computed from it.
         self._unmigrated: _Unmigrated | None = None
         self._needs_migration = False
-        # The stored result of a migration that this process cannot run itself, and the number of commands in it.
+        # The stored result of a migration that this process cannot run itself, and how many commands it covers.
         self._stored_migration: _Unmigrated | None = None
         self._migrated_commands = -1
         # Whether the state may contain values that this process cannot read.
@@ -194,8 +194,8 @@ class Replica:
         #: The sequence number of the latest command from another process that raised an exception here. It may have
         #: succeeded in that process.
         self.doubted = 0
-        #: The sequence number of the latest command whose effect may depend on the fields of a class. Different code
-        #: may be unable to replay such a command.
+        #: The sequence number of the latest command whose effect may depend on the fields of a class. A
+        #: process that runs different code may be unable to replay such a command.
         self.compared = 0
         # The digests of the state, by the number of commands applied.
         self._digests: dict[int, str] = {}
@@ -253,7 +253,7 @@ class Replica:
         elif method in ("pop", "setdefault") and args:
             copy_of(self.state.get(args[0]))
         if self._compared_shapes(command, call):
-            # Check that the whole state is readable, because different code may need a snapshot from this process.
+            # Check that the whole state is readable. A process with different code may need a snapshot from this one.
             copy_of(self.state)
 
     def _compared_shapes(self, command: bytes, call: _Call) -> dict[str, Shape]:
@@ -371,7 +371,7 @@ class Replica:
                 self._check_fields(command, call, _STORE_IT)
             is_same = self.is_forced or not self._runs_comparisons(calls)
         if self._migrates(version):
-            # Coterie releases that predate tags did not store the initial state, so use the state from the factory.
+            # Coterie releases without code version tags did not store the initial state, so take it from the factory.
             if is_same and not (tag or self.commands or self._unmigrated or self.state):
                 self._unmigrated = _Unmigrated(0, self.saved(), None, [])
             # The methods in this process expect the migrated state, but these calls were made before the migration.
@@ -571,7 +571,7 @@ class Replica:
         try:
             if not migrates:
                 state = self._load(data, is_call=False)
-            # Do not load a snapshot that a stored migration covers, because its classes may no longer exist.
+            # Skip the snapshot if a stored migration covers it, because the snapshot's classes may no longer exist.
             elif snapshot.commands > self._migrated_commands:
                 self._load_for_migration(data, Unconverted())
         except Exception as error:
@@ -646,7 +646,7 @@ class Replica:
         try:
             return self._migrated(old, unconverted)
         except StoppedError:
-            # For a dict, retry without stand-ins, so that only the entries whose values were not converted fail.
+            # For a dict, retry without stand-in classes. Then only the entries with unconverted values fail.
             if self.kind is dict and unconverted.stand_ins:
                 with contextlib.suppress(Exception):
                     return self._migrated(old, Unconverted(makes_stand_ins=False))

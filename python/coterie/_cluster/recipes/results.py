@@ -75,7 +75,7 @@ class Keys:
             self._signature = inspect.signature(function, follow_wrapped=False)
         names = [] if self._signature is None else [*self._signature.parameters]
         if not all(name in names for name in ignore):
-            # Only the wrapper's own signature is used, because a decorator may add or drop arguments.
+            # The signature ignores `__wrapped__`, because a decorator may add or drop arguments.
             advice = "; put `cached` below the other decorators" if hasattr(function, "__wrapped__") else ""
             raise refused("ignore", ignore, f"some of the function's parameters, which are {names}{advice}")
         self._ending = _ending_of(function) + ",".join(sorted(ignore)).encode()
@@ -90,8 +90,8 @@ class Keys:
             raise ConfigError(
                 "an argument cannot be pickled or contains itself, so the call cannot be cached: name it in `ignore`"
             )
-        # Add the shapes of the arguments' classes to the suffix. The key identifies an enum member only by
-        # its value, and a new release may give that value to another member.
+        # Add a digest of the argument classes' fields and enum members to the suffix. The key identifies an
+        # enum member only by its value, and a new release may give that value to another member.
         return self._home + digest, self._ending + _shapes_digest([*args, *named.values()])
 
     def _bind(self, signature: inspect.Signature, args: Arguments, named: Keywords) -> inspect.BoundArguments:
@@ -133,7 +133,7 @@ class Call:
         """Load `result` from `stored` and return its age in seconds, or infinity if no usable result is stored."""
         if stored is None or (age := _age_of(stored)) >= self._age_max:
             return inf
-        # Also accept a pickle without a suffix, which ends with a period. Earlier releases do not use suffixes.
+        # Also accept a bare pickle (which ends with a period), because earlier releases append no suffix.
         if not stored.endswith((b".", self._ending)):
             return inf
         try:

@@ -27,8 +27,8 @@ _REPRIEVE = 2.0
 # The maximum interval between checks of a service's registrations, in seconds. A check contacts the cluster only
 # after a problem.
 _CHECK_INTERVAL = 0.1
-# The maximum interval between probes of the cluster, in seconds. A probe must detect a paused cluster within
-# two thirds of each registered server's `ttl`, which may be shorter than this object's own.
+# The maximum interval between probes of the cluster, in seconds. Probes must detect a paused cluster within two
+# thirds of any registered server's `ttl`, and that `ttl` may be shorter than the one used in this process.
 _ASK_INTERVAL = 1.0
 
 
@@ -163,8 +163,8 @@ class Roster:
         self.unsettled_until = 0.0
         #: If the pending probe has no response by this time, the cluster is considered to be down.
         self.answer_due = inf
-        #: The balancers to update. A layer is listed before the balancer that it wraps, because the layer also has to
-        #: check new backends.
+        #: The balancers to update. If one balancer wraps another, the wrapper comes first in the list,
+        #: because it also has to check new backends.
         self.balancers: list[weakref.ref[Balancer]] = []
 
     def install(self, entries: Iterable[Entry], now: float) -> None:

@@ -20,8 +20,8 @@ from collections.abc import Callable, Iterable
 from enum import Enum, EnumType, Flag
 from typing import Any, ClassVar, Self
 
-#: A shape is the form in which a class pickles its instances (such as "dict" or "slots"), followed by its
-#: field names. For an enum, a checksum of its members replaces the field names.
+#: A shape describes how a class pickles its instances. Its first item is the format, such as "dict" or
+#: "slots", and the rest are the field names. An enum has a checksum of its members instead of field names.
 Shape = list[str]
 #: The placeholder shape for values that were stored without one.
 UNKNOWN: Shape = ["unknown"]
@@ -220,7 +220,7 @@ class ShapeUnpickler(pickle._Unpickler):  # noqa: SLF001 - the version in Python
     keys: dict[int, tuple[object, set[object]]]
     #: The stored shape of each class whose shape has changed.
     changed: dict[type, Shape]
-    #: The class of the shared object. The object's factory supplies the values of any new attributes.
+    #: The class of the shared object itself. If it has new attributes, their values come from the object's factory.
     whole: type
     #: Before a migration, this collects the values that do not fit their classes.
     unconverted: Unconverted | None
@@ -330,8 +330,8 @@ class ShapeUnpickler(pickle._Unpickler):  # noqa: SLF001 - the version in Python
         """Return the stored attributes of a value with the defaults of its new fields, or raise `ShapeError`."""
         stored, defaults = self.changed[kind][1:], defaults_of(kind)
         if not stored:
-            # Without a shape, guess the stored fields: private attributes were probably not fields, and a field with
-            # `init=False` may have existed without a value.
+            # No shape was stored, so guess the stored fields. Private attributes were probably not fields,
+            # and a field with `init=False` may have existed without a value.
             stored = [name for name in values if name in defaults or not name.startswith("_")]
             declared = getattr(kind, "__dataclass_fields__", {})
             stored += [name for name, field in declared.items() if not field.init]

@@ -20,7 +20,7 @@ class Starter:
     """Starts and ends the workers of a pool. The base class is a placeholder until a start method is chosen."""
 
     main = Main()
-    # Whether the starter begins to start the first workers by itself, before `start` is called.
+    # Whether the initial workers are launched right away, before `start` is called for them.
     starts_early = False
 
     def __init__(self) -> None:

@@ -21,9 +21,9 @@ from coterie._pool.worker import WorkerSetup
 # two cases can be told apart from here on.
 _state: Any = contexts._default_context  # noqa: SLF001 - multiprocessing has no public way to tell
 _default = _state._default_context = type(_state._default_context)()  # noqa: SLF001 - the same
-# The context that was set before this module was loaded, if creating a lock could have set it. That is
-# possible only if `multiprocessing.synchronize`, which defines the locks, is already loaded. Otherwise, any
-# start method that is set was chosen by the user.
+# `_before` is the context that was already set when this module was loaded, but only if creating a lock could
+# have set it. That requires `multiprocessing.synchronize`, which defines the locks, to be loaded. If it is
+# not loaded, any start method that is set was chosen by the user.
 _before = _state._actual_context if "multiprocessing.synchronize" in sys.modules else None  # noqa: SLF001 - the same
 
 

@@ -130,7 +130,7 @@ def _has_main_file() -> bool:
 class FreshTemplate(Template):
     """Workers are forked from a new interpreter, which has only the objects that this process sends to it."""
 
-    # The pickled form of a descriptor; multiprocessing's reducers call this.
+    # multiprocessing's reducers call this class to get a picklable form of a file descriptor.
     DupFd = popen_spawn_posix._DupFd  # noqa: SLF001 - as in multiprocessing's own starter
 
     def __init__(self, plan: Plan) -> None:

@@ -90,11 +90,11 @@ class Template(Starter):
     def __init__(self, plan: Plan, *, starts_early: bool = True) -> None:
         super().__init__()
         self._plan, self.starts_early, self._pid = plan, starts_early, 0
-        # Workers watch the read ends of these pipes, which report end of file when this process exits for any
-        # reason. The pipes of earlier templates stay open, because closing them would make their workers exit.
+        # The write ends of the pipes that workers watch. The workers see end of file when this process exits for
+        # any reason. The pipes of earlier templates stay open, because closing them would make their workers exit.
         self._alive: list[int] = []
-        # The index and process number of each initial worker, which the template starts without being asked.
-        # The workers' process ids arrive on the channel in the same order.
+        # The template starts the initial workers without being asked. This holds the index and the process
+        # number (used in names) of each one. Their process ids arrive on the channel in the same order.
         self._numbers: deque[tuple[int, int]] = deque()
         # The process ids of initial workers, if they were read from the channel before `start` asked for them.
         self._begun: dict[int, int] = {}

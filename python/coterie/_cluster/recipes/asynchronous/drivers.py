@@ -49,7 +49,8 @@ class Part(parts.BasePart):
         self.has_ended = watch_part(self.driver)
 
     async def prepare(self) -> None:
-        # Drivers such as oracledb return False for XA's "read-only" vote. The part has ended, so a commit would fail.
+        # Drivers such as oracledb return False for XA's "read-only" vote. The database has then already ended
+        # its part of the transaction, so a commit would fail.
         if await self.driver.tpc_prepare() is False:
             self.state = "committed"
 
@@ -63,7 +64,8 @@ class Part(parts.BasePart):
             await self.driver.tpc_rollback()
             self.state = "rolled back"
             if self._is_mariadb:
-                # Release 1.1 of this driver would still consider the part open, and refuse every later `commit`.
+                # Reset the state. Otherwise version 1.1 of the MariaDB driver would consider the transaction
+                # still open, and refuse every later `commit`.
                 self.driver.tpc_state = 0
 
     async def confirm(self, name: str) -> None:
@@ -161,6 +163,6 @@ class _SqlalchemyPart(parts.SqlalchemyHooks, Part):
             return
         if self.state == "closed":
             await self._wrapper.invalidate()
-        # Do not roll back a part that is still open, because a call that has not returned may be using it.
+        # Do not roll back while the state is "open", because an unfinished call may still be using the connection.
         if self.state != "open" and not (self.state == "new" and self._was_begun):
             await self._wrapper.rollback()
