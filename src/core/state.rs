@@ -8,11 +8,11 @@ use coterie_macros::Wire;
 /// The newest version of the command semantics that this build supports.
 pub const SEMANTICS: u16 = 7;
 
-/// The first version of the semantics in which log entries set the quota.
+/// The first semantics version in which the store's quota is set through the log.
 pub const LOGGED_QUOTA_FROM: u16 = 5;
 
-/// The format version of backups and single-piece snapshots, unless the store's semantics need a later one. The
-/// layout has not changed since this version, and keeping the number low lets more releases read the files.
+/// The format version of backups and single-piece snapshots. The layout has not changed since this version, and a
+/// low number lets more releases read the files. A newer semantics version may require a higher number.
 pub const SNAPSHOT_LAYOUT: u16 = 4;
 
 /// The revision of the store, which grows with each change. An empty store is at revision 1.
@@ -26,12 +26,12 @@ pub type LeaseId = u64;
 pub struct LeaseTerms {
     /// How long the lease lasts without being renewed.
     pub ttl: Duration,
-    /// The id of the member whose process runs the lease's holder, or 0 if the holder runs elsewhere. Instead
-    /// of 0, releases up to 0.4.0 wrote the id of the member that the holder was connected to. See also
-    /// [`LeaseTerms::NO_HOLDER`].
+    /// The id of the member whose process runs the lease's holder, or 0 if the holder runs elsewhere. In the
+    /// latter case, releases up to 0.4.0 wrote the id of the member that the holder was connected to. See
+    /// also [`LeaseTerms::NO_HOLDER`].
     pub home: u64,
-    /// The index of the log entry that granted the lease or last attached its holder. This index identifies one
-    /// connection of the holder.
+    /// Identifies the holder's current connection. This is the index of the log entry that granted the lease,
+    /// or that recorded the holder's latest reconnection.
     pub attachment: u64,
 }
 

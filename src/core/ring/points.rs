@@ -159,7 +159,7 @@ impl Points {
         Self::on_circle(&merged)
     }
 
-    /// Returns a circle without the points of `owner`. The positions of all later nodes decrease by one.
+    /// Returns a circle without the points of `owner`. Owner indexes above `owner` decrease by one.
     pub(super) fn without(&self, owner: u32) -> Self {
         let renumber =
             |point: Placed| Placed { owner: point.owner - u32::from(point.owner > owner), ..point };

@@ -39,7 +39,7 @@ impl Rendezvous {
             Bidder { seed: xxh3_64(node.name.as_bytes()), weight: node.weight, position }
         };
         let bidders = by_name(&nodes).into_iter().map(bidder).collect();
-        // Only the ratio of weights matters, so equal weights need no weighted bids.
+        // Only the ratios between weights matter, so the weights are ignored if they are all equal.
         let weighted = nodes.windows(2).any(|pair| pair[0].weight.to_bits() != pair[1].weight.to_bits());
         Self { nodes, bidders, weighted }
     }
@@ -80,15 +80,15 @@ impl Bidder {
     /// Returns the weighted bid `-w / ln(u)`, where `w` is the weight and `u` is the 64-bit hash mapped to a
     /// number between 0 and 1. The bid wins with probability `w / Σw`.
     ///
-    /// The second element of the result is that hash. It breaks ties when two bids round to the same value.
-    /// Nodes of equal weight are therefore ranked as they would be without weights.
+    /// The hash is returned along with the bid, and breaks ties when two bids round to the same value. Nodes
+    /// of equal weight are therefore ranked as they would be without weights.
     fn score(&self, hash: u64) -> (f64, u64) {
         let word = self.word(hash);
         // `libm::log` gives the same result on every platform; the system's logarithm does not.
         (-self.weight / libm::log(open_unit(word)), word)
     }
 
-    /// Returns true if the bid is certainly below `best`. Nearly all losing nodes can then skip the logarithm.
+    /// Returns true if the bid is certainly below `best`. This avoids the logarithm for nearly all losing nodes.
     ///
     /// Since `-ln(u) ≥ 1 - u`, no bid exceeds `w / (1 - u)`. The factor `1 + 1e-9` covers all rounding errors.
     #[inline]
@@ -100,7 +100,7 @@ impl Bidder {
 /// Maps a random word to a float above 0 and below 1.
 #[inline]
 fn open_unit(word: u64) -> f64 {
-    // Adding 0.5 keeps the result above 0, because the logarithm of 0 is infinite.
+    // Add 0.5 so that the result is never 0. The logarithm of 0 would be infinite.
     ((word >> 11) as f64 + 0.5) * (1.0 / (1u64 << 53) as f64)
 }
 

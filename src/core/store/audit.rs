@@ -49,9 +49,9 @@ pub(super) struct AuditTrail {
     pub(super) is_recording: bool,
     /// The JSON fields that describe what the current command has done.
     fields: Vec<u8>,
-    /// The lines that have not been taken yet. Unless `keeps` is set, this is only a buffer for the latest line.
+    /// The lines that the member has not fetched yet. Holds only the latest line unless `keeps` is set.
     pub(super) lines: AuditLines,
-    /// Whether lines are kept until they are taken.
+    /// Whether lines are kept until `Store::take_audit_lines` fetches them.
     pub(super) keeps: bool,
     /// The latest line's timestamp and its formatted text. They are cached because all puts in a batch share them.
     time: Option<(u64, [u8; 26])>,
@@ -99,7 +99,7 @@ impl AuditTrail {
         }
     }
 
-    /// Records that the current entry deleted keys because their lease expired. Does nothing if no key was deleted.
+    /// Records that the current log entry deleted keys because their lease expired. Does nothing if it deleted none.
     pub(super) fn note_expiry(&mut self, lease: u64) {
         if !self.fields.is_empty() {
             self.note_number("expired", lease);
@@ -119,7 +119,7 @@ impl AuditTrail {
             return;
         }
         let out = &mut self.lines.text;
-        // A member without an audit file still writes the line, because its hash is replicated state.
+        // Even a member without an audit file builds the line, because the line's hash is replicated state.
         if !self.keeps {
             out.clear();
         }
@@ -146,8 +146,8 @@ impl AuditHead {
         Sha256::digest(line).into()
     }
 
-    /// Returns a line that marks a gap in an audit file: the lines after `before` are missing, up to and
-    /// including `self`. The marker itself is not hashed. The chain continues from the marker's `hash` field.
+    /// Returns a line that marks a gap in an audit file: the lines from `before.line + 1` through `self.line`
+    /// are missing. The marker itself is not hashed. The chain continues from the marker's `hash` field.
     pub fn gap_after(&self, before: &Self) -> Vec<u8> {
         let mut out = Vec::new();
         Self::begin_line(self.line, self.revision, &mut out);
@@ -188,8 +188,8 @@ impl AuditHead {
     }
 }
 
-/// Returns the JSON field under which a key's latest change is listed, and the text to list there. Values may
-/// be secret, so they are never listed, except for the value of the roles key.
+/// Describes a key's latest change for the audit line, as a JSON field name and the text to list under it.
+/// Values may be secret, so they are left out, except for the value of the roles key.
 #[inline]
 fn change_of(slot: &KeyHistory) -> (&'static str, &[u8]) {
     let is_deleted = slot.latest.is_deletion();

@@ -104,9 +104,9 @@ impl BackupPages {
 }
 
 impl Store {
-    /// Returns a store with the keys of a backup and the given quota. Its revision is
-    /// [increased](RESTORED_BY), so that clients of the old store are told that the history was compacted. On
-    /// failure, the error says what is wrong with the file.
+    /// Returns a store with the keys of a backup and the given quota. The store's revision
+    /// [jumps ahead](RESTORED_BY), so that clients of the old store get a "compacted" error. On failure, the
+    /// error says what is wrong with the file.
     pub fn from_backup(backup: &Bytes, quota: u64) -> Result<Self, &'static str> {
         let mut store = Self::read_backup(backup)?;
         store.limits = StoreLimits { quota, revisions_max: 0, ..store.limits };
@@ -154,7 +154,7 @@ struct BackupDifference {
 /// An error in one of two backups. The flag is true if the error is in the base backup, and the string is the message.
 type BackupComplaint = (bool, &'static str);
 
-/// Returns a differential backup that holds the changes from the backup `base` to the backup `full`.
+/// Compares two full backups, and returns a differential backup that turns `base` into `full`.
 pub fn differential_backup(base: &Bytes, full: &Bytes) -> Result<Vec<u8>, BackupComplaint> {
     if base.starts_with(DIFFERENTIAL) {
         return Err((true, "it is a differential backup: give the full one"));
@@ -182,8 +182,8 @@ pub fn combine_backups(base: &Bytes, differential: &Bytes) -> Result<Vec<u8>, Ba
         |(_, content)| BackupDifference::from_bytes(differential.slice_ref(content), super::VERSION).ok();
     let difference = content.and_then(read).ok_or((false, DAMAGED))?;
     let before = Store::read_backup(base).map_err(|what| (true, what))?.contents().versions;
-    // The checksum is compared after the base is read, so that a damaged base is reported as damaged, not as the wrong
-    // backup.
+    // Read the base backup before comparing its checksum. Otherwise a damaged base would be reported as the
+    // wrong backup.
     if difference.base != xxh3_64(base) {
         return Err((true, "the differential backup was made since another full backup"));
     }

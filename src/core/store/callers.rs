@@ -18,7 +18,7 @@ use super::{
     StoreOperation, StoreQuery, StoreRefusal, WatchQuery,
 };
 
-/// The first version of the [semantics](super::SEMANTICS) whose commands may name their caller.
+/// The first [semantics version](super::SEMANTICS) in which commands may identify their caller.
 pub const CALLERS_FROM: u16 = 4;
 /// The maximum size of the header that names a caller, in bytes.
 pub const CALLER_BYTES_MAX: usize = FIXED + NAME_BYTES_MAX;
@@ -54,7 +54,7 @@ pub(super) struct CallerHeader<'a> {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ServedUser {
     pub(super) id: UserId,
-    /// Whether roles apply.
+    /// Whether the caller is subject to the roles.
     pub(super) is_limited: bool,
 }
 
@@ -70,7 +70,7 @@ impl UserId {
 }
 
 impl Caller {
-    /// Returns a command or a query, preceded by the header that names this caller.
+    /// Prepends this caller's header to an encoded command or query, and returns the result.
     pub fn with_header(&self, request: &[u8], milliseconds: u64) -> Bytes {
         let name = self.short_name();
         let head = [MARK, u8::from(self.is_trusted)];
@@ -203,11 +203,11 @@ impl Store {
                 // A swap always returns the previous entry, so it needs the right to read, too.
                 self.check_put(user, &Put { key: key.clone(), value: None, lease: *lease, previous: true })
             }
-            // A lease takes up space, and is useless unless the user may write keys or take locks.
+            // Only users who may write keys or take locks get a lease. For others it would just waste space.
             StoreCommand::Grant { .. } => {
                 require(!user.write.is_empty() || !user.lock.is_empty(), Right::Lock, nothing)
             }
-            // Only the lease is checked, so a user who has lost the right to a lock can still release it.
+            // Check only who owns the lease, so that a user who has lost access to a lock can still release it.
             StoreCommand::Revoke { lease }
             | StoreCommand::Attach { lease, .. }
             | StoreCommand::Release { lease, .. } => self.check_lease(self.served.id, *lease),
@@ -265,7 +265,7 @@ fn check_range(user: &UserRights, range: &RangeQuery) -> Result<(), Denial> {
     if is_probe { Ok(()) } else { check_reading(user, &range.keys) }
 }
 
-/// Returns whether a watch observes a lock or an election that the user may see.
+/// Returns whether `watch` targets the queue of a lock or an election, and the user may see that queue.
 fn sees_queue(user: &UserRights, watch: &WatchQuery) -> bool {
     watch.places && watch.keys.start().strip_suffix(b"/").is_some_and(|name| user.sees_queue(name))
 }

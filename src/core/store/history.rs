@@ -21,8 +21,8 @@ use super::order::{KeyId, KeyOrder};
 use super::versions::{KeyBytes, KeyHistory, KeyOrigin, KeyVersion};
 use super::{KeyRange, LeaseId, Revision};
 
-/// If a scan of the change log would visit `n` entries, `changes_by_key` gives up after
-/// `n / LOG_STEPS_PER_KEY` steps. This limits the wasted work when a range has many keys.
+/// Limits the work that `changes_by_key` wastes on a range with many keys. It gives up after
+/// `n / LOG_STEPS_PER_KEY` steps, where `n` is the number of entries that a change log scan would visit.
 const LOG_STEPS_PER_KEY: usize = 4;
 
 /// A key, and the version of it that a query reads.
@@ -64,12 +64,12 @@ pub(super) struct StoreHistory {
     pub(super) pins: BTreeMap<u64, HistoryPin>,
 }
 
-/// A state that is being written to a snapshot. If a compaction removes a version that the snapshot has not
-/// written yet, the version is saved here.
+/// Tracks a snapshot that is being written. If a compaction removes a version that the snapshot still needs,
+/// the version is kept in `saved`.
 #[derive(Clone, Debug, Default)]
 pub(super) struct HistoryPin {
     pub(super) revision: Revision,
-    /// The last key that was written.
+    /// The last key that was written to the snapshot.
     pub(super) written: Option<KeyBytes>,
     pub(super) saved: Vec<(KeyBytes, KeyVersion)>,
 }
@@ -228,7 +228,7 @@ impl StoreHistory {
                 self.subtract_from_totals(key_id, &version);
             }
         }
-        // Keep the deletions made at `revision` until the next compaction, because a watch can still start there.
+        // A watch can still start at `revision`, so keep that revision's deletions until the next compaction.
         let reach = if forgets_deletions { revision + 1 } else { revision };
         let mut gone = Vec::new();
         while let Some(&KeyChange { revision: changed, key_id }) = self.log.front()
@@ -256,7 +256,7 @@ impl StoreHistory {
         let is_it = |version: &KeyVersion| version.mod_revision == revision && version.is_deletion();
         let slot = &mut self.slots[key_id as usize];
         let is_latest = is_it(&slot.latest);
-        // `slot.latest` cannot be empty, so a deletion marker there stays until the caller frees the slot.
+        // A slot always has a `latest` version. If that is the marker, it stays until the caller frees the slot.
         let version = if is_latest { Some(slot.latest.clone()) } else { slot.earlier.pop_front_if(is_it) };
         if let Some(version) = version {
             self.subtract_from_totals(key_id, &version);
@@ -268,7 +268,7 @@ impl StoreHistory {
         let slot = &self.slots[key_id as usize];
         self.bytes -= slot.weight(version);
         self.digest = self.digest.wrapping_sub(version.digest(xxh3_64(&slot.key)));
-        // Save the version for each unfinished snapshot that includes its revision and has not written its key yet.
+        // Save this version for each snapshot in progress that includes it but has not written its key yet.
         for pin in self.pins.values_mut() {
             let is_unwritten = pin.written.as_ref().is_none_or(|written| *written < slot.key);
             if version.mod_revision <= pin.revision && is_unwritten {
@@ -346,7 +346,7 @@ impl StoreHistory {
         let mut changes = Vec::new();
         for key_id in self.keys.after(&self.slots, None) {
             let revisions = self.slot(key_id).versions().map(|version| version.mod_revision);
-            // A version from before the compaction is still readable, but its event can no longer be watched.
+            // A version older than the compacted revision can still be read, but watches no longer report it.
             let kept = revisions.filter(|revision| *revision >= self.compacted);
             changes.extend(kept.map(|revision| KeyChange { revision, key_id }));
         }

@@ -82,16 +82,16 @@ impl Store {
 
     pub(super) fn attach(&mut self, index: Index, lease: LeaseId, home: u64) -> Refusable {
         let terms = &mut self.leases.get_mut(&lease).ok_or(StoreRefusal::LeaseNotFound)?.terms;
-        // An expiry entry applies only to the attachment that it names. So the new attachment cancels any expiry
-        // that the leader has already proposed.
+        // An expiry entry in the log takes effect only if its `attachment` matches the lease's. So updating
+        // `attachment` cancels any expiry that the leader has already proposed.
         (terms.home, terms.attachment) = (home, index);
         self.lease_changes.push(LeaseChange { lease, terms: Some(*terms) });
         Ok(CommandOutcome::Attached { attachment: index })
     }
 
     pub(super) fn revoke(&mut self, lease: LeaseId) -> Refusable {
-        // Remove the lease before its keys. Its waiting commands then get `LeaseNotFound` as their answer,
-        // rather than `Released`.
+        // Remove the lease before its keys. Commands that wait for a lock with this lease are then answered
+        // with `LeaseNotFound` rather than `Released`.
         let removed = self.leases.remove(&lease).ok_or(StoreRefusal::LeaseNotFound)?;
         self.lease_changes.push(LeaseChange { lease, terms: None });
         let count = removed.keys.len() as u64;

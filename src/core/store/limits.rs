@@ -10,8 +10,8 @@ pub struct StoreLimits {
     pub quota: u64,
     /// The maximum size of a command, in bytes. Default 1.5 MiB.
     pub request_bytes_max: u64,
-    /// The maximum size of the keys and values in an answer, in bytes: a longer range is truncated, and
-    /// reports that there is more. Default 4 MiB.
+    /// The maximum size of the keys and values in an answer, in bytes: a larger result is truncated, and its
+    /// `more` flag is set. Default 4 MiB.
     pub answer_bytes_max: u64,
     /// The maximum number of conditions in a transaction, and of steps in each of its branches. Default 128.
     pub operations_max: u64,
@@ -48,13 +48,13 @@ pub enum StoreMutant {
     /// A restart derives the current revision from the most recently changed key that still exists. If the
     /// last change was a deletion, the store then reuses revisions and lock fencing tokens (etcd#17780).
     RestartFindsTheRevision,
-    /// A lock is granted although its lease ended while the command waited (etcd#11456).
+    /// A client gets a lock even though its lease ended while it was waiting (etcd#11456).
     LockOfADeadLease,
     /// When a step of a transaction is refused, the steps before it keep their effect.
     HalfATransaction,
     /// Each step of a transaction has a revision of its own.
     RevisionPerStep,
-    /// A lease expires because of a lost connection, even though its holder has reconnected.
+    /// A lease expires because its holder's old connection was lost, even though the holder has reconnected.
     ExpiryOfAnotherConnection,
     /// A key that was moved to another lease is still deleted with its first lease.
     KeyOfTwoLeases,

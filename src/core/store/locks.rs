@@ -24,13 +24,13 @@ const TICKET_WEIGHT: u64 = 64;
 /// The lock and election queues that have waiting commands, keyed by name.
 #[derive(Clone, Debug)]
 pub(super) struct LockQueues {
-    /// The version of the store's semantics, which determines which keys are places.
+    /// The store's semantics version. It determines which keys represent places in a queue.
     pub(super) semantics: u16,
     pub(super) queues: BTreeMap<Bytes, LockQueue>,
     ticket_count: u64,
 }
 
-/// The queue of one name.
+/// The queue for one lock, election or semaphore name.
 #[derive(Clone, Debug)]
 pub(super) struct LockQueue {
     places: QueuePlaces,
@@ -38,7 +38,7 @@ pub(super) struct LockQueue {
     pub(super) waits: BTreeMap<Bytes, WaitingCommands>,
 }
 
-/// The commands that are waiting on one place in the queue. They wait until that place gets the lock.
+/// The commands that share one place in the queue. They wait until that place gets the lock.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct WaitingCommands {
     pub(super) lease: LeaseId,
@@ -50,7 +50,7 @@ pub(super) struct WaitingCommands {
 pub(super) enum EndedWait {
     /// The commands' place in the queue now holds the lock.
     Holds { tickets: Vec<CommandTicket>, key: Bytes, token: Revision },
-    /// The place was deleted.
+    /// The commands have lost their place in the queue, because its key was deleted.
     Gone { tickets: Vec<CommandTicket>, lease: LeaseId },
 }
 
@@ -79,8 +79,8 @@ impl Store {
             }
         }
         let there = self.history.get(&key).map(|slot| &slot.latest);
-        // If the lease is already queued, it keeps its place and its token. A new place gets the next
-        // revision, so it is the youngest, and its token is greater than all previous ones.
+        // A lease that is already queued keeps its place and its fencing token. A new place uses the next revision
+        // as its token. That is greater than all earlier tokens, so the place goes to the back of the queue.
         let own = (there.map_or(self.revision() + 1, |place| place.origin().create_revision), key.clone());
         let ignored = match purpose {
             QueuePurpose::Reader => {
@@ -90,8 +90,8 @@ impl Store {
             QueuePurpose::Permit => mutant!(self, PermitsWithoutEnd),
             _ => false,
         };
-        // The barrier is the oldest place that blocks all younger places with this purpose. The barrier does
-        // not block itself, so the caller's place has to wait only if it is strictly younger than the barrier.
+        // The barrier is the oldest place in the queue that blocks all later requests for this kind of lock. It
+        // does not block itself, so the caller has to wait only if its place is strictly behind the barrier.
         let barrier = places.barrier(purpose).filter(|barrier| own > **barrier && !ignored);
         let holder = barrier.map(|(token, _)| *token);
         // A failed non-blocking attempt must not leave a place in the queue, because that place would later get the
@@ -115,7 +115,7 @@ impl Store {
 
     pub(super) fn release(&mut self, name: &[u8], lease: LeaseId) -> CommandOutcome {
         let mut was_queued = false;
-        // A release does not name a purpose, so it deletes the lease's places for all purposes.
+        // `Release` does not say which kind of lock it means, so delete the lease's queue key for every kind.
         for key in self.locks.keys(name, lease).collect::<Vec<_>>() {
             was_queued |=
                 matches!(self.delete(&KeyRange::One(key), false), OperationOutcome::Deleted { count: 1, .. });
@@ -149,13 +149,13 @@ impl Store {
         let first = |purpose| self.places(name, purpose).barrier(purpose).cloned();
         let leader: PlaceAge = first(QueuePurpose::Election)?;
         let is_any = QueuePlace::read(&leader.1).is_none_or(|place| place.purpose == QueuePurpose::Any);
-        // A version 1 place may stand for a lock or an election, so it is the leader only if no older lock of
-        // the same name blocks it.
+        // A version 1 client's place may be for either a lock or an election. So it counts as the leader only
+        // if it is not blocked by an older lock of the same name.
         let holds = !is_any || first(QueuePurpose::Any).as_ref() == Some(&leader);
         self.history.get(&leader.1).filter(|_| holds)
     }
 
-    /// Returns the places in the queue of `name` that can block a place for `purpose`.
+    /// Returns the places in the queue of `name` that can block a request with the given `purpose`.
     fn places(&self, name: &[u8], purpose: QueuePurpose) -> Cow<'_, QueuePlaces> {
         match self.locks.queues.get(name) {
             Some(queue) => Cow::Borrowed(&queue.places),
@@ -175,7 +175,7 @@ impl Store {
         purposes.map(key).find(|(key, _)| self.history.get(key).is_some()).unwrap_or_else(|| key(purpose))
     }
 
-    /// Adds commands that wait until the place `key` holds the lock `name`.
+    /// Registers commands that are waiting for the lock `name`. `key` is the key of their place in the queue.
     pub(super) fn add_waits(&mut self, name: &[u8], key: Bytes, lease: LeaseId, tickets: &[CommandTicket]) {
         let semantics = self.semantics();
         // The name is copied, because a slice would keep its whole log entry in memory.
@@ -203,7 +203,7 @@ impl LockQueues {
         QueuePurpose::of(self.semantics).map(move |purpose| key_of(self.semantics, purpose, name, lease))
     }
 
-    /// Returns all waiting commands, with the name that they wait for and the key of their place.
+    /// Returns all waiting commands, along with their lock's name and the key of their place in its queue.
     pub(super) fn waits(&self) -> impl Iterator<Item = (&Bytes, &Bytes, &WaitingCommands)> {
         let queues = self.queues.iter();
         queues.flat_map(|(name, queue)| queue.waits.iter().map(move |(key, waits)| (name, key, waits)))

@@ -31,7 +31,7 @@ use crate::base::wire::{Decode, Encode};
 #[derive(Clone, Debug)]
 pub struct Store {
     pub(super) limits: StoreLimits,
-    /// The newest version of the semantics that this store supports.
+    /// The newest semantics version that this store supports.
     pub(super) known: u16,
     pub(super) history: StoreHistory,
     pub(super) leases: StoreLeases,
@@ -65,8 +65,8 @@ impl Store {
         Self::knowing(limits, SEMANTICS)
     }
 
-    /// Returns an empty store that supports the semantics only up to version `known`, as an earlier release
-    /// does. For simulations.
+    /// Returns an empty store that supports semantics versions only up to `known`. Simulations use it to
+    /// imitate an earlier release.
     pub fn knowing(limits: StoreLimits, known: u16) -> Self {
         Self {
             limits,
@@ -103,7 +103,7 @@ impl Store {
         self.history.compacted
     }
 
-    /// Returns the version of the semantics by which commands are executed.
+    /// Returns the store's current semantics version, which determines what commands do.
     pub const fn semantics(&self) -> u16 {
         self.locks.semantics
     }
@@ -113,12 +113,12 @@ impl Store {
         self.history.get(key).map(|slot| slot.latest.entry(&slot.key))
     }
 
-    /// Returns the terms of a lease, if the lease exists.
+    /// Returns the TTL and other properties of a lease, if the lease exists.
     pub fn lease(&self, lease: LeaseId) -> Option<LeaseTerms> {
         self.leases.get(&lease).map(|lease| lease.terms)
     }
 
-    /// Returns all leases with their terms.
+    /// Returns the id and the properties of every lease.
     pub fn leases(&self) -> impl Iterator<Item = (LeaseId, LeaseTerms)> {
         self.leases.iter().map(|(id, lease)| (*id, lease.terms))
     }
@@ -137,7 +137,7 @@ impl Store {
         // Without an audit trail the hash is all zeros, so the digest matches that of earlier releases.
         let trail = self.audit.head.hash.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
         let sum = words.into_iter().fold(trail, fold);
-        // The first release supports only version 1, and does not include the version in its digest.
+        // The first release supports only semantics version 1, and leaves the version out of its digest.
         if self.semantics() == 1 { sum } else { fold(sum, u64::from(self.semantics())) }
     }
 
@@ -150,7 +150,7 @@ impl Store {
         let waits =
             self.locks.waits().map(|(_, key, waits)| (key.clone(), waits.lease, waits.tickets.clone()));
         let mut waits: Vec<_> = waits.collect();
-        // The waits come in the order of their locks' names, but `Contents` lists them by key.
+        // The waiting commands are sorted by lock name, but `Contents` lists them by key.
         waits.sort();
         Contents {
             semantics: self.semantics(),
@@ -171,7 +171,7 @@ impl Store {
         // `bytes` excludes the caller's header, so that the limit does not depend on the length of the caller's name.
         let (bytes, limit) = (command.len() as u64, self.limits.request_bytes_max);
         let too_large = (bytes > limit).then_some(StoreRefusal::TooLarge { bytes, limit });
-        // An oversized command is decoded too, because the audit line of its refusal names its key.
+        // Decode the command even if it is too large, because the audit trail records a refused command's key.
         let command = StoreCommand::from_bytes(command, super::VERSION).ok();
         encoded(self.execute_as(caller, index, command, too_large))
     }
@@ -181,8 +181,8 @@ impl Store {
         self.execute_as(None, index, Some(command), None)
     }
 
-    /// Executes a command with the rights of its caller, and records it in the audit trail. `command` is `None` if
-    /// it could not be decoded, and `too_large` is the refusal of an oversized command.
+    /// Executes a command with the rights of its caller, and records it in the audit trail. `command` is
+    /// `None` if it could not be decoded, and `too_large` holds the error to return if it is oversized.
     fn execute_as(
         &mut self,
         caller: Option<CallerHeader<'_>>,
@@ -283,7 +283,7 @@ impl Store {
             }
             StoreCommand::AcquireFor { purpose, name, lease, value, wait } => {
                 // Earlier releases cannot decode this command or its `purpose`, so they refuse it. Newer
-                // members must refuse it too, until the semantics are upgraded.
+                // members must refuse it too, until the store's semantics version is upgraded.
                 if semantics == 1 || !QueuePurpose::of(semantics).any(|known| known == *purpose) {
                     return Err(StoreRefusal::Malformed);
                 }
@@ -307,7 +307,7 @@ impl Store {
 
     /// Answers an encoded query.
     pub fn ask(&mut self, token: WatchToken, query: &Bytes) -> Deferrable {
-        // Queries are not replicated, so a caller's header is accepted under every version of the semantics.
+        // Queries are not replicated, so they may have a caller header whatever the store's semantics version.
         let (caller, rest) = CallerHeader::split(query).unzip();
         self.served = caller.map_or(self.served, |caller| caller.user);
         let malformed = || Deferrable::Now(self.answer(Err(StoreRefusal::Malformed)));
@@ -344,7 +344,7 @@ impl Store {
         self.answer(reply)
     }
 
-    /// Returns the sizes, the alarm and the digest of the store.
+    /// Returns the store's size statistics, out-of-space alarm state and digest.
     pub fn status(&self) -> StoreStatus {
         StoreStatus {
             compacted: self.compacted(),
@@ -366,7 +366,7 @@ impl Store {
         StoreAnswer { revision: self.revision(), reply: reply.unwrap_or_else(CommandOutcome::Refused) }
     }
 
-    /// Makes the store keep audit lines until they are taken. By default, it keeps only the hash of the last line.
+    /// Makes the store keep audit lines for `take_audit_lines`. By default, it keeps only the last line's hash.
     pub fn keep_audit_lines(&mut self) {
         self.audit.keeps = true;
         self.take_audit_lines();

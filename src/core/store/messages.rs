@@ -28,7 +28,7 @@ pub struct KeyEntry {
     pub mod_revision: Revision,
     /// How many times the key has been set since it was created. A new key has version 1.
     pub version: u64,
-    /// The lease to which the key is attached; 0: none.
+    /// The lease to which the key is attached, or 0 if it has none.
     pub lease: LeaseId,
 }
 
@@ -38,10 +38,10 @@ pub enum KeyRange {
     /// A single key.
     #[tag(1)]
     One(Bytes),
-    /// The keys from the first (included) to the second (excluded).
+    /// The keys from a start key (inclusive) to an end key (exclusive).
     #[tag(2)]
     Between(Bytes, Bytes),
-    /// All keys from this key on.
+    /// All keys that are greater than or equal to this key.
     #[tag(3)]
     From(Bytes),
 }
@@ -64,7 +64,7 @@ pub struct RangeQuery {
     pub keys: KeyRange,
     /// Whether to read the current state or a past revision.
     pub past: ReadAt,
-    /// The maximum number of entries; 0: as many as fit into an answer.
+    /// The maximum number of entries, or 0 for as many as fit into an answer.
     pub limit: u64,
     /// The order of the entries. With a limit, the first entries in this order are returned.
     pub sort: Sort,
@@ -72,9 +72,9 @@ pub struct RangeQuery {
     pub keys_only: bool,
     /// Whether to return only the number of entries.
     pub count_only: bool,
-    /// Only entries whose `mod_revision` is within these bounds, both included, are returned.
+    /// Restricts the result to entries whose `mod_revision` is in this inclusive range.
     pub modified: Option<(Revision, Revision)>,
-    /// Only entries whose `create_revision` is within these bounds, both included, are returned.
+    /// Restricts the result to entries whose `create_revision` is in this inclusive range.
     pub created: Option<(Revision, Revision)>,
 }
 
@@ -125,7 +125,7 @@ pub enum SortDirection {
 pub struct Put {
     /// The key to set. Must not be empty.
     pub key: Bytes,
-    /// The new value; `None`: the key must exist and keeps its value.
+    /// The new value. If `None`, the key keeps its value, and must already exist.
     pub value: Option<Bytes>,
     /// The new lease of the key.
     pub lease: PutLease,
@@ -172,7 +172,7 @@ pub enum StoreOperation {
 pub struct Compare {
     /// The keys for which the condition must hold.
     pub keys: KeyRange,
-    /// How the key's current field must compare with the expected value.
+    /// The operator that compares the key's field with the expected value.
     pub is: Comparison,
     /// The value, version, revision or lease to compare with.
     pub expected: ComparedValue,
@@ -230,8 +230,8 @@ pub enum StoreCommand {
         previous: bool,
     },
     /// Executes the steps of `success` if all conditions hold, and those of `failure` otherwise. All steps
-    /// take effect in one revision or, when one of them is refused, none does. The steps of a branch must not
-    /// set a key twice, nor both set and delete it. Transactions cannot be nested. Answered with
+    /// take effect in one revision. If any step is refused, no step takes effect. The steps of a branch must
+    /// not set a key twice, nor both set and delete it. Transactions cannot be nested. Answered with
     /// [`CommandOutcome::Transaction`].
     #[tag(3)]
     Transaction {
@@ -248,9 +248,9 @@ pub enum StoreCommand {
     CompareAndSwap {
         /// The key to set or to delete.
         key: Bytes,
-        /// The field to compare, with its expected value; `None`: the key must not exist.
+        /// The field to compare, with its expected value. If `None`, the key must not exist.
         expected: Option<ComparedValue>,
-        /// The new value; `None`: the key is deleted.
+        /// The new value, or `None` to delete the key.
         value: Option<Bytes>,
         /// The new lease of the key.
         lease: PutLease,
@@ -258,11 +258,11 @@ pub enum StoreCommand {
     /// Creates a lease. Answered with [`CommandOutcome::Granted`].
     #[tag(5)]
     Grant {
-        /// The id of the lease; 0: the store chooses a free id.
+        /// The id of the lease, or 0 to let the store choose an unused id.
         lease: LeaseId,
         /// The time to live of the lease if it is not renewed.
         ttl: Duration,
-        /// The member that runs in the same process as the lease's holder; 0: none.
+        /// The member that runs in the same process as the lease's holder, or 0 if there is none.
         home: u64,
     },
     /// Ends a lease and deletes all its keys, in one revision. Answered with [`CommandOutcome::Revoked`].
@@ -275,9 +275,9 @@ pub enum StoreCommand {
     /// [`CommandOutcome::Attached`].
     #[tag(7)]
     Attach {
-        /// The lease to attach.
+        /// The lease whose holder has reconnected.
         lease: LeaseId,
-        /// The member that runs in the same process as the lease's holder; 0: none.
+        /// The member that runs in the same process as the lease's holder, or 0 if there is none.
         home: u64,
     },
     /// Compacts history: deletes old versions, except those needed to read at `revision` or later. Answered
@@ -288,7 +288,7 @@ pub enum StoreCommand {
         revision: Revision,
     },
     /// Joins the queue of a lock or an election. The lease gets a *place* in the queue, which is stored as a
-    /// key. The oldest place holds the lock. In version 1 of the [semantics](super::SEMANTICS), a place is an
+    /// key. The oldest place holds the lock. In [semantics version](super::SEMANTICS) 1, a place is an
     /// ordinary key: `name/` followed by the lease id in hexadecimal. Answered with
     /// [`CommandOutcome::Locked`] once this place holds the lock.
     #[tag(9)]
@@ -309,13 +309,13 @@ pub enum StoreCommand {
     /// [semantics](super::SEMANTICS) version is below 2, or is too old to support `purpose`.
     #[tag(12)]
     AcquireFor {
-        /// The kind of place to acquire.
+        /// The kind of lock to acquire.
         purpose: QueuePurpose,
         /// The name of the lock, election or semaphore.
         name: Bytes,
         /// As in [`StoreCommand::Acquire`].
         lease: LeaseId,
-        /// As in [`StoreCommand::Acquire`]; for a semaphore, the number of its permits, in decimal digits.
+        /// As in [`StoreCommand::Acquire`]. For a semaphore, the value is its number of permits, in decimal.
         value: Bytes,
         /// As in [`StoreCommand::Acquire`].
         wait: bool,
@@ -349,10 +349,10 @@ pub enum StoreCommand {
         /// The maximum number of attempts for an item.
         tries: u64,
     },
-    /// Takes the first free item of a work queue, even in a full store. This command replaces [`StoreCommand::Claim`],
-    /// which clients of 0.4.0 send. Answered with [`CommandOutcome::Offer`]. Refused as malformed while the queue has
-    /// an item that members cannot parse. Like `ReturnItem` and `HeldItems`, it is also refused as malformed while the
-    /// semantics version is below [`ITEMS_FROM`](super::ITEMS_FROM).
+    /// Takes the first free item of a work queue, even if the store is full. This command replaces
+    /// [`StoreCommand::Claim`], which clients of 0.4.0 send. Answered with [`CommandOutcome::Offer`]. Refused
+    /// as malformed while the queue has an item that members cannot parse. Like `ReturnItem` and `HeldItems`,
+    /// it is also refused as malformed while the semantics version is below [`ITEMS_FROM`](super::ITEMS_FROM).
     #[tag(14)]
     TakeItem {
         /// The prefix of all keys of the queue.
@@ -361,7 +361,7 @@ pub enum StoreCommand {
         request: ItemRequest,
     },
     /// Ends an attempt to process an item, provided that the item has not changed since it was taken. Works
-    /// even in a full store. Answered with a [`CommandOutcome::Transaction`] whose `results` are empty.
+    /// even if the store is full. Answered with a [`CommandOutcome::Transaction`] whose `results` are empty.
     #[tag(15)]
     ReturnItem {
         /// The prefix of all keys of the queue.
@@ -375,8 +375,8 @@ pub enum StoreCommand {
         /// Whether the item has failed for good. If so, it moves under the queue's `failed/` prefix.
         has_failed: bool,
     },
-    /// Lists the items that a consumer holds, without their values. This changes nothing. It is a command rather
-    /// than a query so that it runs after any unanswered `TakeItem` in the log. Answered with
+    /// Lists the items that a consumer holds, without their values. Although it changes nothing, it is a
+    /// command rather than a query, so that the log orders it after any pending `TakeItem`. Answered with
     /// [`OperationOutcome::Range`].
     #[tag(16)]
     HeldItems {
@@ -424,8 +424,8 @@ pub enum WorkOffer {
         /// When the next delayed item is due.
         due: Option<u64>,
     },
-    /// The consumer's key is gone, so the consumer counts as dead. It gets no item, because any other
-    /// consumer could take that item away at once.
+    /// The key that registers the consumer is gone, so the consumer counts as dead. It gets no item, because
+    /// any other consumer could take that item away at once.
     #[tag(4)]
     Expired,
 }
@@ -436,9 +436,9 @@ pub enum StoreQuery {
     /// Reads keys. Answered with [`OperationOutcome::Range`].
     #[tag(1)]
     Range(RangeQuery),
-    /// Reads the leader's key in the queue of an election. Version 1 of the [semantics](super::SEMANTICS)
-    /// does not tell locks from elections. So if the store or a lock's client uses that version, the lock's
-    /// holder also counts as a leader. Answered with an [`OperationOutcome::Range`] of at most one entry.
+    /// Reads the leader's key in the queue of an election. [Semantics version](super::SEMANTICS) 1 does not
+    /// distinguish locks from elections. So a lock's holder also counts as a leader if the holder or the
+    /// store uses that version. Answered with an [`OperationOutcome::Range`] of at most one entry.
     #[tag(2)]
     Holder(Bytes),
     /// The time to live and the keys of a lease. Answered with [`CommandOutcome::Lease`].
@@ -447,19 +447,19 @@ pub enum StoreQuery {
     /// The ids of all leases. Answered with [`CommandOutcome::Leases`].
     #[tag(4)]
     Leases,
-    /// The sizes, the alarm and the digest of the store. Answered with [`CommandOutcome::Status`].
+    /// The store's size statistics, alarm state and digest. Answered with [`CommandOutcome::Status`].
     #[tag(5)]
     Status,
-    /// The events of some keys. Answered with [`CommandOutcome::Events`], perhaps much later.
+    /// Watches a range of keys for changes. Answered with [`CommandOutcome::Events`], possibly much later.
     #[tag(6)]
     Watch(WatchQuery),
 }
 
-/// The purpose of a place in a queue.
+/// The kind of lock that a lease is queued for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire)]
 pub enum QueuePurpose {
-    /// Either a lock or an election. Clients that use version 1 of the [semantics](super::SEMANTICS) do not
-    /// say which they want, so this place blocks both locks and elections.
+    /// Either a lock or an election. Clients that use [semantics version](super::SEMANTICS) 1 do not say
+    /// which they want, so their requests block both locks and elections.
     #[tag(1)]
     Any,
     /// A lock.
@@ -479,13 +479,13 @@ pub enum QueuePurpose {
     Permit,
 }
 
-/// A query for the events of some keys. It is answered once, with all available events. To receive more, a
+/// A query for changes to a range of keys. It is answered once, with all available events. To receive more, a
 /// client queries any member again, from the `next` revision of [`CommandOutcome::Events`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct WatchQuery {
     /// The keys to watch.
     pub keys: KeyRange,
-    /// The first revision whose events are wanted; 0: the next revision.
+    /// The revision at which the watch starts, or 0 to start at the store's next revision.
     pub from: Revision,
     /// Whether to return the previous entry with each event, if history still has it.
     pub previous: bool,
@@ -493,9 +493,9 @@ pub struct WatchQuery {
     /// continue. When the watched keys are idle, a client can use this to move on to a newer revision before
     /// its old one is compacted.
     pub wait: bool,
-    /// Whether to also return events for places (the keys in lock and election queues). These events report
-    /// the key as `name/lease`, its form in version 1 of the [semantics](super::SEMANTICS), because clients
-    /// observe an election by watching `name/`.
+    /// Whether to also return events for places (the keys in lock and election queues). Clients observe an
+    /// election by watching `name/`, so these events report the key as `name/lease`. That is the key's format
+    /// in [semantics version](super::SEMANTICS) 1.
     pub places: bool,
 }
 
@@ -504,8 +504,8 @@ pub struct WatchQuery {
 pub struct KeyEvent {
     /// Whether the key was set or deleted.
     pub kind: EventKind,
-    /// The entry after the event. For a deletion: the key, and the revision of the deletion as
-    /// `mod_revision`.
+    /// The entry after the event. For a deletion, only `key` and `mod_revision` are set, and `mod_revision`
+    /// is the revision of the deletion.
     pub entry: KeyEntry,
     /// The entry before the event, if the query asked for it and history still has it.
     pub previous: Option<KeyEntry>,
@@ -522,7 +522,7 @@ pub enum EventKind {
     Delete,
 }
 
-/// The sizes, the alarm and the digest of a store.
+/// A store's size statistics, out-of-space alarm state and digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire)]
 pub struct StoreStatus {
     /// The revision up to which history was compacted: earlier revisions cannot be read.
@@ -542,7 +542,7 @@ pub struct StoreStatus {
 /// A full copy of the replicated state, for comparing a store with another store or with a model.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Contents {
-    /// The version of the semantics.
+    /// The store's semantics version.
     pub semantics: u16,
     /// The current revision.
     pub revision: Revision,
@@ -569,7 +569,7 @@ pub struct StoreAnswer {
     pub reply: CommandOutcome,
 }
 
-/// The result of one step, alone or in a transaction.
+/// The result of a put, a delete or a read, either on its own or as a step of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
 pub enum OperationOutcome {
     /// The key is set.
@@ -593,8 +593,8 @@ pub enum OperationOutcome {
         entries: Vec<KeyEntry>,
         /// Whether more entries match, but were left out because of the limit or the maximum answer size.
         more: bool,
-        /// The total number of matching entries. With a limit: the number of returned entries, plus one if
-        /// there are more.
+        /// The total number of matching entries. If the query has a limit, this is only the number of
+        /// returned entries, plus one if there are more.
         count: u64,
     },
 }
@@ -602,7 +602,7 @@ pub enum OperationOutcome {
 /// A reply of the store.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
 pub enum CommandOutcome {
-    /// The result of a command or query that is a single step.
+    /// The result of a single put, delete or read outside a transaction.
     #[tag(1)]
     Done(OperationOutcome),
     /// The result of a transaction.
@@ -626,8 +626,8 @@ pub enum CommandOutcome {
     Granted {
         /// The lease's id.
         lease: LeaseId,
-        /// Identifies the holder's current connection. Losing that connection ends the lease only if the
-        /// holder has not reattached the lease in the meantime.
+        /// Identifies the holder's current connection. If that connection is lost, the lease ends only if the
+        /// holder has not reconnected in the meantime.
         attachment: u64,
     },
     /// The lease has ended.
@@ -680,7 +680,7 @@ pub enum CommandOutcome {
     /// The ids of all leases, as many as fit into an answer.
     #[tag(12)]
     Leases(Vec<LeaseId>),
-    /// The sizes, the alarm and the digest of the store.
+    /// The store's size statistics, out-of-space alarm state and digest.
     #[tag(13)]
     Status(StoreStatus),
     /// The events of the watched keys, in the order of their revisions and, within a revision, of their keys.
@@ -689,8 +689,8 @@ pub enum CommandOutcome {
     Events {
         /// The events.
         events: Vec<KeyEvent>,
-        /// The revision from which to ask for more events. In a subscription, 0 means that this reply is one
-        /// piece of a large answer, and that the next reply continues it.
+        /// The revision from which to ask for more events. When a member pushes events to a subscribed
+        /// client, 0 means that a large answer was split and continues in the next reply.
         next: Revision,
     },
     /// The out-of-space alarm is cleared.
@@ -770,7 +770,7 @@ pub enum StoreRefusal {
     #[error("a key must not be empty")]
     #[tag(8)]
     EmptyKey,
-    /// A key is in the range that is reserved for the places of locks and elections.
+    /// A key is in the range that is reserved for lock and election queues.
     #[error(
         "a key must not begin with a zero byte and \"queue/\": these keys are reserved for locks and \
          elections"
@@ -825,9 +825,9 @@ impl KeyEvent {
 }
 
 impl StoreCommand {
-    /// Returns whether this command needs a later version than `semantics`. Such a command is refused as
-    /// malformed, because earlier releases cannot decode it. This check leaves out the commands added in
-    /// versions 2 to 5. They check the version during execution, as they did in the releases that added them.
+    /// Returns whether this command needs a semantics version above `semantics`. Such a command is refused as
+    /// malformed, because earlier releases cannot decode it. Commands added in versions 2 to 5 are not
+    /// checked here but during execution, as in the releases that added them.
     pub(super) const fn is_too_new(&self, semantics: u16) -> bool {
         match self {
             Self::TakeItem { .. } | Self::ReturnItem { .. } | Self::HeldItems { .. } => {
@@ -922,8 +922,8 @@ impl RangeQuery {
 
 /// The flag for `WatchQuery::wait`. The last byte of an encoded watch holds this flag and `NO_PLACES`.
 const WAIT: u8 = 1;
-/// The flag for a watch that leaves out the places (queue keys) of locks and elections. Version 1 of the semantics
-/// lacks this flag, so its watches always show places.
+/// The flag for a watch that leaves out the places (queue keys) of locks and elections. Semantics version 1
+/// lacks this flag, so its watches always report those keys.
 const NO_PLACES: u8 = 2;
 
 impl Encode for WatchQuery {
@@ -964,7 +964,7 @@ impl Put {
 }
 
 impl StoreAnswer {
-    /// Returns the missing right and its key, if an encoded answer is [`CommandOutcome::Denied`]. Other
+    /// If an encoded answer is [`CommandOutcome::Denied`], returns its `right` and `key` fields. Other
     /// answers are not decoded.
     #[inline]
     pub fn denial(answer: &Bytes) -> Option<(Right, Bytes)> {
@@ -985,8 +985,8 @@ impl StoreAnswer {
     }
 }
 
-/// Returns the key of a lease's place in the queue of a lock, in version 1 of the
-/// [semantics](super::SEMANTICS).
+/// Returns the key of a lease's place in a lock's queue. This key format applies only to
+/// [semantics version](super::SEMANTICS) 1.
 pub fn lock_key(name: &[u8], lease: LeaseId) -> Bytes {
     [name, format!("/{lease:x}").as_bytes()].concat().into()
 }

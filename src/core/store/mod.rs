@@ -75,14 +75,14 @@ mod work;
 /// snapshots that contain the messages have their own version, [`crate::base::wire::VERSION`].
 pub const VERSION: u16 = 1;
 
-/// The first version of the semantics that has [`StoreCommand::Claim`].
+/// The first semantics version that supports [`StoreCommand::Claim`].
 pub const CLAIMS_FROM: u16 = 5;
 
-/// The first version of the semantics that has [`StoreCommand::TakeItem`], [`StoreCommand::ReturnItem`] and
+/// The first semantics version that supports [`StoreCommand::TakeItem`], [`StoreCommand::ReturnItem`] and
 /// [`StoreCommand::HeldItems`].
 pub const ITEMS_FROM: u16 = 6;
 
-/// The first version of the semantics that has [`StoreCommand::PutMany`].
+/// The first semantics version that supports [`StoreCommand::PutMany`].
 pub const BATCHES_FROM: u16 = 7;
 
 /// The result of a command or a query that the store may refuse.

@@ -3,7 +3,7 @@
 use super::KeyRange;
 use super::versions::KeyHistory;
 
-/// The index of a key's slot.
+/// The index of a key's slot in `StoreHistory::slots`.
 pub(super) type KeyId = u32;
 
 /// The maximum number of keys in a chunk.
@@ -54,7 +54,7 @@ impl KeyOrder {
             }
             return;
         }
-        // Keys that arrive in ascending order fill each chunk completely.
+        // The key sorts last. Append it without splitting, so that keys added in ascending order leave full chunks.
         match self.chunks.last_mut().filter(|last| last.len() < CHUNK_MAX) {
             Some(last) => last.push(key_id),
             None => self.chunks.push(vec![key_id]),
@@ -76,7 +76,7 @@ impl KeyOrder {
                 }
             }
             self.len -= count;
-            // A slot that is not present matches nothing, and is skipped.
+            // `count` is 0 if the first slot was not present. Skip that slot.
             rest = &rest[count.max(1)..];
         }
     }

@@ -23,7 +23,7 @@ use super::history::StoreHistory;
 use super::versions::KeyHistory;
 use super::{KeyRange, LeaseId, QueuePurpose, Revision, lock_key};
 
-/// The prefix of all places.
+/// The key prefix of all places in lock queues.
 const AREA: &[u8] = b"\0queue/";
 
 /// Separates the name from the lease id. A name may contain this byte, but a lease id cannot, so its last occurrence in
@@ -33,7 +33,7 @@ const END: u8 = 0;
 impl QueuePurpose {
     const ALL: [Self; 6] = [Self::Any, Self::Lock, Self::Election, Self::Reader, Self::Writer, Self::Permit];
 
-    /// Returns the purposes that exist in the given version of the [semantics](super::SEMANTICS).
+    /// Returns the purposes (kinds of lock) that the given [semantics version](super::SEMANTICS) supports.
     pub(super) fn of(semantics: u16) -> impl Iterator<Item = Self> {
         Self::ALL.into_iter().take(match semantics {
             1 => 1,
@@ -59,16 +59,16 @@ impl QueuePurpose {
         Self::ALL.into_iter().find(|purpose| is_it(purpose.area()))
     }
 
-    /// Returns whether a lease's place for `self` can also serve as its place for `other`. The relation is symmetric.
+    /// Returns whether a lease can use one place in the queue for both purposes. The relation is symmetric.
     pub(super) fn covers(self, other: Self) -> bool {
         let either = |purpose| matches!(purpose, Self::Any | Self::Lock | Self::Election);
         self == other || [self, other].contains(&Self::Any) && either(self) && either(other)
     }
 
-    /// Returns the purposes whose places exclude a place with this purpose.
+    /// Returns the purposes that conflict with this one. For example, `Writer` conflicts with `Reader`.
     pub(super) fn exclusive(self) -> impl Iterator<Item = Self> {
         Self::ALL.into_iter().filter(move |other| match (self, other) {
-            // A waiting writer excludes younger readers, too, so a stream of readers cannot starve it.
+            // Even a waiting writer blocks the readers behind it, so a stream of readers cannot starve it.
             (Self::Reader, _) => *other == Self::Writer,
             (Self::Writer, Self::Reader) => true,
             _ => self.covers(*other),
@@ -81,7 +81,7 @@ pub(super) fn permits(value: &[u8]) -> Option<u64> {
     std::str::from_utf8(value).ok()?.parse().ok().filter(|permits| *permits > 0)
 }
 
-/// Returns whether a key is in the key range of places.
+/// Returns whether a key is in the range that is reserved for lock queues.
 pub(super) fn is_place(key: &[u8]) -> bool {
     key.starts_with(AREA)
 }
@@ -119,20 +119,20 @@ pub fn place_key(purpose: QueuePurpose, name: &[u8], lease: LeaseId) -> Bytes {
     [purpose.area(), name, &[END], format!("{lease:x}").as_bytes()].concat().into()
 }
 
-/// Maps a version 1 place, which is an ordinary key, to its key in the reserved range. Returns `None` if
-/// `key` does not end with the id of its lease, and so is not a place.
+/// Converts the key of a place from the version 1 format to the format of the reserved range. Returns `None`
+/// if `key` is not a place, that is, if it does not end with the id of its lease.
 pub(super) fn place_of_version_1(key: &[u8], value: &[u8], lease: LeaseId) -> Option<Bytes> {
     let name = key.strip_suffix(format!("/{lease:x}").as_bytes()).filter(|_| lease != 0)?;
     Some(place_key(purpose_of_version_1(value), name, lease))
 }
 
-/// Infers the purpose of a version 1 client's place from its value. A lock's place has no value, so a place with a
-/// value belongs to an election.
+/// Infers the purpose of a version 1 client's request from the value that it sends. Locks never have a value,
+/// so a request with a value is for an election.
 pub(super) const fn purpose_of_version_1(value: &[u8]) -> QueuePurpose {
     if value.is_empty() { QueuePurpose::Any } else { QueuePurpose::Election }
 }
 
-/// The sort key of a place, oldest first: the revision that created it, and its key, which breaks ties.
+/// Orders places from oldest to newest: by the revision that created them, and then by key.
 pub(super) type PlaceAge = (Revision, Bytes);
 
 /// The places in the queue of one lock name, grouped by purpose and sorted oldest first.
@@ -161,7 +161,7 @@ impl QueuePlaces {
                 let slots = history.under(prefix).filter(|slot| !slot.key[start..].contains(&END));
                 slots.for_each(|slot| places.insert(purpose, slot));
             } else if purpose == QueuePurpose::Any {
-                // In version 1 all places have this purpose, and every key under the name counts as a place.
+                // In semantics version 1, every key under `name/` counts as a place, and its purpose is `Any`.
                 history.under([name, b"/"].concat()).for_each(|slot| places.insert(purpose, slot));
             }
         }
@@ -184,11 +184,11 @@ impl QueuePlaces {
         (!self.by_purpose[QueuePurpose::Permit as usize].is_empty()).then_some(self.permits)
     }
 
-    /// Returns the barrier for `purpose`: the oldest place that makes all younger places with that purpose
-    /// wait. If the barrier itself has that purpose, then it is the youngest place that holds the lock.
+    /// Returns the *barrier*: the oldest place in the queue that blocks all later requests for `purpose`. If
+    /// the barrier was itself requested for `purpose`, it is the last place that holds the lock.
     pub(super) fn barrier(&self, purpose: QueuePurpose) -> Option<&PlaceAge> {
-        // A semaphore's barrier is the place that takes the last permit. Otherwise, the barrier is the oldest
-        // place whose own purpose excludes `purpose`.
+        // A semaphore's barrier is the place that takes the last permit. For other kinds of lock, the barrier
+        // is the oldest place that conflicts with `purpose`.
         let before = if purpose == QueuePurpose::Permit { self.permits as usize - 1 } else { 0 };
         purpose.exclusive().filter_map(|other| self.by_purpose[other as usize].iter().nth(before)).min()
     }
@@ -212,7 +212,7 @@ pub(super) fn key_of(semantics: u16, purpose: QueuePurpose, name: &[u8], lease: 
     if semantics == 1 { lock_key(name, lease) } else { place_key(purpose, name, lease) }
 }
 
-/// Returns the key ranges that hold the lock and election places for `name`.
+/// Returns the key ranges that store the queues of the lock and the election called `name`.
 pub(super) fn places_of(name: &[u8]) -> Vec<KeyRange> {
     let prefix = |purpose: QueuePurpose| KeyRange::prefix([purpose.area(), name, &[END]].concat().into());
     // The ranges are in the order of their keys.

@@ -37,10 +37,10 @@ impl StateMachine for Store {
 
     fn expire(&mut self, lease: LeaseId, attachment: u64) {
         let ignores = mutant!(self, ExpiryOfAnotherConnection);
-        // A holder that has reconnected since the leader proposed this expiry has a new attachment, and keeps
-        // its lease.
+        // If the lease's holder has reconnected since the leader proposed this expiry, `attachment` no longer
+        // matches, and the holder keeps its lease.
         if self.lease(lease).is_some_and(|terms| terms.attachment == attachment || ignores) {
-            // A revocation is refused only if the lease does not exist, and this one does.
+            // `revoke` cannot fail here, because the lease exists.
             let _ = self.revoke(lease);
             // An expiry has no caller, so it gets an audit line only if the trail has already begun.
             self.audit.is_recording = self.audit.head.line > 0;
@@ -59,13 +59,13 @@ impl StateMachine for Store {
         // `past` is the size of all past versions and deletions.
         let (quota, past) = (self.limits.quota, self.history.bytes - self.history.live_bytes);
         let bound = quota / HISTORY_PART;
-        // In version 1 of the semantics, the store compacts itself after a fixed number of revisions.
+        // In semantics version 1, the store compacts itself after a fixed number of revisions.
         if self.semantics() == 1 || past <= bound {
             return None;
         }
         let (latest, compacted) = (self.revision(), self.compacted());
-        // In versions before `LOGGED_QUOTA_FROM`, stop one revision short of the latest. Otherwise a client
-        // that compacts at the latest revision would be refused, because the leader would already have done so.
+        // In semantics versions before `LOGGED_QUOTA_FROM`, stop one revision short of the latest. Otherwise
+        // a client's request to compact at the latest revision would be refused as already compacted.
         let last = latest - u64::from(self.semantics() < LOGGED_QUOTA_FROM);
         // While the alarm is set nothing can be added, so the compaction is not urgent.
         let room = if self.alarm { quota } else { quota.saturating_sub(self.bytes()) };
@@ -86,7 +86,7 @@ impl StateMachine for Store {
         // The leader may propose the same upgrade twice, and the second entry must change nothing.
         if semantics <= self.known && semantics > self.semantics() {
             if self.semantics() == 1 {
-                // From version 2 on, the leader compacts, by age and by size.
+                // From version 2 on, the leader compacts the history based on its age and size.
                 self.limits.revisions_max = 0;
                 self.move_places(semantics);
             }
@@ -96,7 +96,7 @@ impl StateMachine for Store {
     }
 
     fn semantics(&self) -> Option<u16> {
-        // The first release reports no version, and neither does a store that simulates that release.
+        // The first release reports no semantics version, so a store that simulates it reports none either.
         (self.known > 1).then(|| Self::semantics(self))
     }
 

@@ -18,8 +18,8 @@ use super::KeyRange;
 use super::callers::UserId;
 use super::places::{QueuePlace, is_place};
 
-/// The key that holds the roles. It is in the key range reserved for lock queues, for two reasons: no client
-/// of any release could set a key there, and requests that read, watch or delete all keys skip that range.
+/// The key that holds the roles. It is in the key range reserved for lock queues, for two reasons. First, no release
+/// lets clients store their own data there. Second, requests that read, watch or delete all keys skip that range.
 pub const ROLES_KEY: &[u8] = b"\0queue/roles";
 
 /// A right that a request may require.
@@ -104,7 +104,7 @@ impl Roles {
         for user in users.values_mut() {
             for Prefixes(prefixes) in [&mut user.read, &mut user.write, &mut user.lock] {
                 prefixes.sort();
-                // Drop prefixes that a shorter one covers. They sort right after it, so one pass is enough.
+                // Drop each prefix that starts with a shorter one. Sorting puts them together, so one pass is enough.
                 prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter));
             }
         }
@@ -119,7 +119,7 @@ impl Roles {
 }
 
 impl UserRights {
-    /// Returns whether the user may read a key, which may be a place in the queue of a lock.
+    /// Returns whether the user may read a key. Handles both ordinary keys and the keys of lock queues.
     pub(super) fn sees(&self, key: &[u8]) -> bool {
         if is_place(key) {
             QueuePlace::read(key).is_some_and(|place| self.sees_queue(place.name))

@@ -29,15 +29,15 @@ use crate::base::wire::{Decode, Encode, Malformed, WireReader, write_count, writ
 use crate::replica::SnapshotPieces;
 use crate::state::SNAPSHOT_LAYOUT;
 
-/// The first version of [`crate::base::wire`] whose snapshots contain the version of the semantics.
+/// The first [wire format](crate::base::wire) version in which snapshots record the store's semantics version.
 const VERSION_OF_SEMANTICS: u16 = 2;
 
 pub(super) const END: u8 = 0;
 pub(super) const KEY: u8 = 1;
 const SAVED: u8 = 2;
 
-/// A state that is being written to a snapshot. Until [`SnapshotPieces::unpin`] releases it, the store keeps
-/// the versions that the snapshot needs.
+/// A handle to a snapshot that is being written. The store keeps the versions that the snapshot needs until
+/// [`SnapshotPieces::unpin`] releases the handle.
 #[derive(Debug)]
 pub struct PinnedSnapshot {
     id: u64,
@@ -45,13 +45,13 @@ pub struct PinnedSnapshot {
     done: bool,
 }
 
-/// The commands that wait on one place: `((lock name, place key), (lease, commands))`.
+/// The commands waiting at one place in a lock's queue: `((lock name, place key), (lease, commands))`.
 type StoredWait = ((Bytes, Bytes), (LeaseId, Vec<CommandTicket>));
 
 impl SnapshotPieces for Store {
     type Pinned = PinnedSnapshot;
 
-    /// Returns the first wire version that can express the store's semantics.
+    /// Returns the oldest wire format version that supports the store's semantics version.
     fn version_min(&self) -> u16 {
         self.semantics()
     }
@@ -132,8 +132,8 @@ impl Store {
         let mut restored = self.read(&mut input)?;
         input.finish()?;
         self.watches.wake_all(self.revision());
-        // Keep this member's watches, their answers and its `audit.keeps` flag. They are local, and not part
-        // of a snapshot.
+        // Carry over the watches, their pending answers and the `audit.keeps` flag. All of these are local to
+        // this member, and not part of a snapshot.
         restored.watches = std::mem::take(&mut self.watches);
         restored.watched = std::mem::take(&mut self.watched);
         // Record that the next audit lines follow the snapshot's last line, so that the audit file's writer can
@@ -164,8 +164,8 @@ impl Store {
         for (id, lease) in &self.leases {
             id.encode(out);
             lease.terms.encode(out);
-            // Whether the owner is written depends on the semantics, not on the wire version. This lets members
-            // that run earlier releases read the snapshot, as long as the semantics have not been upgraded.
+            // The store's semantics version, not the wire version, decides whether the lease's owner is written.
+            // So members that run earlier releases can read the snapshot until the semantics version is upgraded.
             if self.semantics() >= CALLERS_FROM {
                 lease.owner.0.encode(out);
             }
@@ -213,7 +213,7 @@ impl Store {
         }
         if semantics >= CALLERS_FROM {
             store.audit.head = AuditHead::decode(input)?;
-            // Reject huge line numbers, which no real trail reaches, so that later line numbers cannot overflow.
+            // Reject a huge line number, so that incrementing it cannot overflow. No real audit trail is that long.
             if store.audit.head.line > u64::MAX / 2 {
                 return Err(input.malformed("an audit trail that can be"));
             }
@@ -268,7 +268,7 @@ impl Store {
 }
 
 impl KeyHistory {
-    /// Appends the versions up to a revision, if there are any.
+    /// Encodes the key and its versions up to `revision`. Writes nothing if there are no such versions.
     fn encode_through(&self, revision: Revision, out: &mut Vec<u8>) {
         let count = self.versions().take_while(|version| version.mod_revision <= revision).count();
         // A key that was created after the pinned revision is not part of the snapshot.

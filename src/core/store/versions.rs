@@ -41,7 +41,7 @@ pub(super) struct KeyVersion {
 /// The metadata of a version: the key's creation revision, its version number and its lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Wire)]
 pub(super) struct KeyOrigin {
-    /// The revision that created the key; 0: the version is a deletion.
+    /// The revision that created the key, or 0 if this version is a deletion.
     pub(super) create_revision: Revision,
     /// The number of times that the key was set since it was created.
     pub(super) count: u64,
@@ -160,7 +160,7 @@ impl KeyVersion {
     }
 
     pub(super) fn is_deletion(&self) -> bool {
-        // A version with an empty value still stores its byte of flags, so only a deletion stores nothing.
+        // Even a version with an empty value stores a flags byte, so `stored` is empty only for a deletion.
         self.stored.is_empty()
     }
 
@@ -194,7 +194,7 @@ impl Deref for EarlierVersions {
 
 impl EarlierVersions {
     pub(super) fn insert(&mut self, at: usize, version: KeyVersion) {
-        // Most keys that have an earlier version have only one.
+        // Start with a capacity of 1, because keys rarely have more than one earlier version.
         self.0.get_or_insert_with(|| Box::new(VecDeque::with_capacity(1))).insert(at, version);
     }
 
@@ -226,7 +226,7 @@ impl KeyHistory {
         self.earlier.insert(self.earlier.len(), before);
     }
 
-    /// Returns the version that a reader of `revision` sees.
+    /// Returns the version that was current at `revision`.
     pub(super) fn at(&self, revision: Revision) -> Option<&KeyVersion> {
         if self.latest.mod_revision <= revision {
             return Some(&self.latest);

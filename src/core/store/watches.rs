@@ -23,13 +23,13 @@ pub(super) struct WaitingWatches {
     /// The watches that may have events, each with the earliest revision to check. These watches are removed
     /// from `indexes`, so that a command that changes many keys visits each watch only once.
     ready: BTreeMap<WatchToken, Revision>,
-    /// Whether the caller fetches the answers one watch at a time. See [`Store::pace_watches`].
+    /// Whether answers are fetched for one watch at a time. See [`Store::pace_watches`].
     is_paced: bool,
     /// The watches that have become ready since the last `take_woken_watches`. Used only if `is_paced` is set.
     woken: Vec<WatchToken>,
 }
 
-/// A watch and its caller.
+/// A watch query and the user who sent it.
 type Watcher = (WatchQuery, ServedUser);
 
 /// The kind of a watched range. It determines how the watch is looked up when a key changes.
@@ -70,7 +70,7 @@ impl WaitingWatches {
         self.woken.extend(self.is_paced.then_some(token));
     }
 
-    /// Removes a watch and returns its query and its caller.
+    /// Removes a watch, and returns its query and the user who sent it.
     pub(super) fn remove(&mut self, token: WatchToken) -> Option<Watcher> {
         let (watch, user) = self.waiting.remove(&token)?;
         if self.ready.remove(&token).is_none()
@@ -110,7 +110,7 @@ impl WaitingWatches {
             let start = if let RangeKind::Prefix(length) = *kind { &key[..length] } else { key };
             concerned.extend(index.get(start).into_iter().flatten());
         }
-        // Other ranges are sorted by their start only, so the loop below checks their ends.
+        // `RangeKind::Other` ranges are indexed only by their start key, so the loop below checks their end.
         let others = self.indexes.get(&RangeKind::Other).into_iter().flatten();
         concerned.extend(others.take_while(|(start, _)| start[..] <= *key).flat_map(|(_, tokens)| tokens));
         for token in concerned {
@@ -171,7 +171,7 @@ impl Store {
     /// Returns the answers for all watches that have events. No events are lost if this call comes late. The
     /// answers just contain more events.
     pub fn take_watched(&mut self) -> Vec<(WatchToken, StoreAnswer)> {
-        // The answers of paced watches are taken by `answer_watch` instead.
+        // If `is_paced` is set, leave the ready watches for `answer_watch` to answer one at a time.
         let ready =
             if self.watches.is_paced { BTreeMap::new() } else { std::mem::take(&mut self.watches.ready) };
         for (token, from) in ready {
@@ -208,7 +208,7 @@ impl Store {
 /// With *paced* watches, the caller fetches one answer at a time. Thousands of watches may have events at
 /// once. Pacing lets a member build their answers gradually, and skip clients that are not reading.
 impl Store {
-    /// Turns pacing on. [`Store::answer_watch`] then answers waiting watches, instead of [`Store::take_watched`].
+    /// Turns pacing on. Answers are then fetched with [`Store::answer_watch`] instead of [`Store::take_watched`].
     pub const fn pace_watches(&mut self) {
         self.watches.is_paced = true;
     }
@@ -218,7 +218,7 @@ impl Store {
         std::mem::take(&mut self.watches.woken)
     }
 
-    /// Returns the answer to a woken watch; `None` if it has no events and keeps waiting, or was removed.
+    /// Answers a woken watch. Returns `None` if the watch was removed, or if it has no events and keeps waiting.
     pub fn answer_watch(&mut self, token: WatchToken) -> Option<StoreAnswer> {
         let from = *self.watches.ready.get(&token)?;
         let (watch, user) = self.watches.remove(token)?;
@@ -231,8 +231,8 @@ impl Store {
         Some(answer)
     }
 
-    /// Returns the watches whose start revision is already committed. This includes idle watches, which lag
-    /// only because none of their keys has changed.
+    /// Returns the watches that lag behind the store: those that start at or before the current revision.
+    /// This includes idle watches, which lag only because none of their keys has changed.
     pub fn lagging_watches(&self) -> Vec<WatchToken> {
         self.watches.begun_by(self.revision())
     }

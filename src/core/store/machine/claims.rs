@@ -30,7 +30,7 @@ impl Store {
         let ItemRequest { now, until, tries, isolates, .. } = *request;
         let mut first = index.first_free(now, None, is_alive);
         // A suspect is an item that has one attempt left and whose consumer has died. Skip suspects if this
-        // consumer already holds an item on its last attempt. If either item crashed the consumer, both would fail.
+        // consumer already holds an item on its last attempt. Otherwise one crash would fail both items for good.
         if isolates
             && first.as_ref().is_some_and(|key| index.is_suspect(key, tries))
             && index.held_by(id).any(|(_, tried)| tried >= tries)
@@ -90,12 +90,12 @@ impl Store {
     /// Executes [`StoreCommand::Claim`](crate::store::StoreCommand::Claim). Unlike the other commands here, it is
     /// subject to the quota.
     pub(super) fn claim(&mut self, live: &[u8], consumer: &[u8], now: u64, tries: u64) -> Refusable {
-        // Before `CLAIMS_FROM`, refuse the command as malformed, as members of earlier releases do.
+        // If the semantics version is below `CLAIMS_FROM`, refuse the command as malformed, as earlier releases do.
         let id = plain_id(consumer).filter(|id| !id.is_empty() && self.semantics() >= CLAIMS_FROM);
         let id = id.ok_or(StoreRefusal::Malformed)?;
         self.build_index(live);
         let is_alive = |id: &str| self.history.get(&[live, CONSUMERS, id.as_bytes()].concat()).is_some();
-        // A consumer whose key is gone gets no item, because any other consumer could take the item away at once.
+        // A consumer whose key is gone counts as dead. It gets no item, since other consumers could steal it at once.
         let index = self.work.get_mut(live).filter(|_| is_alive(id));
         let mut entries = Vec::new();
         if let Some(key) = index.and_then(|index| index.first_free(now, None, is_alive)) {

@@ -105,7 +105,7 @@ impl Store {
         match put.lease {
             _ if put.key.is_empty() => Err(StoreRefusal::EmptyKey),
             // The keys of lock queues (places) are reserved. A client that could set one could jump the queue
-            // or forge a lock holder. Version 1 of the semantics reserves no keys.
+            // or forge a lock holder. Semantics version 1 reserves no keys.
             _ if self.semantics() > 1 && is_place(&put.key) => self.admit_roles(put),
             PutLease::With(id @ 1..) if !self.leases.contains_key(&id) => Err(StoreRefusal::LeaseNotFound),
             _ if keeps && self.history.get(&put.key).is_none() => Err(StoreRefusal::KeyNotFound),
@@ -135,8 +135,8 @@ impl Store {
         if is_locked_out { Err(StoreRefusal::LockedOut) } else { Ok(()) }
     }
 
-    /// Estimates the quota that a put needs, in bytes. The formula is part of the semantics, because all
-    /// members must refuse the same commands.
+    /// Estimates the quota that a put needs, in bytes. All members must refuse the same commands, so changing
+    /// this formula requires a new semantics version.
     #[inline]
     fn weight(&self, put: &Put) -> u64 {
         // The roles need no quota, so that an operator can revoke the rights of a client that has filled the store.
@@ -194,8 +194,8 @@ impl Store {
             let key_id = self.history.find(key);
             key_id.into_iter().filter(|key_id| !self.history.slot(*key_id).latest.is_deletion()).collect()
         } else {
-            // A range deletion skips the roles key, so that deleting the queue keys of all locks does not disable the
-            // roles.
+            // The roles key is in the same reserved range as the lock queues. Skip it, so that deleting all
+            // lock queues does not disable the roles.
             self.present_ids(keys).filter(|key_id| *self.history.slot(*key_id).key != *ROLES_KEY).collect()
         };
         for &key_id in &key_ids {
@@ -220,7 +220,7 @@ impl Store {
             return;
         }
         if self.semantics() > 1 {
-            // Delete these keys before `history.commit`, so that their deletion is part of the same revision.
+            // Delete the old keys of migrated locks before `history.commit`, as part of the current revision.
             self.delete_ordinary_keys();
         }
         let revision = self.revision() + 1;
@@ -245,18 +245,18 @@ impl Store {
             for &key_id in &self.changed_keys {
                 let key = &self.history.slot(key_id).key;
                 self.watches.changed(key, revision);
-                // Version 1 stored each place under an ordinary key, and clients of the first release still
-                // watch that key. So notify the watches on that key too.
+                // Semantics version 1 stored each place in a lock's queue under an ordinary key, and clients
+                // of the first release still watch that key. So notify the watches on that key too.
                 if let Some(place) = QueuePlace::read(key).filter(|_| self.locks.semantics > 1) {
                     self.watches.changed(&place.ordinary_key(), revision);
                 }
             }
         }
         self.changed_keys.clear();
-        // The revision has advanced by now, so each answer carries the revision in which its wait ended.
+        // The revision has advanced by now, so each answer carries the revision in which its command stopped waiting.
         self.answer_ended_waits(ended);
-        // `revisions_max` applies only in version 1 of the semantics. Compact last, because the code above
-        // reads the keys' earlier versions.
+        // `revisions_max` applies only in semantics version 1. Compact last, because the code above reads the
+        // keys' earlier versions.
         let keeps = self.limits.revisions_max;
         if keeps > 0 && revision - self.compacted() > keeps {
             self.history.compact(revision - keeps, mutant!(self, CompactionForgetsTheDeletion));

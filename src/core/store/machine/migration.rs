@@ -1,4 +1,4 @@
-//! Compatibility with version 1 of the semantics, in which the places in queues were ordinary keys.
+//! Compatibility with semantics version 1, which stored each place in a lock's queue as an ordinary key.
 
 use bytes::Bytes;
 
@@ -10,16 +10,16 @@ use crate::store::versions::{KeyHistory, KeyVersion};
 use crate::store::{KeyEvent, KeyRange, WatchQuery};
 
 impl Store {
-    /// A version 1 client watches a lock's queue through the prefix `name/`. For such a watch, returns the
-    /// reserved key ranges in which that queue is stored now.
+    /// If `watch` targets a lock's queue, returns the reserved key ranges that now hold that queue.
+    /// A version 1 client targets the queue by watching the prefix `name/`.
     pub(super) fn places_watched(&self, watch: &WatchQuery) -> Vec<KeyRange> {
         let start = watch.keys.start();
         let name = start.strip_suffix(b"/").filter(|_| watch.places && self.semantics() > 1);
         name.filter(|_| KeyRange::prefix(start.clone()) == watch.keys).map_or(Vec::new(), places_of)
     }
 
-    /// Moves each version 1 place to a key in the reserved range, with the same token, value and lease. Waiting
-    /// commands move with their place, and stop waiting if their key is no longer a place.
+    /// Migrates the lock queues of version 1. Each place moves to the reserved key range, and keeps its fencing
+    /// token, value, lease and waiting commands. A command stops waiting if its key no longer counts as a place.
     ///
     /// The old, ordinary key is kept as long as the place exists. The holder may use that key to guard
     /// transactions. The key may also be ordinary client data that only looks like a place.
@@ -59,8 +59,8 @@ impl Store {
         self.answer_ended_waits(ended);
     }
 
-    /// When a place that was migrated from version 1 is deleted, deletes its old, ordinary key too. The old key is
-    /// recognized by its create revision: only the migration gives a key and a place the same create revision.
+    /// Deletes the old version 1 key of each migrated place that has just been deleted. The old key is
+    /// recognized by having the same create revision as the place, which can only result from the migration.
     pub(super) fn delete_ordinary_keys(&mut self) {
         // Iterate by index, because the loop appends to `changed_keys`. The appended keys need not be visited.
         for at in 0..self.changed_keys.len() {

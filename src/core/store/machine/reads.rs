@@ -17,8 +17,8 @@ impl Store {
     /// Returns a filter for the slots that are visible to a query of `keys`. The keys of lock queues (places)
     /// are visible only if the queried range starts in the reserved key range.
     fn shows(&self, keys: &KeyRange) -> impl Fn(&KeyHistory) -> bool + use<> {
-        // In version 1, places are ordinary keys, so nothing is hidden. A single-key query can see places
-        // too, because a lock's holder uses its place's key in transaction conditions.
+        // In semantics version 1, lock queues consist of ordinary keys, so nothing is hidden. A single-key query
+        // can always see a queue key, because a lock's holder uses its queue key in transaction conditions.
         let all = self.semantics() == 1 || matches!(keys, KeyRange::One(_)) || is_place(keys.start());
         move |slot| all || !is_place(&slot.key)
     }
@@ -62,7 +62,7 @@ impl Store {
                 && within(range.created, version.origin().create_revision)
         };
         let past = self.resolve_revision(range.past)?;
-        // A single key needs no filter for rights, because a caller who may not read it has already been denied.
+        // No access check is needed for a single key, because a caller who may not read it has already been denied.
         if let KeyRange::One(key) = &range.keys {
             let slot = self.history.slot_of(key);
             // A read of the current state uses `Revision::MAX` instead of `self.revision()`, because a transaction must
@@ -123,12 +123,12 @@ impl Store {
             }
             entries.push(entry);
         }
-        // Count the remaining entries only if there is no limit. A query with a limit wants one page quickly.
+        // Count the remaining entries only if there is no limit. A query for a single page should stay fast.
         let rest = if more && range.limit == 0 { 1 + pairs.count() as u64 } else { u64::from(more) };
         OperationOutcome::Range { count: entries.len() as u64 + rest, entries, more }
     }
 
-    /// Returns the events of the watched keys from the watch's revision on.
+    /// Returns the events of the watched keys, starting at revision `watch.from`.
     pub(super) fn read_events(&self, watch: &WatchQuery) -> Refusable {
         let from = if watch.from == 0 { self.revision() + 1 } else { watch.from };
         // Compacted events are gone. Refuse the watch, or its client would miss them without noticing.
@@ -145,8 +145,8 @@ impl Store {
             // Each key range may have stopped at a different revision, and `next` is the earliest of them. Drop the
             // events from `next` on, because the next answer includes them and they would otherwise arrive twice.
             events.retain(|event| event.entry.mod_revision < next);
-            // A migrated queue key has two events in one revision: a deletion and a put. The sort is stable,
-            // so the deletion stays before the put.
+            // Events of a lock's queue are reported under their version 1 keys, so one key may have two events
+            // in a revision. The sort is stable, so the ordinary key's event stays before the queue's event.
             events.sort_by(|one, other| order_of(one).cmp(&order_of(other)));
         }
         Ok(CommandOutcome::Events { events, next })
@@ -170,8 +170,8 @@ impl Store {
                 events.push(event);
             }
         }
-        // `from` may be ahead of this member, if the client has read from another member before. The client must not
-        // be told to continue from an earlier revision.
+        // `from` may be ahead of this member's revision, if the client has used another member before. The
+        // client must not be told to continue from an earlier revision.
         (events, from.max(self.revision() + 1))
     }
 }
