@@ -46,7 +46,7 @@ pub(crate) fn field<T: PythonValue>(value: &Bound<'_, PyAny>, name: &str) -> PyR
     T::read(&value.getattr(name)?).map_err(|error| wrong_field(value, name, error))
 }
 
-// This is separate from the generic `field`, so that it is compiled once and not for each type.
+// `field` is generic, so it is compiled once per type. This part is split off to be compiled only once.
 fn wrong_field(value: &Bound<'_, PyAny>, name: &str, error: PyErr) -> PyErr {
     let py = value.py();
     let message = format!("{}.{name}: {}", type_name(value), error.value(py));
@@ -87,7 +87,7 @@ fn type_name(value: &Bound<'_, PyAny>) -> String {
     value.get_type().name().map_or_else(|_| "?".to_owned(), |name| name.to_string())
 }
 
-/// Implements [`PythonValue`] from the bodies of `show` and `read`. A generic type lists its parameters in brackets.
+/// Implements [`PythonValue`], given the bodies of `show` and `read`. A generic type lists its parameters in brackets.
 macro_rules! convert {
     ($type:ty, $([$($param:ident),*],)? |$this:ident, $py:ident| $show:expr, |$value:ident| $read:expr $(,)?) => {
         impl<$($($param: PythonValue),*)?> PythonValue for $type {

@@ -33,7 +33,7 @@ pub(crate) enum WorldMessage<N> {
 }
 
 impl<N> WorldMessage<N> {
-    /// Returns the value if it is one of Raft's.
+    /// Returns the inner value if it has one of Raft's own types.
     pub(crate) const fn native(&self) -> Option<&N> {
         if let Self::Native(word) = self { Some(word) } else { None }
     }
@@ -52,7 +52,7 @@ impl<N> WorldMessage<N> {
 }
 
 impl<N: PythonValue> WorldMessage<N> {
-    /// Converts the value for a process in Python.
+    /// Converts the value to a Python object.
     pub(super) fn show<'py>(&self, py: Python<'py>, classes: &Classes) -> PyResult<Bound<'py, PyAny>> {
         match self {
             Self::Native(word) => word.show(py),
@@ -147,7 +147,7 @@ impl WorldShared {
         self.failure.get().is_some()
     }
 
-    /// Keeps the exception of a process, unless there was an earlier one.
+    /// Records the exception that a process raised, unless an exception is already recorded.
     pub(crate) fn fail(&self, node: NodeId, verb: &'static str, error: PyErr) {
         // The first exception is the root cause; later exceptions may be mere consequences of it.
         let _ = self.failure.set(RaisedError { node, verb, error });
@@ -171,7 +171,7 @@ impl WorldShared {
 pub(crate) enum WorldMember {
     Native(Box<Raft>),
     Python(PyProcess),
-    /// The member could not be created, and the simulation has failed.
+    /// A placeholder for a member whose creation raised an exception, which ends the simulation.
     Absent,
 }
 
@@ -188,8 +188,8 @@ pub(crate) struct PyProcess {
     last: (Instant, u32),
 }
 
-/// The maximum number of inputs that a process may receive at one simulated instant. This is far above what
-/// 1,000 processes would send at once, but low enough to end an infinite loop quickly.
+/// The maximum number of inputs that a process may receive at one simulated instant. The limit is far above
+/// what 1,000 processes would send at once, but low enough to end an infinite loop quickly.
 const INPUTS_AT_ONCE_MAX: u32 = 100_000;
 
 impl PyProcess {
@@ -227,7 +227,7 @@ impl PyProcess {
         });
     }
 
-    // This is separate from the generic `call`, so that it is compiled once, not once for each method of a process.
+    // `call` is generic, so it is compiled once per process method. This part is split off to be compiled only once.
     fn effects_of<'py>(
         &self,
         py: Python<'py>,
@@ -251,14 +251,14 @@ impl PyProcess {
         arguments.insert(0, now.show(py)?);
         arguments.push(outbox.clone().into_any());
         let returned = self.object.bind(py).call_method1(verb, PyTuple::new(py, arguments)?)?;
-        // This also catches `async` methods and generators, which return without running their body.
+        // This check also rejects `async` methods and generators, which return an object without running their body.
         if !returned.is_none() {
             let kind = returned.get_type().name()?;
             return Err(PyTypeError::new_err(format!(
                 "{verb}() returned a {kind}; it must return None, because every effect goes through `out`"
             )));
         }
-        // The process may have kept a reference to the outbox. Taking the effects makes any later push fail.
+        // The process may have kept a reference to the outbox. Leave `None` in it, so that any later push fails.
         Ok(guard::attached(py, &outbox.get().effects, Option::take)?.unwrap_or_default())
     }
 }
@@ -422,7 +422,7 @@ impl SpeaksRaft for WorldMember {
     }
 }
 
-/// The application sees only Raft's events. A process in Python keeps its own state.
+/// `KeyWrites` handles only Raft's events and ignores all others. A Python process keeps its own state.
 impl Application<WorldMember> for KeyWrites {
     fn hear(&mut self, event: WorldMessage<raft::RaftEvent>) -> Vec<WorldMessage<RaftRequest>> {
         let Some(event) = event.into_native() else { return Vec::new() };

@@ -1,4 +1,4 @@
-//! The bindings of `coterie.raft`: its dataclasses, and a state machine to drive by hand.
+//! The bindings of `coterie.raft`: its dataclasses, and a Raft state machine that the caller drives manually.
 
 use std::sync::{Arc, Mutex};
 
@@ -89,8 +89,8 @@ impl PythonValue for Entries {
 named!(RaftRole, "role": Follower PreCandidate Candidate Leader);
 named!(RaftTimer, "timer": Election Heartbeat Quorum Transfer Deadline);
 
-/// Converts the reason why a machine stopped. A `&'static str` cannot hold a string from Python, so `read`
-/// returns a fixed text instead. The original string appears only in the process's trace.
+/// Converts the string that says why a Raft machine stopped. A `&'static str` cannot hold a string from
+/// Python, so `read` returns a fixed text instead. The original string appears only in the process's trace.
 impl PythonValue for &'static str {
     fn show<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
         Ok(PyString::new(py, self).into_any())
@@ -156,7 +156,7 @@ pub(crate) struct RaftNode {
 impl RaftNode {
     /// Returns a new machine with the id and the settings of this one.
     pub(crate) fn fresh(&self) -> Raft {
-        // A simulation runs a new machine, so the user's node stays unchanged.
+        // Simulations run this new machine instead of the user's `Node`, so they never modify that object.
         Raft::new(NodeId(self.id), self.settings.clone()).expect("settings that the constructor has checked")
     }
 
@@ -166,8 +166,8 @@ impl RaftNode {
         py: Python<'py>,
         input: impl FnOnce(&mut Raft, &mut Outbox<Raft>),
     ) -> PyResult<Effects<'py>> {
-        // Convert the effects to `Effect<WorldMember>`, so that `show_effect` works for nodes as well as
-        // simulations. `show_effect` runs Python code, so call it after the lock is released.
+        // Convert the effects to `Effect<WorldMember>`, the type that `show_effect` takes, as a simulation
+        // does. `show_effect` runs Python code, so call it after the lock is released.
         let mut out = Outbox::new();
         guard::attached(py, &self.machine, |machine| native(&mut out, |out| input(machine, out)))?;
         out.as_slice().iter().map(|effect| show_effect(py, &Classes::default(), effect)).collect()

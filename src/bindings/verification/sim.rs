@@ -84,12 +84,12 @@ impl SimWorld {
         let membership = Option::<Membership>::read(membership)?
             .unwrap_or_else(|| Membership::of((1..=members).map(NodeId)));
         let (shared, factory) = (WorldShared::new(members), Arc::new(factory));
-        // All members are created first, because their types decide the kind of simulation.
+        // Create the members before the simulation, because their types determine which kind of simulation is needed.
         let first = (1..=members).map(NodeId).map(|id| Ok((id, make(py, &factory, id, &shared)?)));
         let first: BTreeMap<NodeId, WorldMember> = first.collect::<PyResult<_>>()?;
         let machines = first.values().filter_map(WorldMember::machine);
         let native: NativeSettings = machines.map(|raft| (raft.id(), raft.settings().clone())).collect();
-        // In a simulation with clients, the load generator gives the members their initial membership.
+        // Bootstrap the Raft members below, unless there are clients: then the load generator bootstraps them.
         let bootstraps = !native.is_empty() && clients.is_none();
         let mut simulation = match clients {
             Some(arguments) => standard(world, &native, arguments, through_bytes)?,
@@ -125,14 +125,14 @@ impl SimWorld {
 
     /// Raise the violation of an invariant, or the exception of a process, if there is one.
     fn _check(&self, py: Python<'_>) -> PyResult<()> {
-        // A running simulation notices a stall only when the stall ends, so check here for an ongoing one.
+        // While the simulation runs, a stall is detected only once progress resumes. So check for an ongoing stall.
         let is_violated = self.with(py, |simulation| {
             let now = with_world!(&*simulation, |world| world.now());
             let stalled = simulation.progress().map_or(Ok(()), |progress| progress.check(now));
             with_world!(simulation, |world| world.finish(|_, _| stalled)).is_err()
         })?;
-        // `alone` builds the exception. Call it only after a failure, because other threads cannot use the simulation
-        // while `alone` runs.
+        // `self.alone()` turns a failure into an exception. It also keeps other threads from using the
+        // simulation, so call it only if something has failed.
         if is_violated || self.shared.has_failed() { self.alone(py, |_| Ok(())) } else { Ok(()) }
     }
 
@@ -149,7 +149,7 @@ impl SimWorld {
 
     /// Apply a verb to a member: "crash", "restart", "pause" or "resume".
     fn _act(&self, py: Python<'_>, verb: &str, node: u64) -> PyResult<()> {
-        // A restart may call Python code.
+        // Use `self.alone()`, which releases the lock, because a restart may run Python code.
         self.alone(py, |simulation| {
             with_world!(simulation, |world| py.detach(|| match verb {
                 "crash" => world.crash(NodeId(node)),
@@ -282,9 +282,9 @@ impl SimWorld {
     /// simulation. Python processes that use this object meanwhile get an error.
     fn alone(&self, py: Python<'_>, body: impl FnOnce(&mut Simulation) -> PyResult<()>) -> PyResult<()> {
         let mut simulation = guard::attached(py, &self.world, Option::take)?.ok_or_else(running)?;
-        // A panic drops the simulation, and later calls raise an error that says so.
+        // If `body` panics, the simulation is dropped. Later method calls then raise a `StoppedError` that says so.
         let verdict = body(&mut simulation).and_then(|()| self.verdict(py, &simulation));
-        // The simulation is put back after an error too, so that it can be inspected, or resumed after
+        // Put the simulation back even after an error, so that the user can inspect it, or resume it after
         // Ctrl-C.
         guard::attached(py, &self.world, |world| *world = Some(simulation))?;
         verdict
@@ -374,7 +374,7 @@ fn standard(
     arguments: ClientArguments,
     through_bytes: bool,
 ) -> PyResult<Simulation> {
-    // All members must have equal settings, because the scenario makes every replica from one set of settings.
+    // All members must have equal settings, because `ReplicatedScenario` uses the same settings for every replica.
     let all_have = |one: &&RaftSettings| (1..=world.members).all(|id| native.get(&NodeId(id)) == Some(one));
     let Some(raft) = native.values().next().filter(all_have).cloned() else {
         return Err(errors::config("clients need members that are all raft.Node, with equal settings"));
@@ -485,7 +485,7 @@ impl TraceRows {
         Self { rows: trace.rows().cloned().collect(), before: trace.before().cloned().collect() }
     }
 
-    /// Converts the trace to a Python `Trace`, with the violation at its end.
+    /// Converts the rows to a Python `Trace`. If there is a `failure`, the trace includes its violation.
     pub(crate) fn show<'py>(
         self,
         py: Python<'py>,

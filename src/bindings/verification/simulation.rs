@@ -1,4 +1,4 @@
-//! The kinds of simulations that Python controls: Raft alone, replicas with clients, or Python processes.
+//! The kinds of simulation that Python can run: plain Raft, a replicated store with clients, and Python processes.
 
 use std::borrow::Cow;
 
@@ -15,7 +15,7 @@ use pyo3::prelude::*;
 
 use super::process::{WorldMember, WorldMessage, WorldShared};
 
-/// Why a request is refused in a simulation with clients.
+/// The error message for a request that only the simulated clients may make.
 const ONLY_CLIENTS_PROPOSE: &str =
     "in a world with clients, only the clients propose and read; request a Transfer, a Change or a Campaign";
 const NOT_OF_RAFT: &str = "a raft.Node takes only the requests of coterie.raft.requests";
@@ -26,8 +26,8 @@ pub(crate) type RequestResult = Result<WorldMessage<RaftAnswer>, WorldMessage<Ra
 /// A simulation without clients, in which Raft's invariants are checked.
 type Watched<P, M = ValueMedium> = Box<World<P, KeyWrites, RaftWatcher, (), M>>;
 
-/// A simulation with any kind of members. Messages travel either as values or as encoded bytes. The two cases
-/// have separate variants, so passing values has no encoding overhead.
+/// A simulation of any kind. Messages travel either as Rust values or as encoded bytes. Each mode has its own
+/// variants, so a simulation that passes Rust values has no encoding overhead.
 pub(crate) enum Simulation {
     Raft(Watched<Raft>),
     RaftBytes(Watched<Raft, ByteMedium>),
@@ -52,10 +52,10 @@ macro_rules! with_world {
 pub(super) use with_world;
 
 impl Simulation {
-    /// Runs steps for about 20 ms, but not beyond `end`, so that the caller can check for Ctrl-C. Returns false once
-    /// the clock has reached `end` or the simulation has failed.
+    /// Runs the simulation towards `end`, but returns after about 20 ms of real time, so that the caller can
+    /// check for Ctrl-C. Returns false once the simulated clock has reached `end` or the simulation has failed.
     pub(crate) fn slice(&mut self, end: Instant, shared: &WorldShared) -> bool {
-        // Steps that may run Python code are slower.
+        // A `Mixed` simulation gets fewer steps per call, because Python code makes its steps slower.
         let steps = if matches!(self, Self::Mixed(_)) { 1_000 } else { 20_000 };
         let length = end - Instant::ZERO;
         with_world!(self, |world| {
@@ -88,7 +88,7 @@ impl Simulation {
         Some(&process.object)
     }
 
-    /// Returns the checker of progress. Only a simulation with clients has one.
+    /// Returns the progress checker, which detects stalls. Only a simulation with clients has one.
     pub(crate) fn progress(&mut self) -> Option<&mut ProgressChecker> {
         match self {
             Self::Replicas(world) => Some(&mut world.watch_mut().progress),
@@ -135,7 +135,7 @@ fn replica_request(message: WorldMessage<RaftRequest>) -> Result<ReplicaRequest,
     }
 }
 
-/// Converts the result of an administrative request to Raft's types. Python has no classes for a replica's answers.
+/// Converts the result of an administrative request to Raft's types. `MemberAnswer` itself has no Python classes.
 fn raft_answer(answer: Result<MemberAnswer, ReplicaError>) -> Result<RaftAnswer, RaftError> {
     match answer {
         Ok(MemberAnswer::Changed(index)) => Ok(RaftAnswer::Changed(index)),

@@ -17,7 +17,7 @@ impl Alias {
     pub(super) fn new(weights: &[f64]) -> Self {
         let count = weights.len() as f64;
         let total: f64 = weights.iter().sum();
-        // The heights average 1, so all columns can be filled exactly.
+        // Scale the weights to an average height of 1, so that every column can be filled to exactly 1.
         let mut height: Vec<f64> = weights.iter().map(|weight| weight * count / total).collect();
         let mut columns: Vec<(f64, u32)> = (0..weights.len()).map(|column| (1.0, column as u32)).collect();
         let (mut low, mut high): (Vec<usize>, Vec<usize>) =

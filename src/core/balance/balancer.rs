@@ -1,7 +1,7 @@
 //! The balancer: a table of backends, a policy, and any number of layers.
 //!
-//! Layers only filter candidates. A layer that wrapped a balancer and retried picks would need a second table
-//! of open requests, which would conflict with the balancer's. The number of retries would also be unbounded.
+//! A layer only filters the candidate backends. If a layer instead wrapped a balancer and retried its picks, it
+//! would need its own table of open requests, in conflict with the balancer's. It could also retry without bound.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use super::policy::cell;
 use super::{BackendIndex, BackendRequest, Healthy, Policy, RequestOutcome, Stateless};
 use crate::base::time::Instant;
 
-/// The layers that apply to a caller's requests, as returned by [`Balancer::trust`] and [`Balancer::watch`].
+/// A list of the layers to apply to a request. [`Balancer::trust`] and [`Balancer::watch`] return such views.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LayerView {
     trusted: Vec<usize>,
@@ -33,7 +33,7 @@ pub type OpenRequestId = (Instant, u64);
 /// Why one backend did not get the request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BackendRefusal {
-    /// The backend was removed, and only finishes its open requests.
+    /// The backend was removed. It finishes its open requests, but gets no new ones.
     #[error("draining: it was removed")]
     Draining,
     /// The request excludes the backend.
@@ -47,7 +47,7 @@ pub enum BackendRefusal {
 /// Why there is no backend for a request. A failed pick does not change the request counters.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoBackend {
-    /// Every backend is refused, for these reasons. The list is empty if the balancer has no backends.
+    /// No backend may take the request. The list gives each backend's reason, and is empty if there are no backends.
     #[error("no backend may take the request")]
     Refused(Vec<(BackendIndex, BackendRefusal)>),
     /// The policy places requests by key, and this request has no key.
@@ -101,10 +101,10 @@ pub enum BalancerEvent {
 
 /// The request counters of a backend.
 ///
-/// The atomic operations of `begin` and `in_flight` are sequentially consistent. A lock-free pick first calls `begin`,
-/// and then checks whether the table has changed; a removal first changes the table, and then calls `in_flight`. So
-/// either the pick sees the removal or the removal sees the pick, and a draining backend is never dropped while it has
-/// a new request.
+/// The atomic operations of `begin` and `in_flight` are sequentially consistent. A lock-free pick calls
+/// `begin`, and then checks whether the backend table has changed. A removal changes the table, and then
+/// calls `in_flight`. So either the pick sees the removal, or the removal sees the pick. As a result, a
+/// draining backend is never dropped just after it has been given a new request.
 #[derive(Debug, Default)]
 pub struct RequestCounters {
     picks: AtomicU64,
@@ -159,7 +159,7 @@ pub struct SlotState {
     pub latency: Option<Duration>,
     /// Why the backend would not get a request now; `None` if it would.
     pub refusal: Option<BackendRefusal>,
-    /// The share of its usual requests that the backend gets while it warms up; `None` when it is warm.
+    /// During warm-up, the backend gets this fraction of its normal traffic. `None` if it is not warming up.
     pub warmth: Option<f64>,
 }
 
@@ -170,7 +170,7 @@ struct Backend {
     counters: Arc<RequestCounters>,
 }
 
-/// A layer that admits only backends whose labels satisfy a policy.
+/// A layer that admits only backends whose labels satisfy a trust policy.
 #[derive(Debug, Default)]
 struct Trusted {
     /// Whether each slot's backend is trusted. An `Err` holds the reason for refusing it.
@@ -178,17 +178,17 @@ struct Trusted {
 }
 
 impl Trusted {
-    /// Returns why `slot` is refused. A backend without a verdict is refused too, so that errors fail closed.
+    /// Returns why this layer refuses `slot`. The layer fails closed: it refuses a backend that has no verdict.
     fn refusal(&self, slot: BackendIndex) -> Option<&str> {
         let Some(Some(verdict)) = self.verdicts.get(slot as usize) else { return Some("it has no labels") };
         verdict.as_ref().err().map(String::as_str)
     }
 }
 
-/// A table of backends, a policy that chooses from them, and any number of layers that exclude some.
+/// A table of backends, a policy that chooses among them, and any number of layers that filter the candidates.
 #[derive(Debug)]
 pub struct Balancer {
-    /// The policy. Callers may reseed it or replace its ring, but must leave all other changes to the balancer.
+    /// The policy. Callers may reseed it or replace its ring. Only the balancer may change it in any other way.
     pub policy: Box<dyn Policy>,
     backends: Vec<Option<Backend>>,
     /// The slots of the backends in service, in the order in which they were added.
@@ -225,7 +225,7 @@ impl Balancer {
         }
     }
 
-    /// Adds a layer that admits only backends accepted by [`Balancer::judge`]. Returns `view` with this layer on top.
+    /// Adds a layer that admits only backends approved with [`Balancer::judge`]. Returns `view` plus the new layer.
     pub fn trust(&mut self, view: &LayerView) -> LayerView {
         self.trusted.push(Trusted::default());
         let mut view = view.clone();
@@ -233,7 +233,7 @@ impl Balancer {
         view
     }
 
-    /// Adds a layer that ejects failing backends. Returns `view` with this layer on top.
+    /// Adds a layer that ejects failing backends. Returns `view` plus the new layer.
     pub fn watch(&mut self, view: &LayerView, healthy: Healthy) -> LayerView {
         self.healthy.push(healthy);
         let mut view = view.clone();
@@ -241,8 +241,8 @@ impl Balancer {
         view
     }
 
-    /// Records a verdict on `slot` in the uppermost `Trusted` layer of `view`. `refusal` is the reason why the
-    /// backend's labels do not satisfy the layer's policy, or `None` if they do.
+    /// Records whether `slot` is trusted, in the last `Trusted` layer that was added to `view`. `refusal`
+    /// says why the backend's labels do not satisfy the trust policy, or is `None` if they do.
     pub fn judge(&mut self, view: &LayerView, slot: BackendIndex, refusal: Option<String>) {
         if let Some(&layer) = view.trusted.last() {
             *cell(&mut self.trusted[layer].verdicts, slot) = Some(refusal.map_or(Ok(()), Err));
@@ -254,8 +254,8 @@ impl Balancer {
         view.healthy.iter().map(|&layer| &self.healthy[layer])
     }
 
-    /// Adds a backend, and returns its slot. Set `first` for the balancer's initial backends, which need no
-    /// warm-up.
+    /// Adds a backend, and returns its slot. `first` should be true for the balancer's initial backends,
+    /// which need no warm-up.
     ///
     /// # Panics
     ///
@@ -431,8 +431,8 @@ impl Balancer {
         Some(Arc::clone(&self.backend(slot)?.counters))
     }
 
-    /// Returns the state of all backends for `view`: first those in service, in the order in which they were
-    /// added, then the draining ones.
+    /// Returns the state of every backend under the layers of `view`. The backends in service come first, in
+    /// the order in which they were added. The draining ones follow.
     pub fn slots(&mut self, now: Instant, view: &LayerView) -> Vec<SlotState> {
         let now = self.advance(now);
         let draining = self.known().filter(|(_, backend)| backend.draining).map(|(slot, _)| slot);

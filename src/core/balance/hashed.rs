@@ -1,4 +1,4 @@
-//! Policies that place requests by key, on a ring.
+//! Policies that use a hash ring to choose a backend from the request's key.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::ring::{BoundedLoad, Ring, RingKey, downcast};
 pub struct RingBackends {
     /// The ring that places keys on nodes.
     pub ring: Arc<dyn Ring>,
-    /// The slot of the node at each position on the ring; [`NOWHERE`] for a node without a slot.
+    /// Each node's slot, in the order of [`Ring::nodes`]; [`NOWHERE`] for a node without a slot.
     pub slots: Vec<BackendIndex>,
 }
 
@@ -87,7 +87,7 @@ impl BoundedHashed {
 impl Policy for BoundedHashed {
     fn pick(&mut self, request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
         let slot = first_candidate(&self.ring, request.key?, &self.slots, candidates)?;
-        // `BoundedLoad::acquire` would add the load to the key's owner, but another node may get the request.
+        // Avoid `BoundedLoad::acquire`: it adds the load to the key's owner, which may not be the chosen node.
         if let Some(position) = self.position(slot) {
             self.ring.charge(position);
         }
@@ -102,7 +102,7 @@ impl Policy for BoundedHashed {
 
     fn set_ring(&mut self, backends: RingBackends) {
         let Some(mut ring) = downcast::<BoundedLoad>(&*backends.ring).cloned() else { return };
-        // The counts of open requests are carried over by slot, because positions change when the ring changes.
+        // Copy each node's load to the new ring. Match the nodes by slot, because their positions may have changed.
         let load = |slot: BackendIndex| match self.position(slot) {
             Some(before) if slot != NOWHERE => self.ring.loads()[before as usize],
             _ => 0,

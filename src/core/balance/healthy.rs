@@ -11,7 +11,7 @@ use crate::base::time::Instant;
 /// The settings of a [`Healthy`] layer. Fractions must be between 0 and 1.
 #[derive(Clone, Debug)]
 pub struct HealthSettings {
-    /// Number of failures in a row that eject a backend; 0 turns this rule off.
+    /// A backend is ejected after this many consecutive failures; 0 turns this rule off.
     pub consecutive_failures: u32,
     /// A backend is ejected if its success rate in the window is below this fraction; 0.0 turns this rule off.
     pub success_rate_min: f64,
@@ -26,7 +26,7 @@ pub struct HealthSettings {
     pub ejection_time_max: Duration,
     /// Maximum share of backends that may be ejected at once. Ejecting a single backend is always allowed.
     pub ejected_max: f64,
-    /// Health is ignored if the fraction of healthy backends is below this threshold.
+    /// If the fraction of healthy backends is below this threshold, even ejected backends get requests.
     pub panic_threshold: f64,
     /// How long a returning backend takes to warm up to its full share of requests.
     pub slow_start: Duration,
@@ -60,16 +60,16 @@ pub struct Healthy {
     settings: HealthSettings,
     health: Vec<Health>,
     random: Random,
-    /// Whether health was ignored at the last pick, because too few backends were healthy.
+    /// Whether the last pick was in panic mode: so few backends were healthy that ejections were ignored.
     pub panicking: bool,
-    /// How often the ejection limit has kept a failing backend in service. A backend is counted again only after it
-    /// has succeeded or been removed.
+    /// How often the ejection limit has kept a failing backend in service. A backend counts only once until
+    /// it succeeds, is ejected or is removed.
     pub not_ejected: u64,
 }
 
 /// Number of time intervals ("pieces") into which the sliding window is divided.
 const PIECES: usize = 10;
-/// The fraction of its usual requests that a returning backend gets at first.
+/// At the start of its warm-up, a backend gets this fraction of its normal traffic.
 const WARMTH_MIN: f64 = 0.1;
 
 #[derive(Clone, Debug, Default)]
@@ -117,8 +117,8 @@ impl Window {
 impl Healthy {
     /// Returns a layer without ejected backends. `seed` determines which requests a warming backend gets.
     pub fn new(settings: HealthSettings, seed: u64) -> Self {
-        // The policy may have the same seed. Without `split`, both would draw the same numbers: a low number
-        // would admit a warming backend here, and also make the policy choose its first candidate.
+        // The policy may have the same seed. Without `split`, this layer and the policy would draw the same numbers.
+        // Whenever a low number admitted a warming backend, the policy would then choose its first candidate.
         let random = Random::new(seed).split();
         Self { settings, health: Vec::new(), random, panicking: false, not_ejected: 0 }
     }
@@ -197,7 +197,7 @@ impl Healthy {
         (*until > now).then(|| format!("ejected for another {:.1} s: {cause}", (*until - now).as_secs_f64()))
     }
 
-    /// Returns the share of its usual requests that `slot` gets while it warms up; `None` when it is warm.
+    /// Returns the fraction of normal traffic that `slot` gets during warm-up, or `None` if it is not warming up.
     pub(super) fn warmth(&self, now: Instant, slot: BackendIndex) -> Option<f64> {
         let (age, slow_start) = (now - self.health.get(slot as usize)?.returned?, self.settings.slow_start);
         (age < slow_start).then(|| (age.as_secs_f64() / slow_start.as_secs_f64()).max(WARMTH_MIN))
@@ -238,7 +238,7 @@ impl Healthy {
     fn piece(&self, now: Instant) -> u64 {
         let window = u64::try_from(self.settings.window.as_nanos()).unwrap_or(u64::MAX);
         let length = (window / PIECES as u64).max(1);
-        // Unused pieces have index 0. The offset ensures that no window includes piece 0, even at time zero.
+        // Unused entries have index 0. Adding `2 * PIECES` keeps index 0 outside the window, even at time zero.
         now.as_nanos() / length + 2 * PIECES as u64
     }
 
@@ -259,7 +259,7 @@ impl Healthy {
         // In floating point, 0.29 · 100 is slightly below 29. Adding 1e-9 keeps `floor` from giving 28.
         let limit = ((self.settings.ejected_max * backends.len() as f64 + 1e-9).floor() as usize).max(1);
         if ejected >= limit {
-            // Report this only once until the backend succeeds again, because an outage would otherwise flood the log.
+            // Emit `NotEjected` only once until the backend succeeds again. Otherwise an outage would flood the log.
             if !std::mem::replace(&mut self.health[slot as usize].limit_reported, true) {
                 self.not_ejected += 1;
                 events.push(BalancerEvent::NotEjected { slot, cause, ejected, limit });

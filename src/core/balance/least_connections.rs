@@ -1,4 +1,4 @@
-//! The policies that choose the least loaded backend: of all candidates, or of two random ones.
+//! Policies that choose the least loaded backend, either among all candidates or among two random ones.
 
 use std::collections::VecDeque;
 
@@ -26,7 +26,7 @@ pub struct LeastConnections {
     picks: u64,
     /// A failed request still counts as open for this many picks.
     failure_picks: u64,
-    /// The latest turn (see `SlotLoad::turn`) at which an idle backend was chosen.
+    /// The highest `SlotLoad::turn` that any idle backend had when it was chosen.
     turn: f64,
     /// The position in the list of candidates at which the next search begins.
     search_start: usize,
@@ -78,8 +78,8 @@ impl LeastConnections {
     fn take(&mut self, slot: BackendIndex) {
         let open = &mut self.open[slot as usize];
         if open.count == 0 {
-            // Continue from the latest turn of any backend. Otherwise a backend that was busy for a long time
-            // would get all requests until it had caught up.
+            // Advance from the shared `self.turn`, not from the backend's own turn, which falls behind while
+            // the backend is busy. Otherwise the backend would get all requests until its turn had caught up.
             self.turn = self.turn.max(open.turn);
             open.turn = self.turn + open.inverse_weight;
         }
@@ -112,8 +112,8 @@ impl Policy for LeastConnections {
     fn forget(&mut self, slot: BackendIndex) {
         *cell(&mut self.open, slot) = SlotLoad::default();
         *cell(&mut self.next_load, slot) = 0.0;
-        // The slot's failures are dropped. Otherwise their expiry would lower the load of the next backend in this
-        // slot.
+        // Forget the slot's failed requests. Otherwise, when they expired, they would lower the load of the
+        // next backend to use this slot.
         self.failed.retain(|&(_, other)| other != slot);
     }
 
@@ -158,8 +158,8 @@ impl Policy for LeastConnections {
 
 /// Draws two different backends and chooses the less loaded one.
 ///
-/// The load is nearly as even as if all backends were compared, but a pick takes constant time, and several
-/// clients do not all choose the same least loaded backend.
+/// This spreads the load almost as evenly as comparing all backends, but takes constant time. It also keeps
+/// multiple clients from all choosing the same least loaded backend.
 ///
 /// M. Mitzenmacher (2001), "The power of two choices in randomized load balancing".
 #[derive(Clone, Debug)]
@@ -180,7 +180,7 @@ impl TwoChoices {
 #[inline]
 pub(super) fn pair(random: &mut Random, candidates: &[BackendIndex]) -> (BackendIndex, BackendIndex) {
     let count = candidates.len() as u64;
-    // Both draws use the same random word, because its two halves are independent.
+    // One random `u64` is enough for both draws, because its two halves are independent.
     let word = random.word();
     let first = ((word >> 32) * count) >> 32;
     // Add a random offset in `1..count`. All remaining candidates are equally likely, and no retry is needed.

@@ -2,14 +2,14 @@
 //!
 //! ```text
 //!   pick(key) ──► layers narrow the candidates ──► the policy chooses one of them ──► slot
-//!                 Trusted: labels satisfy a policy       RoundRobin, LeastConnections, PeakEwma, …
+//!                 Trusted: labels satisfy a trust policy   RoundRobin, LeastConnections, PeakEwma, …
 //!                 Healthy: not ejected, warmed up
-//!   done(slot, outcome) ──► the policy learns the load, the layers learn the health
+//!   done(slot, outcome) ──► the policy tracks load, the layers track health
 //! ```
 //!
 //! A [`Balancer`] has a table of backends, a [`Policy`], and any number of layers. Each call passes a
-//! *view*, which lists the layers to apply. So one policy, with one set of counters, can be used both directly
-//! and through `Healthy`.
+//! *view*, which lists the layers to apply. So calls with and without a `Healthy` layer can share one policy
+//! and one set of counters.
 //!
 //! Backends are identified by *slot*, a small number that is reused only after its backend was removed. The
 //! caller keeps the mapping from slots to the actual backends.

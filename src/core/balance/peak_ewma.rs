@@ -91,8 +91,8 @@ impl Policy for PeakEwma {
         let seconds = match outcome {
             RequestOutcome::Answered(latency) => latency.as_secs_f64(),
             RequestOutcome::Failed(latency) => latency.as_secs_f64().max(self.penalty),
-            // An abandoned request's latency is at least as long as the caller waited. If such requests were
-            // ignored, a backend that never answers would look fast, and get all requests.
+            // The time that the caller waited is a lower bound on an abandoned request's latency. If such
+            // requests were ignored, a backend that never answers would look fast, and get all requests.
             RequestOutcome::Abandoned(waited) if waited <= self.latency(now, slot).unwrap_or_default() => {
                 return;
             }

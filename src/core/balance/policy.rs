@@ -1,7 +1,7 @@
 //! The interface of the policies that choose a backend.
 //!
-//! The candidates of a pick never include backends that were removed, ejected or excluded. `Policy::forget`
-//! is called only when the balancer no longer tracks any request of the removed backend.
+//! A policy is never offered backends that were removed, excluded or (except in panic mode) ejected.
+//! `Policy::forget` is called only when the balancer no longer tracks any request of the removed backend.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -66,7 +66,7 @@ pub trait Policy: Debug + Send {
     }
 
     /// Returns a lock-free form of the policy, which makes the same choices. Returns `None` if the policy
-    /// needs more than a counter as its state between picks.
+    /// keeps more state between picks than a single counter.
     fn stateless(&self) -> Option<Arc<dyn Stateless>> {
         None
     }

@@ -10,7 +10,7 @@ use super::{BackendIndex, RingBackends};
 use crate::base::random::{GOLDEN, mix, scale, unit};
 
 /// A policy that any number of threads can use at once. Each such policy is also a [`Policy`]. Lock-free
-/// picks run on a clone of the policy, so all clones must share any counter.
+/// picks use a clone of the policy. So if the policy has a counter, all its clones must share that counter.
 pub trait Stateless: Debug + Send + Sync {
     /// Like [`Policy::weigh`]. When a backend is removed, its weight is set to 0.
     fn weigh(&mut self, _slot: BackendIndex, _weight: f64) {}
@@ -56,8 +56,8 @@ impl Stateless for RoundRobin {
     #[inline]
     fn pick(&self, _request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
         let turn = self.turn.fetch_add(1, Ordering::Relaxed);
-        // A 32-bit division is several times faster than a 64-bit one. Truncating the counter skips some
-        // turns only when it wraps around.
+        // A 32-bit division is several times faster than a 64-bit one. The cast to `u32` disturbs the
+        // rotation only when the 32-bit value wraps around.
         Some(candidates[(turn as u32 % candidates.len() as u32) as usize])
     }
 }
@@ -75,8 +75,8 @@ impl RandomChoice {
         Self { counter: Arc::new(AtomicU64::new(seed)) }
     }
 
-    /// Draws a random word. `SplitMix64` applies a mixing function to a counter, so a draw needs only one atomic
-    /// addition. `Relaxed` ordering is enough, because no other data is published through the counter.
+    /// Draws a random `u64`. `SplitMix64` applies a mixing function to a counter, so a draw needs only one
+    /// atomic addition. `Relaxed` ordering is enough, because no other data is published through the counter.
     fn word(&self) -> u64 {
         mix(self.counter.fetch_add(GOLDEN, Ordering::Relaxed).wrapping_add(GOLDEN))
     }
@@ -98,7 +98,7 @@ impl Stateless for RandomChoice {
 pub struct WeightedRandom {
     draws: RandomChoice,
     weights: Vec<f64>,
-    /// The slot of each column of `table`.
+    /// Maps each column of the alias table to a backend's slot.
     members: Vec<BackendIndex>,
     table: Alias,
 }
@@ -120,7 +120,7 @@ impl WeightedRandom {
                 return Some(slot);
             }
         }
-        // Rounding errors may leave a tiny remainder after the last candidate.
+        // Rounding errors may let the loop finish without a choice. In that case, take the last candidate.
         candidates.last().copied()
     }
 }
@@ -139,8 +139,8 @@ impl Stateless for WeightedRandom {
 
     #[inline]
     fn pick(&self, _request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
-        // The table covers all backends, so draw again if the result is not a candidate. After four misses, fall
-        // back to `scan`, which is then faster. Draws are independent, so both methods give exact probabilities.
+        // The alias table covers all backends, so draw again if the result is not a candidate. After four misses,
+        // `scan` is the faster method. The draws are independent, so the probabilities are exact either way.
         for _ in 0..4 {
             let column = self.table.draw(self.draws.word(), self.draws.word())?;
             let slot = self.members[column];

@@ -1,12 +1,12 @@
-//! The declarations that `derive(Dataclass)` produces for Rust types. `tests/rust/declarations.rs` generates
-//! Python modules from them.
+//! Descriptions of Rust types, produced by `derive(Dataclass)`. `tests/rust/declarations.rs` generates Python
+//! modules from them.
 
 /// A Rust type that maps to one Python class, or to a family of classes (one for each enum variant).
 #[derive(Clone, Copy, Debug)]
 pub struct PythonModule {
     /// The Python module.
     pub module: &'static str,
-    /// The type's name; for a family, the name of the base class.
+    /// The type's name. For an enum, this is the name of the variants' common base class.
     pub name: &'static str,
     /// The type's Rust documentation.
     pub docs: &'static str,
@@ -25,7 +25,7 @@ pub struct PythonClass {
     pub formerly: &'static str,
     /// The Rust documentation of the class.
     pub docs: &'static str,
-    /// For an error: the message, with the fields in braces.
+    /// If the class is an error, its message template, with field names in braces.
     pub message: &'static str,
     /// Whether the variant only wraps a type that has its own Python class (`#[python(itself)]`).
     pub is_itself: bool,

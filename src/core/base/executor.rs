@@ -1,16 +1,16 @@
-//! Runs any protocol: carries out its state machine's effects in order, and enforces the durability law of
-//! [`protocol`](super::protocol).
+//! Runs the state machine of any protocol. The executor carries out the machine's effects in order, and holds
+//! back messages until their records are durable (see the durability law in [`protocol`](super::protocol)).
 //!
 //! ```text
 //!   start receive expire request link ──► Executor ──► next: send · answer · notify
-//!                                          │    ▲      (timers, promises and self-messages stay inside)
+//!                                          │    ▲      (handles timers, held messages and self-messages)
 //!                                       Journal │
 //!                                          └────┘ synced
 //! ```
 //!
 //! An executor reads no clock and never blocks. An event loop passes in the time and the inputs, performs the
-//! resulting tasks, and syncs the write-ahead log in the background. Members that use real TCP and disks run
-//! such a loop, and so does the thread that serves a `memory:` URL.
+//! resulting tasks, and syncs the write-ahead log in the background. Each real cluster member runs such a
+//! loop with TCP and a disk. The thread that serves a `memory:` URL also runs one.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -21,7 +21,7 @@ use crate::base::time::Instant;
 use crate::base::wal::{Wal, WalError};
 use crate::base::wire::Encode;
 
-/// A write-ahead log that keeps a machine's records.
+/// A write-ahead log that stores a state machine's records.
 pub trait Journal<R> {
     /// The error for a record that cannot be stored. The machine must then stop.
     type Error;
@@ -32,7 +32,7 @@ pub trait Journal<R> {
     /// Appends a record that replaces all earlier records.
     fn checkpoint(&mut self, record: &R) -> Result<(), Self::Error>;
 
-    /// Returns the position after the last record.
+    /// Returns the current end position of the log.
     fn appended(&self) -> u64;
 
     /// Returns the position up to which records are durable.
@@ -88,7 +88,7 @@ impl<R> Journal<R> for NoJournal {
 pub enum ExecutorTask<P: Protocol> {
     /// Send this message to another member now.
     Send(NodeId, P::Message),
-    /// Answer the caller of this request.
+    /// Send this result to the caller that made the request.
     Answer(RequestId, Result<P::Answer, P::Error>),
     /// Notify the application. If it returns requests, pass them to [`Executor::request_later`].
     Notify(P::Event),
@@ -165,7 +165,7 @@ impl<P: Protocol, J: Journal<P::Record>> Executor<P, J> {
         self.timers.values().min().copied().unwrap_or(Instant::NEVER)
     }
 
-    /// Expires all timers that are due.
+    /// Fires all timers that are due.
     pub fn expire(&mut self, now: Instant) {
         while let Some(timer) = self.timers.iter().find(|(_, at)| **at <= now).map(|(timer, _)| *timer) {
             self.timers.remove(&timer);
@@ -173,7 +173,7 @@ impl<P: Protocol, J: Journal<P::Record>> Executor<P, J> {
         }
     }
 
-    /// Releases the waiting messages whose records have become durable.
+    /// Releases each held message once the records that were persisted before it are durable.
     pub fn synced(&mut self) {
         let durable = self.journal.durable();
         // `promises` is ordered by position, so the released messages are a prefix of it.
@@ -181,8 +181,8 @@ impl<P: Protocol, J: Journal<P::Record>> Executor<P, J> {
         self.effects.extend(self.promises.drain(..count).map(|(_, to, message)| Effect::Send(to, message)));
     }
 
-    /// Ends the batch of inputs and returns the next task, or `None` if there is nothing left to do. If the
-    /// write-ahead log returns an error, the machine must stop.
+    /// Ends the current batch of inputs by flushing the machine. Returns the event loop's next task, or
+    /// `None` if there is nothing left to do. If the write-ahead log returns an error, the machine must stop.
     pub fn next(&mut self, now: Instant) -> Result<Option<ExecutorTask<P>>, J::Error> {
         loop {
             while let Some(effect) = self.effects.pop_front() {
@@ -190,7 +190,7 @@ impl<P: Protocol, J: Journal<P::Record>> Executor<P, J> {
                     return Ok(Some(task));
                 }
             }
-            // The batch is over only when the machine was flushed and has no input or effect left.
+            // The batch is complete only when `flush` has been called and no inputs or effects remain.
             let is_idle = self.later.is_empty() && self.self_messages.is_empty() && self.out.is_empty();
             if is_idle && self.is_flushed {
                 self.is_flushed = false;

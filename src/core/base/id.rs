@@ -9,8 +9,8 @@ use coterie_macros::Wire;
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Wire)]
 pub struct NodeId(pub u64);
 
-/// The id of a request to a state machine. The driver assigns the ids, which are unique among pending
-/// requests.
+/// The id of a request to a state machine. The code that drives the machine assigns the ids, which are unique
+/// among pending requests.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Wire)]
 pub struct RequestId(pub u64);
 

@@ -1,8 +1,8 @@
 //! A one-line text format for protocol messages. It is compact, stable, and the same in Rust and Python.
 //!
-//! Most types get their format from `derive(Line)`. Types with a notation of their own, such as `2/9` for a
-//! position in a log, implement [`LineValue`] themselves. The message exchanges in `tests/raft-scenarios` use
-//! the same notation.
+//! Most types get their format from `derive(Line)`. Types with a special notation, such as `2/9` for a log
+//! position, implement [`LineValue`] manually. The scenario files in `tests/raft-scenarios` write their
+//! messages in this format.
 
 use std::fmt::{Display, Formatter, Result};
 use std::sync::Arc;

@@ -4,7 +4,7 @@
 //!   protocol  executor        the interface of a pure state machine; a driver for its timers and its log
 //!   wire  wal                 the binary encoding of messages; the write-ahead log
 //!   id  time  random  quorum  ids, instants, seeded random numbers, majorities
-//!   line  declaration         the one-line text of messages; the source of their Python classes
+//!   line  declaration         a one-line text format for messages; metadata to generate Python classes
 //! ```
 
 pub mod declaration;

@@ -10,12 +10,12 @@
 //! simulation, in a thread and over TCP.
 //!
 //! **The durability law.** An [`Effect::Send`] is sent at once, so it must not promise anything that a crash
-//! could undo. An [`Effect::SendAfterSync`], also called a *promise*, is held back until all of this
-//! machine's earlier records are durable, including those persisted in previous calls. The driver never waits
-//! for its disk: one sync covers all records that were queued in the meantime.
+//! could undo. An [`Effect::SendAfterSync`], also called a *promise*, is held back until all of this machine's
+//! earlier records are durable, including those persisted in previous calls. The *driver* (the code that runs
+//! the machine) never blocks on the disk. Records that are queued during one sync are all covered by the next.
 //!
 //! **The laws** that `tests/rust/laws.rs` checks for every protocol:
-//! 1. the same inputs give the same outbox;
+//! 1. the same inputs produce the same effects;
 //! 2. a refused request changes nothing;
 //! 3. the records on which a promise relies are persisted before the promise is sent;
 //! 4. duplicated, late, reordered and lost messages never break safety;
@@ -31,8 +31,8 @@ use crate::base::id::{NodeId, RequestId};
 use crate::base::random::Random;
 use crate::base::time::Instant;
 
-/// Whether the deliberate bug `$bug` is enabled in `$machine`. `$bug` is a variant of the protocol's mutant
-/// enum. Always false without the `mutants` feature.
+/// Whether the deliberate bug `$bug` is enabled in `$machine`. Each protocol lists its deliberate bugs
+/// (mutants) in an enum, and `$bug` is a variant of it. Always false without the `mutants` feature.
 macro_rules! planted {
     ($machine:expr, $bug:path) => {{
         #[cfg(feature = "mutants")]
@@ -44,8 +44,8 @@ macro_rules! planted {
 }
 pub(crate) use planted;
 
-/// A deterministic state machine. Six methods take inputs and emit effects: `start`, `receive`, `expire`,
-/// `request`, `link` and `flush`.
+/// A deterministic state machine. These methods take inputs and emit effects: `start`, `receive`, `expire`,
+/// `request`, `link`, `heard` and `flush`.
 pub trait Protocol: Sized {
     /// The messages between members.
     type Message: Clone + Debug + PartialEq + Hash;
@@ -81,8 +81,8 @@ pub trait Protocol: Sized {
     /// safety.
     fn link(&mut self, _now: Instant, _peer: NodeId, _link: PeerLink, _out: &mut Outbox<Self>) {}
 
-    /// Called while a large message to or from a peer is making progress, which shows that the peer is alive.
-    /// The peer's other messages may be stuck behind that transfer.
+    /// Tells the machine that a peer is alive, because the transfer of a large message to or from that peer
+    /// is making progress. The peer's other messages may be stuck behind the transfer.
     fn heard(&mut self, _now: Instant, _peer: NodeId, _out: &mut Outbox<Self>) {}
 
     /// Whether this message may overtake larger messages that were sent earlier. All other messages keep their order.
@@ -112,13 +112,13 @@ pub enum Effect<P: Protocol> {
     Send(NodeId, P::Message),
     /// Appends a record to the write-ahead log, without waiting for the disk.
     Persist(P::Record),
-    /// Appends a record that replaces all records before it, so that write-ahead logs do not grow forever.
+    /// Appends a record that replaces all records before it. This keeps the write-ahead log from growing forever.
     Checkpoint(P::Record),
-    /// Sends a message after all previously persisted records have become durable. A message to the machine
-    /// itself bypasses the network. It is passed to [`Protocol::receive`], once and in order, unless the
-    /// machine crashes.
+    /// Sends a message after all previously persisted records have become durable. Messages that the machine
+    /// sends to itself bypass the network. They reach [`Protocol::receive`] exactly once and in order, unless
+    /// the machine crashes.
     SendAfterSync(NodeId, P::Message),
-    /// Sets a timer. Replaces an earlier setting of the same timer.
+    /// Sets a timer. If the timer is already set, its deadline is replaced.
     Set(P::Timer, Instant),
     /// Cancels a timer.
     Cancel(P::Timer),
@@ -130,14 +130,14 @@ pub enum Effect<P: Protocol> {
 
 /// The application on top of a protocol. It applies the protocol's decisions and stores the snapshots.
 pub trait Application<P: Protocol> {
-    /// Handles an event, and returns any requests that the machine should handle. The driver assigns the ids
-    /// of these requests, and drops their answers.
+    /// Handles an event, and returns any requests that the machine should handle. The driver assigns ids to
+    /// these requests, and discards the machine's answers to them.
     fn hear(&mut self, event: P::Event) -> Vec<P::Request>;
 }
 
-/// Lets tests check law 5: after a restart, a machine still honors every [`Effect::SendAfterSync`] that it sent.
+/// Lets tests check that a restarted machine honors every [`Effect::SendAfterSync`] it sent (law 5 in the module docs).
 pub trait Promises: Protocol {
-    /// The machine's promises, ordered by strength: a greater value includes every promise of a smaller value.
+    /// Everything that a machine has promised. If `a >= b`, then `a` includes every promise in `b`.
     type Promised: PartialOrd + Debug;
 
     /// Returns the promises that this machine must never break.

@@ -16,7 +16,7 @@ pub enum VoteStatus {
     Pending,
 }
 
-/// Returns the size of a majority of `voters`: the smallest size at which any two groups must overlap.
+/// Returns the size of a majority of `voters`: the smallest `n` such that any two groups of `n` voters overlap.
 #[inline]
 pub const fn majority(voters: usize) -> usize {
     voters / 2 + 1
@@ -31,8 +31,8 @@ pub fn reached_by_majority<V: Ord + Copy>(
 ) -> Option<V> {
     const STACK: usize = 9;
     let count = voters.len();
-    // With the values in ascending order, a majority of the voters has reached at least the value at index
-    // `rank`. The `?` returns `None` if there are no voters.
+    // Once the values are sorted in ascending order, the result is at index `rank`: a majority has reached
+    // that value or a higher one. The `?` returns `None` if there are no voters.
     let rank = count.checked_sub(majority(count))?;
     if count <= STACK {
         // For so few values, an insertion sort is faster than any library's sort, and allocates nothing.

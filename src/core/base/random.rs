@@ -1,8 +1,8 @@
 //! Seeded, splittable random numbers: the same seed gives the same numbers on every platform.
 //!
 //! The algorithm is `SplitMix64` (Steele, Lea and Flood, "Fast splittable pseudorandom number generators", OOPSLA 2014,
-//! figure 16): a Weyl sequence whose terms are mixed. It passes `BigCrush`, and needs one addition and one mix per
-//! draw. `split` gives an independent stream, so that the draws of one component never affect those of another.
+//! figure 16): each draw adds a constant to a counter (a Weyl sequence), and mixes the bits of the sum. It passes the
+//! `BigCrush` test suite. `split` gives an independent stream, so one component's draws never affect another's.
 
 /// The default step of the Weyl sequence: 2^64 divided by the golden ratio, rounded to the nearest odd integer.
 pub const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
@@ -90,8 +90,8 @@ impl Random {
     }
 }
 
-/// Turns a random word into the step of a new generator (the paper's `mixGamma`). The step must be odd, and its
-/// bits must alternate often enough for [`mix`] to give good numbers.
+/// Turns a random word into the step of a new generator (`mixGamma` in the paper by Steele et al.). The step
+/// must be odd, and its bits must alternate often enough for [`mix`] to give good numbers.
 const fn odd_step(word: u64) -> u64 {
     let word = (word ^ (word >> 33)).wrapping_mul(0xff51_afd7_ed55_8ccd);
     let word = (word ^ (word >> 33)).wrapping_mul(0xc4ce_b9fe_1a85_ec53);
@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn the_sequence_of_seed_1234567_is_the_published_one() {
-        // Rosetta Code, "Pseudo-random numbers/Splitmix64".
+        // The expected values are from Rosetta Code, "Pseudo-random numbers/Splitmix64".
         let mut random = Random::new(1_234_567);
         let published: [u64; 5] = [
             6_457_827_717_110_365_317,

@@ -1,4 +1,4 @@
-//! Instants on a clock that the driver provides.
+//! Points in time. The clock is provided by the driver, which is the code that runs a protocol.
 //!
 //! A protocol gets the time with each input. Only the distance between two instants matters. The driver
 //! decides where zero is (boot, the start of a simulation, the first line of a test).

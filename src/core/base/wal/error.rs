@@ -10,12 +10,12 @@ use crate::base::wire::{Malformed, VERSION, VERSION_MIN};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WalError {
     /// An operation on the disk has failed. Records that were not yet durable may be missing after a restart,
-    /// but no message has promised that they are stored. To recover, free disk space or repair the disk, then
-    /// start the member again.
+    /// but the member has not acknowledged them to anyone. To recover, free disk space or repair the disk,
+    /// then start the member again.
     #[error(transparent)]
     Disk(#[from] FileError),
-    /// Records that were already durable are damaged. No repair was attempted, because dropping them would
-    /// break the member's promises.
+    /// Records that were already durable are damaged. No repair was attempted, because the member may already
+    /// have acknowledged these records.
     ///
     /// If a majority of the other members is intact, recover by removing this member from the cluster and
     /// adding it again with an empty directory. The others then send it all the data. Without such a
@@ -84,8 +84,8 @@ pub enum WalError {
         /// The maximum number of bytes that may be queued.
         limit: usize,
     },
-    /// The segment or batch numbers are exhausted. Normal writing cannot reach this limit, so files must have been
-    /// renamed. Recover as for [`WalError::Rotten`].
+    /// The log has run out of segment numbers or batch numbers. This cannot happen in normal use, so its
+    /// files must have been renamed. Recover as for [`WalError::Rotten`].
     #[error(
         "the write-ahead log's files have numbers that are too large, probably because files were renamed; remove \
          this member from the cluster and add it again with an empty directory, or restore the files"

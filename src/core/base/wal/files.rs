@@ -7,8 +7,8 @@ use bytes::Bytes;
 /// A directory of files. Its methods may block. They are called only by [`Wal::open`](super::Wal::open),
 /// [`Wal::accept_loss`](super::Wal::accept_loss) and a running [`SyncPlan`](super::SyncPlan).
 ///
-/// A file's contents survive a power failure once the file was synced. Its creation or removal survives once
-/// the directory was synced.
+/// A file's contents survive a power failure once the file has been synced. Creating or removing a file
+/// becomes durable once the directory has been synced.
 pub trait DirectoryAccess {
     /// Returns the names of all files.
     fn list(&mut self) -> Result<Vec<String>, FileError>;
@@ -35,15 +35,15 @@ pub trait DirectoryAccess {
     /// Removes a file.
     fn remove(&mut self, file: &str) -> Result<(), FileError>;
 
-    /// Returns the high-water mark, which is stored separately from the files. Returns `HighWater::default()`
-    /// if there is no valid mark.
+    /// Returns the [high-water mark](HighWater), which is stored separately from the log's files. Returns
+    /// `HighWater::default()` if there is no valid mark.
     fn high_water(&mut self) -> Result<HighWater, FileError>;
 
     /// Replaces the high-water mark. Unless `syncs` is true, a power failure may restore an earlier mark.
     fn set_high_water(&mut self, mark: HighWater, syncs: bool) -> Result<(), FileError>;
 }
 
-/// A position up to which the write-ahead log is known to have been durable. The default value means "unknown".
+/// The high-water mark: all data before this position in the log was made durable. The default value means "unknown".
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HighWater {
     /// The number of a segment.

@@ -10,8 +10,8 @@ use super::{DirectoryAccess, FileAction, FileError, FileErrorReason, HighWater};
 /// An in-memory directory that simulates disk faults. It tracks which data is durable and which is not synced
 /// yet.
 ///
-/// Methods that make random choices take a closure, which must return a number in `0..bound`. This works with
-/// any seeded generator: `memory.crash(|bound| random.below(bound))`.
+/// Methods that make random choices take a closure that maps `bound` to a number in `0..bound`. Any seeded
+/// generator will do: `memory.crash(|bound| random.below(bound))`.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryFiles {
     files: BTreeMap<FileId, MemoryFile>,
@@ -89,8 +89,8 @@ impl MemoryFiles {
                 };
             }
         }
-        // The parity of the operation count decides whether an unsynced high-water mark is lost. A random draw
-        // here would shift all later draws of a seeded simulation.
+        // An unsynced high-water mark is lost if the operation count is even. This avoids a random draw,
+        // which would change all later draws of a seeded simulation.
         if self.operations.is_multiple_of(2) {
             self.high_water = self.durable_high_water;
         }
@@ -118,8 +118,8 @@ impl MemoryFiles {
         None
     }
 
-    /// Destroys the end of the newest file by deleting, truncating or zeroing the file. Truncating and
-    /// zeroing start at offset 0 or at a random offset.
+    /// Destroys the end of the log by deleting, truncating or zeroing the newest file. Truncation and zeroing
+    /// start either at offset 0 or at a random offset.
     pub fn lose_end(&mut self, mut below: impl FnMut(u64) -> u64) {
         let Some((name, id)) = self.names.last_key_value() else { return };
         let (name, file) = (name.clone(), self.files.entry(*id).or_default());
@@ -175,9 +175,9 @@ impl MemoryFiles {
         self.failing.insert(action);
     }
 
-    /// Makes the disk report success for operations of this kind without performing them. Affects only
-    /// [`FileAction::Sync`], [`FileAction::SyncDirectory`] and [`FileAction::Mark`], because skipping any other
-    /// operation would be noticed at once. This lets a test verify that its own checks detect lost data.
+    /// Makes the disk report success for operations of this kind without performing them. A test can use this
+    /// to verify that its checks detect lost data. Only [`FileAction::Sync`], [`FileAction::SyncDirectory`]
+    /// and [`FileAction::Mark`] can be skipped, because skipping any other operation would be noticed at once.
     pub fn ignore(&mut self, action: FileAction) {
         self.ignored.insert(action);
     }
@@ -310,7 +310,7 @@ impl DirectoryAccess for MemoryFiles {
     fn remove(&mut self, file: &str) -> Result<(), FileError> {
         self.begin(FileAction::Remove, file)?;
         self.find(FileAction::Remove, file)?;
-        // The contents stay, because a power failure may restore the directory entry.
+        // Keep the file's contents, because a power failure may undo the removal of its directory entry.
         self.names.remove(file);
         self.name_changes.push((file.to_owned(), None));
         Ok(())
@@ -365,7 +365,7 @@ impl MemoryFile {
             }
         }
         self.bytes.clone_from(&self.durable);
-        // A new file's length, like its contents, may be lost until the file is synced.
+        // Until a new file is synced, a power failure may lose its length as well as its contents.
         if !self.has_length && below(2) == 0 {
             (self.room, self.reserved) = (0, 0);
         }

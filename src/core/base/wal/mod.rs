@@ -6,7 +6,7 @@
 //!   append append checkpoint append …      the queue, in memory
 //!        └─────── begin_sync ──► Sync      a list of file operations, which the driver runs in order,
 //!                                 │        in a thread of its own or in virtual time
-//!   durable: 1 … n  ◄── end_sync ─┘        the covered records are durable: promises may be sent
+//!   durable: 1 … n  ◄── end_sync ─┘        the synced records are durable and may be acknowledged
 //! ```
 //!
 //! **Operations are values.** After [`Wal::open`], the write-ahead log itself never touches a file.
@@ -24,37 +24,36 @@
 //!  │ "coterwal" │ CRC32C │ version u16 │ 0 u16 │ segment u64 │ first batch u64 │     a header of 32 bytes
 //!  │ number u64 │ length u32 │ count u32 │ CRC32C of the body │ CRC32C of the 20 bytes before it │
 //!  │ length u32, record │ length u32, record │ … zeros, to a multiple of 8 │         batches, one for each sync
-//!  │ number u64 │ 0 │ 0 │ … │           a mark: an empty header, which the next batch overwrites
+//!  │ number u64 │ 0 │ 0 │ … │           end-of-log mark: an empty header that the next batch overwrites
 //!  │ zeros: preallocated space, at least 24 bytes
 //! ```
 //!
-//! The checksum of a batch's header is seeded with the number of its segment, and the batches are numbered
-//! without gaps. So stale bytes (a reused block, an old file of the same name, the remains of a torn write)
-//! are never read as valid. The top bit of `count` says that the batch begins with a checkpoint; such a batch
-//! always opens a segment.
+//! The checksum of a batch's header is seeded with the segment number, and the batches are numbered without
+//! gaps. So stale bytes (a reused block, an old file of the same name, the remains of a torn write) are never
+//! read as valid. The top bit of `count` says that the batch begins with a checkpoint; such a batch always
+//! opens a segment.
 //!
 //! # How recovery tells a torn write from corruption
 //!
 //! A batch is written only when all batches before it are durable. Therefore:
 //! - if a damaged batch is followed by the header of a later batch, the damaged batch had been durable. This is
-//!   **corruption**, and an error ([`WalError::Rotten`]), because cutting the batch off would break promises. A mark
-//!   counts as such a header. The mark is written after the sync and is not itself synced, so a power failure
-//!   may lose it;
-//! - a damaged batch with no later header is a **torn tail** if one of its sectors still has its previous
-//!   contents. No promise relied on that batch, so recovery overwrites it with zeros. If all its sectors were
+//!   **corruption**, and an error ([`WalError::Rotten`]), because the batch may already have been acknowledged. The
+//!   end-of-log mark counts as a later header. This mark is written after the sync and is not itself synced, so a
+//!   power failure may lose it;
+//! - a damaged batch with no later header is a **torn end** if one of its sectors still has its previous
+//!   contents. That batch was never acknowledged, so recovery overwrites it with zeros. If all its sectors were
 //!   written, the damage is corruption;
 //! - a file that ends directly after its last batch, or earlier, was truncated. (In version 1, an
 //!   undamaged file can be that short.)
 //! - a log that ends before its [high-water mark](HighWater) has **lost its end** ([`WalError::LostEnd`]). Without the
-//!   high-water mark, this would look like a crash before the missing batches were written. The high-water mark is
-//!   stored separately from the segments, and is written after each sync, so it is never ahead of the durable data. It
-//!   is itself synced only when a new segment is opened.
+//!   high-water mark, recovery would assume that the missing batches were never written. The high-water mark is
+//!   stored separately from the segments. It is written after each sync, so it is never ahead of the durable data.
+//!   The high-water mark itself is synced only when a new segment is opened.
 //!
 //! A checkpoint opens a new segment. Older segments are removed once the checkpoint is durable and the
 //! directory is synced, so either the old log or the new one is complete at every moment. Recovery begins at
-//! the newest valid checkpoint. Before it returns the records, it writes the last batch again and syncs it,
-//! because the batch may exist only in the page cache: a killed process may not have synced it, or its sync
-//! may have failed.
+//! the newest valid checkpoint. It rewrites and syncs the last batch before returning any records. That batch
+//! may exist only in the page cache, if the previous process was killed before the sync or the sync failed.
 
 mod error;
 mod files;
@@ -101,7 +100,7 @@ pub struct Wal {
     queue: NextBatch,
     /// The number of records that were appended since the write-ahead log was opened.
     appended: u64,
-    /// The number of these records that are durable.
+    /// How many of the appended records are durable.
     durable: u64,
     /// The number of records that will be durable after the running sync; `None` if no sync is running.
     syncing: Option<u64>,
@@ -119,7 +118,7 @@ struct DiskContents {
     end: u64,
     /// The number of the next batch.
     batch: u64,
-    /// Whether the next batch must open a new segment, because the newest one has another version.
+    /// Whether the next batch must open a new segment, because the newest one has a different format version.
     roll: bool,
 }
 
@@ -169,7 +168,7 @@ impl Wal {
         if self.poisoned || self.syncing.is_some() || self.queue.count == 0 {
             return None;
         }
-        // The next batch is likely to have about the same size.
+        // Preallocate the new queue, because the next batch is likely to be about as large as this one.
         let next = NextBatch::new(self.queue.bytes.len());
         let queue = std::mem::replace(&mut self.queue, next);
         let (length, checkpoint) = (queue.length(), queue.checkpoint);
@@ -197,15 +196,15 @@ impl Wal {
         }
         self.disk.end += length;
         self.disk.batch += 1;
-        // The mark (an empty header after the batch) tells recovery that the batch is durable, so write it last.
+        // The end-of-log mark tells recovery that the batch before it is durable, so write the mark last.
         let mark = Bytes::copy_from_slice(&segment::mark(self.disk.newest, self.disk.batch));
         sync.push(FileOperation::Mark { at: self.disk.high_water(), bytes: mark, syncs: opens });
         self.syncing = Some(self.appended);
         Some(SyncPlan { operations: sync.into_iter() })
     }
 
-    /// Handles the outcome of the running sync. Returns [`Wal::durable`]. An error poisons the write-ahead
-    /// log permanently.
+    /// Records the outcome of the running sync, and returns the new value of [`Wal::durable`]. If the sync
+    /// failed, the write-ahead log is permanently [poisoned](WalError::Poisoned).
     pub fn end_sync(&mut self, outcome: Result<(), FileError>) -> Result<u64, WalError> {
         if self.poisoned {
             return Err(WalError::Poisoned);
@@ -252,7 +251,7 @@ impl Wal {
 
     fn replace(&mut self, append: impl FnOnce(&mut Self) -> Result<u64, WalError>) -> Result<u64, WalError> {
         let before = std::mem::replace(&mut self.queue, NextBatch { checkpoint: true, ..NextBatch::new(0) });
-        // A refused checkpoint must not discard the records that it would have replaced.
+        // If the checkpoint cannot be queued, restore the old queue, so that its records are not lost.
         append(self).inspect_err(|_| self.queue = before)
     }
 
@@ -268,8 +267,8 @@ impl Wal {
         self.disk = DiskContents { newest: segment, end: SegmentHeader::SIZE, roll: false, ..self.disk };
         vec![
             FileOperation::Create { file: file.clone(), room },
-            // Sync the file's length before writing its header. Then a crash cannot leave a file that has a
-            // header but is too short, so recovery knows that such a file was truncated.
+            // Sync the file's length before writing its header. A crash then cannot leave a file that has a
+            // header but is too short. If recovery finds such a file, it must have been truncated.
             FileOperation::Sync { file: file.clone() },
             FileOperation::Write { file, offset: 0, bytes: header.to_bytes() },
         ]
@@ -290,8 +289,8 @@ impl NextBatch {
         self.bytes.len().next_multiple_of(segment::ALIGNMENT) as u64
     }
 
-    /// Returns the encoded batch, followed by zeros for the mark. The zeros ensure that the file never ends
-    /// directly after the batch, even if this write extends it. Recovery would treat such a file as truncated.
+    /// Returns the encoded batch, followed by zeros that leave room for the end-of-log mark. Without them, a write
+    /// that extends the file would make it end directly after the batch, and recovery would treat it as truncated.
     fn seal(mut self, segment: u64, number: u64) -> Bytes {
         let end = self.length() as usize;
         self.bytes.resize(end + segment::MARK_BYTES as usize, 0);

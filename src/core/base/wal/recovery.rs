@@ -15,7 +15,7 @@ use crate::base::wire::{Decode, VERSION};
 pub struct Recovery {
     /// The records from the newest checkpoint on, in order, including the checkpoint. All are durable.
     pub records: Vec<StoredRecord>,
-    /// The torn end that was cut off, if there was one.
+    /// The partly written end of the log that recovery discarded, if any.
     pub repaired: Option<TornEnd>,
 }
 
@@ -53,8 +53,8 @@ impl Recovery {
 }
 
 impl Wal {
-    /// Opens a write-ahead log: reads its records and repairs a torn end. All returned records are durable. The
-    /// last batch's sync may never have finished, so this function rewrites that batch.
+    /// Opens a write-ahead log: reads its records and discards any torn write at its end. All returned records
+    /// are durable. The last batch's sync may never have finished, so this function rewrites that batch.
     pub fn open(
         files: &mut impl DirectoryAccess,
         settings: WalSettings,
@@ -76,7 +76,7 @@ impl Wal {
             files.sync_directory()?;
             files.set_high_water(disk.high_water(), true)?;
         }
-        // The checkpoint is now certainly durable, so the segments that it replaces can be removed.
+        // The newest checkpoint is now known to be durable, so the segments that it replaces can be removed.
         present.range(..oldest).try_for_each(|old| files.remove(&name(*old)))?;
         let queue = NextBatch::new(0);
         let wal = Self { settings, disk, queue, appended: 0, durable: 0, syncing: None, poisoned: false };
@@ -104,13 +104,13 @@ impl Wal {
             };
             let position = chain.iter().position(|candidate| name(candidate.number) == segment).unwrap_or(0);
             let is_first_batch = offset <= SegmentHeader::SIZE;
-            // Cutting off the first batch would leave nothing, not even the identity of this member.
+            // Discarding the log's first batch would leave no records, not even the one with this member's identity.
             if position == 0 && is_first_batch {
                 return Err(chain[0].rotten(offset as usize, "the beginning of all that is there"));
             }
             let torn = TornEnd { segment, offset: if is_first_batch { 0 } else { offset } };
-            // The later segments depend on the lost records, so remove them too. Recovery refuses a gap between
-            // segments. To leave no gap after a crash, remove the newest first and sync each removal.
+            // Remove all later segments, because they depend on the lost records. Remove the newest first and sync
+            // each removal, so that a crash cannot leave a gap between segments. Recovery would reject such a gap.
             for later in chain.drain(position + 1..).rev() {
                 files.remove(&name(later.number))?;
                 files.sync_directory()?;
@@ -163,7 +163,7 @@ fn write_again(files: &mut impl DirectoryAccess, tail: &ValidTail<'_>, next: u64
     let file = name(tail.segment.number);
     files.write(&file, tail.start as u64, &tail.segment.bytes[tail.start..tail.end])?;
     files.sync(&file)?;
-    // The mark tells the next recovery that the batch is durable, so write it after the sync. It stays unsynced.
+    // The end-of-log mark tells recovery that the batch is durable, so write it after the sync. The mark is not synced.
     Ok(files.write(&file, tail.end as u64, &mark(tail.segment.number, next))?)
 }
 
@@ -192,7 +192,7 @@ fn chain(files: &mut impl DirectoryAccess, present: &BTreeSet<u64>) -> Result<Ve
     }
 }
 
-/// The valid part of a chain of segments.
+/// The result of reading consecutive segments up to the last valid batch.
 struct ChainWalk<'a> {
     records: Vec<StoredRecord>,
     /// The number of the next batch.
@@ -205,8 +205,8 @@ struct ChainWalk<'a> {
 struct ValidTail<'a> {
     /// The last segment that is kept.
     segment: &'a StoredSegment,
-    /// The offset from which `write_again` rewrites: the start of the last batch. For the first batch of a
-    /// segment it is 0, because the segment's header was written together with that batch.
+    /// The offset of the last batch, where `write_again` starts to rewrite. If that batch is the first in its
+    /// segment, the offset is 0, because the segment's header was written together with the batch.
     start: usize,
     /// The offset at which the valid part ends.
     end: usize,
@@ -252,8 +252,8 @@ impl<'a> ChainWalk<'a> {
         let (mut start, mut at) = (0, SegmentHeader::SIZE as usize);
         while let Some(batch) = segment.batch(at, self.batch) {
             if batch.records.is_empty() && segment.batch(batch.end, self.batch + 1).is_none() {
-                // An empty batch marks the end of the log, unless a valid batch follows it. That happens in logs
-                // from the first release, which treated the mark as a batch and appended more batches after it.
+                // An empty batch marks the end of the log, unless a valid batch follows it. This exception is for logs
+                // from the first release, which treated the end-of-log mark as a batch and appended batches after it.
                 break;
             }
             start = if at == SegmentHeader::SIZE as usize { 0 } else { at };
@@ -268,7 +268,7 @@ impl<'a> ChainWalk<'a> {
     /// Checks what follows the valid batches in the last segment: unused space, a torn batch, or damage.
     fn check_end(&mut self, segment: &StoredSegment, end: usize) -> Result<(), WalError> {
         if segment.has_later(end, self.batch) {
-            // A later batch or mark proves that the batch at `end` was durable, so that batch cannot be torn.
+            // A later batch or end-of-log mark proves that the batch at `end` was durable, so it cannot be torn.
             return Err(segment.rotten(end, "a batch, because a later one is there"));
         }
         if segment.is_cut_short(end, self.batch) {
@@ -289,8 +289,8 @@ impl<'a> ChainWalk<'a> {
         match later[0].header {
             // The next segment's header tells how many batches came before that segment.
             Some(header) => header.first <= self.batch,
-            // The next segment has no valid header. If it is the last segment, just check that no damaged batch
-            // follows this segment's valid batches. Otherwise, the caller reports the missing header.
+            // The next segment has no valid header. If more segments follow it, the caller reports that
+            // error. Otherwise, just check that `segment` has no damaged batch after its valid ones.
             None => later.len() > 1 || segment.is_unwritten(end),
         }
     }

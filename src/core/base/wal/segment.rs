@@ -55,7 +55,7 @@ impl SegmentHeader {
         [&MAGIC[..], &crc32c::crc32c(&summed).to_le_bytes(), &summed].concat().into()
     }
 
-    /// Decodes the header of this segment. Returns `None` if it is not valid.
+    /// Decodes the header of the segment with the number `segment`. Returns `None` if the header is not valid.
     pub(super) fn read(bytes: &[u8], segment: u64) -> Option<Self> {
         let (checksum, mut rest) =
             bytes.get(..Self::SIZE as usize)?.strip_prefix(MAGIC)?.split_first_chunk()?;
@@ -63,7 +63,7 @@ impl SegmentHeader {
         let version = rest.get_u16_le();
         rest.advance(2);
         let header = Self { version, segment: rest.get_u64_le(), first: rest.get_u64_le() };
-        // A header with another segment's number means that the file was renamed, or copied over this segment.
+        // If the segment number in the header is wrong, the file was renamed or overwritten with another segment.
         (sound && header.segment == segment && (1..=NUMBER_MAX).contains(&header.first)).then_some(header)
     }
 }
@@ -113,11 +113,11 @@ impl BatchHeader {
     }
 }
 
-/// The size of a mark, in bytes.
+/// The size of the end-of-log mark, in bytes.
 pub(super) const MARK_BYTES: u64 = BatchHeader::SIZE as u64;
 
-/// Returns the mark that follows the last durable batch: the header of the next batch, with an empty body.
-/// The next batch overwrites it.
+/// Returns the end-of-log mark, which follows the last durable batch. The mark is the header of an empty
+/// batch with the next batch number. The real next batch overwrites it.
 pub(super) fn mark(segment: u64, number: u64) -> [u8; BatchHeader::SIZE] {
     BatchHeader::encode(segment, number, 0, false, &[])
 }
@@ -186,8 +186,8 @@ impl StoredSegment {
         self.bytes.get(..SegmentHeader::SIZE as usize).is_none_or(|head| head.iter().all(|byte| *byte == 0))
     }
 
-    /// Returns whether the file was truncated. From offset `at`, an intact file has room for batch `number` (if
-    /// its header is present) and for an end-of-log mark. Version 1 files may be shorter and still be intact.
+    /// Returns whether the file was truncated. An intact file has room for an end-of-log mark after offset `at`, plus
+    /// room for batch `number` if that batch's header is present. Version 1 files may be shorter and still be intact.
     pub(super) fn is_cut_short(&self, at: usize, number: u64) -> bool {
         let header = self.batch_header(at, number).filter(|header| header.length > 0);
         let batch = header.map_or(0, |header| BatchHeader::SIZE as u64 + u64::from(header.length));
@@ -200,8 +200,8 @@ impl StoredSegment {
         self.bytes.iter().skip(at + MARK_BYTES as usize).all(|byte| *byte == 0)
     }
 
-    /// Returns whether the header of a batch later than `number` appears at or after offset `at`. The later batch's
-    /// body need not be valid, because its header alone proves that batch `number` was durable.
+    /// Returns whether any header at or after offset `at` has a batch number above `number`. The later
+    /// batch's body need not be valid, because its header alone proves that batch `number` was durable.
     pub(super) fn has_later(&self, at: usize, number: u64) -> bool {
         // A batch takes at least a header and one aligned record. That limits how many batches fit into this
         // segment, and so how high their numbers can be.

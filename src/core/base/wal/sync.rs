@@ -34,9 +34,9 @@ pub enum FileOperation {
     Mark {
         /// Where the last batch ends.
         at: HighWater,
-        /// The bytes to write there.
+        /// The encoded end-of-log mark, which is written at `at`.
         bytes: Bytes,
-        /// Whether the high-water mark is synced.
+        /// Whether to sync the high-water mark.
         syncs: bool,
     },
     /// [`DirectoryAccess::sync_directory`].

@@ -36,7 +36,7 @@ pub struct Frame {
 /// The reason why a frame is invalid. The rest of the stream cannot be read either, so close the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadFrame {
-    /// The payload is larger than this end accepts.
+    /// The payload exceeds the receiver's size limit.
     #[error("the frame's payload has {bytes} bytes; at most {limit} are accepted")]
     TooLarge {
         /// The length of the payload according to the frame, in bytes.
@@ -68,7 +68,7 @@ pub enum BadFrame {
     },
 }
 
-/// Appends a frame whose payload is written by `payload`.
+/// Appends a frame to `out`. The `payload` closure writes the frame's payload.
 pub fn write(kind: u8, flags: u8, out: &mut Vec<u8>, payload: impl FnOnce(&mut Vec<u8>)) {
     write_in(VERSION, kind, flags, out, payload);
 }
@@ -85,8 +85,8 @@ pub fn write_in(version: u16, kind: u8, flags: u8, out: &mut Vec<u8>, payload: i
     seal(&mut out[start..], &[]);
 }
 
-/// Sets the length and the checksum of a frame whose payload continues with `tail`. The tail is not copied: the
-/// caller sends it after `frame`.
+/// Fills in a frame's length and checksum. The payload starts in `frame` and continues in `tail`. `tail` is
+/// not copied, so the caller must send it after `frame`.
 pub fn seal(frame: &mut [u8], tail: &[u8]) {
     let (head, summed) = frame.split_at_mut(SUMMED_AT);
     debug_assert!(u32::try_from(summed.len() + tail.len()).is_ok(), "a frame is shorter than 4 GiB");

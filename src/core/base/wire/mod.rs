@@ -1,7 +1,7 @@
-//! The binary encoding of messages and stored records: frames, and the traits by which each protocol encodes
-//! its own messages and records.
+//! The binary encoding of messages and stored records. This module defines frames, and the traits that each
+//! protocol implements to encode its own types.
 //!
-//! Integers are little-endian and of fixed width; a range of bytes is preceded by its length (u32). Decoding
+//! Integers are little-endian and of fixed width; a byte string is preceded by its length (u32). Decoding
 //! slices the frame instead of copying, checks every length against the remaining bytes, and never panics.
 //! The encoding is canonical: a decoded value that is encoded again gives the same bytes.
 //!
@@ -41,8 +41,8 @@ pub trait Encode {
 
 /// A value that can be decoded.
 pub trait Decode: Sized {
-    /// The minimum size of an encoded value, in bytes. Decoders use it to reject a count of values that cannot
-    /// fit into the remaining input.
+    /// The minimum size of an encoded value, in bytes. Decoders use it to reject a sequence that claims to
+    /// have more values than the remaining input can hold.
     const SIZE_MIN: usize;
 
     /// Decodes a value from the next bytes of `input`.
@@ -74,7 +74,7 @@ impl Malformed {
     pub const UNKNOWN_VERSION: &str = "a version that this build reads before this";
 }
 
-/// Decodes the values of a frame in order. Ranges of bytes share the frame's memory.
+/// Decodes the values of a frame in order. Decoded byte strings share the frame's memory.
 #[derive(Clone, Debug)]
 pub struct WireReader {
     bytes: Bytes,
@@ -88,8 +88,8 @@ impl WireReader {
         Self { bytes, at: 0, version }
     }
 
-    /// Returns a reader of bytes that begin with their version. Fails if this build does not know the
-    /// version.
+    /// Returns a reader for `bytes`, which must start with the encoding's version number. Fails if this build
+    /// does not support that version.
     pub fn versioned(bytes: Bytes) -> Result<Self, Malformed> {
         let mut reader = Self::new(bytes, VERSION);
         reader.version = reader.u16()?;
@@ -143,14 +143,14 @@ impl WireReader {
         Ok(taken)
     }
 
-    /// Reads a range of bytes that is preceded by its length.
+    /// Reads a length-prefixed byte string.
     #[inline]
     pub fn range(&mut self) -> Result<Bytes, Malformed> {
         let length = self.u32()? as usize;
         self.take(length)
     }
 
-    /// Reads a range of bytes that must be UTF-8.
+    /// Reads a length-prefixed string, which must be valid UTF-8.
     fn text(&mut self) -> Result<String, Malformed> {
         let range = self.range()?;
         std::str::from_utf8(&range).map(str::to_owned).map_err(|_| self.malformed("UTF-8 before this"))
@@ -161,7 +161,7 @@ impl WireReader {
     #[inline]
     pub fn count(&mut self, each: usize) -> Result<usize, Malformed> {
         let count = self.u32()? as usize;
-        // Assume at least one byte per value, so that a corrupt count of empty values cannot cause a long loop.
+        // Assume at least one byte per value. If values had zero size, a corrupt count could cause a long loop.
         if count.saturating_mul(each.max(1)) > self.remaining() {
             return Err(self.malformed("a count of what is here"));
         }
@@ -191,8 +191,8 @@ impl WireReader {
     }
 }
 
-/// Appends a range of bytes, preceded by its length, for [`WireReader::range`]. The range must be shorter
-/// than 4 GiB, which the limits on entries, chunks and records ensure.
+/// Appends a length-prefixed byte string, which [`WireReader::range`] can read. The string must be shorter
+/// than 4 GiB. The size limits on entries, chunks and records ensure this.
 #[inline]
 pub fn write_range(range: &[u8], out: &mut Vec<u8>) {
     write_count(range.len(), out);

@@ -1,5 +1,5 @@
-//! The values that protocols written in Python use as messages, records and answers. Their encoding does not
-//! depend on the Python interpreter.
+//! The messages, records and answers of protocols that are written in Python. The encoding of these values
+//! does not depend on the Python interpreter.
 //!
 //! The supported types are `None`, `bool`, `int` (of any size), `float` (stored bit for bit), `str`, `bytes`,
 //! `list`, `tuple`, `dict` (in insertion order), and frozen dataclasses. Values are displayed the same way as
@@ -104,7 +104,7 @@ impl WireValue {
     }
 }
 
-/// The tags of the kinds of values. A tag is never reused for another kind.
+/// The tag bytes that identify each kind of value in the encoding. A tag is never reused for another kind.
 mod tag {
     pub(super) const NONE: u8 = 0;
     pub(super) const FALSE: u8 = 1;
@@ -155,7 +155,7 @@ impl Decode for WireValue {
     }
 }
 
-/// Decodes a value of at most `depth` levels.
+/// Decodes a value that is nested at most `depth` levels deep.
 fn decode_nested(input: &mut WireReader, depth: usize) -> Result<WireValue, Malformed> {
     let Some(below) = depth.checked_sub(1) else { return Err(input.malformed("a value less deep")) };
     let pair = |input: &mut WireReader| Ok((decode_nested(input, below)?, decode_nested(input, below)?));
