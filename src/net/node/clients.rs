@@ -31,7 +31,7 @@ use crate::system::locked;
 #[derive(Default)]
 pub(super) struct ServedConnection {
     pub(super) caller: Caller,
-    /// The client's certificate. Set only if the client is trusted solely because this is another member's certificate.
+    /// The certificate of another member, if the client presented one and is trusted only for that reason.
     pub(super) peer_certificate: Option<PresentedCertificate>,
     out: OutgoingBytes,
     /// The version that was agreed on with the client.
@@ -44,15 +44,15 @@ pub(super) struct ServedConnection {
     pub(super) reads_large_replies: bool,
     /// The leases that count towards the client's limit.
     pub(super) lease_count: Mutex<LeaseCount>,
-    /// The number of requests that wait for their reply.
+    /// The number of requests that are waiting for a reply.
     waiting: AtomicUsize,
     /// Signals that replies were sent, so that there may be room for more requests.
     room: Notify,
     /// The leases held over this connection, grouped by witness. A witness is another member to which the client
     /// keeps a second connection for the same leases.
     pub(super) holds: Mutex<BTreeMap<Option<NodeId>, ConnectionLeases>>,
-    /// The client's watches, keyed by the ids that the client gave them. Each value is the replica request that the
-    /// watch is waiting for.
+    /// The client's watches, keyed by the ids that the client gave them. Each value is the id of the watch's
+    /// pending request to the replica.
     pub(super) watches: Mutex<BTreeMap<u64, RequestId>>,
     is_closed: AtomicBool,
     /// The time that the client needs to reconnect, in nanoseconds. 0 means that the default grace period is enough.
@@ -185,8 +185,8 @@ impl ServedConnection {
         head
     }
 
-    /// Records that the holder of a lease uses this connection, and perhaps a second one to the member
-    /// `other`.
+    /// Records that a lease's holder uses this connection. If the holder keeps a second connection for the
+    /// lease, `other` is the member at its far end.
     pub(super) fn hold(&self, lease: LeaseId, attachment: u64, other: Option<NodeId>, replica: &Replica) {
         let is_outdated = |lease, attachment| replica.is_outdated(lease, attachment);
         let mut holds = locked(&self.holds);
@@ -329,8 +329,8 @@ impl LeaseCount {
     pub(super) fn is_below(&mut self, limit: usize, replica: &Replica) -> bool {
         if self.leases.count() + self.requested >= limit {
             let began = clock::now();
-            // Ignore `recount_at` for a small set, which is cheap to recount. If this thread was paused during the last
-            // recount, `recount_at` is far in the future, and the client would be refused leases until then.
+            // Always recount a small set of leases, because that is cheap. Otherwise, if this thread was paused
+            // during the last recount, the client would be refused leases until a `recount_at` far in the future.
             if self.recount_at <= began || self.leases.count() <= 1024 {
                 self.leases.drop_outdated(|lease, attachment| replica.is_outdated(lease, attachment));
                 self.recount_at = began + clock::now().since(began) * RECOUNT_SHARE;

@@ -43,8 +43,8 @@ pub struct Config {
     /// An additional secret that is enough on its own to authenticate members and clients over TLS. It lets a
     /// cluster that uses certificates, or no protection at all, migrate to a secret without downtime.
     pub next_secret: Option<SecretSource>,
-    /// The certificates for TLS. Without them, a member on a non-loopback address requires TLS that is
-    /// authenticated by its secret, unless `insecure` is set.
+    /// The certificates for TLS. Without them, a member on a non-loopback address still requires TLS unless
+    /// `insecure` is set, and uses its secret to authenticate the connections.
     pub tls: Option<Certificates>,
     /// Whether the member may listen on a non-loopback address without TLS. If it does, anyone who can reach
     /// the port (and knows the secret, if there is one) has access.
@@ -91,9 +91,9 @@ pub struct Config {
 /// The source of the secret that the members and clients of a cluster share.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum SecretSource {
-    /// On loopback, the secret comes from a file that the user's members and clients on this machine share
-    /// (see [`secrets`](super::secrets)). On other addresses there is no secret, and certificates
-    /// authenticate both ends unless `insecure` is set.
+    /// On loopback, the secret comes from a file, which is shared by all members and clients that the current
+    /// user runs on this machine (see [`secrets`](super::secrets)). On other addresses there is no secret,
+    /// and certificates authenticate both ends unless `insecure` is set.
     #[default]
     Automatic,
     /// The secret itself, at least 16 bytes.
@@ -141,7 +141,7 @@ impl ConfigError {
 
 /// A member's credentials.
 pub(super) struct Credentials {
-    /// The secret that the other end must prove it knows, both on plaintext connections and on those with certificates.
+    /// The secret that the other end must prove it knows, whether the connection is plaintext or uses certificates.
     pub(super) secret: Option<Secret>,
     pub(super) tls: Option<Tls>,
     pub(super) secret_tls: Option<SecretTls>,
@@ -217,7 +217,7 @@ impl Config {
     fn credentials(&self) -> Result<Credentials, ConfigError> {
         let loopback = self.is_on_loopback()?;
         let tls = self.tls.as_ref().map(Certificates::load).transpose()?;
-        // A member that forms a cluster alone dials nobody.
+        // A single-member cluster dials no peers, so its certificate need not be valid for outgoing connections.
         let dials = self.peers.len() > 1 || self.joins;
         if let Some(Err(error)) = tls.as_ref().filter(|_| dials).map(Tls::check_dialling) {
             return complain("tls", error);
@@ -231,8 +231,8 @@ impl Config {
                           change all data";
             return complain("listen", format!("{} is not on loopback: {remedy}", self.listen));
         }
-        // Choose the secret that authenticates a connection without a certificate. If the member has certificates,
-        // `secret` does not qualify, because it is required in addition to them.
+        // Choose the secret that is enough on its own to authenticate a connection. If the member has
+        // certificates, this cannot be `secret`, because the other end then needs both `secret` and a certificate.
         let sufficient = match (&self.next_secret, secret.clone().filter(|_| tls.is_none())) {
             (None, sufficient) => sufficient,
             (Some(next), None) => self.load_secret("next_secret", next, false)?,
@@ -251,7 +251,7 @@ impl Config {
     fn load_secret(&self, setting: &'static str, source: &SecretSource, loopback: bool) -> LoadedSecret {
         let secret =
             source.load(&self.cluster, loopback).map_err(|error| ConfigError { setting, ..error })?;
-        // The members' secret cannot be a user's named secret, because named secrets are derived from it.
+        // Reject a per-user secret. Members need the cluster's secret, from which the per-user secrets are derived.
         let Some(user) = secret.as_ref().and_then(Secret::user) else { return Ok(secret) };
         complain(setting, format!("is the named secret of {user:?}; members need the cluster's own"))
     }
@@ -269,8 +269,8 @@ impl Config {
             snapshot_log_entries: self.snapshot_entries,
             snapshot_log_bytes: self.snapshot_bytes,
             log_bytes_max: self.log_bytes_max,
-            // Leaves room for the caller header, which a member prepends even to a command of the maximum
-            // size.
+            // Leave room for the header that names the caller. A member prepends this header even to a
+            // command of the maximum size.
             entry_bytes_max: raft::RaftSettings::ENTRY_BYTES_MAX + store::CALLER_BYTES_MAX,
             ..raft::RaftSettings::default()
         };

@@ -103,7 +103,7 @@ impl DataDirectory {
     pub(super) fn find(path: &Path) -> Result<Self, StartError> {
         let complaint = format!("{} is not the directory of a member", path.display());
         ensure(path.join("wal").is_dir(), "data_dir", complaint)?;
-        // Pass the reserve's current size, so that the reserve is not resized.
+        // Pass the current size of the `reserve` file as the segment size, so that `open` does not resize the file.
         Self::open(path, fs::metadata(path.join("reserve")).map_or(0, |reserve| reserve.len()).max(1))
     }
 

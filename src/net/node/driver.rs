@@ -72,12 +72,12 @@ pub(super) struct MemberWork {
     now: Instant,
     requests: RequestTable,
     reads: ReadLanes,
-    /// The pending requests of the watches and connections that ended in this batch of inputs. The driver abandons
-    /// them all in one call, because each call makes the replica search all its pending requests.
+    /// Pending requests whose watch or connection ended during this batch of inputs. The driver cancels them
+    /// with a single `Abandon`, because each `Abandon` makes the replica search all its pending requests.
     abandoned: Vec<RequestId>,
     /// The messages to other members from this batch of inputs.
     messages: Vec<(NodeId, ReplicaMessage)>,
-    /// The connections of clients that have replies from this batch of inputs.
+    /// The client connections on which this batch of inputs has queued replies.
     replied: Vec<Arc<ServedConnection>>,
     /// The snapshot that is being written, if any.
     writing: Option<SnapshotWriting<Store>>,
@@ -91,7 +91,7 @@ pub(super) struct MemberWork {
     mistaken: BTreeSet<NodeId>,
     /// Whether a peer of this cluster has completed a handshake since the start.
     has_met_peer: bool,
-    /// The handshakes of the peers, by name, until the cluster is formed.
+    /// Each peer's handshake message, keyed by the peer's name. Kept until the cluster is formed.
     met: BTreeMap<String, Hello>,
     membership: Arc<Membership>,
     failure: Option<MemberFailure>,
@@ -104,7 +104,7 @@ pub(super) struct MemberWork {
     semantics: u16,
     /// The identity of callers in this process.
     own_caller: Caller,
-    /// The held requests, indexed by their [`HoldReason`].
+    /// Requests that the member cannot handle yet, indexed by their [`HoldReason`].
     held: [HeldRequests; 2],
     /// Whether the member has caught up with a majority since its start. If certificates and roles are both
     /// in use, this flag is reset whenever the member has no leader.
@@ -164,7 +164,7 @@ impl Driver {
             self.probe_roles();
             self.advance_watches();
             self.run_effects();
-            // Retry the held requests: the entries just applied may have settled the roles or the semantics version.
+            // Retry the held requests, because the member may now know the current access roles or semantics version.
             if self.release(HoldReason::Roles) | self.release(HoldReason::Semantics) {
                 self.run_effects();
             }
@@ -176,8 +176,8 @@ impl Driver {
             self.go_on_closing();
             self.note_round();
             self.publish();
-            // Let the network tasks send the queued messages before the next round. This must come after `publish`,
-            // because a message may be safe to send only once other threads see the new state of the lease.
+            // Let the network tasks send the queued messages before the next round. Do this after `publish`, because
+            // some messages are safe to send only after other threads can see the new state of the leader's lease.
             clock::yield_to_ready_tasks().await;
             self.start_sync();
         }
@@ -219,7 +219,7 @@ impl Driver {
         match input {
             MemberInput::Message(from, _)
                 if self.work.foreign.contains(&from) || self.is_taken_for_another(from) => {}
-            // The caller named in a forwarded request is taken on trust, so drop such requests from former members.
+            // Drop forwarded requests from former members, because the caller's name in such a request is not verified.
             MemberInput::Message(from, ReplicaMessage::Forward { .. } | ReplicaMessage::Transfer { .. })
                 if self.network.has_roles() && self.network.is_removed(from) => {}
             MemberInput::Message(_, ReplicaMessage::Raft(ref message))
@@ -343,7 +343,7 @@ impl Driver {
         self.reply(asker, answer);
     }
 
-    /// Makes requests on behalf of the member itself. The replica handles them after the current effects.
+    /// Queues the member's own requests. The replica handles them after its current effects have been performed.
     fn ask(&mut self, requests: impl IntoIterator<Item = ReplicaRequest>) {
         for request in requests {
             if let ReplicaRequest::WorksBy(semantics) = request {
@@ -383,7 +383,7 @@ impl Driver {
                     self.work.replied.push(connection);
                 }
             }
-            // More replies follow, unless this one ends the watch.
+            // A watch receives a series of replies. It continues unless this reply ends it.
             RequestSource::Watcher(connection, number, mut subscription) => {
                 let goes_on = subscription.hear(&reply);
                 // Forget the id of the request that was just answered, so that an `Unwatch` does not try to
@@ -429,8 +429,8 @@ impl Driver {
     /// Answers all waiting requests when the member ends. The requests in progress are answered with
     /// [`ReplicaError::Unknown`], because they may have taken effect or may still do so.
     fn end(&mut self) {
-        // Other threads can still reach the store after the member has ended, and must not read it under the
-        // lease.
+        // Withdraw the leader's lease. Other threads can still reach the store after the member has ended,
+        // and the lease would let them read it.
         self.shared.lease.publish(None, 0);
         if self.work.killed || self.work.failure.is_some() {
             self.network.reset();
@@ -470,7 +470,7 @@ impl Driver {
         };
         match event {
             RaftEvent::Restore(snapshot) => {
-                // The write-ahead log names one snapshot. All other files are left over from earlier runs.
+                // Keep the snapshot that the write-ahead log refers to. Any others are left from earlier runs.
                 let tidied = snapshots::tidy(&self.directory.snapshots(), Some(snapshot.id));
                 tidied.unwrap_or_else(|failure| self.fail(failure));
                 self.install(&snapshot);
@@ -585,7 +585,7 @@ impl Driver {
         let _ = self.jobs.send(job);
     }
 
-    /// Begins a snapshot, in a version that every member can read, because any of them may need it.
+    /// Begins a snapshot. Any member may need it later, so it uses a format version that all members can read.
     fn begin_snapshot(&mut self) {
         // Skip this if a snapshot is in progress, because a second snapshot would wait behind the first and then
         // replace it immediately.

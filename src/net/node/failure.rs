@@ -18,7 +18,7 @@ pub(super) type StorageResult<T> = Result<T, MemberFailure>;
 /// A failure that stopped a member or prevented it from starting.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MemberFailure {
-    /// The disk has failed, or its data is damaged. The member has acknowledged only what it had stored.
+    /// The disk has failed, or its data is damaged. The member never acknowledged a write that it had not stored.
     #[error("{} {complaint}", path.display())]
     Storage {
         /// The file, or the directory.
@@ -28,8 +28,8 @@ pub enum MemberFailure {
         /// The problem and its remedy.
         complaint: String,
     },
-    /// The cluster refuses this member. For example, the cluster already has a member with this name, and this member
-    /// does not have that member's data.
+    /// The cluster refuses this member. For example, this member uses the name of an existing member but does
+    /// not have the existing member's data.
     #[error("{complaint}")]
     Refused {
         /// The problem and its remedy.

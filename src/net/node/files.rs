@@ -38,7 +38,7 @@ pub(super) struct WalFiles {
 #[derive(Debug)]
 struct OpenSegment {
     file: OwnedSocket<File>,
-    /// The start of the space that has never been written.
+    /// The file offset at which the unwritten space begins.
     unwritten: u64,
 }
 
@@ -287,7 +287,7 @@ mod tests {
         let open = || WalFiles::new(scratch.path().to_owned(), Arc::clone(&reserve));
         open().create("file", ROOM as u64).expect("room");
         let (mut files, mut expected) = (open(), vec![0; ROOM]);
-        // Include writes before the end of the data in a newly opened file, because recovery can make those.
+        // Include writes that start inside the existing data of a reopened file, because recovery can make such writes.
         let writes = [(9000, false), (0, true), (400_000, false), (300_000, false), (ROOM - 9, true)];
         for (offset, reopens) in writes {
             if reopens {

@@ -1,5 +1,5 @@
-//! The log of a member. Every record goes to the program's own log, and the latest records also stay in
-//! memory for `coterie logs`.
+//! A member's diagnostic log. Every record is passed to the host program's logger. The latest records are
+//! also kept in memory for `coterie logs`.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};

@@ -128,8 +128,8 @@ impl Member {
         self.address
     }
 
-    /// Sends a request to the member. `respond` is called exactly once with the reply. It runs on the member's
-    /// thread, so it must not block. If the member has ended, it runs before this function returns instead.
+    /// Sends a request to the member. `respond` is called exactly once with the reply. It runs on the member's thread,
+    /// so it must not block. If the member has already ended, `respond` is called before this function returns.
     pub fn submit(
         &self,
         timeout: Duration,
@@ -177,9 +177,9 @@ impl Member {
         waited.unwrap_or_else(PoisonError::into_inner).0.is_some()
     }
 
-    /// Closes the member gracefully: transfers its leadership to another member, makes its write-ahead log
-    /// durable and sends the remaining replies. Each stage has a time limit, but the wait for clients is
-    /// extended as long as they keep moving to the leader. Returns when the member's threads have ended.
+    /// Closes the member gracefully: transfers its leadership to another member, makes its write-ahead log durable
+    /// and sends the remaining replies. Each stage has a time limit. The member also waits for its clients to move
+    /// to the leader, and each move extends that wait. Returns when the member's threads have ended.
     pub fn close(&self) {
         self.stop(MemberInput::Close);
     }
@@ -216,8 +216,8 @@ impl Member {
         if self.is_inherited() {
             return;
         }
-        // Set the flag on the caller's thread, so that no new connection is accepted while the input waits in the
-        // queue.
+        // Set `stopping` on the caller's thread, so that no new connection is accepted while the request to
+        // stop is still in the inbox.
         self.shared.stopping.store(true, SeqCst);
         self.shared.inbox.push(how);
         let threads = std::mem::take(&mut *locked(&self.threads));
@@ -310,8 +310,8 @@ impl OpenedDirectory {
         }
         let before = identity.unwrap_or_else(|| MemberIdentity::new(&config.cluster, &config.name, id));
         let identity = MemberIdentity { id, life: before.life + 1, ..before };
-        // If the write-ahead log names a snapshot, the driver tidies the directory later, when it restores that
-        // snapshot.
+        // Delete leftover snapshot files. If the write-ahead log refers to a snapshot, the driver does this
+        // later instead, when it restores that snapshot.
         if !records.iter().any(|record| matches!(record, RaftRecord::Checkpoint(it) if it.snapshot.is_some()))
         {
             snapshots::tidy(&directory.snapshots(), None)?;

@@ -53,7 +53,7 @@ pub(super) struct MemberNetwork {
     trust: MemberTrust,
     own: RefCell<Hello>,
     config: Config,
-    /// The version that was agreed on with each member in their last handshake, and when it last changed.
+    /// For each member, the protocol version from the latest handshake, and the time when that version last changed.
     versions: RefCell<BTreeMap<NodeId, (u16, Instant)>>,
     /// The oldest protocol version that a peer may speak. It rises with the log's semantics version.
     pub(super) version_min: Cell<u16>,
@@ -88,7 +88,7 @@ struct DialledPeer {
     up: Cell<bool>,
     /// Why the last attempt to connect has failed.
     trouble: RefCell<Option<String>>,
-    /// Whether that attempt failed because the two members' settings are incompatible.
+    /// Whether the last attempt to connect failed because the two members' settings are incompatible.
     refuses: Cell<bool>,
     /// The version that was agreed on for this connection.
     version: Cell<u16>,
@@ -111,8 +111,8 @@ impl DialledPeer {
 
 /// A connection whose handshake is complete.
 pub(super) struct AgreedConnection {
-    /// Declared first, so that it is dropped first: the registration must end before the descriptor is closed
-    /// and may be reused for another socket.
+    /// Declared first, so that it is dropped first. The socket must be unregistered before its descriptor is
+    /// closed, because another socket may then reuse the descriptor.
     _socket: KnownSocket,
     receiving: Receiving,
     sending: Sending,
@@ -207,14 +207,14 @@ impl MemberNetwork {
     pub(super) fn send(&self, to: NodeId, priority: Priority, message: &ReplicaMessage) {
         let by_id = self.by_id.borrow();
         let Some(peer) = by_id.get(&to).filter(|peer| peer.up.get() && !peer.cut.get()) else { return };
-        // Do not send a message type that the peer does not support, because it would close the connection.
+        // Do not send a message type that the peer does not support, because the peer would close the connection.
         let is_known = peer.can_witness.get() || !matches!(message, ReplicaMessage::HalfClosed(_));
         if is_known && !peer.send(priority, MESSAGE, message) {
             Counters::count(&self.shared.counters.dropped);
         }
     }
 
-    /// Returns whether a peer is connected and knows [`ReplicaMessage::Transfer`].
+    /// Returns whether a peer is connected and supports [`ReplicaMessage::Transfer`].
     pub(super) fn takes_transfers(&self, peer: NodeId) -> bool {
         self.by_id.borrow().get(&peer).is_some_and(|peer| peer.up.get() && peer.can_witness.get())
     }
@@ -363,7 +363,7 @@ impl MemberNetwork {
         *self.by_id.borrow_mut() = known.collect();
     }
 
-    /// Keeps a connection to a peer from now on.
+    /// Starts dialling a peer, and redials whenever the connection ends.
     pub(super) fn dial(self: &Rc<Self>, name: &str, address: &str, id: Option<NodeId>) {
         if name == self.own.borrow().name {
             return;
@@ -371,7 +371,7 @@ impl MemberNetwork {
         if let Some(peer) = self.peers.borrow().get(name) {
             if *peer.address.borrow() != address {
                 address.clone_into(&mut peer.address.borrow_mut());
-                // The task may be in a pause between two attempts at the old address.
+                // Wake the dialling task, which may be backing off after a failed attempt at the old address.
                 peer.redial.notify_one();
             }
             // Do not overwrite the id that a connected peer gave in its handshake. While this member is
@@ -395,11 +395,11 @@ impl MemberNetwork {
 
     async fn keep_dialling(self: Rc<Self>, peer: Rc<DialledPeer>) {
         let (mut pause, mut refused, mut is_given) = (PAUSE_MIN, false, false);
-        // The address and the hello of the last connection, if it was direct and not through a proxy.
+        // The address and the peer's `Hello` from the last connection, unless that connection went through a proxy.
         let mut direct: Option<(String, Hello)> = None;
         loop {
-            // Alternate between the addresses in the address book and in the settings. The address book is
-            // out of date if all members moved while the cluster was down.
+            // Alternate between the peer's address in the address book and the one in the settings. The
+            // address book is out of date if all members changed their addresses while the cluster was down.
             let given = self.config.peers.get(&peer.name).filter(|_| is_given).cloned();
             let address = given.unwrap_or_else(|| peer.address.borrow().clone());
             is_given = !is_given;
@@ -613,7 +613,7 @@ impl MemberNetwork {
             Here(NameTaken { .. }) => (&counters.names_taken, LogLevel::Warning),
             Here(Full) => (&counters.too_many, LogLevel::Warning),
             Here(Stopping) => return Counters::count(&counters.too_many),
-            // Port probes, and clients that have chosen another member, disconnect in this way.
+            // An early disconnect is normal for port probes, and for clients that have chosen another member.
             Network(error) if error.kind() != io::ErrorKind::InvalidData => {
                 return Counters::count(&counters.half_open);
             }
@@ -680,14 +680,14 @@ impl MemberNetwork {
         }
         let (members, address_book) = (self.members.borrow(), self.address_book.borrow());
         if self.config.joins && members.is_empty() && !self.shared.admits_peers.load(SeqCst) {
-            // A peer that receives `Stopping` dials again without logging a warning.
+            // Refuse with `Stopping`, because the peer then dials again without logging a warning.
             return Some(HandshakeRefusal::Stopping);
         }
         // A member that has lost its data comes back with its old name and a new id. It has forgotten its votes and
         // its log, and must not take the place of the old member.
         let is_namesake =
             |it: &&KnownMember| it.name == hello.name && it.id != hello.id && members.contains(it.id);
-        // A membership that lacks this member's own id is out of date, so skip the check in that case.
+        // Skip the name check if the membership does not include this member, because it is then out of date.
         let namesake =
             address_book.values().find(is_namesake).filter(|_| members.contains(self.own.borrow().id));
         let name_taken = namesake.map(|it| HandshakeRefusal::NameTaken { name: it.name.clone(), id: it.id });
@@ -705,8 +705,8 @@ impl MemberNetwork {
         }
         self.report(MemberInput::Met(agreement));
         let mut frames = FrameReader::new(&mut connection.receiving, PEER_PAYLOAD_MAX, version);
-        // Wait for data before replacing the peer's earlier connection. The peer may have expected another member at
-        // this address. In that case it sends nothing here, and keeps using its earlier connection.
+        // Wait for data before replacing the peer's earlier connection. The peer may have dialled this address to
+        // reach a different member. It then sends nothing on the new connection, and keeps using the earlier one.
         if let Err(end) = frames.fill(SILENCE_MAX, &self.shared.counters).await {
             return end.count(&self.shared.counters);
         }

@@ -2,8 +2,8 @@
 //! snapshots.
 //!
 //! The kernel always assigns the lowest free descriptor, so a high number means that few are left. The member
-//! refuses connections that get the highest numbers, which keeps those descriptors free for files. This
-//! avoids counting the descriptors that this member, other members or the program have opened.
+//! refuses connections that get the highest numbers, which keeps those descriptors free for files. So there
+//! is no need to count the descriptors opened by this member, by other members or by the host program.
 
 use std::os::fd::AsRawFd;
 

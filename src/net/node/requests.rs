@@ -1,4 +1,4 @@
-//! The pending requests and their sources, and the subscriptions that repeat a request.
+//! Tracks pending requests and their sources. Also defines subscriptions, which repeat a watch query for a client.
 
 use bytes::Bytes;
 use coterie_core::base::id::RequestId;
@@ -115,9 +115,9 @@ impl Subscription {
         WatchQuery::from_bytes(watch, store::VERSION).ok().map(|watch| Self { watch, has_begun: false })
     }
 
-    /// Returns the next request to the replica. A stale read is enough, because the revision in the query ensures that
-    /// no event is repeated or skipped. But a restricted user's first request waits until the store is current, so that
-    /// a lagging or newly started member does not apply outdated roles.
+    /// Returns the next request to the replica. A stale read is enough, because the revision in the query ensures
+    /// that no event is repeated or skipped. If roles restrict the caller, however, the first request waits until
+    /// the store is current, so that a lagging or newly started member does not apply outdated roles.
     pub(super) fn request(&self, caller: &Caller) -> ReplicaRequest {
         let query = StoreQuery::Watch(WatchQuery { wait: true, ..self.watch.clone() }).to_bytes();
         let query = if caller.is_trusted { query } else { caller.with_header(&query, 0) };

@@ -1,7 +1,7 @@
-//! Reserved disk space. When the disk is full, it lets a member finish the writes that it has begun, vote,
-//! and transfer its leadership before it stops.
+//! Reserved disk space. When the disk is full, the reserve lets a member do three things before it stops:
+//! finish the writes in progress, vote, and transfer its leadership.
 //!
-//! The member stops because, if it kept running only to vote, the operator might not notice the full disk.
+//! The member could keep running just to vote, but then the operator might not notice the full disk.
 
 use std::fs::{self, File};
 use std::io;
@@ -22,7 +22,7 @@ pub(super) struct Reserve {
     given_up: Once,
 }
 
-/// The greatest size of the reserve, in bytes. A member writes far less than this during a handover.
+/// The maximum size of the reserve, in bytes. A member writes far less than this while it transfers leadership.
 const BYTES_MAX: u64 = 16 << 20;
 
 impl Reserve {
@@ -40,9 +40,9 @@ impl Reserve {
         Ok(Self { path, given_up: Once::new() })
     }
 
-    /// Runs `work`, which may need disk space. If the disk is full, frees the reserve and runs `work` a
-    /// second time, so `work` must be repeatable. A failed sync must not be retried, but that is no concern here:
-    /// a full disk makes the write fail, before the sync is reached.
+    /// Runs `work`, which may need disk space. If the disk is full, frees the reserve and runs `work` again,
+    /// so `work` must be repeatable. This never retries a failed sync, which would be unsafe, because on a
+    /// full disk the write fails before the sync is reached.
     pub(super) fn cover<T>(&self, mut work: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         let outcome = work();
         if !outcome.as_ref().is_err_and(is_full) {

@@ -37,7 +37,7 @@ pub struct NodeStatus {
     pub member: MemberStatus,
     /// The member's role.
     pub part: MemberPart,
-    /// The address at which the member listens.
+    /// The address that the member announces to its peers.
     pub address: String,
     /// The members of the cluster.
     pub members: Vec<MemberInfo>,
@@ -46,7 +46,7 @@ pub struct NodeStatus {
     /// Whether this member, while not yet in a cluster, met a peer that belongs to one. If so, this member
     /// does not form its own cluster, and must be added to the peer's cluster.
     pub has_met_cluster: bool,
-    /// The address of the last peer that was found to have a cluster. It need not be an address from the settings.
+    /// The address of the most recently met peer that belongs to a cluster. It may not be listed in the settings.
     pub met_address: Option<String>,
     /// The members to which this member has a connection.
     pub connected: Vec<NodeId>,

@@ -38,13 +38,13 @@ pub(super) enum SnapshotJob {
     Read { id: SnapshotId, offset: u64, length: u64, to: NodeId, version: u16 },
     /// Deletes a snapshot that is not needed any more.
     Discard(SnapshotId),
-    /// Deletes a file of the write-ahead log that is not needed any more. This is done here because the
-    /// deletion of a large file takes milliseconds and would delay the write-ahead log.
+    /// Deletes a write-ahead log file that is no longer needed. This runs on the snapshot thread because
+    /// deleting a large file takes milliseconds and would delay the write-ahead log.
     Remove(PathBuf),
     /// Returns free memory to the system. This runs on the snapshot thread because it takes milliseconds.
     TrimMemory,
-    /// Appends to the audit file. This is done here because the file must be synced before a snapshot is
-    /// complete.
+    /// Appends to the audit file. This runs on the snapshot thread because the file must be synced before a
+    /// snapshot is completed.
     Audit(AuditLines),
 }
 
@@ -55,8 +55,8 @@ pub(super) fn run(mut snapshots: SnapshotFiles, jobs: &Receiver<SnapshotJob>, sh
         let piece = matches!(job, SnapshotJob::Append { .. });
         let result = snapshots.perform(job, inbox);
         if piece {
-            // Decrement the count before reporting the last piece. The replica may then ask for the next snapshot, and
-            // the driver begins a snapshot only if no piece is pending.
+            // Decrement `pieces` before reporting that the snapshot is complete. The replica may respond by
+            // asking for the next snapshot, and the driver begins one only if `pieces` is zero.
             pieces.fetch_sub(1, Relaxed);
         }
         match result {

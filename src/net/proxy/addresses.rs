@@ -1,9 +1,9 @@
 //! The IP addresses behind a balancer's backends. The rest of the proxy treats each address of a host name as
 //! a separate backend.
 //!
-//! The balancer chooses a host name, and this module then chooses one of that name's addresses: by the request's key if
-//! the balancer uses keys, and otherwise the least busy address. This module has its own slot numbers: an even slot
-//! `2 * n` is the balancer's slot `n`, and an odd slot `2 * n + 1` is the resolved address with index `n`.
+//! The balancer chooses a host name, and this module then chooses one of that name's addresses. It hashes the request's
+//! key if the balancer uses keys, and otherwise picks the least busy address. Backends are numbered by slot: in this
+//! module, slot `2 * n` is the balancer's slot `n`, and slot `2 * n + 1` is the resolved address with index `n`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -75,7 +75,7 @@ impl Addresses {
         let own =
             hosts.iter_mut().enumerate().filter(|(index, host)| host.belongs_to(&name) && is_allowed(*index));
         let chosen = if self.chooser.uses_keys() {
-            // Rendezvous hashing: a key moves only away from a removed address or to a newly added one.
+            // Rendezvous hashing: a key moves only if its address is removed, or if it maps to a newly added one.
             own.min_by_key(|(_, host)| xxh3_64_with_seed(key.as_bytes(), session_id(&host.address)))
         } else {
             own.min_by_key(|(_, host)| (host.open, host.turn))
@@ -108,7 +108,7 @@ impl Addresses {
         all
     }
 
-    /// Resolves the host name in one of the balancer's slots. If the lookup fails, the name keeps its previous
+    /// Looks up the addresses of a backend's host name. If the lookup fails, the name keeps its previous
     /// addresses.
     pub(super) async fn look_up(&self, name: &Choice, limit: Duration) -> io::Result<()> {
         let resolved =
@@ -117,7 +117,7 @@ impl Addresses {
         if self.follow(name) { Ok(()) } else { Err(io::Error::other("the name has no address")) }
     }
 
-    /// Gives a host name the addresses from its last successful lookup. Returns false if it has no addresses yet.
+    /// Updates a host name's entries from its last successful lookup. Returns false if it has no addresses yet.
     pub(super) fn follow(&self, (slot, name): &Choice) -> bool {
         let pinned = |ip: &IpAddr| format!("{}@{ip}", name.trim_end_matches('/'));
         let resolved: Vec<_> = locked(&self.names).get(name).into_iter().flatten().map(pinned).collect();

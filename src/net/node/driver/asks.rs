@@ -33,8 +33,8 @@ const SILENT_TIMEOUTS: u32 = 3;
 
 impl Driver {
     pub(super) fn take_ask(&mut self, asker: RequestSource, deadline: Instant, mut ask: MemberRequest) {
-        // If a lease names a member as its `home`, the lease ends when that member's process does. That is
-        // wrong for remote clients, but those from earlier releases set `home` anyway, so clear it.
+        // A lease's `home` names a member, and the lease ends when that member's process exits. A remote client's
+        // lease must outlive the member, but clients of earlier releases set `home` anyway, so clear it.
         if let (MemberRequest::Command { command, .. }, Some(_)) = (&mut ask, asker.connection()) {
             StoreCommand::clear_home(command);
         }
@@ -49,7 +49,7 @@ impl Driver {
         if let Some(denial) = self.deny(&asker, &ask) {
             return self.reply(asker, Err(denial));
         }
-        // Answer these requests even while closing, because clients need the answers to find the leader.
+        // Answer the requests that need no replica even while closing, because clients use them to find the leader.
         if let Some(answer) = self.answer_at_once(&asker, &ask) {
             return self.reply(asker, Ok(answer));
         }
@@ -100,8 +100,8 @@ impl Driver {
         id
     }
 
-    /// Forwards a leadership transfer, if another member is the leader and supports forwarded transfers. Returns the
-    /// reply for the client, which then checks which member is the leader.
+    /// Forwards a leadership transfer request to the leader, if that is another member and supports forwarding.
+    /// Returns the reply for the client. The client then checks for itself which member is the leader.
     fn forward_transfer(&mut self, to: NodeId) -> Option<ReplicaError> {
         let raft = self.replica().raft();
         let leader = raft.leader().filter(|leader| ![to, raft.id()].contains(leader))?;

@@ -1,5 +1,5 @@
-//! Attaches the caller to each request for the store, authorizes the requests that the store does not see,
-//! and reports denials.
+//! Adds the caller's identity to each request for the store. Also authorizes the requests that bypass the
+//! store, and reports denied requests.
 
 use std::collections::VecDeque;
 
@@ -47,7 +47,7 @@ const fn needs_rights(ask: &MemberRequest) -> bool {
     !matches!(ask, Status | Members | Report(u64::MAX) | Unwatch(_))
 }
 
-/// For a request that the store does not see, returns the right that it needs, and the lease if it uses one.
+/// For a request that bypasses the store, returns the required permission and the request's lease, if any.
 const fn needed_right(ask: &MemberRequest) -> Option<(Right, Option<LeaseId>)> {
     match *ask {
         MemberRequest::Lease { lease, .. }
@@ -64,7 +64,7 @@ impl Driver {
         asker.connection().map_or(&self.work.own_caller, |connection| &connection.caller)
     }
 
-    /// Authorizes a request that the store does not see. Returns the error if the roles deny it.
+    /// Authorizes a request that bypasses the store. Returns an error if the caller's roles do not allow the request.
     pub(super) fn deny(&self, asker: &RequestSource, ask: &MemberRequest) -> Option<ReplicaError> {
         // A client using a former member's certificate will be disconnected soon. Deny its queued requests too.
         if let Some(certificate) = &asker.connection()?.peer_certificate
@@ -75,8 +75,8 @@ impl Driver {
             let text = format!("the certificate of {:?} is no longer that of a member", certificate.name());
             return Some(ReplicaError::Unauthorized(text));
         }
-        // Roles do not restrict a caller that authenticates as a member, because it could append anything to the log
-        // anyway.
+        // Skip the role check for a caller that authenticates as a member. Such a caller could append
+        // anything to the log anyway.
         let caller = Some(self.caller_of(asker)).filter(|caller| !caller.is_trusted)?;
         let (right, lease) = needed_right(ask)?;
         let is_allowed = match lease {
@@ -143,8 +143,8 @@ impl Driver {
                     *command = caller.with_header(command, clock::unix_time().as_millis() as u64);
                 }
             }
-            // A query is not written to the log, so it needs a header only for restricted callers, and no
-            // timestamp.
+            // A query needs a header only if roles restrict its caller. The header needs no timestamp,
+            // because queries are not written to the log.
             ReplicaRequest::Query { query, consistency, .. } if !caller.is_trusted => {
                 *query = caller.with_header(query, 0);
                 // Turn a stale read into a lease read, because a lagging store could apply outdated roles.
@@ -157,9 +157,9 @@ impl Driver {
         Ok(())
     }
 
-    /// Returns whether a request must wait until the quota and the semantics version are settled. The version is
-    /// unknown until the member has applied its log, and in a new cluster it is about to change. A command proposed
-    /// before then would lack the header that names its caller, so the store could not apply the caller's rights.
+    /// Returns whether a request must wait until the store's quota and semantics version are settled. The version is
+    /// unknown until the member has applied its log, and a new cluster upgrades it right away. A command proposed
+    /// too early would lack the header that names its caller, so the store could not check the caller's permissions.
     #[inline]
     pub(super) fn must_hold(&self, ask: &MemberRequest) -> bool {
         let is_ordered = matches!(
@@ -186,12 +186,12 @@ impl Driver {
         term > 0 && term == self.replica().raft().term()
     }
 
-    /// Returns whether a request must wait until the member knows the current roles. The member may have started from a
-    /// snapshot that predates them. Commands need not wait, because they are checked in log order, and queries wait for
-    /// a majority anyway.
+    /// Returns whether a request must wait until the member knows the current access roles, which may be
+    /// newer than the snapshot that it started from. Commands are not held, because they are authorized in
+    /// log order. Queries are not held either, because they already wait for a majority.
     #[inline]
     pub(super) fn must_await_roles(&self, asker: &RequestSource, ask: &MemberRequest) -> bool {
-        // The certificate's owner may have been removed from the cluster while this member was out of contact.
+        // The client uses a peer's certificate, and that peer may have been removed while this member was cut off.
         if !self.work.has_caught_up && asker.connection().is_some_and(|it| it.peer_certificate.is_some()) {
             return needs_rights(ask) && !self.work.membership.is_empty();
         }

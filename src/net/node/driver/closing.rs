@@ -35,8 +35,8 @@ const HAND_OVER_MAX: Duration = Duration::from_millis(800);
 /// because moving all the clients can take longer than this on a busy machine.
 const MOVE_MAX: Duration = Duration::from_secs(2);
 const MOVE_EVERY: Duration = Duration::from_millis(20);
-/// The number of clients that are told to move in one round, counted separately for those with and without
-/// leases. If a thousand clients connected, attached and subscribed at once, they would stall the new leader.
+/// The number of clients that are told to move in one round, counted separately for those with and without leases.
+/// A thousand clients would stall the new leader if they all reconnected their leases and watches at once.
 const MOVED_AT_ONCE: usize = 16;
 const FLUSH_MAX: Duration = Duration::from_millis(800);
 
@@ -151,7 +151,7 @@ impl Driver {
         if left == 0 || self.network.connected().is_empty() {
             return 0;
         }
-        // During the election there is no other leader to name yet; a later round tells the clients.
+        // While the election is running, there is no new leader to announce. A later round will tell the clients.
         if replica.raft().leader().is_some_and(|leader| leader != replica.id()) {
             for group in [holders, others] {
                 // Round-robin, so that clients that do not move cannot block the others.

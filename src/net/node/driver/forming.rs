@@ -44,8 +44,8 @@ impl Driver {
         backup_of(self.replica().id())
     }
 
-    /// If this member was restored from a backup, takes the initial members from the peer list given to the
-    /// restore command. The settings can change only the addresses of those members.
+    /// If this member was restored from a backup, uses the peers that were passed to the restore command as the
+    /// initial members. The `peers` setting can override their addresses, but cannot add or remove members.
     fn adopt_restored_peers(&mut self) -> Result<(), MemberFailure> {
         if self.backup().is_some() {
             let mut initial = self.directory.read_restored()?;
@@ -79,8 +79,8 @@ impl Driver {
             let list = awaited.join(" and ");
             let mut text = format!("waits for {list}: at the first start all members must run");
             if self.backup().is_some() {
-                // All members are needed, not just a majority. A member that is restored a second time forgets
-                // its votes, so it could form a second cluster with a member that has not started yet.
+                // Forming a restored cluster takes all members, not just a majority. A member that is restored twice
+                // forgets its votes, so it could form a second cluster with a member that has not started yet.
                 text += ". To go on without them, restore the others again with only themselves in --peers";
             }
             self.log(LogLevel::Info, text);
@@ -171,15 +171,16 @@ impl Driver {
         // Tell the replica the peer's semantics version. The leader proposes a new one once all members support it.
         let known = ReplicaRequest::Met { member: hello.id, semantics: version.min(SEMANTICS) };
         self.executor.request(self.work.now, RequestId(INTERNAL_REQUEST), known);
-        // If this member is in a cluster, ignore an empty peer's address book until the peer is added. The peer may yet
-        // form another cluster, which `is_of_another_cluster` would not detect if the peer's id were already known.
+        // If this member is in a cluster and the peer is in none, ignore the peer's address book until the
+        // peer is added. The peer may still form another cluster, and `is_of_another_cluster` would not
+        // detect that cluster if the peer's id were already in this member's address book.
         if hello.formed || is_empty || self.work.membership.contains(hello.id) {
             self.learn(hello.id, hello.members.clone());
         }
         let is_new_peer = hello.formed && !self.config.peers.contains_key(&hello.name);
         if is_empty && (self.config.joins || is_new_peer) {
-            // This member can reply only over connections that it has dialled itself. It has no log yet to
-            // tell it who the leader is, so dial this peer.
+            // Dial this peer, because this member can reply only over connections that it has dialled itself.
+            // The peer may be the leader, and without a log this member cannot tell.
             self.network.dial(&hello.name, &hello.address, None);
         }
         if is_empty && !self.config.joins {
@@ -199,8 +200,8 @@ impl Driver {
             && !self.network.connected().contains(&peer)
     }
 
-    /// Drops the messages of a peer from another cluster, because they could depose the leader. Stops this member if
-    /// the other cluster is older, because the two clusters would grant the same locks.
+    /// Handles a peer from another cluster. Its messages are dropped, because they could depose the leader.
+    /// If the other cluster is older, this member stops, because the two clusters would grant the same locks.
     fn meet_another_cluster(&mut self, Hello { id, name, address, members, .. }: &Hello) {
         self.work.foreign.insert(*id);
         let text = format!("{name} ({address}) belongs to a cluster that does not include this member");
@@ -301,8 +302,8 @@ impl Driver {
 
     /// Handles a peer's refusal of this member's connection.
     pub(super) fn be_refused(&mut self, refusal: HandshakeRefusal) {
-        // Ignore `NameTaken` if this member has the cluster's log, because the peer may just be behind. Also ignore it
-        // while joining, because then the peer has not yet heard that the earlier member with this name was removed.
+        // Ignore `NameTaken` if this member has the cluster's log, because the peer may just be behind. Also ignore
+        // it if `joins` is set: the peer then has not yet heard that the earlier member with this name was removed.
         if let HandshakeRefusal::NameTaken { name, id } = refusal
             && self.work.membership.is_empty()
             && !self.config.joins
@@ -335,7 +336,7 @@ impl Driver {
         {
             own.clone_from(former);
         }
-        // The file is synced on this thread, which is acceptable only because the members rarely change.
+        // Syncing the file blocks this thread, which is acceptable only because the member list rarely changes.
         if self.identity.members != members {
             self.identity.members = members;
             let written = self.directory.write_identity(&self.identity, self.config.format_version);

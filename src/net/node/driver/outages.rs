@@ -25,8 +25,8 @@ impl Driver {
     /// Detects the end of an outage. Must be called before the round's timers fire, because they would expire the
     /// leases.
     pub(super) fn notice_outage(&mut self) {
-        // Use the election timeout as the limit. A leader that paused for longer would be replaced, and a
-        // change of leader also resets every lease's time to live.
+        // A pause counts as an outage if it exceeds the election timeout. A leader that paused for that long
+        // would be replaced, and a change of leader resets every lease's time to live just as an outage does.
         let (now, limit) = (self.work.now, self.config.election_timeout);
         let OutageWatch { last_round, leaderless_limit } = self.work.outages;
         let has_paused = last_round.is_some_and(|at| now.since(at) > limit);

@@ -70,8 +70,8 @@ impl Driver {
         }
     }
 
-    /// Returns whether this member may be about to change the quota. Commands wait for the change, so that the first
-    /// commands after a restart are not checked against the old quota.
+    /// Returns whether this member may be about to change the quota. If so, commands are held until the
+    /// change is applied, so that the first commands after a restart are not checked against the old quota.
     #[inline]
     pub(super) fn awaits_quota(&self) -> bool {
         let raft = self.replica().raft();

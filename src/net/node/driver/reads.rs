@@ -32,7 +32,7 @@ const SLICE_MIN: Duration = Duration::from_millis(2);
 const BACKLOG_MAX: usize = 8 << 20;
 /// How often blocked lanes are checked. There is no signal when queued bytes have been sent.
 const ROOM_EVERY: Duration = Duration::from_millis(1);
-/// Answers are passed to their connections once they total this many bytes, so that the backlog includes them.
+/// Answers are handed to their connections whenever this many bytes accumulate, so that they count as backlog.
 const PASS_BYTES: usize = 256 << 10;
 /// The size of the pieces in which the events of a large revision are sent.
 const PIECE_BYTES: usize = 4 << 20;
@@ -126,8 +126,8 @@ impl ReadLanes {
 impl Driver {
     /// Accepts a query once the replica allows it to be answered.
     pub(super) fn take_query(&mut self, token: RequestToken, query: Bytes) {
-        // A subscription's query bypasses the lanes, because it only registers the watch with the store. The costly
-        // search for events happens later, in the watch's turn.
+        // A watch's query bypasses the read queues (lanes), because it only registers the watch with the
+        // store. The costly search for events happens later, when the watch's lane is served.
         if matches!(self.source_of(token), Some(RequestSource::Watcher(..))) {
             self.change_store(|machine| machine.hear(ReplicaEvent::Query { token, query }));
         } else {

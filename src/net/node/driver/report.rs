@@ -30,7 +30,7 @@ pub(super) struct Observations {
     writes: LatencyHistogram,
 }
 
-/// The number of consecutive slow syncs that indicate a slow disk. Any disk is slow once in a while.
+/// The disk counts as slow only after this many slow syncs in a row, because any disk is slow once in a while.
 const SYNCS_KEPT: usize = 3;
 /// The age after which a sync's duration is ignored.
 const SYNCS_COUNT_FOR: Duration = Duration::from_secs(600);
@@ -150,8 +150,8 @@ impl Driver {
     }
 }
 
-/// Returns the report as JSON text, with the directory added. Path bytes that are not valid UTF-8 are encoded
-/// as lone surrogates, from which Python restores them. A `Value` cannot hold those, so the field is added as text.
+/// Returns the report as JSON text, with the directory's path added. Bytes that are not valid UTF-8 are encoded as
+/// lone surrogates, which Python can decode. A `Value` cannot hold lone surrogates, so the path is added as text.
 fn with_directory(fields: &Value, directory: &Path) -> String {
     let mut path = Vec::new();
     write_json_text(directory.as_os_str().as_bytes(), &mut path);

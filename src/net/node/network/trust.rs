@@ -22,14 +22,14 @@ use crate::rpc::{CertificateOwner, ConnectionParty, KnownMember, PresentedCertif
 pub(super) struct MemberTrust {
     /// Whether roles are enabled, according to the entries that this member has applied so far.
     has_roles: Cell<bool>,
-    /// Whether this member has caught up with a majority since its start. Until then it assumes roles may be on.
+    /// Whether this member has caught up with a majority since it started. Until then, it assumes roles may be enabled.
     knows_roles: Cell<bool>,
     /// For each member that this member has dialled, the owner of the certificate that it presented.
     pub(super) dialled: RefCell<BTreeMap<NodeId, CertificateOwner>>,
     /// The ids of former members. They cannot be derived from the address book and the membership, because the
     /// address book may also list members that were added while this member was offline.
     pub(super) removed: RefCell<BTreeSet<NodeId>>,
-    /// The initial members of a restored cluster. Such a cluster may have roles on before it is formed.
+    /// The initial members of a cluster restored from a backup. It may have roles enabled even before it is formed.
     expected: RefCell<Vec<KnownMember>>,
     /// Signals that open connections must be checked again.
     pub(super) changed: Notify,
@@ -67,8 +67,8 @@ impl MemberNetwork {
         if self.trust.knows_roles.replace(true) {
             return;
         }
-        // This member's view of the membership is now current, so all other entries in the address book are former
-        // members.
+        // The membership is now up to date, so any id that is in the address book but not in the membership
+        // belongs to a former member.
         let (members, address_book) = (self.members.borrow(), self.address_book.borrow());
         self.trust.removed.borrow_mut().extend(address_book.keys().filter(|id| !members.contains(**id)));
         self.trust.changed.notify_waiters();
@@ -93,12 +93,13 @@ impl MemberNetwork {
 
     /// Returns whether the owner of a certificate may connect as a member.
     pub(super) fn may_be_peer(&self, certificate: Option<&PresentedCertificate>) -> bool {
-        // A member that belongs to no cluster yet has nothing to protect.
+        // Assume roles are enabled until this member has caught up, unless it is in no cluster and so has
+        // nothing to protect.
         let may_have_roles = self.has_roles() || !(self.knows_roles() || self.members.borrow().is_empty());
         let Some(certificate) = certificate.filter(|_| may_have_roles) else { return true };
         let dialled = self.trust.dialled.borrow();
-        // Accept the whole address book, not only the membership. The leader may have been added while this member was
-        // offline, and then this member knows of it only through the other members.
+        // Accept any peer in the address book, even if it is not in the membership. If the leader was added while
+        // this member was offline, this member knows of the leader only from the other members' address books.
         let has_it = |known: &KnownMember| match (dialled.get(&known.id), &certificate.owner) {
             (Some(owner), _) if *owner == certificate.owner => true,
             (_, CertificateOwner::Named(name)) => *name == known.name,
@@ -109,7 +110,7 @@ impl MemberNetwork {
         self.is_of_a_member(Some(certificate))
             || self.address_book.borrow().values().any(|known| !self.is_removed(known.id) && has_it(known))
             || (self.members.borrow().is_empty() && self.trust.expected.borrow().iter().any(has_it))
-            // If all the others were replaced while this member was offline, only the settings list the new ones.
+            // If all other members were replaced while this one was offline, only the settings list their replacements.
             || (!self.knows_roles() && self.config.peers.contains_key(certificate.name()))
     }
 
@@ -119,8 +120,8 @@ impl MemberNetwork {
         let is_of_a_member = self.is_of_a_member(certificate);
         let name = certificate.map_or("", PresentedCertificate::name);
         let user = hello.user().filter(|_| self.secret.is_some() || connection.is_secret_tls);
-        // Accept the user name from the hello only if the client has no certificate of its own. Otherwise a client
-        // that knows the cluster's secret could derive any user's named secret, and so bypass its certificate's roles.
+        // Accept the user name from the handshake only if the client has no certificate of its own. Otherwise a client
+        // that knows the cluster's secret could derive any user's secret, and so bypass its certificate's roles.
         let user = user.filter(|_| is_of_a_member || name.is_empty());
         Caller { name: user.unwrap_or(name).to_owned(), is_trusted: is_of_a_member && user.is_none() }
     }
@@ -154,8 +155,8 @@ impl MemberNetwork {
         let Some((certificate, tls)) = certificate.zip(self.tls.as_ref()) else {
             return std::future::pending().await;
         };
-        // Check for revocation once per generation, that is, after each reload of the certificate files. The
-        // generation that the handshake checked is not recorded, so assume the oldest, 0.
+        // Check for revocation after each reload of the certificate files, which starts a new generation. The
+        // handshake does not record which generation it checked, so assume the oldest, 0.
         let mut checked = 0;
         let why = loop {
             let generation = tls.generation();
@@ -192,7 +193,7 @@ impl MemberNetwork {
     /// Reloads the secret from its file. Returns an error message if the file cannot be used.
     pub(in crate::node) fn secret_trouble(&self) -> Option<String> {
         let reload = |secret: &Secret| secret.reload(ConnectionParty::Peer).err();
-        // Without certificates, `secret` and `secret_tls` hold the same secret if both are set.
+        // Avoid a second reload: without certificates, `secret` and `secret_tls` hold the same secret if both are set.
         let next = self.secret_tls.as_ref().filter(|_| self.tls.is_some() || self.secret.is_none());
         let error = self.secret.as_ref().and_then(reload).or(next.and_then(|it| reload(&it.secret)))?;
         self.log.once(LogLevel::Warning, format!("keeps its earlier secret: {error}"));
