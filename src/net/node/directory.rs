@@ -3,7 +3,7 @@
 //! ```text
 //!   LOCK            flock, and the process that holds it
 //!   member          this member's identity and its peers' last addresses; checksummed, replaced atomically
-//!   member.json     the same for people and `coterie doctor`; no member reads it back
+//!   member.json     the same as JSON, for people, `coterie doctor` and the Python layer; never read from Rust
 //!   restored        like `member`, with the peers given to a restore; read until the cluster is formed
 //!   quota           the quota under which the log began, checksummed; earlier releases did not write it
 //!   superseded      why the member must not start: an older cluster has its name, or a copy of this directory has run
