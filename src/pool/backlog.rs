@@ -9,7 +9,8 @@ use super::scheduler::JobId;
 
 /// Offers below this many bytes do not count toward the load, so small calls never fill up the pool.
 const LARGE: usize = 1 << 15;
-/// Bounds on how many bytes may be encoded in advance. The limit is the arena's size, clamped to this range.
+/// Bounds on how many bytes of offers may be encoded in advance. The limit is the size of the arena (the
+/// shared memory for large buffers), clamped to this range.
 const AHEAD: Range<usize> = 1 << 20..1 << 26;
 
 /// The offers that are encoded but not yet finished, keyed by the index of their first item. An offer is a large item
@@ -37,7 +38,7 @@ impl EncodedLoad {
         }
     }
 
-    /// Removes the offers whose first index is in `indices`. Called when those items have finished or were dropped.
+    /// Removes each offer whose first item is in `indices`. Called when those items finish or are dropped.
     pub fn remove(&mut self, job: JobId, indices: Range<u64>) {
         let range = (job, indices.start)..(job, indices.end);
         while let Some((&key, &bytes)) = self.items.range(range.clone()).next() {
@@ -46,8 +47,8 @@ impl EncodedLoad {
         }
     }
 
-    /// Returns whether workers may soon run out of work. The thread that submits a single call may be running
-    /// an event loop, so it encodes the call itself only when this is true.
+    /// Returns whether workers may soon run out of work. Only then does the submitting thread encode a single
+    /// call itself, because encoding would block any event loop that the thread is running.
     pub fn is_short(&self) -> bool {
         self.items.len() < self.count_min
     }
@@ -88,8 +89,8 @@ impl Backlog {
         count + self.entering + self.waiting - 1
     }
 
-    /// Records that a single call has entered the pool. Waiting calls are admitted only when `entering` is
-    /// zero. So if it is nonzero, this call must be one of those that were being encoded.
+    /// Records that a single call has entered the pool. If `entering` is nonzero, the call must be one of
+    /// those that it counts, because a waiting call is admitted only when `entering` is zero.
     pub fn entered(&mut self) {
         if self.entering > 0 {
             self.entering -= 1;

@@ -9,7 +9,7 @@
 //!
 //! When workers are processes, the memory ends with the arena for large buffers (`arena.rs`).
 //!
-//! Each word has one writer, except `claim`, which counts both the items handed over and the items claimed. The
+//! Each word has one writer, except `claim`. It counts the items handed to the worker and the items claimed. The
 //! worker claims items, and the pool adds items or takes unclaimed ones back. Each change is one compare-and-swap of
 //! both counts. So an item always belongs to either the worker or the pool, and a dead worker leaves no lock behind.
 //!
@@ -98,7 +98,7 @@ struct WrittenByPool {
     interrupt: AtomicU64,
     /// Incremented to wake the worker, which sleeps on this word.
     wake: AtomicU32,
-    /// When the worker's claim count reaches this value, it rings the bell to ask for more items.
+    /// When the worker has claimed this many items, it notifies the pool through `bell` to ask for more.
     refill: AtomicU32,
     /// Whether the worker should exit when it has nothing to do.
     quit: AtomicU32,
@@ -151,12 +151,12 @@ impl PoolMemory {
         self.mapping.file().is_some()
     }
 
-    /// Sleeps until woken or until `deadline`. Returns at once if `sleeper`'s wake word no longer equals `value`.
+    /// Sleeps until woken or until `deadline`. Returns at once if the word that `sleeper` sleeps on is not `value`.
     pub fn sleep(&self, sleeper: Sleeper, value: u32, deadline: Instant) -> WaitResult {
         self.sleepers.wait(sleeper, self.sleep_words(sleeper), value, deadline)
     }
 
-    /// Wakes `sleeper`, and returns whether it was asleep. The caller must first change `sleeper`'s wake word.
+    /// Wakes `sleeper`, and returns whether it was asleep. The caller must first change the word it sleeps on.
     pub fn wake(&self, sleeper: Sleeper) -> bool {
         self.sleepers.wake(sleeper, self.sleep_words(sleeper))
     }
@@ -174,7 +174,7 @@ impl PoolMemory {
         unsafe { self.mapping.base().cast().as_ref() }
     }
 
-    /// Returns the worker's claim count if a SIGINT is meant for the item that it claimed last.
+    /// If a SIGINT targets the worker's most recently claimed item, returns how many items it has claimed.
     pub fn interrupted_claim(&self, worker: usize) -> Option<u32> {
         let words = self.words(worker);
         let (claimed, _) = halves(words.worker.claim.load(Ordering::SeqCst));
@@ -291,7 +291,7 @@ impl WorkerLane {
         let base = starts[0] as usize;
         let end = |count: usize| starts.get(count).map_or(bytes.len(), |&start| start as usize) - base;
         let room = self.end.tasks.room(self.task_tail, head);
-        // The run ends at the last message boundary that fits.
+        // Write messages up to the last one that fits completely.
         let fitting = || starts.partition_point(|&start| start as usize - base <= room).saturating_sub(1);
         let mut count = if end(starts.len()) <= room { starts.len() } else { fitting() };
         let mut at = self.task_tail;
@@ -350,9 +350,9 @@ impl WorkerLane {
         self.wake_if_asleep();
     }
 
-    /// Takes back unclaimed items from the end of the ring, and returns how many it took. The callback
-    /// `spare` is given the number of unclaimed items and returns how many to take back. The callback
-    /// `back_to` is given that count and returns the position of the first item taken back.
+    /// Takes back unclaimed items from the end of the ring, and returns how many it took. `spare` receives
+    /// the number of unclaimed items and returns how many to take back. `back_to` receives the number taken
+    /// back and returns the ring position of the first of those items.
     pub fn recall(&mut self, spare: impl Fn(u64) -> u64, back_to: impl FnOnce(u64) -> u64) -> u64 {
         let words = self.end.words();
         // If the worker claims an item meanwhile, the compare-and-swap fails and the unclaimed items are counted again.
@@ -481,7 +481,7 @@ impl WorkerChannel {
         Self { end, reader, result_tail: 0, seen_head: 0, announced_tail: 0, spinner: Spinner::new() }
     }
 
-    /// Adds to the times that [`WorkerLane::spent`] returns.
+    /// Adds `nanoseconds` to the worker's time counters, which [`WorkerLane::spent`] returns.
     pub fn spend(&self, nanoseconds: [u64; 3]) {
         for (word, more) in self.end.words().worker.spent.iter().zip(nanoseconds) {
             // A load and a store are enough, because the worker is the only writer.
@@ -500,7 +500,7 @@ impl WorkerChannel {
     #[inline]
     pub fn claim(&mut self) -> NextTask {
         let words = self.end.words();
-        // Both counts are in one word, so that the pool cannot take back an item that is being claimed.
+        // The claimed and handed-over counts share one word, so the pool cannot take back an item mid-claim.
         let taken = words.worker.claim.fetch_update(Ordering::SeqCst, Ordering::Acquire, |seen| {
             let (claimed, handed) = halves(seen);
             (claimed != handed).then_some(joined(claimed.wrapping_add(1), handed))
@@ -540,7 +540,7 @@ impl WorkerChannel {
         self.reader.next(&self.end.tasks, tail)
     }
 
-    /// Reads the claimed item if it is a number. Returns the number and the function to call.
+    /// Reads the claimed item if its argument is a [`Number`]. Returns it and the index of the function to call.
     #[inline]
     pub fn read_number(&mut self) -> Option<(Number, u32)> {
         // Load the tail each time: the pool may have taken items back and written others in their place.

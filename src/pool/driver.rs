@@ -6,7 +6,7 @@
 //! results, so that a result reaches it with a single wake-up. That thread is called the *helper*. The
 //! *dispatcher* thread pumps when no other thread does, and tells Python about finished jobs and items. The
 //! *supervisor* thread detects that workers have ended and starts replacements. The dispatcher and the
-//! supervisor never hold the Python interpreter and the core's lock at the same time.
+//! supervisor never hold the core's lock while they are attached to the Python interpreter.
 //!
 //! - `jobs`: adding items and fetching results.
 //! - `pump`: reading results from the rings and assigning items to workers.
@@ -66,8 +66,8 @@ pub enum PoolNotice {
     Results(JobId),
     /// There is room for the job's waiting offers; see [`Pool::next_waiting`].
     Room(JobId),
-    /// Items or results with these handles were dropped, so the host must release their objects. Some of the
-    /// objects may have been taken already.
+    /// Items or results were dropped, so the host must release the Python objects behind these handles. Some
+    /// of the objects may have been removed from the host's object table already.
     Discarded(Vec<u64>),
 }
 
@@ -118,7 +118,7 @@ pub enum WaitEnd {
 struct WorkerProcess {
     id: i32,
     handle: Option<system::Process>,
-    /// Whether the worker is known to have ended: its thread reported its exit, or its process could not be opened.
+    /// Whether the worker is known to have ended: its thread reported its exit, or `Process::open` failed.
     ended: bool,
     /// Whether some thread is starting the worker. The supervisor ignores the worker's exit until that is done.
     is_claimed: bool,
@@ -139,7 +139,7 @@ pub struct Pool {
     changed: Condvar,
     /// Wakes the supervisor.
     bell: SleepBell,
-    /// Whether there is a helper, that is, a user thread sleeping on the workers' bell. There is at most one.
+    /// Whether a user thread is sleeping on `PoolWords::bell`. That thread is the helper; there is at most one.
     has_helper: AtomicBool,
     /// The time at which the dispatcher's sleep times out, in nanoseconds.
     dispatcher_until: AtomicU64,
@@ -155,15 +155,15 @@ struct LockedPool {
     scheduler: Scheduler,
     rings: RingLanes,
     arena: Option<Arc<Arena>>,
-    /// Whether the pool has taken over arena extents from a worker since the last pump ended.
+    /// Whether the pool has taken ownership of any of a worker's arena extents since `pump` last finished.
     has_adopted: bool,
     jobs: BTreeMap<JobId, JobState>,
     load: EncodedLoad,
-    /// The jobs whose offers are waiting for room in the pool.
+    /// The jobs that have submitted work waiting for room in the pool.
     backlogged: BTreeSet<JobId>,
     next_job: JobId,
     processes: Vec<Option<WorkerProcess>>,
-    /// How many of the workers have ever been started. The supervisor replaces only these.
+    /// How many worker slots have ever been filled. The supervisor starts replacements only in these slots.
     size: usize,
     state: PoolState,
     failure: Option<PoolFailure>,
@@ -245,8 +245,8 @@ impl Pool {
         self.lock().rings.functions.define(definition, kept)
     }
 
-    /// Returns the definitions whose last reference was released since the previous call. Always empty if
-    /// workers are processes.
+    /// Returns the function definitions that have become unreferenced since this method was last called.
+    /// Always empty if workers are processes.
     pub fn freed(&self) -> Vec<Arc<[u8]>> {
         self.lock().rings.functions.freed()
     }
@@ -261,8 +261,8 @@ impl Pool {
         let mut core = self.lock();
         if core.state == PoolState::Running {
             core.state = PoolState::Closing;
-            // End all direct waits (`direct.rs`). They withhold results from the host, and the host must learn of all
-            // results before the dispatcher ends.
+            // End all direct waits (`direct.rs`). A result that a thread waits for directly is not reported
+            // to Python, but Python must learn of all results before the dispatcher ends.
             for job in core.jobs.keys().copied().collect::<Vec<_>>() {
                 core.end_direct_wait(job);
             }
@@ -319,7 +319,7 @@ impl LockedPool {
         }
     }
 
-    /// Marks the pool as failed, and notifies the host about every job that it observes.
+    /// Marks the pool as failed, and sends the host a notice for each job opened with `is_observed`.
     fn fail(&mut self, failure: PoolFailure) {
         // The first failure is the cause; later ones are likely to follow from it.
         self.failure.get_or_insert(failure);

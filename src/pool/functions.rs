@@ -1,5 +1,5 @@
-//! The table of the functions that tasks call. The pool and its workers share it, so that a function is sent
-//! only once.
+//! The table of functions that tasks call. The pool and its workers each keep a copy, so that a function is
+//! sent to a worker only once.
 #![forbid(unsafe_code)]
 
 use std::sync::Arc;

@@ -11,8 +11,8 @@ use coterie_core::base::time::Instant;
 
 use super::system::{self, WaitResult};
 
-/// Set while one thread keeps the other threads out of Python in order to fork. The lower bits count the threads that
-/// are inside Python.
+/// The top bit of `WORD`. It is set while one thread keeps the others out of Python in order to fork. The
+/// lower bits of `WORD` count the threads that are inside Python.
 const HELD: u32 = 1 << 31;
 static WORD: AtomicU32 = AtomicU32::new(0);
 
@@ -54,7 +54,7 @@ impl Drop for ThreadInside {
     fn drop(&mut self) {
         let depth = DEPTH.get() - 1;
         DEPTH.set(depth);
-        // Wake sleepers only if `HELD` is set, because only a thread that wants to fork waits for the count to drop.
+        // Only a thread that wants to fork waits for the count in `WORD` to drop, so wake only if `HELD` is set.
         if depth == 0 && WORD.fetch_sub(1, Ordering::SeqCst) & HELD != 0 {
             system::wake_here(&WORD);
         }
@@ -141,7 +141,7 @@ mod tests {
                 release();
             }
         });
-        // A thread that is inside cannot close the gate, and does not wait for itself.
+        // `hold` fails in a thread that is inside Python, instead of waiting for that thread to leave.
         let inside = enter();
         assert!(!hold(Instant::NEVER));
         assert!(gives_up());

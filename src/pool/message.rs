@@ -26,9 +26,9 @@ pub enum BodyKind {
     Pad = 0,
     /// `None`; no body.
     None = 1,
-    /// An `int` that fits into 64 bits; not a subclass.
+    /// An exact `int` (not a subclass) that fits into 64 bits.
     Int = 2,
-    /// A `float`, as its bits; not a subclass.
+    /// An exact `float` (not a subclass), stored as its bits.
     Float = 3,
     /// Text in UTF-8.
     Str = 4,
@@ -124,7 +124,7 @@ impl Header {
     }
 }
 
-/// A message that is just a number or `None`, as most small items and results are.
+/// A message that holds just a number or `None`. Most small items and results are of this kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Number {
     /// `None`, `Int` or `Float`.
@@ -188,7 +188,7 @@ pub fn append(bytes: &mut Vec<u8>, kind: BodyKind, function: u32, body: &[u8]) {
     bytes.reserve(header.span() + HEADER);
     bytes.extend_from_slice(&header.encode().to_le_bytes());
     bytes.extend_from_slice(body);
-    // Appending a whole word of padding is one instruction; appending the exact length would call `memset`.
+    // Append a whole word of zeros and truncate. That is one instruction, whereas exact padding would call `memset`.
     bytes.extend_from_slice(&[0; HEADER]);
     bytes.truncate(end);
 }

@@ -55,8 +55,8 @@ impl WorkerLink {
         let is_large = starts.len() == 1 && bytes.len() - starts[0] as usize > HEADER + BODY_MAX;
         if is_large || definition.as_ref().is_some_and(|definition| definition.len() > BODY_MAX) {
             let Some((header, body, _)) = split(&bytes[starts[0] as usize..]) else { return 0 };
-            // Use the position where the definition starts, so that taking the item back also removes the
-            // definition's fragments.
+            // Record the item at the position where its function definition starts, so that taking the item
+            // back also removes the definition's fragments.
             let position = self.lane.task_tail;
             if let Some(definition) = definition {
                 self.known.record_sent(functions, batch.function, position, self.lane.head());
@@ -83,8 +83,8 @@ impl WorkerLink {
     }
 
     fn hand(&mut self, count: u64, position: u64) {
-        // Drop the marks of claimed items, which cannot be taken back. Do this only now and then, because
-        // reading the `claim` word slows the worker down.
+        // Remove fully claimed runs from `marks`, because they cannot be taken back. Do this only
+        // occasionally, because reading the `claim` word slows the worker down.
         if self.marks.len() > 64 {
             let claimed = self.lane.claimed();
             self.marks.retain(|mark| mark.number + mark.count > claimed);
@@ -132,7 +132,7 @@ pub(super) struct RingLanes {
 impl RingLanes {
     pub(super) fn new(memory: &Arc<PoolMemory>) -> Self {
         let links = (0..memory.workers).map(|worker| WorkerLink::new(memory, worker)).collect();
-        // With worker threads, the table keeps freed definitions, because the host must release their objects.
+        // If workers are threads, keep freed function definitions so that the host can release their Python objects.
         Self { links, functions: FunctionTable::new(!memory.is_shared()), ..Self::default() }
     }
 

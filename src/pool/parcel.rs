@@ -16,7 +16,7 @@ use super::message::{BodyKind, HEADER};
 /// How the reader of a message treats a part that is in the arena.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PartMode {
-    /// The reader takes over the part's extent.
+    /// The reader takes ownership of the arena memory that holds the part.
     Owned,
     /// The reader copies the part, so that the original stays intact in case the item is retried.
     Kept,

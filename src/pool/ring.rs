@@ -60,7 +60,7 @@ impl ByteRing {
         Some(tail + until_end as u64)
     }
 
-    /// Writes whole words, which must not reach past the ring's end.
+    /// Copies `bytes` to position `at`. They must not reach past the end of the ring.
     pub fn put(&self, at: u64, bytes: &[u8]) {
         assert!(bytes.len() <= self.until_end(at));
         // SAFETY: the range is inside the ring, in the part that belongs to the writer.
@@ -88,8 +88,8 @@ impl ByteRing {
         at + header.span() as u64
     }
 
-    /// If the message at `at` is a number, returns the number, its function and the next position. The writer
-    /// must have published all of the message's bytes, as with [`ByteRing::message`].
+    /// If the message at `at` holds a [`Number`], returns it, the index of the function to call, and the next
+    /// position. As with [`ByteRing::message`], the writer must have published the whole message.
     #[inline]
     pub fn number(&self, at: u64) -> Option<(Number, u32, u64)> {
         let word = self.load(at);
@@ -152,8 +152,8 @@ impl ByteRing {
         unsafe { self.word(at).write(word) };
     }
 
-    /// Returns an aligned pointer to the word at `at`. The base and every position that a pool writes are
-    /// multiples of 8.
+    /// Returns an aligned pointer to the word at `at`. `base` is a multiple of 8, and so is every position
+    /// that a pool writes to.
     #[inline]
     fn word(&self, at: u64) -> *mut u64 {
         self.address(at & !7).cast()
@@ -221,11 +221,11 @@ pub enum ReaderResult<'a> {
 }
 
 impl FragmentReader {
-    /// Reads the next message if it is a number; returns the number and its function.
+    /// Reads the next message if it holds a [`Number`]. Returns it and the index of the function to call.
     #[inline]
     pub fn next_number(&mut self, ring: &ByteRing, tail: u64) -> Option<(Number, u32)> {
-        // If `parts` is not empty, the caller must use `next` instead. The last fragment of a message could
-        // be mistaken for a number here, and only `next` clears the previous message.
+        // If `parts` is not empty, the caller must use `next` instead. This method could mistake a message's
+        // last fragment for a number, and it does not clear the previous message from `parts`.
         if !self.parts.is_empty() || self.head >= tail {
             return None;
         }
@@ -248,8 +248,8 @@ impl FragmentReader {
             if header.kind == BodyKind::Pad {
                 continue;
             }
-            // An unfragmented message is borrowed from the ring. Fragments are copied, because the writer
-            // needs their space for the rest.
+            // An unfragmented message is borrowed from the ring. Fragments are copied out, because the writer
+            // needs their space for the rest of the message.
             if self.parts.is_empty() && !header.more {
                 return ReaderResult::Message(header, body);
             }

@@ -63,8 +63,8 @@ pub enum PoolMutant {
     Lost,
     /// The item that a dead worker finished last is run again, so that its result comes twice.
     Doubled,
-    /// Items are taken back from the wrong end of a worker's queue, so that results end up in the wrong
-    /// places.
+    /// Items are taken back from the wrong end of a worker's queue, so that results are matched to the wrong
+    /// items.
     Reordered,
     /// The last results of a dead worker are not read, so that their items are run again.
     Unread,
@@ -105,8 +105,8 @@ pub struct ItemVerdict {
 pub struct Scheduler {
     settings: PoolSettings,
     jobs: BTreeMap<JobId, PoolJob>,
-    /// The jobs that have unassigned items, keyed by the turn of their first waiting item. A *turn* is a numbered
-    /// series of consecutive offers to one job. `next_job` removes stale entries.
+    /// The jobs that have unassigned items, keyed by the turn in which their first unassigned item was added. A
+    /// *turn* is a numbered series of consecutive `offer` calls for one job. `next_job` removes stale entries.
     ready: BTreeMap<u64, JobId>,
     /// The turn and the job of the last offer. An offer to another job starts the next turn.
     last_offer: (u64, Option<JobId>),
@@ -164,13 +164,13 @@ impl Scheduler {
         self.cancel(job, lanes);
     }
 
-    /// Returns whether any worker holds items of this job from a chunk that is kept together.
+    /// Returns whether any worker holds items from one of this job's indivisible chunks (see `keep_together`).
     pub fn runs_chunk(&self, job: JobId) -> bool {
         let mut pieces = self.workers.iter().flat_map(|worker| worker.pieces.iter().chain(&worker.rest));
         pieces.any(|piece| piece.job == job && piece.together > 1)
     }
 
-    /// Cancels the job's items that have not started. A chunk that is kept together runs to its end if it has started.
+    /// Cancels the job's items that have not started. Under `keep_together`, a started chunk still runs to its end.
     pub fn cancel(&mut self, job: JobId, lanes: &mut impl Lanes) {
         self.update(job, PoolJob::cancel);
         self.take_back_where(|piece| piece.job == job, lanes);
@@ -179,7 +179,7 @@ impl Scheduler {
     /// Cancels one item of the job, unless it has begun; returns whether it was cancelled.
     pub fn withdraw(&mut self, job: JobId, index: u64, lanes: &mut impl Lanes) -> bool {
         self.take_back_where(|piece| piece.job == job && piece.items().contains(&index), lanes);
-        // An item that the worker had claimed was not taken back, so it is not among the waiting items.
+        // If the worker has already claimed the item, it was not taken back above, so this returns false.
         self.jobs.get_mut(&job).is_some_and(|state| state.withdraw(index))
     }
 
@@ -224,7 +224,7 @@ impl Scheduler {
         self.workers[worker].claim(claims, now);
     }
 
-    /// Returns the piece that the worker's next result belongs to. A piece is a group of items handed over together.
+    /// Returns the *piece* (a group of items handed over together) that the worker's next result belongs to.
     pub fn front(&self, worker: usize) -> Option<HandedItems> {
         self.workers[worker].pieces.front().copied()
     }
@@ -255,8 +255,8 @@ impl Scheduler {
         }
     }
 
-    /// Records that the worker has exited. Report its results before calling this. Returns `None` if the item
-    /// it was running will be retried. Otherwise counts that item as finished and returns its outcome.
+    /// Records that the worker has exited. Report its results before calling this. If the item that it was
+    /// running will be retried, returns `None`. Otherwise counts that item as finished and returns its outcome.
     pub fn died(&mut self, worker: usize, now: Instant) -> Option<ItemVerdict> {
         let mut gone = std::mem::take(&mut self.workers[worker]);
         #[cfg(feature = "mutants")]
@@ -288,7 +288,7 @@ impl Scheduler {
         None
     }
 
-    /// Applies the planted bugs that belong to a worker's death.
+    /// Applies the planted bugs that take effect when a worker dies.
     #[cfg(feature = "mutants")]
     fn apply_mutant(&mut self, gone: &mut PoolWorker) {
         let Some(last) = gone.pieces.back_mut() else { return };
@@ -352,7 +352,7 @@ impl Scheduler {
         for worker in 0..self.workers.len() {
             self.hand_rest(worker, now, lanes);
         }
-        // Each round gives a run to each worker that is short of work, until nothing more is handed out.
+        // Each round hands a run of items to every worker that is short of work. Stop when a round hands out nothing.
         while self.next_job().is_some() && self.hand_round(now, lanes) {}
         // Retire workers last, because a worker that has reached `tasks_max` may still be handed the rest of a chunk
         // that it has started.
@@ -367,8 +367,8 @@ impl Scheduler {
         let mut deadline = Instant::NEVER;
         for worker in self.workers.iter().filter(|worker| worker.stage == WorkerStage::Working) {
             if worker.is_ready && worker.has_stealable_items() {
-                // This worker's queued items may have to move to another worker. If it has not claimed an
-                // item, its process may be suspended, so check it at increasing intervals.
+                // This worker's queued items may have to move to another worker. If the worker has not
+                // claimed an item, its process may be suspended, so check on it at increasing intervals.
                 let waited = now - worker.since;
                 let until_slow = SLICE.saturating_sub(waited).max(SLICE / 4);
                 let delay = if worker.is_running() { until_slow } else { SLICE.max(waited / 4) };
@@ -406,8 +406,8 @@ impl Scheduler {
         }
     }
 
-    /// Takes back the queued items of each worker that has a matching piece. A ring can only be truncated at its
-    /// end, so items that do not match are taken back too, and are assigned again later.
+    /// Takes back the queued items of each worker that holds any items for which `matches` is true. A ring can
+    /// only be truncated at its end, so items that do not match are taken back too, and are reassigned later.
     fn take_back_where(&mut self, matches: impl Fn(&HandedItems) -> bool, lanes: &mut impl Lanes) {
         for worker in 0..self.workers.len() {
             if self.workers[worker].pieces.iter().any(&matches) {
@@ -462,7 +462,7 @@ impl Scheduler {
         }
     }
 
-    /// Hands over more items of a kept-together chunk that did not fit into the worker's ring at once.
+    /// Hands over more items of a chunk that must stay on this worker but did not fit into its ring at once.
     fn hand_rest(&mut self, worker: usize, now: Instant, lanes: &mut impl Lanes) {
         let Some(rest) = self.workers[worker].rest else { return };
         let Some(job) = self.jobs.get(&rest.job) else {
@@ -517,7 +517,7 @@ impl Scheduler {
         self.update(piece.job, |job| job.give_back(piece.items()));
     }
 
-    /// Changes the job unless it is closed, and queues it if it then has items to hand out.
+    /// Applies `change` to the job, unless it is closed. Adds the job to `ready` if it then has items to hand out.
     fn update(&mut self, job: JobId, change: impl FnOnce(&mut PoolJob)) {
         if let Some(state) = self.jobs.get_mut(&job) {
             change(state);

@@ -103,7 +103,7 @@ impl PendingItems {
         self.batches.iter().filter(|batch| batch.unfinished > 0).map(|batch| batch.function)
     }
 
-    /// Returns the messages of each batch that is not finished, including those of its finished items.
+    /// Returns the messages of each unfinished batch, including the messages of items that have already finished.
     pub fn messages(&self) -> impl Iterator<Item = &[u8]> {
         self.batches.iter().map(|batch| &batch.bytes[..])
     }
@@ -227,7 +227,7 @@ impl PendingResults {
         runs
     }
 
-    /// Returns whether these are results of single calls.
+    /// Returns whether the job consists of individually submitted calls rather than a map.
     pub fn is_single(&self) -> bool {
         matches!(self.order, ResultOrder::Single | ResultOrder::Calls)
     }
@@ -238,7 +238,7 @@ impl PendingResults {
             || self.order == ResultOrder::Sorted && self.sorted.contains_key(&self.fetched)
     }
 
-    /// Returns the run that begins with the result of `call`, if no other run has arrived.
+    /// Returns the unfetched results if they form a single `ResultRun` that begins with the result of `call`.
     pub fn only(&self, call: u64) -> Option<&ResultRun> {
         self.arrived.front().filter(|run| run.first == call && self.arrived.len() == 1)
     }

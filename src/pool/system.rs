@@ -61,16 +61,16 @@ const READ_WRITE: ProtFlags = ProtFlags::READ.union(ProtFlags::WRITE);
 /// A thread that sleeps until it is woken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sleeper {
-    /// A user thread that waits for results itself.
+    /// A user thread that waits for results and reads them from the rings itself.
     Helper,
-    /// The dispatcher, which is woken only if there is no helper to wake.
+    /// The dispatcher thread. A worker wakes it only if there is no `Helper` to wake.
     Dispatcher,
     /// A worker.
     Worker(usize),
 }
 
 impl Sleeper {
-    /// Returns a bit that distinguishes the threads that sleep on the same word.
+    /// Returns the bit that identifies this thread among those that sleep on the same word.
     #[inline]
     const fn bit(self) -> NonZeroU32 {
         match self {
@@ -152,15 +152,15 @@ impl Mapping {
         Ok(mapping)
     }
 
-    /// Prepares these pages for a fork. The child will see them as they are now. From now on, each process
-    /// sees only its own writes. The pages must not be reused for anything else.
+    /// Prepares the `length` bytes at `memory` for a fork. The child will see these pages as they are now.
+    /// From now on, each process sees only its own writes. The pages must not be reused for anything else.
     pub fn keep_for_children(&self, memory: NonNull<u8>, length: usize) -> io::Result<()> {
         let offset = memory.as_ptr().addr() - self.base.as_ptr().addr();
         let Some(file) = &self.file else { return Ok(()) };
         native::keep_for_children(memory, length, file.as_fd(), offset)
     }
 
-    /// Returns whether this process has the mapping. A forked child has it only if it is inheritable.
+    /// Returns whether the memory is mapped in this process. A forked child keeps only inheritable mappings.
     pub fn is_ours(&self) -> bool {
         self.owner.is_none_or(|owner| owner == process_id())
     }
@@ -188,7 +188,7 @@ impl Drop for Mapping {
     fn drop(&mut self) {
         // A forked child also drops this value. It must not unmap the range, which may hold other memory by now.
         if self.is_ours() {
-            // SAFETY: the range is the mapping, and no borrower outlives it.
+            // SAFETY: the range is exactly this mapping, and no reference into it outlives `self`.
             let _ = unsafe { mm::munmap(self.base.as_ptr().cast(), self.length) };
         }
     }
@@ -232,8 +232,8 @@ pub fn process_id() -> i32 {
 /// when a sandbox or a limit prevents opening a descriptor.
 #[derive(Debug)]
 pub struct Process {
-    /// The process id; 0 once the process has ended. The process is not reaped until the pool has seen it exit, so the
-    /// id cannot be reused for another process.
+    /// The process id, or 0 once the process has ended. The id cannot be reused while it is stored here,
+    /// because the process is not reaped until the pool has seen it exit.
     id: i32,
     file: Option<OwnedFd>,
 }
@@ -266,7 +266,7 @@ impl Process {
         self.id = 0;
     }
 
-    /// Returns the value to pass to [`ended`]: a descriptor, or the negated id. It is valid while `self` lives.
+    /// Returns the value to pass to [`ended`]: a descriptor, or the negated process id. Valid while `self` lives.
     pub fn watched(&self) -> i32 {
         self.file.as_ref().map_or(-self.id, AsRawFd::as_raw_fd)
     }
@@ -276,7 +276,7 @@ impl Process {
 #[derive(Debug)]
 pub struct SleepBell {
     file: OwnedFd,
-    /// The write end, if `file` is the read end of a pipe. Without it, `ring` writes to `file`.
+    /// The write end, if `file` is the read end of a pipe. If this is `None`, `ring` writes to `file`.
     writer: Option<OwnedFd>,
 }
 
@@ -337,8 +337,8 @@ fn poll(entries: &mut [libc::pollfd], deadline: Instant) -> WaitResult {
     }
 }
 
-/// Waits for EOF on `file`, a pipe from the parent, and then exits because the parent is gone. If `group` is set, kills
-/// the whole process group, which must belong to the pool. Returns only if `file` cannot be read.
+/// Waits for EOF on `file`, a pipe from the parent, and then exits because the parent is gone. If `group` is
+/// set, first kills the process group, which must belong to the pool. Returns only if `file` cannot be read.
 pub fn exit_with_parent(file: RawFd, group: bool) {
     loop {
         let mut byte = [0_u8; 1];

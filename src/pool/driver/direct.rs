@@ -1,5 +1,5 @@
-//! Delivers a call's result directly to a thread that waits for it, for jobs that normally notify the host of
-//! results. This saves two wake-ups: one for the dispatcher and one for the waiting thread.
+//! Delivers a call's result directly to a thread that waits for it. Normally the dispatcher would report the
+//! result to the host (the Python side). This shortcut saves two wake-ups: the dispatcher's and the waiting thread's.
 //!
 //! The result stays in its job's store until the thread has accepted a copy. So if the thread is interrupted,
 //! the host still gets the result in the usual way.
@@ -11,8 +11,8 @@ use crate::message::{BodyKind, split};
 use crate::scheduler::JobId;
 use crate::store::ResultRun;
 
-/// Represents a thread that is waiting for a job's only unfinished call. Dropping this value notifies the
-/// host of the result, unless the result was removed.
+/// Represents a thread that is waiting for a job's only unfinished call. When this value is dropped, the host
+/// is notified of the result, unless [`DirectWait::remove`] has removed the result.
 pub struct DirectWait<'a> {
     pool: &'a Pool,
     job: JobId,
@@ -33,8 +33,8 @@ impl Pool {
 }
 
 impl DirectWait<'_> {
-    /// Returns a copy of the call's result, if it arrives in time and is a plain value. `check` is called
-    /// after a signal.
+    /// Returns a copy of the call's result, if it arrives by `deadline` and is a plain value (see
+    /// `is_plain`). Calls `check` after a signal interrupts the wait.
     pub fn result<E>(&self, deadline: Instant, check: fn() -> Result<(), E>) -> Result<Option<ResultRun>, E> {
         self.pool.wait(|core| core.outcome(!core.is_next(self.job, self.call)), deadline, check)?;
         let core = self.pool.lock();

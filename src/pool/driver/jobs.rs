@@ -13,7 +13,7 @@ pub(super) struct JobState {
     pub(super) results: PendingResults,
     /// Whether no more items will come.
     sealed: bool,
-    /// Whether the job is dropped as soon as it is over.
+    /// Whether the results are unwanted, so that the job is dropped as soon as it is over.
     abandoned: bool,
     /// Whether the host has been notified of results since its last fetch. This prevents repeated notices.
     /// `None` if the host does not observe the job.
@@ -67,7 +67,7 @@ impl Pool {
         };
         let (first, count) = (items.count(), offer.starts.len() as u64);
         if count > 0 {
-            // Count the arena extents too, because the messages that refer to them are only a few words long.
+            // Include the size of the arena extents in the load. The messages hold only short references to them.
             let extents = offer.kept.iter().flat_map(|(_, kept)| kept).map(ExtentKeeper::size).sum::<usize>();
             core.load.add(job, first, offer.bytes.len() + extents);
             if !offer.kept.is_empty() {
@@ -90,8 +90,8 @@ impl Pool {
         first
     }
 
-    /// Adds an item that no worker will run, and returns its index. Either the item could not be encoded, and
-    /// `outcome` holds its result, or it is a single call that was withdrawn while it waited for room.
+    /// Adds an item that no worker will run, and returns its index. If the item could not be encoded, `outcome`
+    /// holds its result. Otherwise the item is a single call that was withdrawn while it waited for room.
     pub fn offer_finished(&self, job: JobId, outcome: Option<(BodyKind, &[u8])>) -> u64 {
         let mut core = self.lock();
         let Some(items) = core.rings.items.get_mut(&job) else {
@@ -117,7 +117,7 @@ impl Pool {
         0
     }
 
-    /// From now on, keeps each chunk offered to the job together, so that one worker runs all of the chunk's items.
+    /// Ensures that for each chunk added to the job from now on, a single worker runs all of the chunk's items.
     pub fn keep_together(&self, job: JobId) {
         self.lock().scheduler.keep_together(job);
     }
@@ -264,7 +264,7 @@ impl LockedPool {
         self.load.has_room() || self.scheduler.lacks_chunks(job)
     }
 
-    /// Tells the host that waiting offers may enter, if there is room.
+    /// Notifies the host about each job whose waiting items now have room to enter the pool.
     pub(super) fn announce_room(&mut self) {
         for &job in &self.backlogged {
             if self.has_room(job) && self.jobs.get_mut(&job).is_some_and(|state| state.backlog.call()) {
@@ -338,7 +338,7 @@ impl LockedPool {
     /// Returns whether no work is left, or the pool has failed.
     pub(super) fn is_idle(&self) -> bool {
         let is_done = |(&job, state): (_, &JobState)| {
-            // A job of single calls is never sealed, but counts as complete: a closing pool accepts no new calls.
+            // A job of single calls is never `sealed`. Treat it as complete, since a closing pool accepts no new calls.
             let is_complete = state.sealed || state.results.is_single();
             is_complete && !state.backlog.is_waiting() && self.scheduler.unfinished(job) == 0
         };

@@ -14,7 +14,7 @@ use crate::store::ResultRun;
 use crate::system;
 
 impl Pool {
-    /// Runs `pump` once. This reads new results, and tells the host if there is now room for pending offers.
+    /// Runs `pump` once. This reads new results, and tells the host if there is now room for waiting items.
     pub fn pump_once(&self) {
         drop(self.pumped());
     }
@@ -67,7 +67,7 @@ impl LockedPool {
             self.rings.links[worker].lane.release();
             self.scheduler.measure(worker, now);
         }
-        // Read the claim count after the results, so that it includes the claim of each result that was read.
+        // Read the claim count after the results, so that every item with a result is counted as claimed.
         let link = &mut self.rings.links[worker];
         self.scheduler.claimed(worker, link.lane.claimed(), now);
         if link.lane.is_ready() {
@@ -84,7 +84,7 @@ impl LockedPool {
         let mut bytes = Vec::new();
         let lane = &mut self.rings.links[worker].lane;
         let (mut count, mut has_parcels) = lane.read_run(piece.map_or(0, |piece| piece.count), &mut bytes);
-        // `read_run` stops before a pad, a fragment or a `Broken` message, so read that message by itself.
+        // `read_run` stops at padding, a fragment or a `Broken` message, so read such a message separately.
         if count == 0 {
             match lane.read_one() {
                 ReaderResult::Message(header, body) if header.kind == BodyKind::Broken => {

@@ -28,7 +28,7 @@ thread_local! {
 /// Decides when to return the arena's free memory to the operating system.
 #[derive(Default)]
 struct MemoryTrimmer {
-    /// The arena's change count at the time of the last trim.
+    /// The value of `Arena::changes` at the time of the last trim.
     trimmed: u64,
     due: Option<Instant>,
 }
@@ -135,7 +135,7 @@ impl Pool {
             self.bell.reset();
             let ended = workers.into_iter().zip(ended).filter_map(|(worker, ended)| ended.then_some(worker));
             let mut gone: BTreeSet<usize> = ended.collect();
-            // Add workers that have no handle to watch: threads, and processes that exited before a handle was opened.
+            // Add ended workers that have no process handle: threads, and processes that exited before one was opened.
             gone.extend(self.workers_where(|process| process.ended && !process.is_claimed));
             for worker in gone {
                 self.report_exit(worker);
@@ -143,8 +143,8 @@ impl Pool {
             let size = self.lock().size;
             // The error can be ignored, because `populate` has recorded it as the pool's failure.
             let _ = self.populate(size);
-            // Check this in every round, because the last worker may have exited before this thread learnt that the
-            // pool is ending.
+            // Check `is_ending` in every iteration, because the last worker may have exited before this
+            // thread learnt that the pool is ending.
             if !is_dismissed && self.lock().is_ending() {
                 is_dismissed = true;
                 self.host.dismiss();
@@ -155,7 +155,7 @@ impl Pool {
         }
     }
 
-    /// Returns the living workers, their handles for [`system::ended`], and the deadline of the wait.
+    /// Returns the live workers, their handles for [`system::ended`], and the deadline to pass to it.
     fn watched_workers(&self) -> (Vec<usize>, Vec<i32>, Instant) {
         let core = self.lock();
         let watch = |worker| Some((worker, core.handle(worker)?.watched()));
@@ -208,7 +208,7 @@ impl Pool {
         if is_over {
             core.state = PoolState::Stopped;
             drop(core);
-            // Return the free pages now. Users may hold results for a long time, which keeps the mapping alive.
+            // Give free pages back to the OS now, because a user who holds on to results keeps the mapping alive.
             if let Some(arena) = self.arena() {
                 arena.retire();
             }

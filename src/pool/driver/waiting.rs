@@ -45,8 +45,8 @@ impl Pool {
     /// Runs the dispatcher thread until the pool has stopped.
     pub(super) fn dispatch(&self) {
         loop {
-            // Read the bell before the rings, as in `wait`: a result that arrives later changes the bell, and
-            // ends the sleep.
+            // Read `bell` before reading the results, as in `wait`. A result that arrives later changes
+            // `bell`, which ends the sleep below.
             let bell = self.memory.pool().bell.load(Ordering::SeqCst);
             let mut core = self.pumped();
             let notices = std::mem::take(&mut core.notices);
@@ -55,7 +55,7 @@ impl Pool {
             if notices.is_empty() && core.state == PoolState::Stopped {
                 return;
             }
-            // The helper (a user thread in `wait`) watches the deadline, and wakes this thread when it stops waiting.
+            // A helper (a user thread in `wait`) handles `core.deadline`, and wakes this thread when its own wait ends.
             let until = if self.has_helper.load(Ordering::SeqCst) { Instant::NEVER } else { core.deadline };
             self.dispatcher_until.store(until.as_nanos(), Ordering::SeqCst);
             // Release the lock, because the host runs Python code, which may call the pool.
@@ -83,8 +83,8 @@ impl Pool {
                 is_helper = true;
                 self.memory.pool().awake.fetch_add(1, Ordering::SeqCst);
             }
-            // Read the bell before the rings: a result that arrives after the rings were read changes the
-            // bell, and the sleep below ends at once.
+            // Read `bell` before reading the results. A result that arrives later changes `bell`, so the
+            // sleep below ends at once.
             let bell = self.memory.pool().bell.load(Ordering::SeqCst);
             let mut core = self.pumped();
             if let Some(end) = outcome(&core) {
@@ -96,7 +96,7 @@ impl Pool {
             }
             let until = deadline.min(checked + SIGNAL_CHECK_INTERVAL);
             let waited = if is_helper {
-                // While there is a helper, the dispatcher does not watch the scheduler's deadline.
+                // The helper must wake up for the scheduler's deadline, because the dispatcher does not.
                 let until = until.min(core.deadline);
                 drop(core);
                 self.listen(bell, until)
@@ -128,8 +128,8 @@ impl Pool {
         let words = self.memory.pool();
         words.awake.fetch_sub(1, Ordering::SeqCst);
         self.has_helper.store(false, Ordering::SeqCst);
-        // Do this check after decrementing `awake`. From that point on, a worker that rings the bell wakes
-        // the dispatcher itself.
+        // Check `bell` only after decrementing `awake`. From that point on, a worker that rings the bell
+        // wakes the dispatcher itself.
         let until = self.dispatcher_until.load(Ordering::SeqCst);
         if words.bell.load(Ordering::SeqCst) != bell || core.deadline.as_nanos() < until {
             self.poke_dispatcher();
@@ -167,8 +167,8 @@ impl Pool {
         }
     }
 
-    /// Wakes the dispatcher if it would sleep past the deadline. Does nothing if there is a helper or if
-    /// `waits` is true, because then the helper or the caller watches the deadline.
+    /// Wakes the dispatcher if it would sleep past `core.deadline`. Does nothing if there is a helper thread,
+    /// or if the caller is about to wait (`waits`), because that thread will wake up at the deadline instead.
     pub(super) fn wake_dispatcher_if_due(&self, core: &LockedPool, waits: bool) {
         let until = self.dispatcher_until.load(Ordering::SeqCst);
         if !waits && core.deadline.as_nanos() < until && !self.has_helper.load(Ordering::SeqCst) {
@@ -200,7 +200,7 @@ impl LockedPool {
             return Some(WaitEnd::Over);
         }
         if let Some(failure) = &self.failure {
-            // While the pool terminates, the caller waits until the workers have ended.
+            // If the pool is terminating, report the failure only after the workers have ended.
             return (self.state != PoolState::Terminating).then(|| WaitEnd::Failed(failure.clone()));
         }
         (self.state == PoolState::Stopped).then_some(WaitEnd::Stopped)

@@ -41,14 +41,15 @@ impl Pool {
         let mut runners = core.runners(job, item);
         runners.retain(|&(worker, _)| core.is_process(worker));
         for &(worker, _) in &runners {
-            // The item still gets an outcome, even if nobody wants it, because a closing pool waits for all items.
+            // Give the item a timeout result even if nobody wants one, because a closing pool waits for all items.
             core.scheduler.set_stage(worker, WorkerStage::Overdue);
             core.kill(worker);
         }
         runners.len()
     }
 
-    /// Returns how many workers the unfinished items could use, or `None` if no more workers need to be started.
+    /// Returns how many workers would be needed to run all unfinished items at once, or `None` if no more
+    /// workers need to be started.
     pub fn demand(&self) -> Option<usize> {
         let mut core = self.lock();
         if core.size == core.processes.len() {
@@ -92,8 +93,8 @@ impl Pool {
         self.bell.ring();
     }
 
-    /// Registers all workers as starting, so that they may be handed items. The supervisor asks the host for
-    /// their process ids.
+    /// Registers all workers as starting, so that items can already be assigned to them. The supervisor later
+    /// asks the host for their process ids.
     pub fn expect(&self) {
         let mut core = self.lock();
         core.size = core.processes.len();
@@ -154,8 +155,8 @@ impl Pool {
 }
 
 impl LockedPool {
-    /// Returns each worker that is running `item` of the job, with the index of its current claim. If `item` is
-    /// `None`, any item of the job matches.
+    /// Returns each worker that is running `item` of the job, with the number of items that it claimed before
+    /// that one. If `item` is `None`, any item of the job matches.
     fn runners(&self, job: JobId, item: Option<u64>) -> Vec<(usize, u64)> {
         let runs = |worker| {
             let (running_job, index, claim) = self.scheduler.running(worker)?;
@@ -209,7 +210,7 @@ impl LockedPool {
         // failed. This happens, for example, when a script lacks its `__main__` guard.
         let is_starting = process.id != 0 && !self.rings.links[worker].lane.is_ready();
         if is_starting && let Some(code @ 1..) = status {
-            // Every replacement would fail in the same way.
+            // Fail the whole pool, because every replacement worker would also fail to start.
             let why = format!("worker {} ended with exit code {code} before it could work", process.id);
             self.fail(PoolFailure::CannotStart(why));
         }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use super::SLICE;
 
-/// The number of past turns to remember. A turn is a series of consecutive offers to one job. When items are
-/// taken back from a worker, their turn determines where they rejoin the queue.
+/// The number of past turns to remember. A turn is a series of consecutive `offer` calls for one job. Items
+/// that are taken back from a worker rejoin the queue according to the turn in which they were added.
 const PAST_TURNS: usize = 1024;
 
 #[derive(Debug, Default)]
@@ -15,7 +15,7 @@ pub(super) struct PoolJob {
     pub(super) chunk: u64,
     pub(super) offered: u64,
     pub(super) finished: u64,
-    /// Whether more items will be offered. If so, the waiting items are not the last ones.
+    /// Whether more items will be added to the job after those that are waiting now.
     pub(super) expects_more: bool,
     /// For each item that is being retried, how many times its worker has died.
     pub(super) tries: BTreeMap<u64, u32>,
@@ -47,8 +47,8 @@ impl PoolJob {
         if self.together_from.is_some_and(|from| index >= from) { self.chunk } else { 1 }
     }
 
-    /// Returns the index after the last item that may be assigned. A chunk that is kept together is held back until it
-    /// is complete.
+    /// Returns the index just past the last item that may be assigned. If a chunk must run on one worker, it
+    /// is held back until all of its items have been added.
     fn complete(&self, together: u64) -> u64 {
         if self.expects_more { self.offered - self.offered % together } else { self.offered }
     }
@@ -106,15 +106,15 @@ impl PoolJob {
     }
 
     pub(super) fn give_back(&mut self, mut items: Range<u64>) {
-        // Items that return from a worker after the cancellation count as finished, like those that were
-        // waiting.
+        // Items that are taken back from a worker after the job was cancelled count as finished, just like
+        // the items that were waiting when it was cancelled.
         if self.cancelled {
             self.finished += items.end - items.start;
             return;
         }
         self.waiting += items.end - items.start;
         let position = self.pending.partition_point(|range| range.start < items.start);
-        // Merge adjacent ranges. A run comes from a single range, so split ranges would make runs shorter.
+        // Merge adjacent ranges. Items are handed out from one range at a time, so split ranges mean smaller handovers.
         if let Some(next) = self.pending.get(position).filter(|next| next.start == items.end) {
             items.end = next.end;
             self.pending.remove(position);
@@ -141,7 +141,7 @@ impl PoolJob {
         let Range { start, end } = *self.pending.front()?;
         let together = self.together(start);
         let wanted = (start + most).min(self.turn_of(start)?.1).next_multiple_of(together);
-        // An ordinary run must end before the first chunk that stays together.
+        // If the range starts before `together_from`, end it there. From that item on, chunks are kept together.
         let limit =
             self.together_from.filter(|&from| from > start).unwrap_or_else(|| self.complete(together));
         Some(start..end.min(wanted).min(limit))

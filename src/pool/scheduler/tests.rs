@@ -278,8 +278,8 @@ fn the_last_runs_are_shared_among_the_workers() {
     let mut pool = TestPool::new(settings(2));
     pool.submit(1, 41);
     pool.run(0, Duration::from_micros(1));
-    // 40 items are left, and the other worker has one of them. A full run of one millisecond would have a thousand
-    // items, but only a quarter of the remaining items is handed over.
+    // 40 items are left, and the other worker has one of them. A thousand items would fit into one
+    // millisecond, but only a quarter of the remaining items is handed over.
     assert_eq!(pool.waiting(0).len(), 10);
 }
 

@@ -56,11 +56,11 @@ pub(super) struct PoolWorker {
     pub(super) since: Instant,
     /// The job of the last finished item, and how many items were finished since the last call of `measure`.
     unmeasured: Option<(JobId, u64)>,
-    /// How many tasks the worker may still begin; unlimited if not set.
+    /// How many more tasks the worker may begin before it reaches `tasks_max`. `None` if there is no limit.
     pub(super) budget: Option<u64>,
     /// The chunk that the worker began last.
     chunk: Option<(JobId, u64)>,
-    /// If the last chunk is kept together, this holds any of its items that did not fit into the ring.
+    /// Items that did not fit into the ring, but must run on this worker because it has the start of their chunk.
     pub(super) rest: Option<HandedItems>,
 }
 
@@ -78,8 +78,8 @@ impl PoolWorker {
         self.claims > self.finished
     }
 
-    /// Returns how many of the `unclaimed` items another worker may run. This excludes the rest of a started chunk that
-    /// is kept together.
+    /// Returns how many of the `unclaimed` items another worker may run. If the worker has started a chunk
+    /// that must run on one worker, the rest of that chunk is excluded.
     pub(super) fn spare(&self, unclaimed: u64) -> u64 {
         let mut spare = unclaimed.min(self.open());
         if spare == self.handed {
@@ -141,8 +141,8 @@ impl PoolWorker {
         self.pieces.push_back(HandedItems { count, ..items });
     }
 
-    /// Returns the part of a run that the worker's budget allows. If the worker has a budget, a run never crosses a
-    /// chunk boundary.
+    /// Returns the part of `run` that `budget` allows the worker to take. If `budget` is set, the returned
+    /// range never crosses a chunk boundary.
     pub(super) fn within_budget(&self, job: JobId, run: Range<u64>, chunk: u64) -> Option<Range<u64>> {
         let Some(budget) = self.budget else { return Some(run) };
         let number = run.start / chunk;
@@ -150,7 +150,7 @@ impl PoolWorker {
         is_allowed.then(|| run.start..run.end.min((number + 1) * chunk))
     }
 
-    /// Registers that the first `count` items of the front piece are finished; returns their job.
+    /// Records that the first `count` items of the oldest entry in `pieces` are finished. Returns their job.
     pub(super) fn finish(&mut self, count: u64) -> Option<JobId> {
         let job = self.take_front(count)?.job;
         self.finished += count;
@@ -185,7 +185,7 @@ impl PoolWorker {
         taken
     }
 
-    /// Removes and returns the first `count` items of the front piece.
+    /// Removes and returns the first `count` items of the oldest entry in `pieces`.
     pub(super) fn take_front(&mut self, count: u64) -> Option<HandedItems> {
         let piece = self.pieces.front_mut()?;
         let taken = HandedItems { count, ..*piece };

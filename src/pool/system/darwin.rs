@@ -36,11 +36,11 @@ fn inherit(memory: NonNull<u8>, length: usize, how: libc::c_int) -> io::Result<(
 /// Gives all whole pages within a range of shared memory back to the operating system. Their contents are
 /// lost, either immediately or later.
 pub fn release(memory: NonNull<u8>, length: usize) {
-    // SAFETY: the caller owns the range, and this is only advice.
+    // SAFETY: the caller owns the range, and `madvise` only gives the system a hint.
     unsafe { libc::madvise(memory.as_ptr().cast(), length, libc::MADV_FREE) };
 }
 
-/// How long to sleep before the next attempt when the system refuses to watch a process or the bell.
+/// How long to sleep before retrying when the system refuses to watch a process or the wake-up descriptor.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Sleeps until `bell` is readable, one of the processes ends, or `deadline` passes. `processes` holds their
@@ -80,7 +80,7 @@ pub fn ended(bell: Option<RawFd>, processes: &[i32], deadline: Instant) -> Vec<b
 
 fn add(queue: &OwnedFd, filter: EventFilter) -> Result<(), Errno> {
     let change = Event::new(filter, EventFlags::ADD, ptr::null_mut());
-    // SAFETY: the bell's descriptor outlives the queue. With no room for events, the call does not wait.
+    // SAFETY: the `bell` descriptor outlives the queue. The output buffer is empty, so the call does not block.
     unsafe { kevent(queue, &[change], &mut [change; 0], None) }.map(drop)
 }
 
@@ -89,7 +89,7 @@ fn events(queue: &OwnedFd, most: usize, deadline: Instant) -> Vec<Event> {
     let timeout =
         (deadline != Instant::NEVER).then(|| deadline.since(now()).min(Duration::from_secs(1 << 24)));
     let mut events = Vec::with_capacity(most);
-    // SAFETY: as in `add`. A signal makes the call fail, which counts as no event.
+    // SAFETY: as in `add`. If a signal interrupts the call, this function returns no events.
     let _ = unsafe { kevent(queue, &[], spare_capacity(&mut events), timeout) };
     events
 }

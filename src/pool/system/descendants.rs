@@ -17,7 +17,7 @@ pub fn kill_descendants(root: i32) {
         let known = family.len();
         for child in children(&family) {
             if !family.contains(&child) {
-                // The id still refers to the process that was listed, because its parent is stopped and cannot reap it.
+                // The id cannot have been reused since it was listed, because the stopped parent cannot reap the child.
                 send_signal(child, Signal::STOP);
                 family.push(child);
             }
@@ -36,7 +36,7 @@ pub fn kill_descendants(root: i32) {
 fn children(parents: &[i32]) -> Vec<i32> {
     let parent_of = |process: i32| {
         let stat = std::fs::read(format!("/proc/{process}/stat")).ok()?;
-        // The name is in parentheses and may contain any byte. The state and the parent follow it.
+        // The process name is in parentheses and may contain any byte. The state and the parent's id follow it.
         let rest = stat.rsplit(|&byte| byte == b')').next()?;
         str::from_utf8(rest).ok()?.split_whitespace().nth(1)?.parse().ok()
     };
@@ -54,7 +54,7 @@ fn children(parents: &[i32]) -> Vec<i32> {
     let children_of = |&parent: &i32| {
         let mut children = vec![0; 4096];
         let bytes = size_of_val(children.as_slice()) as libc::c_int;
-        // SAFETY: the buffer has that many bytes. Entries that the call does not fill stay 0.
+        // SAFETY: `bytes` is the size of the buffer. Entries that the call does not fill stay 0.
         unsafe { libc::proc_listchildpids(parent, children.as_mut_ptr().cast(), bytes) };
         children.into_iter().filter(|&child: &i32| child > 0)
     };

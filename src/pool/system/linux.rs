@@ -69,8 +69,8 @@ pub(super) fn keep_for_children(
 ) -> io::Result<()> {
     // Replace these pages in place with a copy-on-write mapping that does not have `MADV_DONTFORK` set.
     let flags = MapFlags::PRIVATE | MapFlags::FIXED;
-    // SAFETY: the range is ours and mapped from the same offset of the same file, so that the content stays
-    // the same.
+    // SAFETY: we own the range. It is remapped from the same offset of the same file, so its contents do not
+    // change.
     unsafe { mm::mmap(memory.as_ptr().cast(), length, READ_WRITE, flags, file, offset as u64) }?;
     Ok(())
 }
@@ -109,8 +109,8 @@ pub fn memory() -> u64 {
             _ if has_memory => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
             _ => continue,
         };
-        // The limit of any ancestor applies too. In version 2, a group without a limit says "max", which does
-        // not parse.
+        // The limits of ancestor cgroups apply too. In cgroup v2, the file contains "max" if there is no
+        // limit. That does not parse as a number, so it is skipped.
         for directory in Path::new(path.trim_start_matches('/')).ancestors() {
             let limit = std::fs::read_to_string(Path::new(root).join(directory).join(file));
             limits.extend(limit.ok().and_then(|limit| limit.trim().parse::<u64>().ok()));
@@ -139,7 +139,7 @@ impl Sleepers {
         Vec::new()
     }
 
-    /// Sleeps until `who` is woken or `deadline` passes. Returns at once if the word is not `expected`.
+    /// Sleeps until `who` is woken or `deadline` passes. Returns at once if `words.0` is not `expected`.
     #[inline]
     pub fn wait(&self, who: Sleeper, words: SleepWords<'_>, expected: u32, deadline: Instant) -> WaitResult {
         // The helper and the dispatcher sleep on the same word; the bitset lets a worker wake just one of
@@ -147,7 +147,7 @@ impl Sleepers {
         wait(words.0, expected, who.bit(), deadline)
     }
 
-    /// Wakes `who`, and returns whether it was asleep. The caller must change the word first.
+    /// Wakes `who`, and returns whether it was asleep. The caller must first change the word it sleeps on.
     #[inline]
     pub fn wake(&self, who: Sleeper, (word, _): SleepWords<'_>) -> bool {
         wake(word, who.bit(), 1)
@@ -216,7 +216,7 @@ pub fn ended(bell: Option<RawFd>, processes: &[i32], deadline: Instant) -> Vec<b
 
 /// Returns whether a process no longer exists or is waiting to be reaped.
 fn has_ended(id: i32) -> bool {
-    // The state follows the name, which is in parentheses and may contain any character.
+    // The process state follows the process name, which is in parentheses and may contain any character.
     match std::fs::read_to_string(format!("/proc/{id}/stat")) {
         Ok(stat) => stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with(['Z', 'X'])),
         Err(_) => pid(id).and_then(test_kill_process).is_err(),

@@ -1,11 +1,11 @@
 //! The fallback for systems without anonymous memory files and futexes: POSIX shared memory, whose name is
 //! removed at once, and pipes.
 //!
-//! Each sleeper has its own pipe, and a flag in shared memory that says whether it is asleep. A waking thread changes
-//! the word, then reads the flag, then writes to the pipe. The sleeper sets the flag, then reads the word, then
-//! waits for data. All of this is sequentially consistent, so at least one side sees what the other wrote. Only the
-//! sleeper clears its flag. So if a waking process is killed between reading the flag and writing, later
-//! wakers still write. A surplus write causes one spurious wake-up.
+//! Each sleeper waits for a shared word to change. It has its own pipe, and a shared flag that says whether it is
+//! asleep. A waker changes the word, reads the flag, and then writes to the pipe. The sleeper sets the flag, reads
+//! the word, and then waits on the pipe. All of this is sequentially consistent, so at least one side sees what
+//! the other wrote. Only the sleeper clears its flag. So if a waker is killed before it writes to the pipe, later
+//! wakers still see the flag and write. An extra write causes one spurious wake-up.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -103,7 +103,7 @@ impl Sleepers {
         writers.chain([&self.workers[&worker].file]).map(AsRawFd::as_raw_fd).collect()
     }
 
-    /// Sleeps until `who` is woken or `deadline` passes. Returns at once if the word is not `expected`.
+    /// Sleeps until `who` is woken or `deadline` passes. Returns at once if `words.0` is not `expected`.
     pub fn wait(&self, who: Sleeper, words: SleepWords<'_>, expected: u32, deadline: Instant) -> WaitResult {
         let ((word, asleep), pipe) = (words, self.pipe(who));
         asleep.fetch_or(who.bit().get(), Ordering::SeqCst);
@@ -119,7 +119,7 @@ impl Sleepers {
         waited
     }
 
-    /// Wakes `who`, and returns whether it was asleep. The caller must change the word first.
+    /// Wakes `who`, and returns whether it was asleep. The caller must first change the word it sleeps on.
     pub fn wake(&self, who: Sleeper, (_, asleep): SleepWords<'_>) -> bool {
         let sleeps = asleep.load(Ordering::SeqCst) & who.bit().get() != 0;
         if sleeps {
@@ -144,7 +144,7 @@ struct SleepingThreads {
     changed: Condvar,
 }
 
-/// This pointer is replaced in the child of a fork, because the lock may be held by a thread that does not exist there.
+/// A forked child replaces this pointer, because the lock may be held by a thread that exists only in the parent.
 static SLEEPING: AtomicPtr<SleepingThreads> = AtomicPtr::new(ptr::null_mut());
 
 fn sleeping_threads() -> &'static SleepingThreads {
@@ -159,8 +159,8 @@ fn sleeping_threads() -> &'static SleepingThreads {
     unsafe { &*current }
 }
 
-/// Sleeps until woken or until `deadline`. Returns at once if `word` is not `expected`. Only this process may
-/// use `word`.
+/// Sleeps until woken or until `deadline`. Returns at once if `word` is not `expected`. Only a thread of this
+/// process can wake the caller.
 pub fn wait_here(word: &AtomicU32, expected: u32, deadline: Instant) -> WaitResult {
     let threads = sleeping_threads();
     let guard = locked(&threads.lock);
@@ -181,7 +181,7 @@ pub fn wait_here(word: &AtomicU32, expected: u32, deadline: Instant) -> WaitResu
 /// Wakes all threads that sleep in [`wait_here`]. The caller must change the word first.
 pub fn wake_here(_word: &AtomicU32) {
     let threads = sleeping_threads();
-    // Once this thread gets the lock, every thread that saw the old value is asleep.
+    // Once this thread gets the lock, every thread that saw the word's old value is asleep.
     drop(locked(&threads.lock));
     threads.changed.notify_all();
 }
