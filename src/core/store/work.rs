@@ -10,8 +10,8 @@
 //! An item that has used all its attempts moves to `QUEUE/failed/NAME`. Every item that has not failed also has a key
 //! `QUEUE/ticket/NAME`, for consumers that choose their items themselves.
 //!
-//! The index is a cache. It is not part of a snapshot, and the first claim that needs it builds it. So its
-//! results must depend only on the keys and on the arguments, never on earlier searches.
+//! The index is a cache. It is not part of a snapshot, and is built the first time that a consumer needs it to
+//! claim an item. So its results must depend only on the keys and on the arguments, never on earlier searches.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,7 +34,7 @@ pub(super) const CONSUMERS: &[u8] = b"consumer/";
 /// The value of an item's key.
 #[derive(Default)]
 pub(super) struct ItemRecord<'a> {
-    /// The text before the `tries` field. A claim leaves this text unchanged.
+    /// The text before the `tries` field. It does not change when the item is claimed.
     start: &'a str,
     priority: i64,
     /// When the item is due, in microseconds since 1970.
@@ -67,7 +67,7 @@ struct IndexedItem {
 /// The items whose `consumer` field has the same value.
 #[derive(Clone, Debug, Default)]
 struct ItemGroup {
-    /// The candidates for a claim, each with the time at which it is due.
+    /// The items that are candidates for claiming, each with its due time.
     ready: BTreeMap<Position, u64>,
     /// The items that were not due yet during an earlier search. They are not in `ready`.
     delayed: BTreeSet<(u64, Position)>,
@@ -93,7 +93,7 @@ impl<'a> ItemRecord<'a> {
         [line.as_bytes(), self.rest].concat().into()
     }
 
-    /// Returns the item's new value when a consumer with no id takes it. The consumer holds it until `due`.
+    /// Returns the item's new value when an anonymous consumer takes it. The item is reserved until `due`.
     pub(super) fn taken_until(&self, due: u64) -> Bytes {
         let (priority, seconds, fraction) = (self.priority, due / 1_000_000, due % 1_000_000);
         let start = format!(r#"{{"priority": {priority}, "due": {seconds}.{fraction:06}"#);
@@ -113,8 +113,8 @@ impl WorkIndex {
             return;
         }
         let key = key.unwrap_or_else(|| Bytes::copy_from_slice(&slot.key));
-        // An item whose value cannot be parsed has no known position. Such an item sorts first, so that no other item
-        // overtakes it.
+        // An item whose value cannot be parsed has no known place in the queue. It sorts first, so that no
+        // other item overtakes it.
         let ItemRecord { priority, due, tries, consumer, .. } = ItemRecord::parse(slot.latest.value())
             .unwrap_or(ItemRecord { priority: i64::MIN, ..ItemRecord::default() });
         let position = (priority, slot.latest.origin().create_revision, key.clone());
@@ -160,8 +160,8 @@ impl WorkIndex {
             .map(|(_, _, key)| (key, u64::from(self.items[key].tries)))
     }
 
-    /// Returns whether a free item is a suspect: its consumer has died, and only one of its `tries` attempts
-    /// is left.
+    /// Returns whether an item's consumer has died and the item has exactly one attempt left. `tries` is the
+    /// number of attempts allowed. The item must not be held by a live consumer.
     pub(super) fn is_suspect(&self, key: &[u8], tries: u64) -> bool {
         let item = self.items.get(key);
         item.is_some_and(|item| !item.consumer.is_empty() && u64::from(item.tries) + 1 == tries)

@@ -19,8 +19,8 @@ fn peers<'a>(members: impl IntoIterator<Item = &'a NodeId>, id: NodeId) -> impl 
     members.into_iter().copied().filter(move |member| *member != id)
 }
 
-/// Sends a message once the sender's records are durable. `skips_sync` is true only for a planted bug, which
-/// sends the message at once.
+/// Sends a message once the sender's records are durable. If `skips_sync` is true, sends the message at once.
+/// That flag exists only so that tests can plant a bug.
 fn send_durably<P: Protocol>(out: &mut Outbox<P>, to: NodeId, message: P::Message, skips_sync: bool) {
     if skips_sync { out.send(to, message) } else { out.send_after_sync(to, message) }
 }

@@ -10,12 +10,12 @@
 //! **Presumed abort.** The coordinator writes no record when it aborts a transaction: if it restarts and
 //! finds no decision, the transaction is aborted.
 //!
-//! **If the coordinator is silent**, a participant that has voted yes asks all others. A member that knows
-//! the outcome reports it, and a participant that has not voted aborts the transaction. With two phases, the
-//! remaining participants must wait: they are *blocked* until the coordinator is back. With three phases, the
-//! participants try to end the transaction without the coordinator, one at a time in the order of their ids.
-//! If any of them is ready, all become ready and the transaction is committed; otherwise it is aborted. A
-//! participant that crashed in the meantime takes no part in that decision, and asks for the outcome.
+//! **If the coordinator is silent**, a participant that has voted yes asks all other members for the outcome. A
+//! member that knows it replies, and a participant that has not voted aborts the transaction. If neither happens,
+//! the participants in two-phase commit must wait: they are *blocked* until the coordinator is back. With three
+//! phases, the participants try to end the transaction without the coordinator, one at a time in the order of
+//! their ids. If any of them is ready, all become ready and the transaction is committed; otherwise it is
+//! aborted. A participant that crashed in the meantime takes no part in that decision, and asks for the outcome.
 //!
 //! Two-phase commit is safe even if messages are lost or late. Three-phase commit is safe only if every
 //! message arrives and is answered within [`CommitSettings::delay`]: **a partition breaks it**.
@@ -74,13 +74,13 @@ impl CommitSettings {
 pub enum CommitMutant {
     /// The coordinator does not wait for the last vote.
     OneVoteIsMissing,
-    /// A participant sends its vote before the vote is on its disk, and aborts after a crash.
+    /// A participant sends its vote before writing it to disk, so after a crash it may abort despite voting yes.
     VotesBeforeItsRecord,
     /// A participant that has voted yes aborts when the coordinator is silent.
     AbortsWhenInDoubt,
     /// The coordinator sends the decision before writing it to disk.
     DecidesBeforeItsRecord,
-    /// Participants that end a transaction without the coordinator abort it even if one of them is ready to commit.
+    /// When the participants decide without the coordinator, they abort even if one of them is ready to commit.
     AbortsWhatIsReady,
 }
 
@@ -292,7 +292,7 @@ impl Commit {
         }
         (self.asking, self.is_set) = (None, false);
         out.cancel(CommitTimer::Silence);
-        // The outcome is reported only after a sync. The member detects the sync by sending itself this message.
+        // Report the outcome only after a disk sync. To detect the sync, the member sends itself this message.
         out.send_after_sync(self.id, CommitMessage::Decided(commits));
     }
 
@@ -341,8 +341,8 @@ impl Commit {
         }
         let others = self.others();
         if self.was_down {
-            // If all members have restarted since they voted, and none knows of a decision, then no decision
-            // was made, and it is safe to abort.
+            // It is safe to abort if all members have restarted since they voted and none knows of a
+            // decision, because in that case no decision was made.
             let all_were = others.iter().all(|other| asking.heard.get(other).is_some_and(|heard| heard.1));
             return if all_were { self.decide(false, out) } else { self.ask(now, out) };
         }
@@ -390,7 +390,7 @@ impl Commit {
 
 impl Protocol for Commit {
     type Message = CommitMessage;
-    /// The states that this member reveals to others, which must therefore survive a crash.
+    /// The states that this member reports to others. They must survive a crash.
     type Record = CommitState;
     type Timer = CommitTimer;
     type Event = CommitEvent;
@@ -468,8 +468,8 @@ impl Protocol for Commit {
         if let Some(asking) = self.asking.take() {
             self.conclude(now, &asking, out);
         } else if self.coordinates() {
-            // The coordinator aborts, unless it is `Ready` and `obedient` is off. In that case it commits: a
-            // participant that did not acknowledge must have crashed, and will ask for the outcome.
+            // If the coordinator is `Ready` and `obedient` is off, it commits; otherwise it aborts. In the first
+            // case, any participant that did not acknowledge must have crashed, and will ask for the outcome.
             self.decide(self.state == CommitState::Ready && !self.settings.obedient, out);
         } else if planted!(self.settings, CommitMutant::AbortsWhenInDoubt) {
             self.decide(false, out);

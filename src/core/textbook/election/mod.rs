@@ -66,7 +66,7 @@ pub struct ElectionVote {
 /// The timers of the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum ElectionTimer {
-    /// Starts a campaign, because this member has not heard from an acceptable leader.
+    /// Starts a campaign, because this member has not heard from a leader that is heavier than itself.
     Election,
     /// Repeats the leader's announcement.
     Lead,
@@ -124,8 +124,8 @@ pub struct Election {
 
 /// The time between two announcements of a leader.
 const LEAD_EVERY: Duration = Duration::from_millis(50);
-/// The minimum time that a member waits for an acceptable leader before it campaigns. The actual wait is random, and up
-/// to twice as long.
+/// The minimum time that a member waits for a heavier leader before it campaigns. The actual wait is random,
+/// and up to twice as long.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(200);
 /// A term that no correct member reaches. Messages with higher terms are ignored.
 const TERM_MAX: ElectionTerm = 1 << 62;
@@ -170,7 +170,7 @@ impl Election {
             return;
         }
         if self.leader == Some(self.id) {
-            // A leader has no election timer, so start one in case the later term elects no leader.
+            // This member was the leader, so it has no election timer. Start one, in case the new term has no leader.
             out.cancel(ElectionTimer::Lead);
             self.wait(now, ELECTION_TIMEOUT, out);
         }
@@ -183,8 +183,8 @@ impl Election {
     fn campaign(&mut self, now: Instant, out: &mut Outbox<Self>) {
         let term = self.term + 1;
         self.follow(now, term, out);
-        // The candidate votes for itself first, so that the messages below are sent only once that vote is
-        // durable.
+        // The candidate records its vote for itself first. The `Campaign` messages below then wait until that
+        // vote is durable.
         self.give_vote(self.id, out);
         for peer in peers(&self.members, self.id) {
             out.send_after_sync(peer, ElectionMessage::Campaign { term, weight: self.weight });

@@ -86,7 +86,7 @@ pub enum GossipMutant {
     CountsItsOwnWrites,
     /// A value is sent before it is on the writer's disk, so the version may be used again after a crash.
     SpreadsBeforeItsRecord,
-    /// A member that offers an older version does not get the newer value.
+    /// A member that is offered an older version does not reply with its newer value.
     KeepsWhatIsNewer,
 }
 
@@ -136,7 +136,7 @@ impl Gossip {
     }
 
     fn alarm(&mut self, now: Instant, out: &mut Outbox<Self>) {
-        // The time is random, so that members that start together do not all send at the same time.
+        // Randomize the delay, so that members that start together do not all send at the same time.
         let drawn = Duration::from_nanos(self.random.below(ROUND.as_nanos() as u64 / 2));
         self.is_set = true;
         out.set(GossipTimer::Round, now + ROUND * 3 / 4 + drawn);
@@ -233,7 +233,7 @@ impl Protocol for Gossip {
         self.current = Versioned { version, value };
         out.persist(self.current.clone());
         self.waiting.push((version, id));
-        // This message comes back once the record is durable, and then the request is answered.
+        // The member receives its own message once the record is durable, and then answers the request.
         out.send_after_sync(self.id, GossipMessage::Value(self.current.clone()));
     }
 }

@@ -10,7 +10,7 @@ use crate::base::id::NodeId;
 use crate::base::protocol::planted;
 use crate::base::wire::Encode;
 
-/// An entry of the ledger. Entries that are equal count as one, and are written only once.
+/// An entry of the ledger. Equal entries count as duplicates, and the ledger stores only one of them.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Wire)]
 pub struct LedgerEntry {
     /// A number that distinguishes entries with the same data.
@@ -196,7 +196,7 @@ impl LedgerKeys {
     }
 
     /// Returns the size of a quorum: two thirds of the members. Any two quorums overlap in at least a third
-    /// of the members. So if fewer than a third are liars (Byzantine), the overlap includes an honest member.
+    /// of the members. So if fewer than a third are Byzantine, the overlap includes an honest member.
     pub fn quorum(&self) -> usize {
         (2 * self.members.len()).div_ceil(3)
     }
@@ -217,7 +217,7 @@ impl LedgerKeys {
         (self.scheme.sign)(secret, &self.signed_text(ballot))
     }
 
-    /// Returns whether this member has signed this vote.
+    /// Returns whether `signature` is a valid signature by `member` on `ballot`.
     pub fn has_signed(&self, member: NodeId, ballot: &LedgerBallot, signature: &[u8]) -> bool {
         let key = self.members.get(&member);
         key.is_some_and(|key| (self.scheme.verify)(key, &self.signed_text(ballot), signature))
@@ -240,7 +240,7 @@ impl LedgerKeys {
     pub fn is_valid(&self, certificate: &LedgerCertificate) -> bool {
         let LedgerCertificate { ballot, signatures } = certificate;
         let signers: BTreeSet<NodeId> = signatures.iter().map(|(member, _)| *member).collect();
-        // The signers must be distinct, or one liar could repeat its signature until it looks like a quorum.
+        // The signers must be distinct. Otherwise a Byzantine member could fake a quorum by repeating its signature.
         let are_distinct = signers.len() == signatures.len();
         (are_distinct || planted!(self, LedgerMutant::CountsAVoteTwice))
             && signatures.len() >= self.quorum()

@@ -1,9 +1,9 @@
 //! Byzantine members, for simulations and lessons.
 //!
-//! A liar runs two copies of the honest protocol that share one key ("Twins", Bano and others, 2020). The
-//! copies are its *faces*, and it shows each face to some of the other members. As a result, it proposes two
-//! blocks at one height and votes for both. It may also withhold messages, replay old ones, and forge
-//! certificates and blocks. It has no keys but its own.
+//! A Byzantine member, or *liar*, runs two copies of the honest protocol that share one key ("Twins", Bano
+//! and others, 2020). The copies are its *faces*, and it shows each face to some of the other members. As a
+//! result, it proposes two blocks at one height and votes for both. It may also withhold messages, replay old
+//! ones, and forge certificates and blocks. It has no keys but its own.
 
 use bytes::Bytes;
 
@@ -41,7 +41,7 @@ pub struct LedgerLiar {
 const WITHHOLDS: u64 = 1;
 const REPEATS: u64 = 2;
 const FORGES: u64 = 4;
-/// The liar sometimes sends a member a message from the face that this member should not see.
+/// The liar sometimes sends a peer a message from the protocol copy (face) that is meant for other peers.
 const MIXES_UP: u64 = 8;
 
 /// How many messages a liar remembers.
@@ -53,7 +53,7 @@ impl LedgerMember {
         Self::Honest(Box::new(Ledger::new(id, secret, keys)))
     }
 
-    /// Returns a liar that only equivocates: half of its peers see one face, and the rest see the other.
+    /// Returns a Byzantine member that only equivocates: each of its two protocol copies talks to half of the peers.
     pub fn two_faced(id: NodeId, secret: Bytes, keys: LedgerKeys) -> Self {
         let others = keys.members.keys().filter(|member| **member != id);
         let habits = others.skip(1).step_by(2).fold(0, |sides, member| sides | side(*member));
@@ -67,7 +67,7 @@ impl LedgerMember {
 
     fn liar(id: NodeId, secret: Bytes, keys: LedgerKeys, habits: u64) -> Self {
         let ledger = Ledger::new(id, secret, keys);
-        // The blocks of the second face are empty, and therefore differ from those of the first.
+        // The second copy of the protocol proposes empty blocks, so the two copies propose different blocks.
         let faces = [usize::MAX, 0].map(|entries_max| Ledger { entries_max, ..ledger.clone() });
         Self::Liar(Box::new(LedgerLiar { faces, random: Random::new(0), habits, heard: Vec::new() }))
     }
@@ -80,8 +80,8 @@ impl LedgerMember {
         }
     }
 
-    /// Passes an input to an honest member's state machine. A liar passes it to both of its faces, so that
-    /// both stay up to date and keep voting.
+    /// Passes an input to an honest member's state machine. A Byzantine member passes it to both of its
+    /// protocol copies, so that both stay up to date and keep voting.
     fn give(&mut self, out: &mut Outbox<Self>, input: impl Fn(&mut Ledger, &mut Outbox<Ledger>)) {
         match self {
             Self::Honest(ledger) => {
@@ -129,18 +129,18 @@ impl LedgerLiar {
     ) {
         let mut effects = Outbox::new();
         input(&mut self.faces[face], &mut effects);
-        // Loop, because delivering a face's vote to that same face may produce further effects.
+        // Loop, because a protocol copy also receives its own votes, which may produce further effects.
         while !effects.is_empty() {
             for effect in effects.drain().collect::<Vec<_>>() {
                 match effect {
-                    // A liar does not wait for its disk.
+                    // A Byzantine member does not wait for a disk sync.
                     Effect::SendAfterSync(to, message) if to == self.faces[face].id => {
                         self.faces[face].receive(Instant::ZERO, to, message, &mut effects);
                     }
                     Effect::Send(to, message) | Effect::SendAfterSync(to, message) => {
                         self.say(face, to, message, out);
                     }
-                    // Only the first face persists records, answers requests and reports events.
+                    // Only the first protocol copy persists records, answers requests and reports events.
                     Effect::Persist(_) | Effect::Answer(..) | Effect::Notify(_) if face > 0 => {}
                     other => out.push(translated(other, face as u8)),
                 }
@@ -205,7 +205,7 @@ impl LedgerLiar {
 impl Protocol for LedgerMember {
     type Message = LedgerMessage;
     type Record = LedgerRecord;
-    /// The number of a face, and one of the timers of that face.
+    /// The index of a protocol copy in `faces`, and one of that copy's timers.
     type Timer = (u8, LedgerTimer);
     type Event = LedgerEvent;
     type Request = LedgerRequest;

@@ -8,9 +8,9 @@
 //!   after a timeout        Vote skip     ──►  members    two thirds: the next height begins without a block
 //! ```
 //!
-//! An honest member notarizes one block per height, and never votes both to skip a height and to finalize its block.
-//! Any two quorums share an honest member. So a height has at most one notarized block. Once that block is final, its
-//! height cannot be skipped, and every later block builds on it.
+//! An honest member notarizes one block per height. If it votes to skip a height, it never votes to finalize
+//! it, and vice versa. Any two quorums share an honest member. So a height has at most one notarized block.
+//! Once that block is final, its height cannot be skipped, and every later block builds on it.
 //!
 //! **Deviations from the paper.** Messages may be lost and members may crash. So a member stores its votes
 //! before it sends them, and asks one peer after another for any certificates and blocks that it lacks. A
@@ -57,7 +57,7 @@ pub enum LedgerMessage {
         /// The certificates for the parent block and for the heights that were skipped since.
         proof: Vec<CertifiedHeight>,
     },
-    /// The sender's vote and its signature.
+    /// A vote, with the sender's signature.
     #[tag(3)]
     Vote(LedgerBallot, Bytes),
     /// Asks for all certificates and votes, starting at height `from`.
@@ -101,9 +101,9 @@ pub enum LedgerRecord {
 /// The timers of the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum LedgerTimer {
-    /// Votes to skip the height.
+    /// When this timer expires, the member votes to skip the current height.
     Skip,
-    /// Asks the next member for missing certificates and blocks.
+    /// When this timer expires, the member asks the next peer for missing certificates and blocks.
     Ask,
 }
 
@@ -127,8 +127,8 @@ pub enum LedgerRequest {
 const SKIP_TIMEOUT: Duration = Duration::from_millis(300);
 /// The time between two catch-up requests to other members.
 const ASK_EVERY: Duration = Duration::from_millis(50);
-/// A member ignores votes and blocks that are at least this many heights ahead, so that a liar cannot exhaust
-/// its memory. A member that is that far behind catches up by fetching certificates.
+/// A member ignores votes and blocks that are at least this many heights ahead, so that a Byzantine peer
+/// cannot exhaust its memory. A member that falls this far behind catches up by fetching certificates.
 const HEIGHTS_AHEAD: u64 = 16;
 /// The maximum number of certificates in the answer to one catch-up request.
 const ANSWER_MAX: usize = 64;
@@ -148,9 +148,9 @@ pub struct Ledger {
     /// The height that this member is voting on. All lower heights have a certificate.
     height: u64,
     certified: BTreeMap<(u64, BallotKind), CertifiedHeight>,
-    /// The blocks that the leaders of this height and later ones have proposed.
+    /// The proposed blocks for the current height and for later heights.
     proposals: BTreeMap<u64, LedgerBlock>,
-    /// The first vote of each member for each height and kind: the hash of the block, and the signature.
+    /// Maps `(height, kind, member)` to the block hash and signature of the member's first such vote.
     votes: BTreeMap<(u64, BallotKind, NodeId), (Bytes, Bytes)>,
     /// This member's own votes.
     given: BTreeMap<(u64, BallotKind), LedgerBallot>,
@@ -233,7 +233,7 @@ impl Ledger {
         self.certified.get(&(height, BallotKind::Finalize)).map(|it| &it.certificate)
     }
 
-    /// Returns the certified vote that ends a height: the one that notarizes its block, or else the one that skips it.
+    /// Returns the certified vote that ends a height: the `Notarize` vote if there is one, or else the `Skip` vote.
     fn ending(&self, height: u64) -> Option<&LedgerBallot> {
         let endings = (height, BallotKind::Notarize)..(height, BallotKind::Finalize);
         self.certified.range(endings).next().map(|(_, it)| &it.certificate.ballot)
@@ -245,8 +245,8 @@ impl Ledger {
         notarized.block.as_ref().filter(|_| notarized.certificate.ballot.block == id.hash)
     }
 
-    /// Returns the blocks from `id` back to, but excluding, the last final block. Returns `None` if a block is
-    /// missing, or if `id` does not descend from the last final block.
+    /// Returns block `id` and its ancestors, stopping before the last final block. Returns `None` if a block
+    /// is missing, or if `id` does not descend from the last final block.
     fn branch(&self, id: &BlockId) -> Option<Vec<&LedgerBlock>> {
         let last = self.last();
         let (mut branch, mut id) = (Vec::new(), id);
@@ -289,7 +289,7 @@ impl Ledger {
         let block =
             self.proposals.get(&ballot.height).filter(|_| ballot.kind == BallotKind::Notarize).cloned();
         self.given.insert((ballot.height, ballot.kind), ballot.clone());
-        // Persist the vote. Otherwise this member could contradict it after a crash, and so become a liar.
+        // Persist the vote. Otherwise this member could contradict it after a crash, which is a Byzantine fault.
         out.persist(LedgerRecord::Voted(ballot.clone(), block));
         self.keys.sign(&self.secret, ballot)
     }
@@ -337,7 +337,7 @@ impl Ledger {
         {
             return;
         }
-        // Only a member's first vote is kept, so a liar cannot fill the memory with votes for many blocks.
+        // Keep only a member's first vote, so that a Byzantine member cannot exhaust memory by voting for many blocks.
         self.votes.entry((height, kind, from)).or_insert((block.clone(), signature));
         let votes = self.votes.range((height, kind, NodeId(0))..=(height, kind, NodeId(u64::MAX)));
         let votes = votes.filter(|(_, (other, _))| *other == block);
@@ -356,7 +356,7 @@ impl Ledger {
     fn advance(&mut self, now: Instant, out: &mut Outbox<Self>) {
         while let Some(ballot) = self.ending(self.height) {
             let height = self.height;
-            // A member never votes both to skip and to finalize a height, so the two cannot both reach a quorum.
+            // A member never casts both `Skip` and `Finalize` for one height, so at most one of them reaches a quorum.
             let may_finalize = !self.given.contains_key(&(height, BallotKind::Skip))
                 || planted!(self.keys, LedgerMutant::FinalizesAfterSkip);
             if ballot.kind == BallotKind::Notarize && may_finalize {
@@ -389,7 +389,7 @@ impl Ledger {
         }
     }
 
-    /// Extends the final chain up to the highest finalized block whose predecessors are all known.
+    /// Extends `chain` up to the highest block that has a `Finalize` certificate and whose ancestors are all known.
     fn finalize(&mut self, out: &mut Outbox<Self>) {
         let later = (self.last().height + 1, BallotKind::Notarize)..;
         let finalized =
@@ -477,8 +477,8 @@ impl Ledger {
         out.set(LedgerTimer::Ask, now + ASK_EVERY);
     }
 
-    /// Answers a catch-up request with certificates, and with this member's votes if both members are at the
-    /// same height.
+    /// Answers a catch-up request by sending certificates. If `peer` is at the same height as this member,
+    /// also sends this member's votes.
     fn tell(&self, peer: NodeId, from: u64, last: u64, out: &mut Outbox<Self>) {
         for (_, certified) in self.certified.range((from, BallotKind::Notarize)..).take(ANSWER_MAX) {
             out.send(peer, LedgerMessage::Certified(certified.clone()));

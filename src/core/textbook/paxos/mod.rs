@@ -7,9 +7,9 @@
 //! ```
 //!
 //! Each member is proposer, acceptor and learner. A proposer asks a majority what they have accepted, and
-//! adopts the value with the highest ballot, so a chosen value stays chosen. A failed attempt is repeated
-//! under a higher ballot after a random pause, which ends duels between proposers. Any minority may crash,
-//! and messages may be lost, duplicated, delayed and reordered.
+//! adopts the value with the highest ballot, so a chosen value stays chosen. A failed attempt is retried with
+//! a higher ballot after a random pause, so that proposers do not keep interrupting each other. Any minority
+//! may crash, and messages may be lost, duplicated, delayed and reordered.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -89,7 +89,7 @@ pub enum PaxosRecord {
 /// The only timer of the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum PaxosTimer {
-    /// Starts a new attempt, or announces the chosen value again, if the answers have not arrived.
+    /// Expires if replies are missing. The member then starts a new attempt, or resends the chosen value.
     Retry,
 }
 
@@ -103,7 +103,7 @@ pub enum PaxosEvent {
 /// The requests that a member accepts.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum PaxosRequest {
-    /// Proposes a value. The answer is the value that was chosen, which may be another one.
+    /// Proposes a value. The answer is the value that was chosen, which may differ from the proposed one.
     Propose(Bytes),
 }
 
@@ -113,7 +113,7 @@ pub enum PaxosRequest {
 pub enum PaxosMutant {
     /// A proposer proposes its own value, whatever was accepted before.
     InsistsOnItsValue,
-    /// An acceptor accepts a value below the ballot that it promised.
+    /// An acceptor accepts a value whose ballot is lower than the one that it promised.
     AcceptsBelowItsPromise,
     /// Half of the members count as a majority.
     HalfIsEnough,
@@ -163,7 +163,7 @@ impl Paxos {
         Self { id, members: members.into_iter().collect(), ..Self::default() }
     }
 
-    /// Returns the member with a planted bug.
+    /// Plants a bug in this member.
     #[cfg(feature = "mutants")]
     #[must_use]
     pub fn with(self, mutant: PaxosMutant) -> Self {
@@ -237,7 +237,7 @@ impl Paxos {
     fn propose(&mut self, out: &mut Outbox<Self>) {
         let quorum = self.quorum();
         let (Some(attempt), Some(wanted)) = (&mut self.attempt, &self.wanted) else { return };
-        // A ballot has one value. Promises that arrive after the majority must not change it.
+        // A ballot has only one value. Once a majority has promised, further promises must not change that value.
         if attempt.value.is_some() || attempt.prepared.len() < quorum {
             return;
         }
@@ -257,8 +257,8 @@ impl Paxos {
         }
     }
 
-    /// Records the chosen value, and announces it to all peers. Every member does so, because the proposer
-    /// may crash before it has told everyone.
+    /// Records the chosen value, and announces it to all peers. Every member announces it, because the
+    /// proposer may crash before it has told everyone.
     fn learn(&mut self, now: Instant, value: &Bytes, out: &mut Outbox<Self>) {
         if self.chosen.is_some() {
             return;
@@ -324,7 +324,7 @@ impl Protocol for Paxos {
             if ballot.node != from || ballot.round >= ROUND_MAX {
                 return;
             }
-            // If a value is already chosen, tell the proposer, which then need not run both phases.
+            // If a value is already chosen, send it to the proposer, so that the proposer need not run both phases.
             if let Some(chosen) = &self.chosen {
                 return out.send(from, PaxosMessage::Chosen(chosen.clone()));
             }
@@ -370,8 +370,8 @@ impl Protocol for Paxos {
                     out.send_after_sync(from, PaxosMessage::Learned);
                 }
             }
-            // Only `Learned` shows that a member has the value on its disk. A sender of `Chosen` may still
-            // lose the value.
+            // Only `Learned` shows that a member has the value on its disk. A member that sends `Chosen` may
+            // still lose the value in a crash.
             PaxosMessage::Learned => {
                 if self.uninformed.remove(&from) && self.uninformed.is_empty() {
                     self.cancel_retry(out);

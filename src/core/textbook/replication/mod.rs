@@ -11,8 +11,8 @@
 //! any more writes. It cannot complete reads either, because a read takes the same path as a write. If a
 //! member of the view is down, writes block until the next view.
 //!
-//! **The next view** must have a greater epoch, which no other view shares. Its primary must have been in the last
-//! view that completed a request, and in every view since. This ensures that the primary has every acknowledged write.
+//! **The next view** must have a greater epoch, which no other view shares. Its primary must have been a member of
+//! every view since the last one that completed a request, including that one. It then has every acknowledged write.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -107,7 +107,7 @@ pub enum ReplicationRequest {
 /// The answer to a request that was carried out.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum ReplicationAnswer {
-    /// The view accepts requests now.
+    /// The primary of the new view now accepts requests.
     Serves,
     /// All members of the view have the write.
     Written,
@@ -121,7 +121,7 @@ pub enum ReplicationError {
     /// Another member is the primary, or there is none.
     #[error("this node is not the primary; {0} is, as far as it knows")]
     NotPrimary(NodeId),
-    /// The epoch of the view is not greater than the current one.
+    /// The requested view's epoch is not greater than the member's current epoch.
     #[error("epoch {0} has already begun")]
     Older(u64),
     /// A new view began before the request was complete. A write may or may not have taken effect.
@@ -139,7 +139,7 @@ pub enum ReplicationMutant {
     TakesFromEarlierEpochs,
     /// A write is confirmed before it is on the disk.
     HeldBeforeItsRecord,
-    /// The primary answers reads without its backups, though it may have been replaced.
+    /// The primary serves reads without contacting its backups, even though another primary may have replaced it.
     ReadsAlone,
 }
 
@@ -174,14 +174,14 @@ impl Replication {
         Self { id, ..Self::default() }
     }
 
-    /// Returns the member with a planted bug.
+    /// Plants a bug in this member.
     #[cfg(feature = "mutants")]
     #[must_use]
     pub fn with(self, mutant: ReplicationMutant) -> Self {
         Self { mutant: Some(mutant), ..self }
     }
 
-    /// Returns the value of this member. On a backup it may be older than the primary's.
+    /// Returns the value that this member stores. On a backup it may be older than the primary's.
     pub const fn value(&self) -> &Bytes {
         &self.value
     }
@@ -209,7 +209,7 @@ impl Replication {
         let epoch = self.view.epoch;
         let last = if self.version.epoch == epoch { self.version.number } else { 0 };
         self.hold(WriteVersion { epoch, number: last + 1 }, value, out);
-        // The primary also sends the write to itself. That message arrives only once the write is on its disk.
+        // The primary also sends the write to itself. That message arrives only once the write is durable.
         let members = [self.id].into_iter().chain(self.view.backups.iter().copied()).collect();
         self.tell(now, members, out);
     }
@@ -304,17 +304,17 @@ impl Protocol for Replication {
                 if view.epoch > self.view.epoch {
                     self.enter(view, out);
                 }
-                // A write carries the whole value, so a newer one replaces any that were lost on the way.
+                // Each write carries the whole value, so it does not matter if earlier writes were lost in transit.
                 if version > self.version {
                     self.hold(version, value.clone(), out);
                     out.notify(ReplicationEvent::Changed(version, value));
                 }
-                // A repeated write is confirmed, too, because the first confirmation may have been lost.
+                // Confirm even a duplicate write, because the first confirmation may have been lost.
                 let skips_sync = planted!(self, ReplicationMutant::HeldBeforeItsRecord);
                 send_durably(out, from, ReplicationMessage::Held(version), skips_sync);
             }
             ReplicationMessage::Held(version) => self.hear_held(from, version, out),
-            // Whoever creates the next view also informs the members, so there is nothing to do.
+            // There is nothing to do: whoever creates the next view is responsible for telling the members about it.
             ReplicationMessage::Superseded(_) => {}
         }
     }
@@ -348,7 +348,7 @@ impl Protocol for Replication {
             ReplicationRequest::Read if planted!(self, ReplicationMutant::ReadsAlone) => {
                 return out.answer(id, Ok(ReplicationAnswer::Value(self.value.clone())));
             }
-            // A read rewrites the current value. A deposed primary cannot complete that write, so it never answers.
+            // To serve a read, write the current value again. A deposed primary cannot, so its reads never succeed.
             ReplicationRequest::Read => (self.value.clone(), ReplicationAnswer::Value(self.value.clone())),
         };
         self.write(now, value, out);

@@ -1,9 +1,9 @@
 //! Checks the safety properties of a replicated log: those from the Raft papers, and those that every
 //! replicated log must have.
 //!
-//! The checker mirrors each member's log. For each entry it keeps one machine word, the *chain*, which is a
-//! digest of that entry and all entries before it. If two logs have the same chain at an index, they are
-//! equal up to that index. So each rule costs one comparison per entry.
+//! The checker mirrors each member's log. For each entry it keeps a *chain hash*: a one-word digest of that
+//! entry and all entries before it. If two logs have the same chain hash at an index, they are equal up to
+//! that index. So each rule costs one comparison per entry.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +33,7 @@ pub struct ConsensusChecker {
     committed: Vec<CommittedEntry>,
 }
 
-/// The term and the chain of every entry that any log has ever held at one index.
+/// The term and chain hash of every entry that any log has ever held at one index.
 type Versions = SmallVec<[(u64, u64); 1]>;
 
 #[derive(Clone, Copy, Debug)]
@@ -50,9 +50,9 @@ struct CommittedEntry {
 struct MemberLog {
     /// The log begins after this index. A snapshot covers the entries up to here.
     base: u64,
-    /// The term and the chain of the entry at `base`.
+    /// The term and chain hash of the entry at `base`.
     base_entry: (u64, u64),
-    /// The term and the chain of each later entry.
+    /// The term and chain hash of each entry after `base`.
     log: Vec<(u64, u64)>,
     /// The last index that the state machine has applied since the member's last start.
     applied: u64,
@@ -62,7 +62,7 @@ struct MemberLog {
     incarnation: u32,
     /// The last index that the member has reported as durable. It is lowered when acknowledged entries are replaced.
     acknowledged: u64,
-    /// The index and the chain of the last acknowledged entry, which must be in the log after a restart.
+    /// The index and chain hash of the last acknowledged entry, which must be in the log after a restart.
     owed: Option<(u64, u64)>,
 }
 
@@ -71,7 +71,7 @@ impl MemberLog {
         self.base + self.log.len() as u64
     }
 
-    /// Returns the term and the chain of the last entry.
+    /// Returns the term and chain hash of the last entry.
     fn last_entry(&self) -> (u64, u64) {
         self.log.last().copied().unwrap_or(self.base_entry)
     }
@@ -83,12 +83,12 @@ impl MemberLog {
         self.log.get(index.checked_sub(self.base + 1)? as usize).copied()
     }
 
-    /// Returns whether the log has an entry with this chain at `index`.
+    /// Returns whether the log has an entry with this chain hash at `index`.
     fn has(&self, index: u64, chain: u64) -> bool {
         self.at(index).is_some_and(|(_, found)| found == chain)
     }
 
-    /// Makes the log begin after index `last`. The later entries are kept only if the log's chain at `last` is `chain`.
+    /// Drops the entries up to index `last`. Also drops the rest, unless the chain hash at `last` equals `chain`.
     fn rebase(&mut self, last: u64, term: u64, chain: u64) {
         if self.has(last, chain) {
             self.log.drain(..(last - self.base) as usize);
@@ -106,8 +106,8 @@ impl ConsensusChecker {
     /// leader has all committed entries.
     pub fn elected(&mut self, leader: NodeId, term: u64) -> Checked {
         let member = self.members.entry(leader).or_default();
-        // The incarnations are compared too: a member that wins the same term again after a crash may have
-        // forgotten entries that it had sent in that term.
+        // Compare the incarnation as well as the id. If a member wins the same term again after a crash, it
+        // may have forgotten entries that it had sent in that term.
         if let Some(&(other, incarnation)) = self.elected.get(&term)
             && (other, incarnation) != (leader, member.incarnation)
         {
@@ -135,7 +135,7 @@ impl ConsensusChecker {
     /// Records that `member` crashed. Its log and its state are unknown until it has recovered.
     pub fn crashed(&mut self, member: NodeId) {
         let member = self.members.entry(member).or_default();
-        // Save the last acknowledged entry before the log is cleared. Its chain covers all entries up to its index.
+        // Save the last acknowledged entry before the log is cleared. Its chain hash covers all earlier entries.
         member.owed = member.at(member.acknowledged).map(|(_, chain)| (member.acknowledged, chain));
         member.leads = None;
         member.incarnation += 1;
@@ -150,9 +150,9 @@ impl ConsensusChecker {
         member.acknowledged = member.acknowledged.max(index.min(member.last()));
     }
 
-    /// Records that `leader` treats the log up to `index` as committed because a quorum stores it. A leader
-    /// may commit only entries from its own term in this way (thesis §3.6.2), because an entry from an
-    /// earlier term could still be overwritten.
+    /// Records that `leader` treats the log up to `index` as committed because a quorum stores it. That is
+    /// allowed only if the entry at `index` is from the leader's own term (Raft thesis §3.6.2), because an
+    /// entry from an earlier term could still be overwritten.
     pub fn counted(&self, leader: NodeId, index: u64) -> Checked {
         let Some(state) = self.members.get(&leader) else { return Ok(()) };
         let (Some(leads), Some((term, _))) = (state.leads, state.at(index)) else { return Ok(()) };
@@ -165,11 +165,11 @@ impl ConsensusChecker {
 
     /// Records that `leader` appends a membership change. The previous membership entry is at index `before`,
     /// and the leader knows that the log is committed up to `commit`. Only one change may be in progress at a
-    /// time (§4.1), and the leader must first commit an entry from its own term.
+    /// time (Raft thesis §4.1), and the leader must first commit an entry from its own term.
     pub fn changes(&self, leader: NodeId, before: u64, commit: u64) -> Checked {
         let Some(state) = self.members.get(&leader) else { return Ok(()) };
         let Some(leads) = state.leads else { return Ok(()) };
-        // An entry that a snapshot covers has no known term here, so it passes the check.
+        // If a snapshot covers the entry at `commit`, its term is unknown, so assume that it is the leader's term.
         let settled = state.at(commit).is_none_or(|(term, _)| term == leads);
         ensure(before <= commit && settled, "one membership change at a time", || {
             format!(
@@ -190,7 +190,7 @@ impl ConsensusChecker {
         let state = self.members.entry(member).or_default();
         let owed = state.owed.take();
         *state = MemberLog { base, base_entry, log: Vec::new(), applied: base, leads: None, ..*state };
-        // Treat the recovered entries as an append, so that they are checked for log matching too.
+        // Treat the recovered entries as an append, so that the log matching check also covers them.
         self.appended(member, base + 1, entries)?;
         // An acknowledged entry before `base` is not checked, because a snapshot has replaced it.
         let Some((index, chain)) = owed.filter(|&(index, _)| index >= base) else { return Ok(()) };
@@ -283,8 +283,8 @@ impl ConsensusChecker {
             }
             state.applied = index;
         }
-        // Check the newest leader again. The check at its election may have missed an entry that an earlier
-        // leader had committed but that no member had applied yet.
+        // Check the newest leader again. At its election, an entry may have been committed but not yet
+        // applied by any member. The check at that time would have missed such an entry.
         if self.committed.len() > committed_before
             && let Some((&term, &(leader, _))) = self.elected.last_key_value()
             && self.members.get(&leader).is_some_and(|state| state.leads == Some(term))
@@ -305,7 +305,7 @@ impl ConsensusChecker {
             return Ok(());
         };
         let index = self.committed.len() as u64;
-        // Equal chains at the last committed index mean that all committed entries are there.
+        // If the chain hashes match at the last committed index, the leader has all committed entries.
         ensure(index < state.base || state.has(index, last.chain), "leader completeness", || {
             let (end, by) = (state.last(), last.by);
             format!(
@@ -342,7 +342,7 @@ impl ConsensusChecker {
         Ok(())
     }
 
-    /// Returns the chain at the last entry of a snapshot. Checks that this entry is committed.
+    /// Returns the chain hash of the last entry of a snapshot. Checks that this entry is committed.
     fn snapshot_chain(&self, member: NodeId, last: u64, term: u64) -> Checked<u64> {
         if last == 0 {
             return Ok(0);
@@ -357,8 +357,8 @@ impl ConsensusChecker {
     }
 }
 
-/// Checks log matching (thesis §3.5): entries with the same index and term have the same content and the same
-/// log before them.
+/// Checks log matching (Raft thesis §3.5): if two entries have the same index and term, they are identical,
+/// and so are all entries before them.
 fn recognise(known: &mut Vec<Versions>, member: NodeId, index: u64, term: u64, chain: u64) -> Checked {
     let offset = index as usize - 1;
     if known.len() <= offset {
@@ -373,7 +373,7 @@ fn recognise(known: &mut Vec<Versions>, member: NodeId, index: u64, term: u64, c
     })
 }
 
-/// Returns the chain of `entry`, given the `chain` of the entry before it.
+/// Returns the chain hash of `entry`. `chain` is the chain hash of the previous entry.
 const fn link(chain: u64, entry: LogEntryDigest) -> u64 {
     let word = (chain ^ entry.digest).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let word = (word ^ (word >> 32) ^ entry.term).wrapping_mul(0xd6e8_feb8_6659_fd93);

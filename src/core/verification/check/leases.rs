@@ -11,14 +11,14 @@ use super::{Checked, Violation, ensure};
 use crate::base::id::NodeId;
 use crate::base::time::Instant;
 
-/// The maximum error of a clock's speed, as a divisor: 10 means 10 %. Leases tolerate no larger error.
+/// The maximum error of a clock's speed, as a divisor: 10 means 10 %. Leases are not safe with a larger error.
 const DRIFT: u32 = 10;
 
 /// Checks leases.
 #[derive(Clone, Debug, Default)]
 pub struct LeaseChecker {
     granted: BTreeMap<NodeId, GrantedLease>,
-    /// For each leader, its term and the time until which it certainly relies on its lease.
+    /// For each leader, its term and the earliest time at which it may stop relying on its lease.
     counted: BTreeMap<NodeId, (u64, Instant)>,
     /// Leaders have given up all leases that were granted up to this `(term, round)`.
     ended: (u64, u64),
@@ -46,8 +46,8 @@ impl LeaseChecker {
         margin: Duration,
     ) {
         let whole = length + margin;
-        // Both bounds give the members the benefit of the doubt. A member must not vote before the earliest
-        // possible end of the promise, and a leader must not rely on the lease after the latest possible end.
+        // Clock drift makes the end of the promise uncertain, so both bounds are lenient. A member may vote
+        // from the earliest possible end, and a leader may rely on the lease until the latest possible end.
         let fresh = GrantedLease { given, binds_until: at + length, ends: at + whole + whole / DRIFT };
         let granted = self.granted.entry(member).or_insert(fresh);
         // A later grant never shortens an earlier one.

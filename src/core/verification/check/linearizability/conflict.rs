@@ -1,4 +1,4 @@
-//! Finds a minimal conflict: a few operations whose answers are impossible in any order, whatever the others did.
+//! Finds a minimal conflict: a few operations whose answers are impossible in any order, whatever other operations did.
 //!
 //! The search only ever *weakens* the history, that is, changes it to allow more orders. If no order explains
 //! the weaker history, no order explains the original either. One way to weaken a history is to forget the
@@ -27,7 +27,7 @@ pub enum ConflictRole {
 }
 
 /// Looks for a small conflict in the non-linearizable history of one object. The search is incremental: each
-/// call to `advance` does one slice of the work.
+/// call to `advance` does a limited amount of work.
 #[derive(Clone, Debug)]
 pub struct Conflict<M: Model> {
     model: M,
@@ -41,7 +41,7 @@ pub struct Conflict<M: Model> {
     /// The memory limit of each check, in bytes.
     memory: usize,
     stage: ConflictStage,
-    /// The check of the current candidate history, and the steps that are left for this check.
+    /// The running check of the current candidate history, and its remaining step budget.
     trial: Option<(ObjectTrial<M::Action>, u64)>,
     /// Whether the check of some candidate ended without a verdict.
     was_inconclusive: bool,
@@ -51,12 +51,12 @@ pub struct Conflict<M: Model> {
 /// to check than the original. If the check ends without a verdict, the candidate is rejected and a smaller
 /// chunk is tried later.
 const TRIAL_STEPS: u64 = 5_000;
-/// The additional steps that a check is allowed for each operation in the candidate.
+/// How much the step limit grows for each operation in the candidate history.
 const TRIAL_STEPS_EACH: u64 = 50;
 
 #[derive(Clone, Debug)]
 enum ConflictStage {
-    /// Finds the first answer that no order explains. That answer's position is one of `ends[low..=high]`.
+    /// Finds the first answer that makes the history non-linearizable. Its position is in `ends[low..=high]`.
     Cut {
         ends: Vec<u32>,
         low: usize,
@@ -76,7 +76,7 @@ struct Chunks {
     items: Vec<usize>,
     size: usize,
     at: usize,
-    /// Whether a chunk was accepted in this round.
+    /// Whether any chunk was removed from `items` in this round.
     changed: bool,
 }
 
@@ -119,9 +119,9 @@ impl<M: Model> Conflict<M> {
         ends.retain(|&end| end != NEVER);
         ends.sort_unstable();
         let count = operations.len();
-        // `position` is only a lower bound for the cut. The search that found it also used the answers to
-        // operations that were still pending at `position`. Cutting the history there forgets those answers,
-        // so the result may be linearizable. Any shorter history is certainly linearizable.
+        // The history may have to be cut later than `position`. The search that found `position` also used
+        // the answers to operations that were still pending at that point. A cut at `position` discards those
+        // answers, so the result may be linearizable. Any shorter history is certainly linearizable.
         let low = ends.partition_point(|&end| position.is_some_and(|position| end < position));
         // If `position` is known, the cut is probably near it, so the stride starts small and doubles. Otherwise this
         // is a binary search.
@@ -147,7 +147,7 @@ impl<M: Model> Conflict<M> {
             let Some((trial, steps_left)) = &mut self.trial else {
                 let Some(history) = self.proposal() else { return true };
                 // Building a candidate counts as work too. Otherwise a series of candidates that need no
-                // search would never use up the steps of a slice.
+                // search would never use up the `steps` budget.
                 steps = steps.saturating_sub(history.len() as u64);
                 let steps_left = TRIAL_STEPS + TRIAL_STEPS_EACH * history.len() as u64;
                 self.trial = Some((ObjectTrial::new(&self.model, history, self.memory), steps_left));
@@ -180,8 +180,8 @@ impl<M: Model> Conflict<M> {
         matches!(self.stage, ConflictStage::Done) && !self.was_inconclusive
     }
 
-    /// Returns the operations that are left, in the order of their calls. They are a conflict even before the
-    /// search is done.
+    /// Returns the operations that are left, in the order of their calls. They form a valid conflict even if
+    /// the search is not done yet.
     pub fn operations(&self) -> impl Iterator<Item = (Operation<M::Action>, ConflictRole)> + '_ {
         let last = self.last_end();
         let operations = self.operations.iter().enumerate();
@@ -233,7 +233,7 @@ impl<M: Model> Conflict<M> {
                 if operation.end <= last && !is_pending && !self.forgotten[index] && !has(forgotten, index) {
                     return Some(*operation);
                 }
-                // The pending operation counts as not answered yet, so it may have any outcome.
+                // Treat the `pending` operation as still unanswered, so that it may have any outcome.
                 let action = self.forget(index, if is_pending { operation.end - 1 } else { last })?;
                 Some(Operation { action, end: NEVER, ..*operation })
             })

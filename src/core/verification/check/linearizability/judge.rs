@@ -14,8 +14,8 @@ pub enum Verdict {
     Linearizable,
     /// No order explains the history. [`Judge::part`] returns the operations of the offending object.
     Violation {
-        /// The position of the first answer that no order can explain together with all earlier answers. `None` if the
-        /// search did not find that position.
+        /// The position of the first answer that contradicts the earlier answers in every possible order.
+        /// `None` if the search did not find that position.
         position: Option<u32>,
     },
     /// The checker gave up.
@@ -27,7 +27,7 @@ pub enum Verdict {
 pub enum UnknownReason {
     /// The checker would have exceeded its memory limit.
     Memory,
-    /// Too many state-changing operations are concurrent or have unknown outcomes for the search to track.
+    /// The search cannot track this many state-changing operations that are concurrent or have unknown outcomes.
     Width {
         /// The number of such operations.
         operations: usize,
@@ -38,7 +38,7 @@ pub enum UnknownReason {
     Steps,
 }
 
-/// The maximum number of operations that the widest search can distinguish.
+/// The maximum number of operations that a search can track at once, using the widest bit sets.
 const WIDTH_MAX: usize = 64 * 16;
 
 /// A search with the narrowest bit sets that the history allows. Narrow sets matter because they are copied at each
@@ -69,10 +69,10 @@ impl<A: Copy + Ord + std::fmt::Debug> ObjectTrial<A> {
             Some(false) => return Self::Decided(Verdict::Violation { position: None }),
             None => {}
         }
-        // Each operation of unknown outcome permanently occupies a bit in the search's sets, so remove the useless
-        // operations before making the plan.
+        // Each operation of unknown outcome permanently occupies a bit in the search's sets, so first remove
+        // those that cannot explain any answer.
         model.prune(&mut operations);
-        // The plan's lists of pending operations may use half of the memory limit, at four bytes per entry.
+        // The lists of pending operations in `HistoryPlan` may use half of the memory limit. An entry is four bytes.
         let Some(plan) = HistoryPlan::new(model, &operations, memory / 8) else {
             return Self::Decided(Verdict::Unknown(UnknownReason::Memory));
         };
@@ -107,7 +107,7 @@ impl<A: Copy + Ord + std::fmt::Debug> ObjectTrial<A> {
                 Self::Decided(verdict) => return Some(*verdict),
                 Self::Searching(searching) => &mut **searching,
             };
-            // Limit the length of a slice, so that memory use is checked between slices.
+            // Run a limited number of steps at a time, so that memory use is checked regularly.
             let mut slice = (*steps).min(1 << 14);
             let before = slice;
             let verdict = match widths {
@@ -116,7 +116,7 @@ impl<A: Copy + Ord + std::fmt::Debug> ObjectTrial<A> {
                 Widths::Wide(search) => search.advance(model, plan, &mut slice),
             };
             *steps -= before - slice;
-            // Overwriting `self` also frees the plan and the nodes of the search.
+            // Overwriting `self` also frees the `HistoryPlan` and the search's nodes.
             *self = Self::Decided(match verdict {
                 Some(verdict) => verdict,
                 None if model.has_failed() => Verdict::Unknown(UnknownReason::Model),
@@ -135,7 +135,7 @@ impl<A: Copy + Ord + std::fmt::Debug> ObjectTrial<A> {
 #[derive(Clone, Debug)]
 pub struct Judge<M: Model> {
     model: M,
-    /// The operations, sorted by object and part, and within each part by call.
+    /// The operations, sorted by object and part, and within each part by call position.
     operations: Vec<Operation<M::Action>>,
     /// The index of the first operation whose part has had no turn yet.
     next: usize,
@@ -181,7 +181,7 @@ impl<M: Model> Judge<M> {
             }
         } else {
             let key = |operation: &Operation<_>| (operation.object, operation.call);
-            // The history of a single object usually comes in this order.
+            // The history of a single object is usually sorted already.
             if !operations.is_sorted_by_key(key) {
                 operations.sort_unstable_by_key(key);
             }
@@ -198,8 +198,8 @@ impl<M: Model> Judge<M> {
         }
     }
 
-    /// Works for about `steps` steps of about 50 ns each. Returns `None` until there is a verdict. A part that needs no
-    /// search is decided within one call, whatever its size.
+    /// Runs about `steps` steps (a step takes about 50 ns). Returns `None` until there is a verdict. A part
+    /// that needs no search is decided within one call, whatever its size.
     pub fn advance(&mut self, mut steps: u64) -> Option<Verdict> {
         loop {
             let Some(mut turn) = self.current.take().or_else(|| self.take_turn()) else {

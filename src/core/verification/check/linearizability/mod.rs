@@ -11,8 +11,8 @@
 //!    is then enough. See [`Model::by_values`].
 //! 3. Otherwise the `search` module looks for an order, and remembers the configurations that it has visited.
 //!
-//! Nothing here reads a clock. A checker works in slices ([`Judge::advance`]), so that the caller can check
-//! the time in between.
+//! This module never reads a clock. [`Judge::advance`] runs a limited number of steps, so that the caller can
+//! check the time between calls.
 
 mod bits;
 mod conflict;
@@ -49,10 +49,10 @@ pub struct Operation<A> {
     pub object: u32,
     /// The request together with its answer.
     pub action: A,
-    /// The position of the call in the sequence of all calls and ends. Positions are unique. If one operation
-    /// was called at the same time as another ended, the call comes first, so that the two overlap.
+    /// The position of the operation's call in the history, which orders all calls and completions. Positions are
+    /// unique. If a call and a completion have the same time, the call comes first, so that the two operations overlap.
     pub call: u32,
-    /// The position of the end; [`NEVER`] if the outcome is unknown.
+    /// The position of the operation's completion; [`NEVER`] if the outcome is unknown.
     pub end: u32,
 }
 
@@ -98,8 +98,8 @@ pub trait Model {
         None
     }
 
-    /// Returns whether each state contains the previous one, except after a [reset](Model::resets). If so,
-    /// the search looks ahead to later reads.
+    /// Returns whether the state only grows: each state contains the previous one, except after a
+    /// [reset](Model::resets). If so, the search looks ahead to later reads.
     fn grows(&self) -> bool {
         false
     }
@@ -120,7 +120,7 @@ pub trait Model {
         u64::MAX
     }
 
-    /// Returns whether the model cannot continue, because a user's model has raised an error.
+    /// Returns whether a user-defined model has raised an error and so cannot continue.
     fn has_failed(&self) -> bool {
         false
     }

@@ -99,8 +99,8 @@ fn reads(operations: &[Operation<CounterAction>]) -> Vec<(i64, &Operation<Counte
 
 /// Checks a history in which every addition adds one and reports no result.
 ///
-/// Step `k` raises the counter to `initial + k`. The step has a time window. It must come after the call of every
-/// read that saw a smaller value, and before the end of every read that saw this value or more. The windows move
+/// Step `k` raises the counter to `initial + k`, and must fall in a time window: after the call of every read
+/// that saw a smaller value, and before the end of every read that saw at least `initial + k`. The windows move
 /// forward as `k` grows, so each addition can be matched to a contiguous range of steps. The addition whose range
 /// ends first is matched first (Glover 1967, "Maximum matching in a convex bipartite graph"). If a matching
 /// exists, so does a valid order, because two additions that are matched out of order can swap their steps.
@@ -140,7 +140,7 @@ fn counts(initial: i64, operations: &[Operation<CounterAction>]) -> bool {
             let high = from[1..].partition_point(|&from| from < add.end);
             open.push(Reverse(high));
         }
-        // Fail if no addition is left for this step, or if an addition has missed the last step that it could match.
+        // Fail if no addition is left for this step, or if an unmatched addition ended before this step can begin.
         if open.pop().is_none_or(|Reverse(high)| high < step) {
             return false;
         }
@@ -162,8 +162,8 @@ fn ascends<'a>(initial: i64, operations: &'a [Operation<CounterAction>]) -> bool
     while earliest.place_beside(std::iter::from_fn(|| Some(reads.next_if(|(seen, _)| *seen == value)?.1))) {
         // A read that remains after the last addition saw a value that the counter never had.
         let Some((reported, amount, add)) = adds.next() else { return reads.peek().is_none() };
-        // All amounts are positive and all outcomes are known. So, with the answers sorted in ascending
-        // order, each addition must report the previous answer plus the amount that it added.
+        // All amounts are positive and all outcomes are known. So when the additions are sorted by result,
+        // each result must equal the previous result plus the amount added.
         if value.checked_add(amount) != Some(reported) || !earliest.place(add) {
             break;
         }

@@ -1,8 +1,8 @@
 //! Checks a fenced lock without a search: the tokens determine the order of the grants.
 //!
-//! If the lock can expire, only that order has to be checked. Otherwise each grant begins a critical
-//! *section*, which ends with a release by the same process. A sweep over the history determines which release
-//! ends each section, and which acquires of unknown outcome began sections of their own. The sweep places each
+//! If the lock can expire, only that order has to be checked. Otherwise each grant begins a critical *section*,
+//! which ends with a release by the same process. A sweep over the history determines which release ends each
+//! section, and which acquire operations with unknown outcomes also began a section. The sweep places each
 //! acquire at the earliest possible *moment*. A moment is the instant right after a position in the history.
 //!
 //! If the sweep succeeds, it has found an order. If it fails, there may still be an order, and the search must decide.
@@ -33,7 +33,7 @@ pub(super) fn by_tokens(expires: bool, operations: &[Operation<LockAction>]) -> 
     Sweep::new(&mut clients, operations).explain(&grants, sections).map(|()| true)
 }
 
-/// The call and the end of an operation.
+/// The positions in the history at which an operation was called and ended.
 #[derive(Clone, Copy, Debug)]
 struct OperationSpan {
     call: u32,
@@ -51,7 +51,7 @@ impl OperationSpan {
     }
 }
 
-/// An acquire that is known to have been granted.
+/// An acquire operation that is known to have succeeded.
 #[derive(Clone, Copy, Debug)]
 struct Grant {
     process: u32,
@@ -97,7 +97,7 @@ fn are_in_order(grants: &[Grant]) -> bool {
 /// The operations of one process.
 #[derive(Clone, Debug, Default)]
 struct LockClient {
-    /// The indices of its known grants.
+    /// The indices of the process's known grants.
     grants: Vec<usize>,
     /// The known releases, in the order of their calls.
     releases: Vec<OperationSpan>,
@@ -139,7 +139,7 @@ fn clients(operations: &[Operation<LockAction>], grants: &[Grant]) -> LockClient
 }
 
 impl LockClient {
-    /// Returns whether this process failed to release one of its grants before the lock was granted again.
+    /// Returns whether this process ever failed to release the lock before the lock was granted again.
     fn lacks_releases(&self, grants: &[Grant]) -> bool {
         let perhaps = self.perhaps_released.iter().map(|&call| OperationSpan::from(call));
         // The last grant needs no release: its holder may keep the lock to the end.
@@ -150,7 +150,7 @@ impl LockClient {
     /// Returns whether some known release has no matching acquire. A match is either a grant that may last until the
     /// release, or an acquire of unknown outcome. Returns false if releases overlap.
     fn lacks_acquires(&self, grants: &[Grant]) -> bool {
-        // The greedy matching works only if sorting the releases by call and by end gives the same order.
+        // The greedy matching works only if the releases end in the same order in which they were called.
         if !self.releases.windows(2).all(|pair| pair[0].end < pair[1].call) {
             return false;
         }
@@ -158,22 +158,22 @@ impl LockClient {
         !are_matched(self.releases.iter().copied(), self.sections(grants).chain(perhaps).collect())
     }
 
-    /// Returns the widest possible span of each section that begins with a known grant of this process.
+    /// Returns the widest possible span of each critical section that begins with a known grant of this process.
     fn sections(&self, grants: &[Grant]) -> impl Iterator<Item = OperationSpan> {
         self.grants.iter().map(|&it| OperationSpan { call: grants[it].earliest, end: grants[it].next_before })
     }
 
-    /// Returns the earliest moment, no earlier than `at`, at which a section can begin. The release that ends
-    /// the section is called at `released`. A release by the lock holder is never refused. So if a refused
-    /// release ended before `released`, the section must begin after that release was called.
+    /// Returns the earliest moment, no earlier than `at`, at which a critical section can begin. `released`
+    /// is the call position of the release that ends it. A release by the lock holder is never refused. So if
+    /// a refused release ended before `released`, the section must begin after that release was called.
     fn earliest_start(&self, at: u32, released: u32) -> u32 {
         let from = self.refusals.partition_point(|refusal| refusal.call <= at);
         let within = self.refusals[from..].iter().take_while(|refusal| refusal.call < released);
         within.filter(|refusal| refusal.end <= released).map(|refusal| refusal.call).max().unwrap_or(at)
     }
 
-    /// Returns the latest moment, no later than `next`, at which a section that began at `since` can end. A
-    /// refused release by the same process must not lie entirely within the section. Returns `None` if
+    /// Returns the latest moment, no later than `next`, at which a critical section that began at `since` can
+    /// end. A refused release by the same process must not lie entirely within the section. Returns `None` if
     /// `release` is called too late for the section to end in time.
     fn until(&self, since: u32, release: OperationSpan, next: u32) -> Option<u32> {
         // Moment `n` is right after position `n`, so the last moment within an operation is `end - 1`.
@@ -184,8 +184,8 @@ impl LockClient {
         first.map_or(Some(latest), |first| (release.call <= first).then_some(first))
     }
 
-    /// Returns whether this process may have held the lock between the moments `free` and `next`, using only
-    /// operations of unknown outcome, in a way that explains the `refused` acquires.
+    /// Returns whether this process can explain the `refused` acquire operations by having held the lock
+    /// between the moments `free` and `next`. Only its operations with unknown outcomes are considered.
     fn can_hold(&self, free: u32, refused: OperationSpan, next: u32) -> bool {
         let Some(&acquire) = self.perhaps_acquired.get(self.acquired) else { return false };
         let release = self.perhaps_released.get(self.released).copied().unwrap_or(NEVER);
@@ -218,7 +218,7 @@ fn are_matched(mut spans: impl Iterator<Item = OperationSpan>, mut partners: Vec
 struct Sections {
     /// For each grant, its known release, or `None` if the release is unknown or there is none.
     releases: Vec<Option<OperationSpan>>,
-    /// Releases whose acquires have an unknown outcome, with their processes. The release that ends last comes first.
+    /// Each release whose matching acquire has an unknown outcome, and its process. Sorted by end, latest first.
     unmatched: Vec<(OperationSpan, u32)>,
 }
 
@@ -239,8 +239,8 @@ impl Sections {
                     held = grant;
                     continue;
                 }
-                // If another process had the lock in between, this release belongs to an acquire of unknown
-                // outcome.
+                // If another process held the lock between this process's last grant and this release, the
+                // release belongs to an acquire operation whose outcome is unknown.
                 match held.take().filter(|&number| span.call < grants[number].next_before) {
                     Some(number) => sections.releases[number] = Some(span),
                     None => sections.unmatched.push((span, process)),
@@ -265,25 +265,25 @@ impl Sections {
     }
 }
 
-/// A section that has begun.
+/// A critical section that has begun.
 #[derive(Clone, Copy, Debug)]
 struct Section {
     process: u32,
-    /// The moment of its acquire.
+    /// The moment at which the lock was acquired.
     since: u32,
-    /// Its release, if that is known.
+    /// The release that ends the section, if known.
     release: Option<OperationSpan>,
 }
 
-/// Places sections one after the other. Methods that return `None` have found no way to continue.
+/// Places critical sections one after the other. A method returns `None` if it finds no way to continue.
 #[derive(Debug)]
 struct Sweep<'a> {
     clients: &'a mut LockClients,
-    /// The refused acquires, in call order. `explained` counts how many of them already overlap a section.
+    /// The refused acquire operations, in call order. `explained` counts how many already overlap a critical section.
     refusals: Vec<OperationSpan>,
     explained: usize,
     held: Option<Section>,
-    /// The token of the latest section that was placed.
+    /// The fencing token of the latest critical section that was placed.
     token: u32,
     /// The token of the next known grant, or [`NEVER`] if none is left.
     next_token: u32,
@@ -307,8 +307,8 @@ impl<'a> Sweep<'a> {
                 self.perhaps(process, first)?;
             }
             self.begin(grant.process, grant.span, release)?;
-            // Each acquire of unknown outcome that was placed has consumed a token. Fail if one of them has
-            // consumed this grant's token.
+            // The sweep uses up a token whenever it places an acquire operation of unknown outcome. Fail if
+            // this grant's token was used up in that way.
             self.token = (self.token < grant.token).then_some(grant.token)?;
         }
         self.next_token = NEVER;
@@ -320,8 +320,8 @@ impl<'a> Sweep<'a> {
         if is_late { None } else { self.close(release, NEVER) }
     }
 
-    /// Returns whether to place an extra section before `grant`. That section begins with an acquire of
-    /// unknown outcome and ends with the release `first`. It goes before the grant in three cases: it ends
+    /// Returns whether to place an extra critical section before `grant`. That section begins with an acquire
+    /// of unknown outcome and ends with the release `first`. It goes before the grant in three cases: it ends
     /// too early to follow the grant, it does not delay the grant, or it explains refused acquires. `room` is
     /// the earliest moment at which the section could be placed after the grant.
     fn comes_first(
@@ -344,14 +344,14 @@ impl<'a> Sweep<'a> {
         fits && (by <= granted || self.leaves_refusals(granted))
     }
 
-    /// Returns whether starting the next section at moment `next` would leave a refused acquire unexplained.
+    /// Returns whether starting the next critical section at moment `next` would leave a refused acquire unexplained.
     fn leaves_refusals(&self, next: u32) -> bool {
         let Some(held) = self.held else { return self.unexplained(None, next).1.is_some() };
         let until = self.clients[&held.process].until(held.since, self.release(), next);
         until.is_some() && self.unexplained(until, next).1.is_some()
     }
 
-    /// Returns the call position of the next unanswered release that could end a new section of `process`.
+    /// Returns the call position of the next unanswered release that could end a new critical section of `process`.
     fn next_release(&self, process: u32) -> u32 {
         let takes_one = |held: Section| held.process == process && held.release.is_none();
         let client = &self.clients[&process];
@@ -359,8 +359,8 @@ impl<'a> Sweep<'a> {
         client.perhaps_released.get(next).copied().unwrap_or(NEVER)
     }
 
-    /// Returns the span of the release that ends the current section. The span starts at the first moment at
-    /// which the release can take effect.
+    /// Returns the span of the release that ends the current critical section. The span starts at the first
+    /// moment at which the release can take effect.
     fn release(&self) -> OperationSpan {
         let Some(Section { process, since, release }) = self.held else { return OperationSpan::from(0) };
         let client = &self.clients[&process];
@@ -369,7 +369,7 @@ impl<'a> Sweep<'a> {
         OperationSpan { call: release.call.max(since), ..release }
     }
 
-    /// Begins a section that starts with an acquire of unknown outcome and ends with `release`.
+    /// Begins a critical section whose acquire operation has an unknown outcome. `release` ends the section.
     fn perhaps(&mut self, process: u32, release: OperationSpan) -> Option<()> {
         self.token = (self.token + 1 < self.next_token).then_some(self.token + 1)?;
         let client = self.clients.get_mut(&process)?;
@@ -378,7 +378,7 @@ impl<'a> Sweep<'a> {
         self.begin(process, OperationSpan::from(call), Some(release))
     }
 
-    /// Ends the current section and begins a new one.
+    /// Ends the current critical section and begins a new one.
     fn begin(&mut self, process: u32, acquire: OperationSpan, release: Option<OperationSpan>) -> Option<()> {
         let before = self.release();
         let released = release.map_or_else(|| self.next_release(process), |release| release.call);
@@ -391,8 +391,8 @@ impl<'a> Sweep<'a> {
         Some(())
     }
 
-    /// Ends the current section at moment `next` at the latest, and checks that the refused acquires up to
-    /// then are explained.
+    /// Ends the current critical section no later than moment `next`. Checks that the lock may have been held
+    /// during each refused acquire operation up to that moment.
     fn close(&mut self, release: OperationSpan, next: u32) -> Option<()> {
         let Some(held) = self.held else { return self.explain_refusals(None, next) };
         if held.release.is_none() {
@@ -403,16 +403,16 @@ impl<'a> Sweep<'a> {
     }
 
     /// Checks that the lock may have been held during each refused acquire that was called by moment `next`.
-    /// It may have been held in the section that ends at moment `until`, in the section that begins at
-    /// `next`, or in a section between them that consists of operations of unknown outcome.
+    /// It may have been held in the critical section that ends at moment `until`, in the section that begins
+    /// at `next`, or in a section between them that consists of operations of unknown outcome.
     fn explain_refusals(&mut self, until: Option<u32>, next: u32) -> Option<()> {
         let (explained, refused) = self.unexplained(until, next);
         self.explained = explained;
         refused.map_or(Some(()), |refused| self.between(until.unwrap_or(0), refused, next))
     }
 
-    /// Returns the number of refused acquires that were called by moment `next`. If some of them are
-    /// unexplained, also returns a span with the latest call and the earliest end among the unexplained ones.
+    /// Returns the number of refused acquire operations that were called at or before moment `next`. If some
+    /// of them overlap no critical section, also returns their latest call and their earliest end, as a span.
     fn unexplained(&self, until: Option<u32>, next: u32) -> (usize, Option<OperationSpan>) {
         let called = self.refusals[self.explained..].iter().take_while(|refusal| refusal.call <= next);
         let (mut count, mut all): (usize, Option<OperationSpan>) = (0, None);
@@ -426,9 +426,9 @@ impl<'a> Sweep<'a> {
         (self.explained + count, all)
     }
 
-    /// Explains refused acquires by inserting a section between the moments `free` and `next`. The section
-    /// consists of operations of unknown outcome, all from one process. It must begin before the first of the
-    /// refused acquires ends, and last until all of them have been called.
+    /// Explains refused acquire operations by inserting a critical section between the moments `free` and
+    /// `next`. The section consists of operations of unknown outcome, all from one process. It must begin
+    /// before the first of the refused acquires ends, and last until all of them have been called.
     fn between(&mut self, free: u32, refused: OperationSpan, next: u32) -> Option<()> {
         self.token = (self.token + 1 < self.next_token).then_some(self.token + 1)?;
         // Choose the first suitable process. If that turns out to be the wrong choice for later refusals, the

@@ -87,7 +87,7 @@ impl Model for Lock {
 
     fn forget(&self, action: LockAction) -> Option<LockAction> {
         match action {
-            // Only tokens are checked here, so an operation without a known token cannot explain any answer.
+            // If the lock can expire, only tokens are checked, so an operation without a known token explains nothing.
             Acquire { .. } | Release { .. } if self.expires => None,
             Acquire { process, .. } => Some(Acquire { process, token: None }),
             Release { .. } => Some(action),

@@ -56,7 +56,7 @@ impl Interned {
 
     /// Returns the state that results from applying `change` to the content of `state`.
     fn changed(&mut self, state: StateNumber, change: impl FnOnce(&mut Vec<u32>)) -> StateNumber {
-        // Most changes lead to a state that is known already, and then nothing is allocated.
+        // Reuse the scratch buffer. Most changes lead to a state that is already interned, and so need no allocation.
         let mut content = std::mem::take(&mut self.scratch);
         self.content(state).clone_into(&mut content);
         change(&mut content);

@@ -50,8 +50,8 @@ impl Model for Queue {
     }
 
     fn forget(&self, action: QueueAction) -> Option<QueueAction> {
-        // Even a dequeue that found the queue empty becomes `DequeueUnheard`, because without its answer it may have
-        // taken a value.
+        // Even a dequeue that found the queue empty becomes `DequeueUnheard`, because once its answer is
+        // ignored, it may have removed a value.
         Some(if matches!(action, Enqueue(_)) { action } else { DequeueUnheard })
     }
 
@@ -76,8 +76,8 @@ impl Model for Queue {
     /// are dequeued in the wrong order; (4) a dequeue finds the queue empty, although the queue was non-empty
     /// during the whole operation.
     ///
-    /// Dequeues of unknown outcome are matched to values by deadline (see `take_away`). If that does not
-    /// explain everything, only the search can decide.
+    /// Dequeues of unknown outcome are matched to values by deadline (see `take_away`). If the history is not
+    /// linearizable with that matching, only the search can decide.
     fn by_values(&self, operations: &[Operation<QueueAction>]) -> Option<bool> {
         let mut spans: BTreeMap<ValueNumber, ValueSpan> = BTreeMap::new();
         let mut perhaps = Vec::new();
@@ -116,7 +116,7 @@ impl Model for Queue {
         if !is_explained(&taken) || !take_away(&mut spans, operations, &perhaps) {
             return Some(false);
         }
-        // `take_away` has tried only one assignment, so a failure here proves nothing.
+        // `take_away` has tried only one way to match dequeues to values, so a failure here proves nothing.
         is_explained(&spans).then_some(true)
     }
 
@@ -125,7 +125,7 @@ impl Model for Queue {
     }
 }
 
-/// The times at which a value was enqueued and dequeued: the call and the end of each operation.
+/// When a value was enqueued and dequeued, as the `(call, end)` positions of the two operations.
 #[derive(Clone, Copy, Debug)]
 struct ValueSpan {
     enqueued: (u32, u32),
@@ -138,7 +138,7 @@ impl ValueSpan {
         self.enqueued.1
     }
 
-    /// Returns the position until which the value was certainly not dequeued.
+    /// Returns the earliest position at which the value may have been dequeued.
     fn taken_out_after(&self) -> u32 {
         self.dequeued.map_or(u32::MAX, |(call, _)| call)
     }
@@ -185,8 +185,8 @@ fn is_in_order(spans: &[ValueSpan]) -> bool {
         spans.iter().filter_map(|span| Some((span.enqueued.0, span.dequeued?.1))).collect();
     by_call.sort_unstable();
     let mut earlier = by_end.into_iter().peekable();
-    // The latest dequeue call among the values that were certainly enqueued earlier. A value that was never
-    // dequeued counts as infinitely late.
+    // `latest` is the latest dequeue call for any value that was certainly enqueued before the current one. A
+    // value that was never dequeued counts as dequeued infinitely late.
     let mut latest = 0;
     by_call.into_iter().all(|(call, out)| {
         while let Some(span) = earlier.next_if(|span| span.put_in_before() < call) {

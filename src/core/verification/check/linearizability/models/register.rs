@@ -22,7 +22,7 @@ pub enum RegisterAction {
         /// Whether the register had the value `expected`.
         swapped: bool,
     },
-    /// The piece was appended. The answer, if known, is the new length.
+    /// The value was appended. The answer, if known, is the new length of the register's contents.
     Append(ValueNumber, Option<u32>),
 }
 
@@ -116,7 +116,7 @@ impl Model for Register {
         }
         let sequences = self.sequences.as_ref()?;
         let is_list = |operation: &Operation<_>| match operation.action {
-            // `growing_list` does not check reported lengths, so a history with such a length goes to the search.
+            // `growing_list` does not check reported lengths, so an append that reports one requires the search.
             Append(piece, None) => {
                 sequences.kind(piece) == SequenceKind::List && sequences.length(piece) == 1
             }
@@ -155,9 +155,9 @@ impl Model for Register {
 struct Cluster {
     /// The position at which the write was called.
     written: Option<u32>,
-    /// The earliest end of these operations.
+    /// The earliest end position among the write and the reads.
     end: u32,
-    /// The latest call of these operations.
+    /// The latest call position among the write and the reads.
     call: u32,
 }
 
@@ -264,6 +264,6 @@ fn growing_list(sequences: &Sequences, operations: &[Operation<RegisterAction>])
             return Some(false);
         }
     }
-    // The appends that no read saw must fit after everything that was placed.
+    // Each append that no read saw must end late enough to come after all operations placed so far.
     Some(appends.values().all(|unseen| earliest.now < unseen.end))
 }

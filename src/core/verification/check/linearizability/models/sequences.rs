@@ -40,9 +40,9 @@ struct SequenceEntry {
 #[derive(Clone, Debug, Default)]
 pub struct Sequences {
     entries: Vec<SequenceEntry>,
-    /// The symbols of the given values.
+    /// The symbols of the values that the caller supplied.
     given: Vec<Box<[u32]>>,
-    /// The hashes of all prefixes of each given value, from the empty prefix on.
+    /// For each value in `given`, the hashes of all its prefixes, starting with the empty prefix.
     beginnings: Vec<Box<[u64]>>,
     by_content: HashTable<StateNumber>,
     by_parts: HashTable<StateNumber>,
@@ -52,8 +52,8 @@ pub struct Sequences {
 const MULTIPLIER: u64 = 0x5851_f42d_4c95_7f2d;
 
 impl Sequences {
-    /// Creates the table from the given values and their symbols. Value 0 is the absent value, and must be
-    /// opaque. All values must differ.
+    /// Creates the table from the given values and their symbols. Value 0 stands for "no value", and its kind
+    /// must be `Opaque`. The values must be distinct.
     ///
     /// # Panics
     ///
@@ -95,8 +95,8 @@ impl Sequences {
         self.entries[state as usize].length
     }
 
-    /// Returns `state` with `piece` appended. `piece` must be one of the given values. Appending to the
-    /// absent value yields the piece itself. Returns `None` if the kinds do not match.
+    /// Returns `state` with `piece` appended. `piece` must be a value that was passed to [`Sequences::new`].
+    /// Appending to state 0 ("no value") yields `piece` itself. Returns `None` if the kinds do not match.
     pub fn append(&mut self, state: StateNumber, piece: ValueNumber) -> Option<StateNumber> {
         if state == 0 {
             return Some(piece);
@@ -137,8 +137,8 @@ impl Sequences {
         Some(index)
     }
 
-    /// Returns whether `state` may be a prefix of `value`, judging by the hash. False positives are possible, but false
-    /// negatives are not. The absent value is a prefix of every value.
+    /// Returns whether `state` may be a prefix of `value`, judging by the hash. False positives are possible,
+    /// but false negatives are not. State 0 ("no value") is a prefix of every value.
     pub(super) fn may_begin(&self, state: StateNumber, value: ValueNumber) -> bool {
         let (start, whole) = (&self.entries[state as usize], &self.entries[value as usize]);
         if state == 0 || state == value {
