@@ -18,7 +18,7 @@ use super::program::Address;
 use super::random::Distribution;
 use super::run::{ComputeError, Result};
 
-/// How many levels of elementwise operations a reshape may be pushed down through. This limits the recursion.
+/// The maximum depth of an elementwise expression whose inputs are reshaped recursively (see `reshaped`).
 const DEPTH_MAX: usize = 1_000;
 
 /// A shared, immutable expression.
@@ -63,12 +63,12 @@ pub enum Op {
     Call(Call),
 }
 
-/// Where a view reads its input along one axis of the input.
+/// Describes how a view indexes one axis of its input.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Axis {
-    /// At the same index for all elements.
+    /// All elements of the view use this one input index.
     Fixed(usize),
-    /// At `start + step · k`, where `k` is the index along the axis `dim` of the result.
+    /// The input index is `start + step · k`, where `k` is the index along axis `dim` of the result.
     Along {
         /// The axis of the result.
         dim: usize,
@@ -77,7 +77,7 @@ pub enum Axis {
         /// The distance from one element to the next in the input.
         step: isize,
     },
-    /// At `at[k]`, where `k` is the index along the axis `dim` of the result.
+    /// The input index is `at[k]`, where `k` is the index along axis `dim` of the result.
     Table {
         /// The axis of the result.
         dim: usize,
@@ -87,8 +87,8 @@ pub enum Axis {
 }
 
 impl Axis {
-    /// Returns an axis that reads its input at `indices`. If the indices are consecutive or all equal (as in
-    /// an array's padding), no table is stored. This lets more operations share a pass.
+    /// Returns an `Axis` that selects `indices` from the input. If the indices are consecutive or all equal
+    /// (as in padding), it needs no index table, which lets more operations run in a single pass.
     pub fn at(dim: usize, indices: Vec<usize>) -> Self {
         let start = indices.first().map_or(0, |first| *first as isize);
         let step = indices.get(1).map_or(1, |second| *second as isize - start);
@@ -111,14 +111,14 @@ impl Axis {
         match self {
             Self::Fixed(at) => *at,
             Self::Along { start, step, .. } => (start + step * k as isize) as usize,
-            // `compose` evaluates every index of a view, even one that lies outside the current part of an
-            // assembled array. Such a `k` may be out of range, but its result is never read.
+            // `k` may be out of range: when `compose` handles one part of an assembled array, it also maps the
+            // view's indices that lie outside that part. The values returned for those indices are never used.
             Self::Table { at, .. } => at.get(k).copied().unwrap_or(0),
         }
     }
 }
 
-/// The error with which a function failed.
+/// An error returned by a function that the engine calls.
 pub type FunctionFailure = Box<dyn error::Error + Send + Sync>;
 
 /// A block of elements that a function receives or returns.
@@ -138,9 +138,9 @@ pub trait BlockFunction: Any + Send + Sync {
     /// `region` is the box that it covers in the result.
     fn call(&self, block: &[usize], region: &Bounds, inputs: Vec<Block>) -> Result<Block, FunctionFailure>;
 
-    /// Traces the function for one block. `inputs` are the regions of the inputs that the block needs.
-    /// Returns `None` if the function uses anything but the engine's operations. Blocks of the same shape
-    /// must all produce the same expression, except for the first and last blocks along an axis.
+    /// Records the function's operations on one block as an expression. `inputs` are the input regions that
+    /// the block needs. Returns `None` if the function uses an operation that the engine lacks. Blocks of the
+    /// same shape must produce the same expression, except for the first and last blocks along an axis.
     fn traced(&self, _block: &[usize], _region: &Bounds, _inputs: &[Region]) -> Option<TracedBlock> {
         None
     }
@@ -161,8 +161,8 @@ pub struct Call {
     pub spans: Vec<Vec<AxisSpan>>,
     /// For each axis of the result, the start of each block and the end of the last one.
     pub cuts: Vec<Vec<usize>>,
-    /// Whether the function can compute any region of the result, not just the blocks in `cuts`. If such a function has
-    /// inputs, it is elementwise. If it has none, it reads a source, and `cuts` holds the source's chunk boundaries.
+    /// Whether the function can compute any region of the result, not just the blocks in `cuts`. Such a function
+    /// is either elementwise, or has no inputs and reads a data source whose chunk boundaries are `cuts`.
     pub is_elastic: bool,
     /// Whether the inputs may be passed as borrowed memory. If so, the function must not modify or keep them.
     pub borrows: bool,
@@ -213,7 +213,7 @@ impl Call {
         !self.is_elementwise() && !self.is_whole()
     }
 
-    /// Whether each call gets this input as a whole.
+    /// Whether every call of the function receives the entire input at index `input`.
     pub(super) fn reads_whole(&self, input: usize) -> bool {
         let is_all = |span: &AxisSpan| matches!(span, AxisSpan::All);
         !self.is_elastic && (self.is_whole() || self.spans[input].iter().all(is_all))
@@ -318,8 +318,8 @@ impl ExpressionNode {
     fn apply(name: &str, kernel: Kernel, dtype: DType, inputs: &[Expression], shape: &[usize]) -> Expression {
         let inputs: Vec<_> = inputs.iter().map(|input| Self::broadcast(input, shape)).collect();
         let op = Op::Map(name.into(), kernel);
-        // If the inputs are reshaped, apply the operation first and reshape its result. The reshape needs a copy,
-        // but moving it to the end may let the next operation skip it. A sum over all axes does so, for example.
+        // If the inputs are reshaped, apply the operation first and reshape its result. A reshape needs a copy,
+        // but some later operations, such as a sum over all axes, can skip a reshape that comes right before them.
         if let Some(inputs) = before_reshape(&inputs) {
             let map = Self::make(inputs[0].shape.clone(), dtype, op, inputs);
             return Self::make(shape.to_vec(), dtype, Op::Reshape, vec![map]);
@@ -348,7 +348,7 @@ impl ExpressionNode {
             return Arc::clone(input);
         }
         match &input.op {
-            // Without a table, a view of memory is the same memory with other strides.
+            // If no axis uses an index table, a view of an in-memory array only needs a new start and new strides.
             Op::Memory(memory) if is_affine => {
                 let Address { base, steps, .. } = Address::new(&axes, &memory.strides, shape.len());
                 // An empty view may begin outside of the memory.
@@ -376,8 +376,8 @@ impl ExpressionNode {
             boxes.push(origin.iter().zip(&part.shape).map(|(at, length)| *at..at + length).collect());
             inputs.push(part);
         }
-        // Flatten nested assemblies, so that a loop that changes an array box by box builds a long list of boxes
-        // instead of a deep expression.
+        // Flatten nested `Assemble` nodes. If a user's loop updates an array one region at a time, the result
+        // is then a long list of regions instead of a deep expression.
         const BOXES: usize = 64;
         if let Some(first) = inputs.first().cloned()
             && first.shape == shape
@@ -390,7 +390,7 @@ impl ExpressionNode {
         Self::make(shape, dtype, Op::Assemble(boxes), inputs)
     }
 
-    /// Reduces the marked axes. Returns `None` if the engine has no such reduction for this type.
+    /// Reduces the axes flagged in `reduced`. Returns `None` if the engine lacks this reduction for the type.
     pub fn fold(fold: Fold, input: &Expression, reduced: Vec<bool>) -> Option<Expression> {
         fold.loops(input.dtype)?;
         let shape = (0..input.shape.len()).filter(|dim| !reduced[*dim]).map(|dim| input.shape[dim]).collect();
@@ -429,8 +429,8 @@ impl ExpressionNode {
         self.is_same_as(other, &mut BTreeSet::new())
     }
 
-    /// Implements `is_same`. `known` holds the pairs that were already compared, because a node may be the
-    /// input of many others.
+    /// Implements `is_same`. A node may be the input of many others, so `known` records the pairs of nodes
+    /// that were already compared, to avoid comparing them again.
     fn is_same_as(self: &Arc<Self>, other: &Arc<Self>, known: &mut BTreeSet<[*const Self; 2]>) -> bool {
         // A pair that was seen before is equal, because the first difference would have ended the comparison.
         if Arc::ptr_eq(self, other) || !known.insert([Arc::as_ptr(self), Arc::as_ptr(other)]) {
@@ -463,8 +463,8 @@ pub(super) fn shifted(origin: impl Iterator<Item = isize>) -> Vec<Axis> {
     origin.enumerate().map(|(dim, start)| Axis::Along { dim, start, step: 1 }).collect()
 }
 
-/// Composes two views, and returns where the outer view reads the original input. `inner` maps the inner view
-/// to that input. `outer` maps the outer view, which has this `shape`, to the inner view.
+/// Combines a view of a view into a single view, and returns its axes. `inner` maps the inner view's indices to
+/// the original input. `outer` maps the outer view's indices to the inner view. `shape` is the outer view's shape.
 pub(super) fn compose(inner: &[Axis], outer: &[Axis], shape: &[usize]) -> Vec<Axis> {
     let composed = |axis: &Axis| match (axis, axis.dim().map(|dim| &outer[dim])) {
         (_, None) => axis.clone(),
@@ -497,7 +497,7 @@ fn before_reshape(inputs: &[Expression]) -> Option<Vec<Expression>> {
 /// Caches the results of [`reshaped`], because the same node may be an input of many other nodes.
 type Reshapes = BTreeMap<*const ExpressionNode, Option<Expression>>;
 
-/// Returns the input in another shape if that needs no copy.
+/// Reshapes `input` without copying it. Returns `None` if a copy is needed.
 fn reshaped(input: &Expression, shape: &[usize], known: &mut Reshapes) -> Option<Expression> {
     if input.shape == shape {
         return Some(Arc::clone(input));
@@ -511,7 +511,7 @@ fn reshaped(input: &Expression, shape: &[usize], known: &mut Reshapes) -> Option
             Some(ExpressionNode::memory(memory.with(memory.start, strides), shape.to_vec(), input.dtype))
         }
         Op::Reshape => Some(ExpressionNode::reshape(&input.inputs[0], shape.to_vec())),
-        // `Count` and `Random` depend only on C order, which a reshape keeps. For `Map`, reshape its inputs.
+        // `Count` and `Random` use only each element's flat index, which a reshape keeps. `Map` reshapes its inputs.
         Op::Count | Op::Random(..) | Op::Map(..) if input.depth <= DEPTH_MAX => {
             let inputs = input.inputs.iter().map(|input| reshaped(input, shape, known));
             Some(input.with_inputs(shape, inputs.collect::<Option<_>>()?))

@@ -1,8 +1,8 @@
-//! Reductions: elements are accumulated in cells, and the cells of different tasks are merged.
+//! Reductions. Each task combines its elements in accumulators, called *cells*, which are then merged across tasks.
 //!
-//! Cells (accumulators) use wide types, so sums of small integers do not overflow, and single precision is summed as
-//! accurately as double precision. The assignment of elements to cells does not depend on threads, so every run gives
-//! bit-identical results.
+//! Cells use wide types, so sums of small integers do not overflow, and single precision is summed as
+//! accurately as double precision. The assignment of elements to cells does not depend on threads, so every
+//! run gives bit-identical results.
 
 use std::num::Wrapping;
 use std::ops::{Add, Mul};
@@ -201,7 +201,7 @@ fn sum<T: Copy>(widen: impl Fn(T) -> f64 + Copy) -> ReductionLoops {
         // Start with −0, because adding it changes no value. Starting with 0 would turn a sum of only −0 into 0.
         initial: [(-0f64).to_bits(), 0, 0],
         run: run_sum(widen),
-        // `rows` does not track rounding errors. They are compensated only when the tasks' cells are merged.
+        // The `rows` kernel uses plain addition. Compensated summation starts only when the tasks' cells are merged.
         rows: rows(widen, |a: f64, b: f64| a + b),
         merge: merge_sum(),
         result: |[high, low, _]| {

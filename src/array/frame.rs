@@ -84,13 +84,13 @@ pub(super) struct TileProgram<'a> {
     program: &'a Program,
     buffers: Vec<Buffer>,
     values: Vec<Operand>,
-    /// For each leaf, one program per part. Each is created when a tile first overlaps that part.
+    /// For each input that is an assembled array, one program per part, created when a tile first overlaps the part.
     parts: Vec<BTreeMap<usize, Self>>,
     /// For each result that is a scalar, a buffer filled with copies of the scalar.
     spread: Vec<Option<Buffer>>,
 }
 
-/// Each thread caches the buffers of at most this many parts per leaf, so that neighbouring tiles can reuse them.
+/// The maximum number of parts of an assembled array whose buffers a thread caches for neighbouring tiles.
 const PARTS_KEPT: usize = 64;
 
 impl<'a> TileProgram<'a> {
@@ -133,8 +133,8 @@ impl<'a> TileProgram<'a> {
                     // A function of scalars is a scalar, so it is computed once for the whole tile.
                     let is_scalar = operands.iter().all(|operand| operand.is_scalar);
                     for (target, value) in targets.iter_mut().zip(outputs) {
-                        // A result may be written to `direct` only if it is exactly the size of the tile.
-                        // This rules out scalars and results with extra elements.
+                        // A result may be written to `direct` only if it is exactly the size of the tile. This
+                        // rules out scalars, and results that extend past the end of the tile (`more > 0`).
                         let is_own = is_scalar || *more > 0;
                         *target = if is_own { self.own(*value) } else { self.target(*value, direct) };
                         self.values[*value] = Operand { start: *target, is_scalar };
@@ -180,7 +180,7 @@ impl<'a> TileProgram<'a> {
         spread(operand.start, self.spread[result].insert(buffer).start(), size, TILE)
     }
 
-    /// Returns a leaf's elements for a tile. Elements that cannot be used in place are written to `to`.
+    /// Returns one tile of the program input `leaf`. Elements that cannot be used in place are written to `to`.
     fn load(&mut self, leaf: usize, size: usize, tile: &Tile, to: *mut u8, sites: &SiteResults) -> Operand {
         let Leaf { source, address } = &self.program.leaves[leaf];
         match source {
@@ -201,8 +201,8 @@ impl<'a> TileProgram<'a> {
             LeafSource::Random(law, seed) => each_run(address, tile, |at, first, run| {
                 // SAFETY: a tile has room for all its elements.
                 let output = unsafe { slice::from_raw_parts_mut(to.cast::<u64>().add(at), run.count) };
-                // Generate consecutive elements in one call. Normally distributed numbers are computed in
-                // blocks of 16, even if a call asks for only one number.
+                // Generate consecutive elements in one call. One call per element would be wasteful, because
+                // each call computes normally distributed numbers in blocks of 16.
                 if run.table.is_none() && run.step == 1 {
                     return law.fill(seed, first as u64, output);
                 }
@@ -305,7 +305,7 @@ fn each_run(address: &Address, tile: &Tile, mut body: impl FnMut(usize, isize, &
 /// Returns a tile's elements. They are used in place if they are contiguous or if they all have the same
 /// address. Otherwise they are copied to `target`.
 fn read(start: *const u8, address: &Address, size: usize, tile: &Tile, target: *mut u8) -> Operand {
-    // Use a single plain loop for speed, because this function runs for every tile and leaf.
+    // Use a single plain loop for speed, because this function runs for every tile of every input.
     let (mut first, mut dense) = (address.base, size as isize);
     let (mut is_dense, mut is_scalar, mut has_table) = (true, true, false);
     for dim in (0..tile.lengths.len()).rev() {
@@ -325,8 +325,8 @@ fn read(start: *const u8, address: &Address, size: usize, tile: &Tile, target: *
     }
     let start = start.wrapping_offset(first);
     if is_dense || is_scalar {
-        // A one-element tile is both dense and scalar. Treat it as a scalar only if the whole row repeats
-        // that element, because kernels may read past the end of the tile (see `rows::join`).
+        // A one-element tile is both contiguous and scalar. Kernels may read past the end of the tile (see
+        // `rows::join`), so treat it as a scalar only if the whole row repeats that element.
         return Operand { start, is_scalar: !is_dense || is_scalar && address.steps.last() == Some(&0) };
     }
     // SAFETY: `program::Compiler` has bounds-checked the reads, and the buffer has room for a tile.
@@ -334,8 +334,8 @@ fn read(start: *const u8, address: &Address, size: usize, tile: &Tile, target: *
     Operand { start: target, is_scalar: false }
 }
 
-/// Copies a tile to a buffer. A tile of a transposed matrix consists of many short runs, which the hardware
-/// prefetcher does not detect. In that case, each run of the next tile is prefetched explicitly.
+/// Copies a tile to a buffer. A tile of a transposed matrix consists of many short contiguous ranges, which
+/// the hardware prefetcher misses. For such a tile, this function prefetches the next tile's ranges itself.
 ///
 /// # Safety
 /// As for [`copy`].
@@ -343,7 +343,7 @@ unsafe fn copy_tile(from: *const u8, steps: &[isize], to: *mut u8, lengths: &[us
     let mut axes = (0..lengths.len()).filter(|dim| lengths[*dim] > 1);
     if let (Some(first), Some(last), None) = (axes.next(), axes.next(), axes.next())
         && let (across, along) = if steps[last] == size as isize { (first, last) } else { (last, first) }
-        // If the runs are less than a page apart, the hardware prefetcher is enough.
+        // If the ranges are less than a page apart, the hardware prefetcher is enough.
         && steps[along] == size as isize
         && steps[across].unsigned_abs() >= 4096
     {

@@ -60,7 +60,7 @@ pub fn grid(node: &Expression) -> Option<Cuts> {
     with_deep_stack(node.depth, &|_| Ok(()), |_| Ok(find())).ok().flatten()
 }
 
-/// Returns the cuts of an undivided array: only the start and the end of each axis.
+/// Returns the grid of an undivided array. Its only boundaries are the start and the end of each axis.
 pub(super) fn ends(shape: &[usize]) -> Cuts {
     shape.iter().map(|length| vec![0, *length]).collect()
 }
@@ -108,8 +108,8 @@ fn viewed(cuts: &Cuts, axes: &[Axis], shape: &[usize]) -> Arc<Cuts> {
             Axis::Table { dim, at } => {
                 let chunk = |k: usize| cuts.partition_point(|cut| *cut <= at[k]);
                 let changes: Vec<usize> = (1..at.len()).filter(|k| chunk(*k) != chunk(k - 1)).collect();
-                // Shuffled indices jump between chunks too often for a cut at every jump. In that case, add
-                // no cuts. The elements are gathered from several chunks instead.
+                // Add a boundary wherever the indices move to another chunk, unless that happens too often, as it
+                // does for shuffled indices. In that case, the elements are gathered from several chunks instead.
                 if changes.len() <= (shape.iter().product::<usize>() / SMALL).max(2 * cuts.len()) {
                     all[*dim].extend(changes);
                 }
@@ -131,7 +131,7 @@ pub(super) fn largest(cuts: &[Vec<usize>]) -> usize {
     cuts.iter().map(|cuts| cuts.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or(0)).product()
 }
 
-/// Divides any piece with more than about `most` elements, starting with the leading axes.
+/// Splits each box of the grid that has more than about `most` elements. Leading axes are split first.
 pub(super) fn refined(mut cuts: Cuts, most: usize) -> Cuts {
     for axis in 0..cuts.len() {
         let row = largest(&cuts[axis + 1..]);

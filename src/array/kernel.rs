@@ -56,7 +56,7 @@ impl<'a> LoopCall<'a> {
         unsafe { *self.inputs[input].start.cast::<T>() }
     }
 
-    /// Returns an output with one slot per element. A loop may take each output only once.
+    /// Returns an output with one slot per element. A loop may call this method only once for each output.
     #[inline(always)]
     pub(super) unsafe fn output<T>(self, output: usize) -> &'a mut [T] {
         // SAFETY: as the caller promises.
@@ -380,8 +380,8 @@ fn of_floats(name: &str, operand: DType) -> Option<Kernel> {
     })
 }
 
-/// Returns a loop that is the same for signed and unsigned integers. Both kinds follow NumPy: results wrap
-/// around, a division by zero gives 0, and a shift by the width of the type or more moves all bits out.
+/// Returns the loop for an operation that is the same for signed and unsigned integers. As in NumPy, results
+/// wrap around, division by zero gives 0, and a shift by at least the type's width moves all bits out.
 fn of_integers(name: &str, operand: DType) -> Option<Kernel> {
     integers!(operand, T, {
         match name {
@@ -508,8 +508,8 @@ fn to_i64(x: f64) -> i64 {
     if x.abs() < 9_223_372_036_854_775_808.0 { x as i64 } else { i64::MIN }
 }
 
-/// Like `to_i32`, but unsigned. For a value of 2^31 or more, this subtracts 2^31, converts the rest, and then
-/// restores the highest bit. Negative values wrap around.
+/// Like `to_i32`, but unsigned. A value of 2^31 or more is converted by subtracting 2^31, calling `to_i32`,
+/// and restoring the highest bit. Negative values wrap around.
 #[inline(always)]
 fn to_u32(x: f64) -> u32 {
     const HALF: u32 = 1 << 31;

@@ -1,5 +1,5 @@
-//! Inlines block functions that can be traced as expressions. They become part of a pass, so their blocks
-//! need no memory.
+//! Inlines the block functions whose operations can be recorded (*traced*) as expressions. An inlined
+//! function runs as part of the surrounding pass, so its blocks need no memory.
 //!
 //! Blocks are of the same *kind* if they have the same shape and read their inputs at the same relative
 //! offsets. The engine traces one block of each kind. If each result element depends only on input elements at
@@ -34,7 +34,7 @@ pub(super) fn with_loops(roots: &[Expression]) -> Vec<Expression> {
     })
 }
 
-/// Returns the result of a function as an expression of its inputs.
+/// Inlines the function that `node` calls: returns an equivalent expression built from the node's inputs.
 fn looped(node: &Expression, costs: &mut Costs) -> Option<Expression> {
     let call = node.as_call();
     let costs: Vec<usize> = node.inputs.iter().map(|input| costs.of(input)).collect();
@@ -67,7 +67,7 @@ fn looped(node: &Expression, costs: &mut Costs) -> Option<Expression> {
             parts.push((origin, kind.result(&shape, &costs)?));
             (parts.len() <= PARTS).then_some(())
         };
-        // Try one part for all blocks of this kind. If that is impossible or too slow, try one part for each block.
+        // Try a single expression for all blocks of this kind. If that is impossible or too slow, try one per block.
         if add(&blocks).is_none() {
             let single: Cuts = blocks.into_iter().map(|range| (range.start..=range.end).collect()).collect();
             (0..box_count(&single)).try_for_each(|block| add(&region(&single, block)))?;
@@ -123,7 +123,7 @@ impl Costs {
 struct Blocks<'a> {
     /// The node that calls the function.
     node: &'a Expression,
-    /// The position and size of the first block within the array that the `result` method builds.
+    /// The region that the first block covers in the array that [`Self::result`] builds.
     first: Region,
     /// For each axis, whether there are several blocks along it.
     repeats: Vec<bool>,
@@ -134,13 +134,13 @@ struct Blocks<'a> {
     /// How many times the blocks read each input.
     reads: Vec<usize>,
     operations: usize,
-    /// A cache of `joined`, keyed by the traced node, its axes and the shape. The axes are stored to keep
-    /// their tables alive.
+    /// Caches the results of [`Self::joined`], keyed by its arguments. A key refers to index tables by
+    /// address, so each entry also stores the axes, which keep those tables alive.
     known: BTreeMap<(ValueKey, Vec<usize>), (Expression, Vec<Axis>)>,
 }
 
 impl<'a> Blocks<'a> {
-    /// Traces the function for the first of the given blocks. `blocks` has their range of indices along each axis.
+    /// Traces the function for the first block of a group. `blocks` holds the group's block indices along each axis.
     fn new(node: &'a Expression, blocks: &Bounds, repeats: Vec<bool>) -> Option<Self> {
         let call = node.as_call();
         let coordinates: Vec<usize> = blocks.iter().map(|range| range.start).collect();
@@ -158,7 +158,7 @@ impl<'a> Blocks<'a> {
         let result = Arc::clone(&self.result);
         let axes = shifted(self.first.iter().map(|range| -(range.start as isize)));
         let joined = self.joined(&result, axes, shape)?;
-        // If an expensive value is read in several places, it is cheaper not to inline the function.
+        // Inlining recomputes an input for every read, so do not inline if an expensive input is read several times.
         let is_expensive =
             |(cost, reads): (&usize, &usize)| *reads > 1 && cost.saturating_mul(*reads) > REPEATED;
         let steps = rewrite::order(&[result]).len();
@@ -209,7 +209,7 @@ impl<'a> Blocks<'a> {
     fn input(&mut self, input: usize, axes: &[Axis], shape: &[usize]) -> Option<Expression> {
         let (_, region) = &self.inputs[input];
         for (axis, span) in axes.iter().zip(&self.node.as_call().spans[input]) {
-            // A block's input region must move by the same offset as the block itself.
+            // One view can serve all blocks only if, from block to block, the input region shifts as far as the block.
             let along = match span {
                 AxisSpan::Ranges(dim, _) | AxisSpan::Same(dim) if self.repeats[*dim] => Some(*dim),
                 _ => None,

@@ -9,7 +9,7 @@
 
 use std::f64::consts::{FRAC_2_PI, FRAC_PI_2, LOG2_E};
 
-/// Adding this constant to a small number leaves the nearest integer in the lowest bits of the sum.
+/// If this constant is added to a small `x`, the lowest bits of the sum hold `x` rounded to the nearest integer.
 const ROUND: f64 = 6_755_399_441_055_744.0; // 1.5 · 2^52
 
 /// Whether [`sin_cos`] supports an argument.
@@ -52,8 +52,8 @@ pub(super) fn sin_cos(x: f64) -> (f64, f64) {
     let low = z.mul_add(4.166_666_666_666_66e-2, -0.5);
     let cosine = z.mul_add(w.mul_add(w.mul_add(top, middle), low), 1.0);
 
-    // Each quarter turn swaps sine and cosine. Each of them changes sign every two quarter turns, so bit 1 of
-    // `quarter` is XORed into the sign bit.
+    // Adding π/2 to the angle swaps sine and cosine, and adding π negates both. `quarter` counts the
+    // multiples of π/2, so its bit 1 is XORed into the sign bit.
     let (first, second) = if quarter & 1 == 0 { (sine, cosine) } else { (cosine, sine) };
     let flipped = |value: f64, quarter: u64| f64::from_bits(value.to_bits() ^ ((quarter & 2) << 62));
     (flipped(first, quarter), flipped(second, quarter.wrapping_add(1)))

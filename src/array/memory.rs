@@ -114,11 +114,11 @@ pub(super) struct Buffer {
     bytes: usize,
     /// The allocation in which the buffer lies, or `None` if the buffer is mapped from a file.
     allocation: Option<(*mut u8, Layout)>,
-    /// Keeps a mapped part of the spill file from being freed.
+    /// If the buffer maps a block of the spill file, this reference keeps that block from being freed.
     pub(super) spilled: Option<Arc<SpilledBlock>>,
 }
 
-// SAFETY: a buffer is plain memory; code that writes to it explains why no other thread does so.
+// SAFETY: a buffer is plain memory. Every write to it has a comment on why no other thread writes there.
 unsafe impl Send for Buffer {}
 // SAFETY: as above.
 unsafe impl Sync for Buffer {}
@@ -187,8 +187,8 @@ pub(super) fn new_block(region: &Bounds, dtype: DType) -> Result<(Block, Arc<Buf
     Ok((Block { memory: ElementMemory::dense(Arc::clone(&buffer), &shape, dtype), shape, dtype }, buffer))
 }
 
-/// Copies the box `part` from `block` to `buffer`. `block` holds the box `from`, and `buffer` holds the box
-/// `to` in C order. No other thread may use that part of the buffer.
+/// Copies the region `part` of an array from `block` to `buffer`. `from` is the region that `block` holds,
+/// and `to` is the region that `buffer` holds, in C order. No other thread may use the bytes being written.
 pub(super) fn copy_box(part: &Bounds, block: &Block, from: &Bounds, buffer: &Buffer, to: &Bounds) {
     let size = block.dtype.size();
     let is_inside = common(part, from) == part && common(part, to) == part;

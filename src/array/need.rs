@@ -17,7 +17,7 @@ pub(super) type Needs = BTreeMap<*const ExpressionNode, Region>;
 
 pub(super) fn needs(roots: &[Expression]) -> Needs {
     let mut needs: Needs = roots.iter().map(|root| (Arc::as_ptr(root), whole(&root.shape))).collect();
-    // In reverse topological order, all readers of a node come before it.
+    // Use reverse topological order, so that a node is visited after all nodes that read it.
     for node in rewrite::order(roots).iter().rev() {
         let Some(region) = needs.get(&Arc::as_ptr(node)).cloned() else { continue };
         for (number, input) in node.inputs.iter().enumerate() {
@@ -77,7 +77,7 @@ fn before_reshape(region: &Bounds, new: &[usize], old: &[usize]) -> Region {
     for (from, to) in axis_groups(old, new) {
         let mut first = to.clone().fold(0, |flat, dim| flat * new[dim] + region[dim].start);
         let mut last = to.fold(0, |flat, dim| flat * new[dim] + region[dim].end - 1);
-        // Once the box's first and last elements differ on an axis, all later axes of the group are needed in full.
+        // Find the first axis where the box's first and last elements differ. The group's later axes are read in full.
         for axis in from.clone() {
             let row: usize = old[axis + 1..from.end].iter().product();
             read[axis] = first / row..last / row + 1;
@@ -90,7 +90,7 @@ fn before_reshape(region: &Bounds, new: &[usize], old: &[usize]) -> Region {
     read
 }
 
-/// Restricts cuts to a box.
+/// Clips the boundaries in `cuts` to `region`.
 pub(super) fn clipped(cuts: Cuts, region: &Bounds) -> Cuts {
     let clip = |(cuts, range): (Vec<usize>, &Range<usize>)| {
         let inner = cuts.into_iter().filter(|cut| range.start < *cut && *cut < range.end);

@@ -15,9 +15,9 @@ use super::need::{Needs, needs};
 use super::rewrite;
 use super::split::in_blocks;
 
-/// A shared expression with at most this many operations per element is recomputed rather than kept in memory.
+/// An expression with several readers is recomputed, not stored, if it has at most this many operations per element.
 pub(super) const REPEATED: usize = 32;
-/// A shared expression with more operations per element than this is kept even if it takes most of the memory.
+/// Above this many operations per element, a shared expression is stored even if it takes most of the memory.
 const ENDLESS: usize = 100_000;
 /// The maximum nesting of assembled arrays and block functions. Each level uses space on the threads' stacks.
 const NESTED: usize = 32;
@@ -29,7 +29,7 @@ struct Node {
     inputs: Vec<usize>,
     /// Whether the result gets memory of its own.
     is_kept: bool,
-    /// The number of passes that must run before the expression can be read. Only kept expressions add to this number.
+    /// The number of passes that must run before the expression can be read. Only nodes with `is_kept` add a pass.
     level: usize,
     /// Whether the expression is read in several places, such as at different indices or in different passes.
     is_shared: bool,
@@ -68,7 +68,7 @@ type Reader = (usize, usize);
 pub(super) struct Plan {
     /// The requested expressions, after rewriting.
     pub(super) roots: Vec<Expression>,
-    /// The needed box of each expression. It is `None` unless some expression calls a function on parts of an array.
+    /// The region of each expression that the roots need. `None` unless a function is called on parts of an array.
     pub(super) needs: Option<Needs>,
     /// The expressions that are kept, grouped by level, in the order in which the levels can be computed.
     pub(super) levels: Vec<Vec<Expression>>,
@@ -77,8 +77,8 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    /// Plans how to compute `roots`. An intermediate result that could be recomputed is kept only if it fits in
-    /// `room` bytes. If `may_add_blocks` is true, a result that reads chunks may be cached in blocks instead.
+    /// Plans how to compute `roots`. An intermediate result that could be recomputed is stored only if it fits in
+    /// `room` bytes. With `may_add_blocks`, a result computed from chunks may be cached block by block instead.
     pub(super) fn new(roots: &[Expression], room: usize, may_add_blocks: bool) -> Self {
         let order = rewrite::order(roots);
         let numbers: BTreeMap<_, _> = order.iter().map(Arc::as_ptr).zip(0..).collect();
@@ -88,8 +88,8 @@ impl Plan {
         for expression in &order {
             let inputs: Vec<usize> = expression.inputs.iter().map(number).collect();
             let is_reshape = matches!(expression.op, Op::Reshape);
-            // A reshape needs its input in memory in C order. A function needs an input in memory if every call
-            // reads all of it.
+            // The input of a reshape must be stored in memory, in C order. The input of a function must be
+            // stored if every call of the function reads that entire input.
             for (operand, input) in inputs.iter().enumerate() {
                 let is_read_whole = matches!(&expression.op, Op::Call(call) if call.reads_whole(operand));
                 nodes[*input].is_kept |= is_reshape || is_read_whole && !nodes[*input].is_memory();
@@ -108,7 +108,7 @@ impl Plan {
             });
         }
         // `set_levels` runs twice. It runs here because `find_shared` uses the levels to tell passes apart.
-        // It runs again below because keeping a shared node adds a pass, which changes the levels.
+        // It runs again below because storing a shared node in memory adds a pass, which changes the levels.
         set_levels(&mut nodes);
         find_shared(&mut nodes, &root_numbers);
         keep_repeated_nodes(&mut nodes, room, may_add_blocks);
@@ -158,7 +158,7 @@ fn find_shared(nodes: &mut [Node], roots: &BTreeSet<usize>) {
             Some(reader) if !node.is_shared => reader,
             _ => (at, usize::MAX),
         };
-        // A reduction reads all of its input in its own pass.
+        // The input of a reduction is read in the same pass that computes the reduction.
         let op = &node.expression.op;
         let is_together = is_elementwise(op) || matches!(op, Op::Fold(..) | Op::Scan(..));
         for (operand, input) in node.inputs.clone().into_iter().enumerate() {
@@ -197,8 +197,8 @@ fn keep_repeated_nodes(nodes: &mut [Node], room: usize, may_add_blocks: bool) {
         let is_nested =
             matches!(expression.op, Op::Assemble(_)) || node.has_chunks() && !node.inputs.is_empty();
         let nesting = below().map(|input| input.nesting).max().unwrap_or(0) + usize::from(is_nested);
-        // `cost` counts a shared input once for each use, so it may be too high. The slower `costs_more_than` confirms
-        // that the limit is exceeded.
+        // `cost` may be too high, because it counts a shared input once for each use. So if it exceeds the
+        // limit, confirm that with the slower `costs_more_than`.
         let is_repeated =
             node.is_shared && !node.has_chunks() && cost > REPEATED && costs_more_than(nodes, at, REPEATED);
         let wants_blocks = is_repeated && reads_chunks && may_add_blocks && nesting < NESTED;

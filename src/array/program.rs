@@ -80,7 +80,7 @@ pub(super) enum LeafSource {
     Random(Distribution, Random),
     /// The result of a function, identified by the index of its call site.
     Site(usize),
-    /// Parts of the box. Where several parts overlap, the last one wins.
+    /// An assembled array, with one program for each part. Where several parts overlap, the last one wins.
     Parts(Vec<Program>, BoxIndex),
 }
 
@@ -241,7 +241,7 @@ pub(super) const BUFFER: usize = TILE + rows::MORE;
 
 /// The minimum number of elements that justifies a separate program.
 const PART: usize = 1 << 12;
-/// The maximum number of programs in a piece.
+/// The maximum number of programs in a [`ProgramPiece`].
 pub(super) const PARTS: usize = 256;
 
 impl ProgramPiece {
@@ -274,8 +274,8 @@ impl ProgramPiece {
     }
 }
 
-/// Splits a box so that, in each part, the program reads at most one part of each assembled array. A padded array is
-/// then read in place, except at its edges. Returns `None` if splitting is not worthwhile.
+/// Splits a box into regions that each overlap at most one part of each assembled array. A padded array can
+/// then be read in place, except at its edges. Returns `None` if splitting is not worthwhile.
 fn parts_of(shape: &[usize], program: &Program) -> Option<Vec<Region>> {
     let mut cuts = vec![BTreeSet::new(); shape.len()];
     let mut left = vec![program];
@@ -301,8 +301,8 @@ pub(super) fn memory_of(node: &Expression, done: &FinishedResults) -> Option<Ele
     }
 }
 
-/// Identifies a value by its expression and the axes at which it is read. The key refers to an index table by
-/// its address only. The table must therefore outlive the key, or another table could reuse the address.
+/// Identifies a value by its expression and the view through which it is read. The key refers to an index table
+/// by its address only. The table must therefore outlive the key, or another table could reuse the address.
 pub(super) type ValueKey = (usize, Vec<[isize; 4]>);
 
 pub(super) fn value_key(node: &Expression, axes: &[Axis]) -> ValueKey {
@@ -320,9 +320,9 @@ struct Compiler<'a> {
     arrays: &'a mut ChunkedArrays,
     /// The program that is being compiled.
     program: Program,
-    /// The values that `program` has so far. The axes are stored to keep their tables alive.
+    /// The values already compiled into `program`. The axes keep the index tables that the keys refer to alive.
     known: BTreeMap<ValueKey, (usize, Vec<Axis>)>,
-    /// The call sites, which all programs of a piece share.
+    /// The call sites, which all programs of a [`ProgramPiece`] share.
     sites: Vec<CallSite>,
     /// Maps a call site's `ValueKey` and the bounds of its box to the site's index in `sites`.
     known_sites: BTreeMap<(ValueKey, Vec<[usize; 2]>), usize>,
@@ -415,7 +415,7 @@ impl Compiler<'_> {
                 continue;
             }
             // A list of indices may jump between parts, so the elements that are read from one part might not
-            // form a box.
+            // form a box. In that case, the assembled array must be computed first.
             let mut lengths = axes.iter().zip(input.shape.iter().zip(&node.shape));
             if lengths.any(|(axis, (length, all))| matches!(axis, Axis::Table { .. }) && length != all) {
                 return Err(PinnedExpression(Arc::clone(node)));
@@ -448,7 +448,7 @@ impl Compiler<'_> {
             return Ok(*number);
         }
         // An elementwise function reads its inputs at the same indices as its result. Other functions need
-        // whole blocks of their inputs, regardless of this box.
+        // whole blocks of their inputs, regardless of the box that is being compiled.
         let inputs = if node.as_call().is_elementwise() {
             let compile = |input| self.program(within.clone(), input, axes).map(Program::finish);
             SiteInputs::Elementwise(node.inputs.chunks(1).map(compile).collect::<Compiled<_>>()?)
@@ -478,7 +478,7 @@ impl Program {
     fn finish(mut self) -> Self {
         self.join_sines();
         self.join_sums();
-        // For each value, the value that owns its buffer.
+        // Maps each value to the owner of its buffer. A `Shift` result shares the buffer of the value that it shifts.
         let mut owners: Vec<usize> = (0..self.sizes.len()).collect();
         let mut last = vec![0; self.sizes.len()];
         for (at, step) in self.steps.iter().enumerate() {
@@ -555,7 +555,7 @@ impl Program {
         let mut at = 0;
         while at < self.steps.len() {
             if let Some((earlier, fused)) = self.fused_sum(at, &uses) {
-                // The fused step replaces the later step, because all three operands have been computed by then.
+                // Put the fused step at the later step's position, where all three operands are already computed.
                 self.steps[at] = fused;
                 self.steps.remove(earlier);
             } else {
@@ -568,7 +568,7 @@ impl Program {
     fn fused_sum(&self, at: usize, uses: &[usize]) -> Option<(usize, Step)> {
         let Self { leaves, steps, .. } = self;
         let Step::Apply { known: Some(sum), inputs, outputs, more, .. } = &steps[at] else { return None };
-        // The fused loops compute `first ± other`, so only a sum may swap its operands.
+        // Fused loops compute `first ± other`, where `first` is the earlier step. Only a sum can try both orders.
         let sides: &[(usize, usize)] = match sum {
             Fusible::Sum => &[(inputs[0], inputs[1]), (inputs[1], inputs[0])],
             Fusible::Difference => &[(inputs[0], inputs[1])],
@@ -590,8 +590,8 @@ impl Program {
     }
 }
 
-/// `within` is a box in a view (`axes`) of an assembled array. Returns the region of `within` that comes from the
-/// array's box `part`, and the axes that map this region into `part`. Any index table must lie entirely inside `part`.
+/// Finds the elements of `within` that come from one `part` of an assembled array, which is viewed through `axes`.
+/// Returns their region, and the axes that map it into `part`. Any index table must point only into `part`.
 pub(super) fn read_part(part: &Bounds, axes: &[Axis], within: &Bounds) -> Option<(Region, Vec<Axis>)> {
     let mut within = within.to_vec();
     let mut inner = Vec::new();

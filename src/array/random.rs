@@ -69,8 +69,8 @@ impl Distribution {
                 let mut done = 0;
                 while done < output.len() {
                     let index = first + done as u64;
-                    // Blocks begin at multiples of `BLOCK`, so an element does not depend on where a tile
-                    // begins.
+                    // Blocks begin at multiples of `BLOCK`, so an element's value does not depend on the
+                    // index at which its tile begins.
                     let skipped = index as usize % BLOCK;
                     let block = normal_block(seed, index - skipped as u64, is_modern);
                     let rest = &mut output[done..];

@@ -69,7 +69,7 @@ pub(super) fn deduplicated(roots: &[Expression]) -> Vec<Expression> {
     let results: BTreeSet<_> = roots.iter().map(Arc::as_ptr).collect();
     rewritten(roots, &order(roots), |old, node| {
         let operation = match &node.op {
-            // Results are never merged, because each result needs its own memory.
+            // Roots are never merged, because each final result needs its own memory.
             _ if results.contains(&Arc::as_ptr(old)) => return None,
             Op::Memory(_) => Operation::Constant(node.constant()?.to_vec()),
             Op::Map(name, _) => Operation::Map(name.clone()),

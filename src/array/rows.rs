@@ -1,5 +1,5 @@
-//! Shares work between values that differ only by an offset along a row, such as the column sums of a 3 × 3
-//! filter. The first value is computed for a few extra elements, and the others are slices of it.
+//! Avoids recomputing values that are shifted copies of each other along a row, such as the column sums of a
+//! 3 × 3 filter. One value is computed with a few extra elements, and the others become slices of it.
 
 #![forbid(unsafe_code)]
 
@@ -10,7 +10,7 @@ use super::program::{Leaf, Program, Step, TILE};
 
 /// The maximum offset between values that are computed together, in elements and in either direction.
 const NEAR: isize = 16;
-/// The maximum number of extra elements that are computed after a tile.
+/// The maximum number of extra elements that are computed past the end of a tile.
 pub(super) const MORE: usize = 2 * NEAR as usize;
 /// Programs with more operations than this are not searched for shared work, because the search takes quadratic time.
 const OPERATIONS: usize = 256;
@@ -19,7 +19,7 @@ const OPERATIONS: usize = 256;
 struct Shared {
     /// The step that computes the first of these values.
     step: usize,
-    /// For an operation, the position of each operand.
+    /// If the step applies a kernel, the [`Position`] of each operand.
     inputs: Vec<Position>,
     /// Whether all elements of a row are equal.
     is_constant: bool,
@@ -27,7 +27,7 @@ struct Shared {
     reach: Option<(isize, isize)>,
 }
 
-/// The index of a [`Shared`], and the offset of a value from the start of that shared computation.
+/// Locates a value: the index of its [`Shared`] computation, and its offset from that computation's start.
 type Position = (usize, isize);
 
 impl Shared {
@@ -47,7 +47,7 @@ pub(super) fn join(program: &mut Program) {
         return;
     }
     let (mut shared, positions) = find_shared(program, tile.len() - 1);
-    // If no two operations have anything in common, nothing would be saved.
+    // If no two operations share a computation, rewriting the program would save nothing.
     if shared.iter().filter(|known| !known.inputs.is_empty()).count() == count {
         return;
     }
@@ -116,7 +116,7 @@ fn find_shared(program: &Program, row: usize) -> (Vec<Shared>, Vec<Position>) {
 /// leaves read rows of the same memory in the same way.
 fn distance(one: &Leaf, other: &Leaf, size: usize) -> Option<isize> {
     let (memory, others) = (one.strided_memory()?, other.strided_memory()?);
-    // The elements between two leaves are read too, so both leaves have to lie in the same memory.
+    // The merged load also reads the elements between the two leaves, so both must lie in the same memory.
     let is_alike = one.address.steps == other.address.steps && memory.reach == others.reach;
     let start = |memory: &ElementMemory, leaf: &Leaf| memory.start.addr() as isize + leaf.address.base;
     let bytes = start(others, other) - start(memory, one);

@@ -88,15 +88,15 @@ const TASK: usize = 1 << 16;
 const TASKS: usize = 128;
 /// The number of elements that NumPy's functions receive at a time.
 const CALL: usize = 1 << 17;
-/// When the last axis is split into tasks, it gets at most one part per `ROW` elements. Long rows matter
-/// because the CPU prefetches only within a row.
+/// The last axis is split into at most `length / ROW` parts, rounded up. Tasks need long rows, because the
+/// CPU prefetches only within a row.
 pub(super) const ROW: usize = 4096;
 
 /// The maximum number of elements in a chunk-aligned task, unless the chunks themselves are larger. The limit
 /// is needed because a broadcast or a shuffle may leave the grid's boundaries far apart.
 const GRID_TASK: usize = 1 << 21;
 
-/// Returns the task boundaries for a piece that reads chunks. `grid` holds the chunk boundaries.
+/// Returns the task boundaries for programs that read chunks. `grid` holds the chunk boundaries.
 pub(super) fn cuts_on_grid(piece: &ProgramPiece, grid: &Cuts) -> Cuts {
     let calls = piece.sites.iter().map(|site| site.node.as_call()).filter(|call| call.has_chunks());
     let chunk = calls.map(|call| largest(&call.cuts)).max().unwrap_or(0);
@@ -104,9 +104,9 @@ pub(super) fn cuts_on_grid(piece: &ProgramPiece, grid: &Cuts) -> Cuts {
     refined(grid.clone(), if box_count(grid) == 1 { GRID_TASK / 4 } else { GRID_TASK.max(2 * chunk) })
 }
 
-/// Returns the task boundaries for a piece that reads no chunks. The boundaries do not depend on the number of threads,
-/// so that sums are always bit-identical. The axis `whole` is not divided. The last axis is divided into at most one
-/// part per `row` elements.
+/// Returns the task boundaries for programs that read no chunks. The boundaries do not depend on the number
+/// of threads, so that sums are always bit-identical. The axis `whole` is not divided. The last axis is
+/// divided into at most `length / row` parts, rounded up.
 pub(super) fn cuts(piece: &ProgramPiece, reduced: &[bool], whole: Option<usize>, row: usize) -> Cuts {
     let shape = &piece.shape;
     let mut cuts = ends(shape);
@@ -148,14 +148,14 @@ impl Runner<'_> {
         self.cache.limit(self.budget.room_for_chunks())
     }
 
-    /// Runs a pass that calls no function, and returns the pass. The engine's own loops can be cancelled after each
-    /// tile, so the calling thread runs tasks too.
+    /// Runs a pass that calls no external function, and returns the pass. The calling thread also runs tasks,
+    /// because it can still check for cancellation after each tile.
     pub(super) fn run_loops(&self, pass: Pass) -> Result<Pass> {
         self.trim_cache()?;
         let tasks = box_count(&pass.cuts);
-        // Starting a thread costs as much as a few hundred thousand additions, so estimate the work first.
-        // Constants do not count as steps, because they are not loaded per element. Even a pass that reads
-        // only constants must write or reduce each element, so it counts as a quarter of a step.
+        // Starting a thread costs as much as a few hundred thousand additions, so first estimate the work as
+        // elements times steps. Constants are not loaded per element, so they do not count as steps. A pass
+        // that reads only constants still writes or reduces each element, which counts as a quarter of a step.
         let steps = |program: &Program| {
             let constants = program.leaves.iter().filter(|leaf| leaf.is_constant()).count();
             program.steps.len().saturating_sub(constants)
@@ -195,7 +195,7 @@ impl Runner<'_> {
             // After an error, the caller does not wait for the threads. Each one stops before its next tile or call.
             watched(jobs, self.settings.watch, share).inspect_err(|_| batch.stop())?;
         }
-        // Clear the cache's schedule. It holds compiled programs, which would keep earlier results in memory.
+        // Clear the cache's schedule. Its compiled programs would prevent earlier results from being freed.
         self.cache.expect(VecDeque::new(), BTreeMap::new(), 0);
         batch.outcome()
     }
@@ -218,8 +218,8 @@ struct Batch {
     passes: Vec<Pass>,
     tasks: Vec<(usize, usize)>,
     cache: Arc<ChunkCache>,
-    /// The index of the next task. Relaxed ordering is enough here and for `stopped`, because the batch waits
-    /// for all threads before it ends, which makes their results visible.
+    /// The index of the next task. `next` and `stopped` need only relaxed ordering: the batch waits for all
+    /// threads before it ends, and that wait makes their results visible.
     next: AtomicUsize,
     stopped: AtomicBool,
     failed: Mutex<Option<ComputeError>>,
@@ -228,7 +228,7 @@ struct Batch {
 /// The buffers of a thread, which outlive its tasks.
 #[derive(Default)]
 struct ThreadBuffers<'a> {
-    /// The indices of the most recent pass and program, and the buffers of that program.
+    /// The program that this thread ran last, as `[pass index, program index]`, and its buffers.
     frame: Option<([usize; 2], TileProgram<'a>)>,
     results: SiteResults,
 }
@@ -320,8 +320,8 @@ impl Batch {
             let size = |result: usize| program.sizes[program.results[result]];
             each_tile(&region, &program.tile(&region), |tile| {
                 pause()?;
-                // If the tile is contiguous in the output, the last loop writes there, and nothing has to be
-                // copied.
+                // If the tile is contiguous in the output, the program's last step writes directly to the
+                // output, which saves a copy.
                 let direct = match &sinks[0] {
                     Sink::Write(output) => dense_address(output, tile, &piece.shape, size(0)),
                     _ => None,

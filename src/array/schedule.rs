@@ -48,7 +48,7 @@ pub(super) struct Schedule {
 }
 
 impl Schedule {
-    /// Returns a schedule that can be described afterwards.
+    /// Returns a schedule that also collects statistics for `explain`.
     pub(super) fn for_explaining() -> Self {
         Self { tallies: Some(BTreeMap::new()), ..Self::default() }
     }
@@ -83,7 +83,7 @@ impl Schedule {
         &self.batches[self.batches.len() - 1]
     }
 
-    /// Collects the chunks that a box needs. For chunks that have not been made yet, also collects their inputs.
+    /// Adds the chunks that `region` reads to `needed`. If a chunk is not scheduled yet, also adds its inputs.
     fn footprint(&self, piece: &ProgramPiece, region: &Bounds, needed: &mut BTreeSet<ChunkId>) {
         for (_, site, region) in piece.sites_in(region) {
             let Some((array, reading)) = site.reading(&region) else { continue };
@@ -121,7 +121,7 @@ impl Schedule {
         most
     }
 
-    /// Counts a read. Returns the bytes needed for the chunk, and for its inputs if this read has to compute it.
+    /// Counts a chunk read. Returns `[chunk bytes, input bytes]`. Inputs count only if this read computes the chunk.
     fn count_read(&mut self, array: &ChunkedArray, read: &ChunkRead, order: &mut BatchOrder) -> [usize; 2] {
         let (id, call) = (array.id(read.chunk), array.node.as_call());
         let elements =
@@ -180,7 +180,7 @@ pub(super) fn counted(number: usize, noun: &str) -> String {
 /// The priority of a pass's next task; the lowest runs first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Fit {
-    /// The number of chunks that the task needs and that do not exist yet, or `usize::MAX` if all of them are missing.
+    /// How many of the task's chunks are not scheduled yet, or `usize::MAX` if that is all of them.
     missing: usize,
     /// When the task was queued, so that passes of equal priority take turns.
     since: usize,
@@ -193,7 +193,7 @@ struct Heads {
     queue: BTreeSet<Fit>,
     /// Maps each queued pass to its entry in `queue` and its actual number of missing chunks (never `usize::MAX`).
     fits: BTreeMap<usize, (Fit, usize)>,
-    /// For each chunk that has not been made, the passes whose next task needs it.
+    /// For each chunk that is not scheduled yet, the passes whose next task needs it.
     waiting: BTreeMap<ChunkId, Vec<usize>>,
     clock: usize,
 }

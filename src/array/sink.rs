@@ -21,8 +21,8 @@ pub(super) enum Sink {
     Write(Arc<Buffer>),
     /// The result is reduced along some axes.
     Fold(Folding),
-    /// Cumulative sums or products along an axis. Each task begins with its entry in `carries`, or with the
-    /// neutral element `start` if it has no entry.
+    /// Cumulative sums or products along an axis. `carries` holds each task's initial totals. A task without
+    /// an entry starts from the identity element `start`.
     Scan { fold: Fold, dtype: DType, axis: usize, output: Arc<Buffer>, start: u64, carries: Vec<Vec<u64>> },
 }
 
@@ -40,7 +40,7 @@ pub(super) struct Folding {
 pub(super) struct TaskCells {
     /// The cells of each finished task, until they are merged.
     of_tasks: BTreeMap<usize, Vec<u64>>,
-    /// The cells of the whole result. The cells of the first `next` tasks have been merged into them.
+    /// The accumulators for the whole result. So far, they include the contributions of the first `next` tasks.
     merged: Vec<u64>,
     /// Used instead of `merged` if the cells are stored in a file.
     pub(super) in_file: Option<Buffer>,
@@ -67,7 +67,7 @@ pub(super) fn dense_address(output: &Buffer, tile: &Tile, shape: &[usize], size:
 /// The state that one task keeps for a sink.
 #[derive(Default)]
 pub(super) struct SinkState<'a> {
-    /// The shape of the pass.
+    /// The shape of the array that the pass iterates over.
     shape: &'a [usize],
     cells: Vec<u64>,
     /// The number of cells, and so the number of words in each plane (see [`ReductionLoops`]).
@@ -210,8 +210,8 @@ impl Folding {
                 _ => groups.push(group),
             }
         }
-        // The `rows` loop needs contiguous cells. A tile that is one element wide, such as the last of 33
-        // columns, has gaps between its cells. Such a tile is reduced one element at a time.
+        // The `rows` kernel needs contiguous cells. If a tile is one element wide (as the last tile of a 33-column
+        // array can be), its cells have gaps between them. Such a tile is reduced one element at a time.
         let is_row = groups.last().is_some_and(|last| last.is_reduced || last.cell_step == 1);
         let inner = if is_row { groups.pop() } else { None };
         let inner = inner.unwrap_or(AxisGroup { length: 1, is_reduced: true, cell_step: 0, index_step: 1 });
@@ -318,8 +318,8 @@ impl Folding {
         }
     }
 
-    /// Returns the sink for running sums or products along `axis`. If this reduction has already run as a first pass
-    /// with the same `cuts`, each task starts from the totals of the tasks before it along the axis.
+    /// Returns the sink for running sums or products along `axis`. If a first pass has already run this reduction
+    /// with the same `cuts`, each task starts from the combined total of the tasks that precede it along `axis`.
     pub(super) fn to_scan(&self, cuts: &Cuts, axis: usize, dtype: DType, output: Arc<Buffer>) -> Sink {
         let (fold, start) = (self.fold, self.loops.initial[0]);
         let cells = self.cells.lock().unwrap_or_else(PoisonError::into_inner);
@@ -358,8 +358,8 @@ unsafe fn scan<T: Copy>(
     let cells = unsafe { slice::from_raw_parts_mut(state.cells.as_mut_ptr().cast::<T>(), state.cells.len()) };
     let outer = strides(state.shape, 1);
     let inner = strides(&tile.lengths, 1);
-    // Run the inner loop along the tile's last axis if that axis is at least as long as `axis`, or fills a
-    // cache line. The sums in a row are independent of each other, so this loop is vectorized.
+    // Prefer the tile's last axis for the inner loop: the sums in a row are independent, so that loop is
+    // vectorized. The last axis must either be at least as long as `axis`, or fill a cache line.
     let last = outer.len() - 1;
     let is_across = axis != last && tile.lengths[last] >= tile.lengths[axis].min(8);
     let along = if is_across { last } else { axis };

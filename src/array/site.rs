@@ -52,7 +52,7 @@ pub(super) type SiteResults = BTreeMap<usize, SiteResult>;
 
 /// The inputs of a function.
 pub(super) enum SiteInputs {
-    /// One program per input, run over the same box. The programs may read the results of earlier functions.
+    /// One program per input, run over the call site's box. The programs may read the results of earlier functions.
     Elementwise(Vec<Program>),
     /// The inputs of a source or a block function, shared by all its sites.
     Chunks(Arc<ChunkedArray>),
@@ -61,9 +61,9 @@ pub(super) enum SiteInputs {
 /// A function whose result a program reads.
 pub(super) struct CallSite {
     pub(super) node: Expression,
-    /// Maps positions in the box to indices in the function's result.
+    /// Maps positions in the program's box to indices in the function's result.
     pub(super) axes: Vec<Axis>,
-    /// The part of the box that reads the result.
+    /// The region in which the program reads the function's result.
     pub(super) within: Region,
     pub(super) inputs: SiteInputs,
     /// The earlier sites whose results are no longer needed once this function has been called.
@@ -87,7 +87,7 @@ pub(super) fn find_last_readers(sites: &mut [CallSite], program: &Program) {
 }
 
 impl ProgramPiece {
-    /// Returns the sites that a box reads, each with its index and the part of the box that reads it.
+    /// Returns the call sites whose results `region` needs, as `(index, site, overlap with the region)`.
     pub(super) fn sites_in(&self, region: &Bounds) -> impl Iterator<Item = (usize, &CallSite, Region)> {
         let numbers = self.site_index.candidates(|axis| region[axis].clone()).into_iter();
         let parts = numbers.map(|at| (at, &self.sites[at], common(region, &self.sites[at].within)));
@@ -124,7 +124,7 @@ impl CallSite {
         (0..region.len()).map(|dim| region[dim].start..end(dim)).collect()
     }
 
-    /// Returns the chunks that a box reads at this site, or `None` if the function is elementwise.
+    /// Returns the chunks that this call site reads for `region`, or `None` if the function is elementwise.
     pub(super) fn reading(&self, region: &Bounds) -> Option<(&ChunkedArray, Reading)> {
         let SiteInputs::Chunks(array) = &self.inputs else { return None };
         Some((array, array.reading(&self.axes, &self.narrowed(region))))
@@ -139,7 +139,7 @@ impl CallSite {
         [count * self.node.dtype.size(), count * inputs]
     }
 
-    /// Calls the function for the elements that `region` reads.
+    /// Calls the function to compute the elements that are needed for `region`.
     fn result(&self, region: &Bounds, earlier: &SiteResults, reader: ChunkReader<'_>) -> Result<SiteResult> {
         let region = self.narrowed(region);
         match &self.inputs {

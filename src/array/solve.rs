@@ -113,7 +113,7 @@ struct Solver<'a> {
     arrays: ChunkedArrays,
     /// For [`explain`], a description of each pass.
     notes: Option<Vec<String>>,
-    /// Maps each final result that has yet to be computed in memory to its size in bytes.
+    /// The size in bytes of each final result that still needs memory.
     results: BTreeMap<*const ExpressionNode, usize>,
     /// The expressions whose results are stored in files.
     in_files: BTreeSet<*const ExpressionNode>,
@@ -211,12 +211,12 @@ impl<'a> Solver<'a> {
 
     /// Computes an expression now.
     fn one(&mut self, node: &Expression) -> Result<()> {
-        // The pending batch may compute this expression.
+        // Run the pending batch first, because it may compute this expression.
         self.run_batch()?;
         match &node.op {
             _ if self.done.contains_key(&Arc::as_ptr(node)) => Ok(()),
             _ if self.is_unneeded(node) => {
-                // Programs refer to this expression, but read none of its elements.
+                // Compiled programs refer to this expression but never read its elements, so a placeholder is enough.
                 let (nothing, _) = new_block(&[], node.dtype)?;
                 let memory = nothing.memory.with(nothing.memory.start, vec![0; node.shape.len()]);
                 self.done.insert(Arc::as_ptr(node), memory);
@@ -304,8 +304,8 @@ impl<'a> Solver<'a> {
         Ok(())
     }
 
-    /// Whether an intermediate buffer belongs in a file. A buffer must not take more than half of the free memory.
-    /// Unless it is tiny, it must also leave a quarter of the budget free for the tasks.
+    /// Whether an intermediate buffer must be stored in a file. To stay in memory, it may take at most half of
+    /// the free memory. Unless it is tiny, it must also leave a quarter of the memory budget for the tasks.
     fn belongs_in_file(&self, bytes: usize) -> bool {
         let budget = &self.runner.budget;
         let wanted: usize = self.results.values().sum();
@@ -361,7 +361,7 @@ impl<'a> Solver<'a> {
         let reserved = if is_dense { None } else { self.replace_by_copy(&mut memory, input)? };
         let renamed = memory.with(memory.start, strides(&node.shape, node.dtype.size()));
         self.done.insert(Arc::as_ptr(node), renamed);
-        // The reshaped result keeps the memory after the input is freed, so it takes over the reservation.
+        // The reshaped result still uses this memory after the input is dropped, so it takes over the reservation.
         if let Some(reserved) = reserved.or_else(|| self.reserved.remove(&Arc::as_ptr(input))) {
             self.reserved.insert(Arc::as_ptr(node), reserved);
         }
@@ -382,8 +382,8 @@ impl<'a> Solver<'a> {
     fn whole(&mut self, node: &Expression, call: &Call) -> Result<()> {
         let name = &call.name;
         let is_result = self.results.remove(&Arc::as_ptr(node)).is_some();
-        // A function may overwrite the copy of its last input, and return that copy. If the copy is in a file, the
-        // result needs no memory. So wait until such a function returns before deciding whether to reserve memory.
+        // A function may get a copy of its last input, overwrite it, and return it as the result. If that copy is
+        // in a file, the result needs no memory. So for such a function, decide on the reservation after the call.
         let has_same_shape = node.inputs.last().is_some_and(|input| input.shape == node.shape);
         let may_overwrite = !is_result && !call.borrows && has_same_shape;
         if !may_overwrite {
@@ -412,7 +412,7 @@ impl<'a> Solver<'a> {
             }
             inputs.push(input.block(memory));
         }
-        // A copy without a reservation is in a file.
+        // If a copy has no memory reservation, it is stored in a file.
         let in_file = copies.last().is_some_and(Option::is_none);
         let copy = inputs.last().filter(|_| in_file).map(|input| input.memory.start);
         let (function, region) = (Arc::clone(&call.function), whole(&node.shape));
@@ -456,8 +456,8 @@ impl<'a> Solver<'a> {
             piece = self.piece(&[written])?;
         }
 
-        // If there are too few independent lines to keep all threads busy, divide `axis` itself into pieces. The first
-        // pass computes each piece's total. The second pass starts each piece from the total of the earlier pieces.
+        // If there are too few independent running sums to keep all threads busy, split `axis` into segments. A
+        // first pass totals each segment. A second pass starts each segment from the total of the earlier ones.
         let is_cut = node.size() / node.shape[axis].max(1) < 64;
         let cuts = if is_cut {
             cuts(&piece, &(0..node.shape.len()).map(|dim| dim != axis).collect::<Vec<_>>(), None, ROW)

@@ -1,9 +1,9 @@
 //! Rewrites large reshapes, running sums and reductions as functions on blocks, so that their results need not be held
 //! in memory.
 //!
-//! Without this rewrite, each result is written to memory as a whole, which is faster. With it, the input of a running
-//! sum is read twice: once to compute each block's total, and once to compute the sums, which continue from the totals
-//! of earlier blocks.
+//! Without this rewrite, each result is written to memory as a whole, which is faster. A rewritten running
+//! sum has to read its input twice. The first read computes each block's total. The second read computes the
+//! sums, starting from the totals of the earlier blocks.
 
 #![forbid(unsafe_code)]
 
@@ -51,8 +51,8 @@ pub(super) fn split(roots: &[Expression], room: usize) -> Vec<Expression> {
     })
 }
 
-/// Wraps `node` in a block function that uses the node's own grid. Each block is then computed once, on
-/// demand, and the blocks can be read in any order.
+/// Wraps `node` in a block function whose blocks follow the node's chunk boundaries. Each block is then
+/// computed once, on demand, and the blocks can be read in any order.
 pub(super) fn in_blocks(node: &Expression) -> Option<Expression> {
     let cuts = block_grid(node)?;
     Some(blockwise("shared steps", node, cuts, same_blocks(node), |_, inputs| Some(Arc::clone(&inputs[0]))))
@@ -194,7 +194,7 @@ fn scan(node: &Expression, fold: Fold, below: &Expression, axis: usize) -> Optio
     // no larger than about one block.
     let cuts = cuts(below, axis, BLOCK.div_ceil(lanes).max(node.shape[axis].isqrt()), 1);
     let blocks = ranges(&cuts);
-    // A lone block would be given whole inputs, so it would wrongly receive its own total as a starting value.
+    // With only one block, the function would get its inputs in full, and so would wrongly start from its own total.
     if blocks.len() < 2 {
         return None;
     }
@@ -214,7 +214,7 @@ fn scan(node: &Expression, fold: Fold, below: &Expression, axis: usize) -> Optio
         }
         ExpressionNode::map(name, &[Arc::clone(&inputs[1]), sums], &shape)
     };
-    // Each block continues from the total of all blocks before it; the first one gets an empty input.
+    // Each block starts from the total of all blocks before it. The first block has none, so its range is empty.
     let first = std::iter::once(0..0).chain((1..blocks.len()).map(|block| block - 1..block)).collect();
     let inputs = vec![input(below, axis, axis, blocks), input(&before, axis, axis, first)];
     Some(blockwise("running sums", node, along(node, axis, cuts), inputs, resumed))

@@ -26,8 +26,8 @@ pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
 /// overflows Rust's default 2 MiB stack when it inverts a matrix. Unused pages take no memory.
 const STACK: usize = 16 << 20;
 
-/// The lower 32 bits count the threads that run functions, and the upper 32 bits hold their process id. A forked child
-/// inherits the count but not the threads, so the child ignores a count that has another process's id.
+/// The number of threads that are running functions (lower 32 bits), and their process id (upper 32 bits). A
+/// forked child inherits the count but not the threads, so it ignores the count unless the id is its own.
 static RUNNING: AtomicU64 = AtomicU64::new(0);
 
 /// A guard that counts a thread as running. Dropping it decrements the count, even after a panic.
@@ -113,7 +113,7 @@ pub(super) fn with_deep_stack<T: Send>(
     }
     let (share, failure) = (AtomicU64::new(0), Mutex::new(None));
     let take_failure = || failure.lock().unwrap_or_else(PoisonError::into_inner).take().map_or(Ok(()), Err);
-    // The new thread's observer. `Relaxed` is enough: `share` is only displayed, and publishes no other data.
+    // `relay` is the new thread's observer. `Relaxed` is enough: `share` is only displayed, and guards no other data.
     let relay = |progress: f64| {
         share.store(progress.to_bits(), Ordering::Relaxed);
         take_failure()

@@ -91,7 +91,7 @@ fn parsed(kind: &str) -> DType {
 }
 
 /// How a view indexes one axis of its input. `Along` has a start and a step, and `Table` has an array of
-/// indices. Both map to an axis of the result. `Fixed` is a single index.
+/// indices. In both, the first field is the corresponding axis of the result. `Fixed` is a single index.
 #[derive(FromPyObject)]
 enum PyAxis<'py> {
     Along(usize, isize, isize),
@@ -116,8 +116,8 @@ fn axis(axis: PyAxis<'_>) -> PyResult<Axis> {
     })
 }
 
-/// The range that a block reads along one axis of an input. It is the whole axis, or the block's own range along
-/// a given axis of the result (`Same`), or an explicit range for each block along that axis (`Ranges`).
+/// The range that a block reads along one axis of an input. `All` is the whole axis. `Same` is the block's own
+/// range along a given result axis. `Ranges` has an explicit range for each block along a given result axis.
 #[derive(FromPyObject)]
 enum PySpan {
     Ranges(usize, Vec<(usize, usize)>),
@@ -338,7 +338,7 @@ impl BlockFunction for PyFunction {
 fn observer(progress: Option<Py<PyAny>>) -> impl Fn(f64) -> Result<(), FunctionFailure> + Sync {
     let reported = Mutex::new(Instant::now());
     move |share| {
-        // The thread is detached from the interpreter while it computes, so Python can handle Ctrl-C only here.
+        // During a computation, this thread is detached from the interpreter. This is its only chance to handle Ctrl-C.
         Python::attach(|py| {
             py.check_signals()?;
             let Some(progress) = &progress else { return Ok(()) };

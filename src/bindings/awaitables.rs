@@ -41,8 +41,8 @@ pub(super) fn awaitable_join(py: Python<'_>) -> PyResult<()> {
     Ok(())
 }
 
-/// The upper half holds a process id, and the lower half counts that process's running threads. The id lets a
-/// forked child ignore its parent's threads.
+/// A process id (upper 32 bits), and the number of that process's running threads (lower 32 bits). The id
+/// lets a forked child ignore its parent's threads.
 static RUNNING: AtomicU64 = AtomicU64::new(0);
 
 /// A guard that counts a thread in [`RUNNING`] until the guard is dropped.

@@ -193,8 +193,8 @@ impl<'a, 'py> JsonValues<'a, 'py> {
 
     fn name(&mut self, name: Cow<'a, str>) -> Bound<'py, PyString> {
         let count = self.names.len();
-        // The search starts after the previous name, so it usually succeeds at once. Reusing a cached string also
-        // saves Python from hashing it again.
+        // Start the search after the previous match, so that it usually succeeds on the first try. Reusing a
+        // cached string also saves Python from hashing it again.
         let mut indices = (self.next..count).chain(0..self.next);
         let Some(index) = indices.find(|index| self.names[*index].0 == name) else {
             let text = PyString::new(self.py, &name);
@@ -224,13 +224,13 @@ pub(super) fn bag_sums(
 ) -> PyResult<()> {
     let zero = PyInt::new(totals.py(), 0_i32).into_any();
     let (mut pairs, most) = (pairs.try_iter()?, most.unwrap_or(usize::MAX));
-    // The fast path needs an empty dict: an existing total may be a float, which is rounded after each addition.
+    // Use `add_integers` only if `totals` is empty. An existing total may be a float, which rounds at each addition.
     let mut next =
         if totals.is_empty() { add_integers(totals, &mut pairs, most)? } else { next_pair(&mut pairs)? };
     while let Some((key, value)) = next {
         let total = totals.get_item(&key)?;
-        // As in Python's `sum`, a key's first value is added to 0, which may fail or change the value: 0 + True
-        // is 1. For an int, this addition can be skipped.
+        // With `from_zero`, add a key's first value to 0, as Python's `sum` does. This addition may fail or
+        // change the value (`0 + True` is 1), so it can be skipped only for an exact `int`.
         if total.is_none() && (!from_zero || value.is_exact_instance_of::<PyInt>()) {
             totals.set_item(key, value)?;
         } else {
@@ -247,8 +247,8 @@ type Pair<'py> = (Bound<'py, PyAny>, Bound<'py, PyAny>);
 /// misses.
 const BATCH: usize = 512;
 
-/// Sums `(str, int)` pairs without using Python objects for the totals. Returns the first pair that it cannot sum this
-/// way.
+/// Sums `(str, int)` pairs by key, using Rust integers for the running totals. Stops at the first pair that
+/// needs Python's arithmetic or key comparison, and returns that pair.
 fn add_integers<'py>(
     totals: &Bound<'py, PyDict>,
     pairs: &mut Bound<'py, PyIterator>,
@@ -298,7 +298,7 @@ fn next_pair<'py>(pairs: &mut Bound<'py, PyIterator>) -> PyResult<Option<Pair<'p
 
 /// The values of one key.
 enum PackedValues<'py> {
-    /// Encoded in the format that a pool uses for small items.
+    /// The values in the encoding that a worker pool uses for small items.
     Encoded(Vec<u8>),
     /// Kept as objects, because at least one value needs pickle.
     Objects(Bound<'py, PyList>),
