@@ -40,7 +40,7 @@ fn tcp_info(socket: RawFd) -> Option<libc::tcp_info> {
 }
 
 /// If the other end of this connection is gone, returns the time since its last packet. After an ordinary close,
-/// this is the time since the close. After a reset it may be longer, as the kernel does not timestamp resets.
+/// that packet is the FIN. After a reset it may be an earlier packet, because the kernel does not timestamp resets.
 #[cfg(target_os = "linux")]
 pub fn gone_for(socket: RawFd) -> Option<Duration> {
     // The value is from the kernel's include/net/tcp_states.h.
@@ -80,8 +80,8 @@ pub(crate) fn reset_on_close(socket: RawFd) {
     let _ = socket2::SockRef::from(&socket).set_linger(Some(Duration::ZERO));
 }
 
-/// Locks a mutex, even if it is poisoned: the panic was reported already, and the guarded data are consistent
-/// after each step.
+/// Locks a mutex, even if it is poisoned. This is safe because the guarded data is consistent after every
+/// step, and the panic has already been reported.
 pub fn locked<T>(lock: &Mutex<T>) -> MutexGuard<'_, T> {
     lock.lock().unwrap_or_else(PoisonError::into_inner)
 }

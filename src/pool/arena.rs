@@ -13,14 +13,14 @@
 //!
 //! A *party* is the pool or a worker. It allocates by compare-and-swap, one granule at a time, starting with the head.
 //! It frees the tails in reverse order, and the head last. So at any moment each tail belongs to the head before it,
-//! and the pool can clean up after an owner that dies half-way. There is no lock, list or count that could be left
+//! and the pool can clean up if the owner dies during either step. There is no lock, list or count that could be left
 //! inconsistent.
 //!
 //! Ownership of extents:
 //! - *Arguments* belong to the pool until the worker that reads the message takes them over, by one
 //!   compare-and-swap on the head. The worker frees them when it drops the last object that refers to them.
-//!   The pool frees them if no worker has taken them over and none will. If an item may be retried, the
-//!   worker copies its arguments instead.
+//!   The pool frees them if no worker has taken them over and none will. If a work item may be retried, the
+//!   worker copies the arguments instead of taking them over.
 //! - *Results* belong to the worker until the pool reads the message and takes them over.
 //! - *Shared* extents belong to the pool until it drops them. They then become *orphans*, which are freed when
 //!   no worker uses them. Each worker has an in-use bit (its *view* bit) for each granule. To use an extent, a
@@ -39,7 +39,7 @@ use super::channel::PoolMemory;
 use super::locked;
 use super::system::{self, HUGE_PAGE};
 
-/// The size of a granule (the smallest extent) in bytes. It is a multiple of the page size, so that each extent
+/// The size of a granule, the unit of allocation, in bytes. It is a multiple of the page size, so that each extent
 /// can be preserved separately for forked children. Kernels for aarch64 and powerpc64 may use 64 KiB pages.
 pub const GRANULE: usize =
     if cfg!(any(target_arch = "aarch64", target_arch = "powerpc64")) { 1 << 16 } else { 1 << 15 };
@@ -50,19 +50,19 @@ pub const THRESHOLD: usize = 1 << 15;
 /// The maximum number of granules to return to the operating system in one call.
 const TRIM_GRANULES_MAX: usize = 1 << 10;
 
-// The word of a granule holds the owner in its low 16 bits and the generation above them.
+// Each granule has a word in the index. Its low 16 bits hold the owner, and the higher bits hold the generation.
 const OWNER: u64 = 0xffff;
 const GENERATION: u64 = 1 << 16;
 const FREE: u64 = 0;
 const POOL: u64 = 1;
 const WORKERS: u64 = 2;
-/// The owner value that marks an extent while the pool frees it. No worker can take over such an extent.
+/// The owner value of an extent that the pool is freeing. No worker can take ownership of such an extent.
 const LEAVING: u64 = 0xfffc;
 const PINNED: u64 = 0xfffd;
 const ORPHAN: u64 = 0xfffe;
 const TAIL: u64 = 0xffff;
 
-/// One of the parties that share an arena.
+/// A process that uses an arena: the pool or one of its workers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ArenaParty {
     /// The process that created the arena.
@@ -96,8 +96,8 @@ pub struct ArenaLocation {
 /// Shared memory that is divided into granules.
 #[derive(Debug)]
 pub struct Arena {
-    /// The index, which holds [`Arena::lowest`], [`Arena::counter`], a word for each granule, and each worker's view
-    /// bits.
+    /// The arena's metadata: [`Arena::lowest`], [`Arena::counter`], a state word for each granule, and each
+    /// worker's in-use bits.
     index: NonNull<[AtomicU64]>,
     base: NonNull<u8>,
     granules: usize,
@@ -119,8 +119,8 @@ struct ExtentViews {
     pinned: bool,
 }
 
-// SAFETY: `memory` keeps the memory behind the pointers alive. The granule words and view bits are atomic,
-// and only an extent's owner accesses its bytes.
+// SAFETY: the `memory` field keeps the pointers valid. The granule words and in-use bits are atomic, and only
+// an extent's owner accesses its bytes.
 unsafe impl Send for Arena {}
 // SAFETY: as above.
 unsafe impl Sync for Arena {}
@@ -130,16 +130,16 @@ pub(super) const fn index_words(granules: usize, workers: usize) -> usize {
     2 + granules + workers * granules.div_ceil(64)
 }
 
-/// The arenas of this process. Only threads that are attached to Python take this lock, so it is never held
-/// during a fork.
+/// The arenas of this process. Only threads that are attached to the Python interpreter take this lock, so it
+/// is never held during a fork.
 static ARENAS: Mutex<Vec<Weak<Arena>>> = Mutex::new(Vec::new());
 
 /// Prepares for a fork. The child will see the current contents of every arena buffer that an object in this
 /// process refers to.
 pub fn pin_arenas() {
     for arena in locked(&ARENAS).iter().filter_map(Weak::upgrade).filter(|arena| arena.is_ours()) {
-        // If this fails, the child will lack these pages. The error is ignored, because the child cannot be told
-        // and may never read them.
+        // If `keep_for_children` fails, the child will lack these pages. Ignore the error: there is no way to
+        // report it to the child, and the child may never read the pages.
         arena.pin(|bytes, length| drop(arena.memory.mapping.keep_for_children(bytes, length)));
     }
 }
@@ -195,7 +195,7 @@ impl Arena {
         self.word(granule).load(Ordering::Relaxed) & OWNER == FREE
     }
 
-    /// Returns the word and mask of `worker`'s in-use bit for the shared extent that begins at `granule`.
+    /// Returns the index word and the mask that select `worker`'s in-use bit for the shared extent at `granule`.
     fn view(&self, worker: usize, granule: u32) -> (&AtomicU64, u64) {
         assert!(worker < self.workers && (granule as usize) < self.granules);
         let offset = worker * self.granules.div_ceil(64) + granule as usize / 64;
@@ -207,8 +207,8 @@ impl Arena {
         self.base.map_addr(|base| base.saturating_add(granule * GRANULE))
     }
 
-    /// Returns whether this process opened the arena. A forked child has no index, only copies of the pinned
-    /// extents.
+    /// Returns whether this process opened the arena. A forked child does not inherit the arena's index. It
+    /// has only copies of the pinned extents.
     pub fn is_ours(&self) -> bool {
         self.memory.mapping.is_ours()
     }
@@ -227,7 +227,7 @@ impl Arena {
     pub fn claim(self: &Arc<Self>, length: usize) -> Option<OwnedExtent> {
         let count = length.div_ceil(GRANULE).max(1);
         let lowest = self.lowest().load(Ordering::Relaxed);
-        // The hint may be too high, so a search that fails is repeated from the first granule.
+        // The `lowest` hint may be too high, so if the search fails, repeat it from the first granule.
         let from_start = || if lowest > 0 { self.find(0, count) } else { None };
         let head = self.find(lowest as usize, count).or_else(from_start)?;
         // The search for a larger extent may skip gaps that a smaller extent could use, so only a
@@ -238,7 +238,7 @@ impl Arena {
             let next = head as u64 + 1;
             let _ = self.lowest().compare_exchange(lowest, next, Ordering::Relaxed, Ordering::Relaxed);
         }
-        // A relaxed load is enough, because this party has just written the word itself.
+        // A relaxed load is enough, because this thread has just written the head granule's word.
         let generation = self.word(head).load(Ordering::Relaxed) / GENERATION;
         self.counter().fetch_add(1, Ordering::Relaxed);
         Some(OwnedExtent::new(self, head as u32, generation))
@@ -250,7 +250,7 @@ impl Arena {
         let step = if count * GRANULE >= HUGE_PAGE { HUGE_PAGE / GRANULE } else { 1 };
         let mut head = start.next_multiple_of(step);
         while head + count <= self.granules {
-            // Scan the range backwards. If a granule is allocated, the search can then resume right after it.
+            // Scan backwards to find the last allocated granule in the range, so that the search can resume after it.
             let in_use = (head..head + count).rfind(|&granule| !self.is_free(granule));
             // `take` fails if another party has allocated one of these granules since they were checked.
             let Some(in_use) = in_use.or_else(|| self.take(head, count).err()) else { return Some(head) };
@@ -264,7 +264,7 @@ impl Arena {
         for granule in head..head + count {
             let word = self.word(granule);
             let seen = word.load(Ordering::Relaxed);
-            // A tail keeps its generation, so that no granule ever becomes a head twice with the same generation.
+            // A tail keeps its old generation, so a granule gets a new generation each time it becomes a head.
             let new = (seen & !OWNER) + if granule == head { GENERATION + self.party.word() } else { TAIL };
             // `Acquire` makes the previous owner's accesses to the bytes happen before this party's.
             let taken = seen & OWNER == FREE
@@ -298,7 +298,7 @@ impl Arena {
     }
 
     fn free_taken(&self, head: usize, count: usize) {
-        // Free the head last. Another party may allocate it at once, and leftover tails would join its new extent.
+        // Free the head last. Otherwise another party could allocate it, and our tails would join the new extent.
         for granule in (head..head + count).rev() {
             let word = self.word(granule);
             // `Release` makes this party's accesses to the bytes happen before the next owner's.
@@ -327,7 +327,7 @@ impl Arena {
         self.has(location).then_some(extent)
     }
 
-    /// Copies bytes from an extent that the pool still owns. Returns false if the pool has freed it meanwhile.
+    /// Copies bytes from an extent that the pool owns. Returns false if the pool freed it before the copy finished.
     pub fn copy(&self, location: &ArenaLocation, into: &mut [u8]) -> bool {
         if !self.is_live(location) || into.len() != location.length {
             return false;
@@ -352,7 +352,7 @@ impl Arena {
         is_owned && word / GENERATION == location.generation && self.has(location)
     }
 
-    /// Returns whether the bytes at `location` end within their extent.
+    /// Returns whether the byte range of `location` fits within its extent.
     fn has(&self, location: &ArenaLocation) -> bool {
         let size = self.count(location.head as usize) * GRANULE;
         location.offset.checked_add(location.length).is_some_and(|end| end <= size)
@@ -392,7 +392,7 @@ impl Arena {
     /// when the pool ends.
     pub fn retire(&self) {
         self.retired.store(true, Ordering::Release);
-        // Do not trim an arena that was never used: scanning it takes as long as shutting down a worker.
+        // Skip the trim if the arena was never used, because its scan takes as long as shutting down a worker.
         if self.changes() > 0 {
             self.trim();
         }
@@ -403,7 +403,7 @@ impl Arena {
     pub fn trim(&self) {
         let mut head = 0;
         while head < self.granules {
-            // Trim piece by piece, so that a concurrent allocation finds room elsewhere.
+            // Reserve only a limited range at a time, so that concurrent allocations can still find free granules.
             let end = self.granules.min(head + TRIM_GRANULES_MAX);
             let count = (head..end).take_while(|&granule| self.is_free(granule)).count();
             if count > 0 && self.take(head, count).is_ok() {
@@ -419,13 +419,13 @@ impl Arena {
         self.counter().load(Ordering::Relaxed)
     }
 
-    /// Increments the extent's view count in this process. `release_view` decrements it.
+    /// Increments this process's reference count for the extent. `release_view` decrements it.
     fn add_view(&self, head: u32) {
         locked(&self.view_counts).entry(head).or_default().count += 1;
     }
 
-    /// Decrements the extent's count of views. Returns whether this view was the last, and whether the extent
-    /// is pinned.
+    /// Decrements this process's reference count for the extent. Returns whether that was the last reference,
+    /// and whether the extent is pinned.
     fn release_view(&self, head: u32) -> (bool, bool) {
         let mut counts = locked(&self.view_counts);
         let Some(views) = counts.get_mut(&head) else { return (true, false) };
@@ -437,8 +437,8 @@ impl Arena {
         (is_last, pinned)
     }
 
-    /// Prepares for a fork. Pins every extent that an object in this process refers to, so that it is never
-    /// reused, and calls `keep` with its address and length.
+    /// Prepares for a fork. Pins every extent that an object in this process refers to, so that the extent is
+    /// never reused. Calls `keep` with the address and length of each newly pinned extent.
     fn pin(&self, mut keep: impl FnMut(NonNull<u8>, usize)) {
         let mut counts = locked(&self.view_counts);
         for (&head, views) in counts.iter_mut().filter(|(_, views)| !views.pinned) {
@@ -446,7 +446,7 @@ impl Arena {
             // Update the word atomically, because the pool may be dropping a shared extent at this moment.
             let pin = |seen| Some(seen & !OWNER | PINNED);
             let _ = self.word(head as usize).fetch_update(Ordering::SeqCst, Ordering::SeqCst, pin);
-            // From here on no party owns the extent, so neither a drop nor a sweep frees it.
+            // The pinned extent has no owner, so neither `drop` nor `sweep` will free it.
             keep(self.at(head as usize), self.count(head as usize) * GRANULE);
         }
     }
@@ -468,7 +468,7 @@ impl Arena {
     }
 
     /// Returns a handle through which this worker can use a shared extent. The pool keeps the extent
-    /// allocated until the item that refers to it has finished.
+    /// allocated until the work item that refers to it has finished.
     pub fn view_shared(self: &Arc<Self>, location: &ArenaLocation) -> Option<Arc<SharedExtent>> {
         let ArenaParty::Worker(worker) = self.party else { return None };
         if location.head as usize >= self.granules {
@@ -479,7 +479,7 @@ impl Arena {
         // Set the bit before checking the owner. If the pool is dropping the extent at the same time, either
         // the pool sees the bit or this worker sees that the extent is an orphan.
         view.fetch_or(bit, Ordering::SeqCst);
-        // If the item was cancelled, the pool may have freed the extent already. In that case, drop the new handle.
+        // If the work item was cancelled, the pool may have freed the extent already. If so, drop the new handle.
         self.is_live(location).then_some(extent)
     }
 }
@@ -500,7 +500,7 @@ impl OwnedExtent {
         Self { arena: Arc::clone(arena), head, generation, is_sent: false, is_viewed: false }
     }
 
-    /// Returns a reference to the first `length` bytes, for a message.
+    /// Returns the location of the first `length` bytes, in the form that is sent in a message.
     pub fn location(&self, length: usize) -> ArenaLocation {
         ArenaLocation { head: self.head, generation: self.generation, offset: 0, length }
     }
@@ -550,7 +550,7 @@ impl OwnedExtent {
 
 impl Drop for OwnedExtent {
     fn drop(&mut self) {
-        // A forked child drops its copies of these values too, but the index is not mapped there.
+        // A forked child also drops its copy of this value, but must not free the extent: the child has no arena index.
         if self.is_sent || !self.arena.is_ours() {
             return;
         }
@@ -558,8 +558,8 @@ impl Drop for OwnedExtent {
             self.arena.release_view(self.head);
         }
         let own = self.arena.party.word();
-        // The pool marks the extent as `LEAVING` before freeing it. A worker stays the owner instead, so that
-        // `sweep` can find the extent if the worker dies half-way.
+        // The pool marks the extent as `LEAVING` before freeing it. A worker leaves itself as the owner, so
+        // that `sweep` can find the extent if the worker dies while freeing it.
         let leaving = if self.arena.party == ArenaParty::Pool { LEAVING } else { own };
         // The transfer fails if a worker has taken the extent over, or a fork has pinned it.
         if self.arena.transfer(self.head, self.generation, own, leaving) {

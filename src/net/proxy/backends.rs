@@ -45,7 +45,7 @@ enum Doubt {
     New,
 }
 
-/// The avoided backends, with their addresses.
+/// Maps a backend's slot and a reason to avoid that backend to the backend's address.
 type Doubts = BTreeMap<(BackendIndex, Doubt), Arc<str>>;
 
 pub(super) struct Backends {
@@ -55,8 +55,8 @@ pub(super) struct Backends {
     lookup_due: Mutex<Instant>,
     lookup_warnings: Throttle,
     is_checking: AtomicBool,
-    /// The `Backends` that replaces this one. It is set once no route uses this one any more. Requests that
-    /// have not been assigned a backend yet go to the successor.
+    /// The replacement for this `Backends`, set when the last route stops using it. Requests that have not
+    /// been assigned a backend yet go to the replacement.
     successor: OnceLock<Arc<Self>>,
     /// The backends that have been used, by slot.
     table: Mutex<Vec<Option<Arc<Backend>>>>,
@@ -73,7 +73,7 @@ pub(super) struct Backends {
 /// A request's requirements for its connection to a backend.
 #[derive(Default)]
 pub(super) struct BackendDemand<'a> {
-    /// The key for balancers that use one.
+    /// The request's balancing key. Only balancers that choose by key use it.
     pub(super) key: &'a str,
     /// The [`session_id`] of the backend that the request is pinned to by the proxy's cookie.
     pub(super) pinned: Option<u64>,
@@ -103,7 +103,8 @@ impl Backends {
         })
     }
 
-    /// Returns whether `upstream` has the same balancer and health check. If so, a new route can reuse `self`.
+    /// Returns whether `upstream` has the same balancer and health check as `self`. If so, a new route can
+    /// reuse `self`.
     pub(super) fn are(&self, upstream: &Upstream) -> bool {
         self.addresses.chooser.identity() == upstream.chooser.identity() && self.check == upstream.check
     }
@@ -113,7 +114,7 @@ impl Backends {
         self.freed.notify_waiters();
     }
 
-    /// Returns the balancer's backends that are host names.
+    /// Returns the balancer's backends whose addresses are host names.
     pub(super) fn names(&self) -> impl Iterator<Item = Choice> + use<> {
         self.addresses.chooser.addresses().into_iter().filter(|(_, address)| is_name(address))
     }
@@ -125,7 +126,7 @@ impl Backends {
         }
     }
 
-    /// Returns whether the backend with the session id `id` is in service and not down.
+    /// Returns whether the backend whose [`session_id`] is `id` is still in the balancer and is not marked down.
     pub(super) fn keeps_session(&self, id: u64) -> bool {
         let all = self.addresses.all();
         all.iter().any(|(slot, address)| session_id(address) == id && !self.has(*slot, Doubt::Down))
@@ -138,7 +139,7 @@ impl Backends {
         demand: &mut BackendDemand<'_>,
         mut has_left: impl FnMut(&mut Context<'_>) -> bool,
     ) -> Result<(OpenRequest<'_>, Stream), Failure> {
-        // Cap the budget, so that a long healthy period cannot accumulate enough of it for a retry storm.
+        // Cap the retry budget. Otherwise it would grow during a long healthy period and then allow a retry storm.
         if self.budget.load(Ordering::Relaxed) < BUDGET_MAX {
             self.budget.fetch_add(INCOME, Ordering::Relaxed);
         }
@@ -283,8 +284,8 @@ impl Backends {
         self.addresses.look_up(&name, self.dialer.settings.connect_timeout).await
     }
 
-    /// Returns a backend, and whether this call has put it on probation. If a health check is configured, a
-    /// new backend is on probation, and gets no requests, until it has passed that check.
+    /// Returns the backend in `slot`, and whether this call put it on probation. If a health check is
+    /// configured, a new backend starts on probation: it gets no requests until it passes the check.
     fn backend(self: &Arc<Self>, slot: BackendIndex, address: Arc<str>) -> (Arc<Backend>, bool) {
         let backend = match cell(&mut locked(&self.table), slot) {
             // Compare the address too, because the slot of a removed backend may have been reused.
@@ -344,8 +345,9 @@ impl Backends {
         self.addresses.pick(demand.key, &others, false).ok().map(Ok)
     }
 
-    /// Chooses a backend when `doubts` is not empty. The order of preference is: healthy, silent, ejected but passing
-    /// the health check, and down. A request waits for a busy backend rather than fall back to a later category.
+    /// Chooses a backend when some are being avoided. The order of preference is: healthy backends, `Silent`
+    /// ones, those that the balancer has ejected but that pass the health check, and `Down` ones. If a
+    /// preferred backend is only busy, the request waits for it.
     fn choose_in_doubt(&self, demand: &BackendDemand<'_>, full: &[BackendIndex]) -> Result<Choice, String> {
         let (key, failed) = (demand.key, &demand.failed[..]);
         let [silent, down, new] = [Doubt::Silent, Doubt::Down, Doubt::New].map(|doubt| self.with(doubt));
@@ -421,8 +423,8 @@ impl Backends {
         }
     }
 
-    /// Keeps requests away from a backend: for [`SILENT_PAUSE`] if it is silent, or until it passes a check
-    /// if it is down.
+    /// Keeps requests away from a backend. A `Silent` backend is avoided for [`SILENT_PAUSE`], and a `Down`
+    /// backend until it passes its health check.
     fn avoid(self: &Arc<Self>, slot: BackendIndex, backend: &Arc<Backend>, error: &io::Error, doubt: Doubt) {
         let address = Arc::clone(&backend.address);
         // Ignore the failure of a removed backend, because its slot may belong to another backend by now.
@@ -476,8 +478,8 @@ impl Backends {
         result
     }
 
-    /// Checks a backend until it may receive requests. A new backend needs one successful check; any other needs
-    /// several in a row.
+    /// Checks a backend repeatedly until it is fit to receive requests. A new backend must pass one check,
+    /// and any other backend must pass several in a row.
     async fn readmit(self: Arc<Self>, slot: BackendIndex, backend: Arc<Backend>, mut has_failed: bool) {
         let needed = self.check.as_ref().filter(|_| has_failed).map_or(1, |check| check.successes);
         let (address, mut successes, began) = (&backend.address, 0, Instant::now());
@@ -489,8 +491,8 @@ impl Backends {
             if has_failed {
                 sleep(CHECK_INTERVAL).await;
             }
-            // Passing a check does not prove that a silent backend answers real requests again, so its checks
-            // count only after `SILENT_PAUSE`.
+            // A backend that left requests unanswered may pass checks and still not answer real requests. So
+            // ignore its successful checks until `SILENT_PAUSE` has elapsed.
             let is_silent = backend.unanswered.load(Ordering::Relaxed) >= UNANSWERED_MAX;
             match self.probe(slot, &backend).await {
                 Ok(()) if has_failed && is_silent && began.elapsed() < SILENT_PAUSE => {}
@@ -525,7 +527,7 @@ pub(super) struct OpenRequest<'a> {
     backends: &'a Arc<Backends>,
     slot: BackendIndex,
     pub(super) backend: Arc<Backend>,
-    /// The backend's epoch when this request began.
+    /// The value of [`Backend::epoch`] when this request began.
     epoch: u32,
     began: Instant,
     /// How long the backend took to begin its answer.
@@ -540,7 +542,7 @@ impl OpenRequest<'_> {
         &self.backend.address
     }
 
-    /// Excludes the time so far from the latency, because the client was still sending.
+    /// Restarts the latency measurement, so that it excludes the time that the client spent sending the request.
     pub(super) fn restart_clock(&mut self) {
         self.began = Instant::now();
     }
@@ -559,8 +561,8 @@ impl OpenRequest<'_> {
     /// retries. Other requests also avoid the backend for a while.
     pub(super) fn fail(&mut self, error: &io::Error, demand: &mut BackendDemand<'_>) {
         self.end(RequestOutcome::Failed);
-        // Concurrent requests (those of one epoch) count as one failure, because a single restart of the backend fails
-        // them all. A failed retry does not count, because the request itself is the likely cause.
+        // Requests that began in the same `epoch` count as one failure, because a single restart of the backend
+        // fails them all. A failed retry does not count, because the request itself is the likely cause.
         let Backend { epoch, unanswered, .. } = &*self.backend;
         let counts = demand.failed.is_empty() && epoch.load(Ordering::Relaxed) == self.epoch;
         let count = (unanswered.load(Ordering::Relaxed) + u32::from(counts)).clamp(1, UNANSWERED_MAX);

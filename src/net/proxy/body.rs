@@ -26,7 +26,7 @@ pub struct Chunks {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ChunkState {
-    /// The length of a chunk. The flag says whether a digit has been read yet.
+    /// Reading a chunk's length. The flag is true once the first digit has been read.
     Length(bool),
     /// White space after a chunk's length.
     Padding,
@@ -170,7 +170,7 @@ impl Chunks {
             }
             self.state = self.step(bytes[*at])?;
             self.between += 1;
-            // Extensions and trailers have no length of their own, and could go on for ever.
+            // Limit the framing bytes, because extensions and trailers declare no length and could go on forever.
             if self.between > BETWEEN_MAX {
                 return Err(MalformedBody);
             }

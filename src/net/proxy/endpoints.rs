@@ -23,7 +23,7 @@ pub(super) const IDLE_MAX: Duration = Duration::from_secs(60);
 /// The timeout of a health check's request. The connect timeout applies instead if it is longer.
 const CHECK_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 
-/// The settings, the TLS configuration and the resolved names for all connections to backends.
+/// The state that all connections to backends share: settings, TLS configuration and resolved host names.
 pub(super) struct Dialer {
     pub(super) settings: ProxySettings,
     /// Built on first use: most proxies have no TLS backend, and some systems have no CA certificates.
@@ -31,7 +31,7 @@ pub(super) struct Dialer {
     pub(super) names: Arc<Names>,
 }
 
-/// What a backend is told about a TCP client when the proxy connects. HTTP and health checks use the default.
+/// The client details that the proxy sends to a backend in TCP mode. HTTP mode and health checks use the empty default.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Greeting<'a> {
     /// The addresses for the PROXY protocol's preface, which is sent before the TLS handshake.
@@ -47,7 +47,7 @@ pub(super) struct Backend {
     pub(super) failed_checks: AtomicU32,
     /// The number of consecutive requests that the backend has not answered.
     pub(super) unanswered: AtomicU32,
-    /// Incremented with each answer and each increase of `unanswered`. It lets concurrent failures count only once.
+    /// Incremented whenever the backend answers or `unanswered` grows. It is used to count concurrent failures as one.
     pub(super) epoch: AtomicU32,
     /// The idle connections, each with the time of its last use. The most recent one is reused first.
     idle: Mutex<Vec<(Stream, Instant)>>,

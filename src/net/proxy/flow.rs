@@ -14,8 +14,8 @@ use super::body::{Body, Recoding};
 use super::spool::Spool;
 use super::stream::{LARGE, Stream, StreamBuffer};
 
-/// An inactivity timeout. Restarting it is cheap, because that only moves `until`. The timer is reset only
-/// when it fires and finds that `until` has moved.
+/// An inactivity timeout. A restart is cheap, because it only updates the deadline, `until`. The underlying
+/// timer is reset later, if it fires before that deadline.
 #[derive(Debug)]
 pub(super) struct Alarm {
     sleep: Pin<Box<Sleep>>,
@@ -33,12 +33,12 @@ impl Alarm {
         self.until = Instant::now() + self.span;
     }
 
-    /// Returns `Ready` once the alarm has not been restarted for its full timeout.
+    /// Returns `Ready` once the full timeout has elapsed since the last restart.
     pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
         self.poll_until(self.until, context).map(|()| io::ErrorKind::TimedOut.into())
     }
 
-    /// Returns `Ready` once the alarm has not been restarted for `pause`, or for its full timeout if that is shorter.
+    /// Returns `Ready` once `pause` or the full timeout, whichever is shorter, has elapsed since the last restart.
     pub(super) fn poll_pause(&mut self, pause: Duration, context: &mut Context<'_>) -> Poll<()> {
         let until = self.until - self.span.saturating_sub(pause);
         if self.sleep.deadline() > until {
@@ -73,8 +73,8 @@ pub(super) enum FlowError {
 
 type FlowResult = Result<(), FlowError>;
 
-/// A receiver counts as stalled if it accepts no bytes for this long. If the sender gives up after a stall,
-/// the proxy does not blame it, because the sender's timeout may be shorter than the proxy's.
+/// A receiver counts as stalled if it accepts no bytes for this long. The proxy does not blame a sender that
+/// gives up after such a stall, because the sender's timeout may be shorter than the proxy's.
 const STALL: Duration = Duration::from_secs(1);
 
 /// A body that is being forwarded, with the bytes that are waiting to be written.
@@ -98,12 +98,12 @@ pub(super) struct Flow {
 }
 
 impl Flow {
-    /// Returns a flow that first writes `waiting`. `body` is the part that is still to be read.
+    /// Returns a flow that writes the bytes in `waiting` first. `body` describes the part that has not been read yet.
     pub(super) fn new(waiting: StreamBuffer, body: Body) -> Self {
         Self { waiting, body, ..Self::default() }
     }
 
-    /// Sets the recoding. `data` is the number of body bytes that are already in `waiting`.
+    /// Sets how the body's framing is converted. `data` is the number of body bytes that are already in `waiting`.
     pub(super) fn recoded(self, recoding: Recoding, data: usize) -> Self {
         Self { recoding, data: data as u64, ..self }
     }
@@ -127,7 +127,7 @@ impl Flow {
         self.spool.is_some() || self.body.is_over()
     }
 
-    /// Returns whether the flow waits for the receiver.
+    /// Returns whether the flow is waiting for the receiver to accept bytes.
     pub(super) fn is_blocked(&self) -> bool {
         self.blocked.is_some()
     }
@@ -173,7 +173,7 @@ impl Flow {
                     self.body = Body::Known(0);
                     self.waiting.extend_from_slice(self.recoding.end());
                 }
-                // A sized or chunked body that ends early must not be mistaken for a complete one.
+                // A fixed-length or chunked body has ended early. It must not be treated as complete.
                 Ok(0) | Err(_) => self.outcome = Some(Err(FlowError::From)),
                 Ok(_) => {
                     alarm.restart();

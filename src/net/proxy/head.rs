@@ -47,8 +47,8 @@ pub struct RequestHead {
     pub is_old: bool,
     /// Whether the client waits for `100 Continue` before it sends its body.
     pub expects: bool,
-    /// If the target is an absolute URI such as `http://host/path`, `path` and `host` are the offsets in the head at
-    /// which those two parts begin. Both are 0 if the target is only a path.
+    /// For an absolute URI such as `http://host/path`, `path` and `host` are the offsets of the URI's path
+    /// and host in the head. Both are 0 if the request's target is only a path.
     path: usize,
     host: usize,
     /// Whether all fields may be passed on as they are.
@@ -68,7 +68,7 @@ pub struct ResponseHead {
     pub body: Body,
     /// Whether the backend accepts more requests on this connection.
     pub keeps: bool,
-    /// Whether the head may be passed on as it is to a client whose connection stays open.
+    /// Whether the head can be forwarded unchanged, provided that the client's connection stays open.
     pub is_plain: bool,
     /// Whether the head announces chunks, even if no body follows.
     is_chunked: bool,
@@ -259,7 +259,7 @@ pub fn request(bytes: &[u8]) -> Result<Option<RequestHead>, Failure> {
         length,
         body: if framing.chunked { Body::chunked() } else { Body::Known(framing.length.unwrap_or(0)) },
         keeps: !is_old && !framing.close,
-        // The methods of RFC 9110, section 9.2.2.
+        // These are the idempotent methods (RFC 9110, section 9.2.2).
         is_idempotent: matches!(method, "GET" | "HEAD" | "PUT" | "DELETE" | "OPTIONS" | "TRACE"),
         upgrades: framing.upgrade && framing.names_protocol && !framing.http2 && !is_old,
         is_old,
@@ -270,8 +270,8 @@ pub fn request(bytes: &[u8]) -> Result<Option<RequestHead>, Failure> {
     }))
 }
 
-/// Parses the response head at the start of `bytes`; `None` if it is incomplete. `to_head` says whether it
-/// answers a `HEAD` request.
+/// Parses the response head at the start of `bytes`. Returns `None` if the head is incomplete. Set `to_head`
+/// if the request's method was `HEAD`.
 #[inline(never)]
 pub fn response(bytes: &[u8], to_head: bool) -> Result<Option<ResponseHead>, &'static str> {
     let mut fields = [const { MaybeUninit::uninit() }; FIELDS_MAX];
@@ -330,7 +330,7 @@ fn is_from_proxy(name: &str) -> bool {
 /// The fields that are always hop-by-hop: meant only for the next server.
 const HOP_BY_HOP: [&str; 5] = ["connection", "keep-alive", "proxy-connection", "te", "upgrade"];
 
-/// The fields that describe the request itself. A client cannot have them removed by naming them in
+/// The fields that describe the request itself. The proxy forwards them even if the client lists them in
 /// `Connection`.
 const KEPT: [&str; 4] = ["host", "content-length", "transfer-encoding", "authorization"];
 
@@ -384,7 +384,7 @@ impl Peer {
         Self { address: address.into(), is_encrypted, is_trusted }
     }
 
-    /// Returns whether this client's forwarding field (see [`is_from_proxy`]) is passed on to backends.
+    /// Returns whether the forwarding field `name` (see [`is_from_proxy`]) is passed on when this client sends it.
     fn may_send(&self, name: &str) -> bool {
         match self.is_trusted {
             Some(is_trusted) => is_trusted && !name.contains('_'),
@@ -477,7 +477,7 @@ impl RequestHead {
 }
 
 impl ResponseHead {
-    /// Returns how the body has to change for the client of `request` (RFC 9112, section 6.1).
+    /// Returns how the body's framing must be converted for the client that sent `request` (RFC 9112, section 6.1).
     pub fn recoding(&self, request: &RequestHead) -> Recoding {
         match self.body {
             _ if request.is_old && self.is_chunked => Recoding::OutOfChunks,
@@ -488,7 +488,7 @@ impl ResponseHead {
         }
     }
 
-    /// Inserts `field`, which must end in CR LF, after the status line. `bytes` are the bytes that were parsed.
+    /// Inserts `field`, which must end in CR LF, after the status line. `bytes` must hold the head that was parsed.
     pub fn insert(&mut self, field: &str, bytes: &mut Vec<u8>) {
         let line = bytes[self.start..].iter().position(|&byte| byte == b'\n').map_or(0, |end| end + 1);
         bytes.splice(self.start + line..self.start + line, field.bytes());

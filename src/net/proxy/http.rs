@@ -28,8 +28,8 @@ use super::spool::Spool;
 use super::stream::{LARGE, SMALL, Stream, StreamBuffer};
 use super::{Counted, Failure, ProxyState};
 
-/// How long a client may keep sending data after the proxy has sent the last response. `LINGER_PAUSE` is the
-/// longest that the client may pause during that time. Both values are the same as in nginx.
+/// How long a client may keep sending data after the proxy has sent the last response. During that time, the
+/// client may pause for at most `LINGER_PAUSE`. Both values are the same as in nginx.
 const LINGER: Duration = Duration::from_secs(30);
 const LINGER_PAUSE: Duration = Duration::from_secs(5);
 /// How many times a request is retried after a backend accepted it but did not answer. The limit is low because the
@@ -83,7 +83,7 @@ struct Attempt<'a> {
     reply: StreamBuffer,
 }
 
-/// Why there is no response.
+/// The reason why the proxy got no usable response from a backend.
 enum Silence {
     Client(Failure),
     Backend(io::Error),
@@ -198,8 +198,8 @@ impl Conversation<'_> {
             });
             let read = match read.await {
                 Some(read) => read,
-                // `idle` registers the connection for eviction. That happens only after `IDLE_MIN` of silence, so
-                // that busy connections do not pay for the registration.
+                // Call `idle`, which makes the connection a candidate for eviction, only after `IDLE_MIN` of
+                // silence. Busy connections then avoid the cost of registering as candidates.
                 None => Box::pin(self.idle()).await,
             };
             match read {
@@ -240,7 +240,7 @@ impl Conversation<'_> {
                 || request.is_idempotent && is_small && !request.expects)
     }
 
-    /// Removes a request from the input, with as much of its body as has arrived.
+    /// Removes a request's head from `input`, together with any part of its body that has arrived.
     fn stream(&mut self, request: &RequestHead) -> Result<Upload, Failure> {
         let (mut message, mut body) = (StreamBuffer::new(SMALL), request.body.clone());
         let end = request.length + body.take(&self.input[request.length..]).map_err(|_| malformed_body())?;
@@ -250,7 +250,7 @@ impl Conversation<'_> {
         Ok(Upload { message, body, spool: None })
     }
 
-    /// Removes a request from the input, and reads its whole body. The backend gets it with a `Content-Length`.
+    /// Removes a request from `input` and reads its whole body. The request is forwarded with a `Content-Length`.
     async fn collect(&mut self, request: &RequestHead) -> Result<Upload, Failure> {
         let limit = self.state.settings().buffer_max.unwrap_or(u64::MAX);
         let too_large = || Failure::new(413, format!("the body has more than {limit} bytes"));
@@ -304,7 +304,7 @@ impl Conversation<'_> {
         loop {
             let connected = backends.connect(&mut demand, |context| is_whole && self.has_left(context)).await;
             let (open, backend) = connected.map_err(|failure| {
-                // If the client has left while waiting for a retry, the log names no backend.
+                // If the client disconnected while the request was waiting for a retry, log no backend.
                 self.record.backend.take_if(|_| failure.is_gone());
                 // The last backend's failure is more informative than "no backend is left".
                 last.take().filter(|_| !failure.is_gone()).unwrap_or(failure)
@@ -322,8 +322,8 @@ impl Conversation<'_> {
             let error = match answer {
                 Ok(response) => return Ok((response, attempt)),
                 Err(Silence::Client(failure)) => {
-                    // If the request was incomplete, the wait does not count against the backend. Otherwise the time
-                    // until the client left counts as latency, because the answer would have taken at least that long.
+                    // If the client failed partway through its request, do not count the wait against the backend. If
+                    // it failed later, record the wait as latency: the answer would have taken at least that long.
                     if !up.has_received_all() {
                         open.excuse();
                     }
@@ -442,8 +442,8 @@ impl Conversation<'_> {
         if has_left { Err(Failure::gone()) } else { Ok(()) }
     }
 
-    /// Returns whether the client has closed its connection after a complete request. The proxy can detect this
-    /// only by reading. It stops at `HEAD_MAX` bytes, so that pipelined requests cannot exhaust its memory.
+    /// Returns whether the client has disconnected after sending a complete request. The proxy can detect this only
+    /// by reading. It stops reading at `HEAD_MAX` bytes, so that pipelined requests cannot exhaust its memory.
     fn has_left(&mut self, context: &mut Context<'_>) -> bool {
         while self.input.len() < HEAD_MAX {
             match self.client.poll_fill(&mut self.input, SMALL, context) {
@@ -458,7 +458,7 @@ impl Conversation<'_> {
         let Attempt { mut open, mut backend, up, mut reply } = attempt;
         drop(up);
         reply.drain(..response.start);
-        // Bytes that either end has sent after its head already belong to the new protocol.
+        // Any bytes that follow the request head or the response head belong to the new protocol.
         let early = (std::mem::take(&mut self.input), reply);
         (self.record.status, self.record.head_bytes) = (Some(101), (response.length - response.start) as u64);
         tunnel(&mut self.client, &mut backend, early, &mut self.alarm, &mut self.record.bytes).await;
@@ -515,7 +515,7 @@ impl Conversation<'_> {
         })
         .await;
         match outcome {
-            // Report a 5xx status as a failure, so that the balancer's layers can avoid the backend.
+            // Report a 5xx status as a failure, so that the balancer can avoid the backend.
             _ if is_failure => open.end(RequestOutcome::Failed),
             Ok(()) if response.status < 500 => open.end(RequestOutcome::Answered),
             Err(Cut::Backend(_)) if !down.has_stalled && !up.is_starved() => open.end(RequestOutcome::Failed),
@@ -548,7 +548,7 @@ impl Conversation<'_> {
     ) -> Poll<Result<(), Cut>> {
         if let Poll::Ready(outcome) = down.poll(backend, &mut self.client, surplus, &mut self.alarm, context)
         {
-            // The last bytes of the request may also be waiting to be forwarded.
+            // The response has ended, but the last bytes of the request may still need to be forwarded.
             let _ = up.poll(&mut self.client, backend, &mut self.input, &mut self.alarm, context);
             return Poll::Ready(outcome.map_err(|error| match error {
                 FlowError::To => Cut::Client,

@@ -67,7 +67,7 @@ pub trait Chooser: Send + Sync {
     /// is available. If `ejected` is set, backends that are ejected or warming up are candidates too.
     fn pick(&self, key: &str, exclude: &[BackendIndex], ejected: bool) -> Result<Choice, String>;
 
-    /// Returns whether the same key gets the same backend.
+    /// Returns whether the balancer chooses by key, so that requests with equal keys go to the same backend.
     fn uses_keys(&self) -> bool;
 
     /// Returns a value that identifies the balancer: two choosers of the same balancer return equal values.
@@ -127,7 +127,7 @@ pub struct ProxySettings {
     pub trusted_proxies: Option<TrustedProxies>,
     /// Which part of a request is its balancing key. By default the key is the client's address.
     pub stickiness: Option<Stickiness>,
-    /// The certificate for clients. Without one, connections are not encrypted.
+    /// The certificate that the proxy presents to clients. Without one, client connections are not encrypted.
     pub certificate: Option<CertificateFiles>,
     /// The files and directories that hold the CA certificates. These are used to verify backends with
     /// `https://` addresses.
@@ -174,8 +174,8 @@ pub struct ProxyCounters {
     pub requests_open: AtomicU64,
     /// The number of times that an unanswered request was retried on another backend.
     pub repeated: AtomicU64,
-    /// The number of requests that the proxy has answered itself, because they were invalid or no backend
-    /// answered.
+    /// The number of requests that the proxy has answered itself, because the request was invalid or no
+    /// backend responded.
     pub refused: AtomicU64,
 }
 
@@ -209,8 +209,8 @@ impl Proxy {
         for &Listener { address, is_plain } in listeners {
             let has_twin =
                 |other: &Listener| other.address.is_ipv4() && other.address.port() == address.port();
-            // A listener must be created inside its runtime. `block_on` does that on this thread, so that the caller
-            // gets any error.
+            // A listener must be created inside its runtime. `block_on` enters the runtime on the current
+            // thread, so that errors can be returned to the caller.
             let listener = runtime.block_on(async { listen(address, listeners.iter().any(has_twin)) })?;
             addresses.push(listener.local_addr()?);
             accepting.push((OwnedSocket::new(listener), is_plain));
@@ -226,7 +226,7 @@ impl Proxy {
             // Abort the accept loops to close the listeners. Connection tasks continue until the runtime stops.
             accepting.iter().for_each(tokio::task::JoinHandle::abort);
             let _ = runtime.block_on(stopped.wait_for(|stage| *stage == Stage::Over));
-            // Does not wait for blocking work, such as the lookup of a host name.
+            // This call does not wait for blocking work, such as a host name lookup.
             runtime.shutdown_background();
         })?;
         Ok(Self { addresses, state, stop, thread: Some(thread) })
@@ -248,7 +248,7 @@ impl Proxy {
         &self.state.counters
     }
 
-    /// Returns the number of clients that have connected, and whose first request has not arrived yet.
+    /// Returns the number of connected clients whose first request has not arrived yet.
     pub fn newcomers(&self) -> u64 {
         self.state.newcomers.load(Ordering::Relaxed)
     }
@@ -414,7 +414,7 @@ impl Throttle {
     }
 }
 
-/// A failure to get a response from a backend. It holds the status that the proxy returns instead, and a message.
+/// A failure to get a response from a backend. It holds the HTTP status to send to the client, and a message.
 #[derive(Debug)]
 pub struct Failure {
     status: u16,

@@ -2,12 +2,12 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-/// The bytes with which version 2 begins.
+/// The first bytes of a version 2 preface.
 const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
 /// The maximum length of a version 1 preface, in bytes.
 const TEXT_MAX: usize = 107;
 
-/// The connection does not begin with the PROXY protocol.
+/// The error for a connection that does not begin with a valid PROXY protocol preface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MalformedPreface;
 
@@ -63,8 +63,8 @@ fn read_binary(bytes: &[u8]) -> Result<Option<Preface>, MalformedPreface> {
     let ends = match (command & 15, family) {
         (1, 0x11) if data.len() >= 12 => Some(((four(0), port(8)).into(), (four(4), port(10)).into())),
         (1, 0x21) if data.len() >= 36 => Some(((six(0), port(32)).into(), (six(16), port(34)).into())),
-        // Either a health check by the proxy in front (LOCAL), or another address family that the specification
-        // defines.
+        // No addresses are returned if the proxy in front is making a health check (LOCAL), or if the preface
+        // uses any other address family that the specification defines.
         (0, _) | (1, 0x00 | 0x12 | 0x22 | 0x31 | 0x32) => None,
         _ => return Err(MalformedPreface),
     };

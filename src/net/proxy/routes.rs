@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use super::addresses::session_id;
 use super::head::{values, words};
 
-/// A host and a path prefix. The requests that match both go to this route's backends.
+/// A host and a path prefix. A request that matches both goes to this route's backends.
 #[derive(Clone, Debug)]
 pub struct ProxyRoute {
     /// The host, without a port; `*.example.com` for all its subdomains; empty for any host.
@@ -20,7 +20,7 @@ impl ProxyRoute {
         (!self.host.is_empty() && !self.host.starts_with('*'), self.host.len(), self.prefix.len())
     }
 
-    /// Returns whether a request belongs to this route. `path` is [`normalized`].
+    /// Returns whether a request matches this route. `path` must be the output of [`normalized`].
     pub(super) fn matches(&self, host: &[u8], path: &[u8]) -> bool {
         let host = host.strip_suffix(b".").unwrap_or(host);
         let has_host = match self.host.as_bytes() {
@@ -63,7 +63,7 @@ pub fn normalized(target: &[u8]) -> Vec<u8> {
     path
 }
 
-/// The part of a request that keeps a session on one backend.
+/// The part of a request that identifies its session. Requests of one session go to the same backend.
 #[derive(Clone, Debug)]
 pub enum Stickiness {
     /// The cookie with this name.
@@ -120,8 +120,8 @@ impl TrustedProxies {
         })
     }
 
-    /// Returns the client of a request that a trusted proxy has forwarded. This is the last address in
-    /// `X-Forwarded-For` that is not a trusted proxy. The client may have forged the addresses before that one.
+    /// Returns the original client of a request that came through a trusted proxy. This is the last address in
+    /// `X-Forwarded-For` that is not a trusted proxy. Earlier addresses may have been forged by the client.
     pub(super) fn client(&self, head: &[u8]) -> Option<String> {
         let hops: Vec<&[u8]> = values(head, "x-forwarded-for").flat_map(words).collect();
         let hops = hops.iter().rev().copied().map_while(hop_address);

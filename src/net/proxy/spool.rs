@@ -17,7 +17,7 @@ pub(super) struct Spool {
 }
 
 impl Spool {
-    /// Returns all bytes, unless they are in a file.
+    /// Returns the buffered bytes, or `None` if they have been moved to a file.
     pub(super) fn in_memory(&self) -> Option<&[u8]> {
         self.file.is_none().then_some(&self.memory)
     }

@@ -18,11 +18,11 @@ use crate::descriptors::{MarkedDescriptor, OwnedSocket};
 #[derive(Debug)]
 pub(super) struct Stream {
     socket: Socket,
-    /// Whether dropping the stream sends a TCP reset. This is true whenever a normal close would make
+    /// Whether a TCP reset is sent when the stream is dropped. This is set whenever a normal close would make
     /// truncated data look complete.
     pub(super) resets: bool,
-    /// Whether the connection is closed right after the current write. The FIN then shares a packet with the
-    /// data.
+    /// Whether the connection will be closed right after the current write. If so, the FIN is sent in the
+    /// same packet as the data.
     pub(super) is_ending: bool,
 }
 
@@ -142,8 +142,8 @@ impl Drop for Stream {
         let tcp = match &self.socket {
             Socket::Plain(stream) if self.resets => &**stream,
             Socket::Secure { stream, .. } if self.resets => stream.get_ref().0,
-            // Shut down the sending side first, because closing a socket that has unread bytes would discard its unsent
-            // bytes.
+            // Shut down the sending side first. Closing a socket that still has unread input would discard
+            // any output that has not been sent yet.
             Socket::Plain(stream) if self.is_ending => {
                 return drop(SockRef::from(&**stream).shutdown(std::net::Shutdown::Write));
             }
@@ -153,7 +153,7 @@ impl Drop for Stream {
     }
 }
 
-/// The size of a buffer for a head. Most heads fit into it.
+/// The size of a buffer for an HTTP head. Most heads fit into it.
 pub(super) const SMALL: usize = 4 * 1024;
 /// The size of a buffer for a body.
 pub(super) const LARGE: usize = 64 * 1024;

@@ -26,7 +26,7 @@ pub(super) async fn serve(
 ) -> io::Result<()> {
     let (settings, began) = (state.settings(), Instant::now());
     let client: Arc<str> = ends.0.ip().to_canonical().to_string().into();
-    // The TLS handshake pauses after the client has offered its protocols (ALPN), so that the backend can choose one.
+    // Pause the client's TLS handshake once it has offered its ALPN protocols, so that the backend can choose one.
     let opening = match identity {
         Some(identity) => Opening::Secure(timeout(settings.timeout, identity.hello(stream)).await??),
         None => Opening::Plain(Stream::plain(stream)),
@@ -48,7 +48,7 @@ pub(super) async fn serve(
         }
     };
     open.answered();
-    // This status is logged if the client does not finish its handshake.
+    // Set the status that will be logged if the client does not finish its TLS handshake.
     (record.status, record.backend) = (Some(Failure::GONE), Some(Arc::clone(open.address())));
     let mut stream = match opening {
         Opening::Plain(stream) => stream,

@@ -20,9 +20,9 @@ use super::stream::Stream;
 /// The files of the proxy's own certificate.
 #[derive(Clone, Debug)]
 pub struct CertificateFiles {
-    /// The certificate, with the intermediate ones, in PEM.
+    /// The PEM file that holds the certificate and any intermediate certificates.
     pub certificate: PathBuf,
-    /// Its private key in PEM.
+    /// The PEM file that holds the certificate's private key.
     pub key: PathBuf,
 }
 

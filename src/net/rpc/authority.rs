@@ -74,8 +74,8 @@ impl Authority {
         }
         let key = KeyPair::generate()?;
         let mut params = CertificateParams::new(names.to_vec())?;
-        // `owner_of` uses the organization field to distinguish these certificates from those of earlier
-        // releases. In those, the common name does not identify a user.
+        // Set the organization field, so that `owner_of` can tell this certificate from those that earlier
+        // releases issued. Their common name does not identify a user.
         params.distinguished_name.push(DnType::OrganizationName, ORGANIZATION);
         params.distinguished_name.push(DnType::CommonName, name);
         // A member uses the same certificate for incoming and outgoing connections.

@@ -41,20 +41,20 @@ counters! {
     bytes_received
     /// Bytes that were sent.
     bytes_sent
-    /// Connections that failed to authenticate, or whose other end refused this member.
+    /// Connections on which the other end failed to authenticate, or refused this member.
     strangers
     /// Connections that were refused because they were meant for another cluster.
     other_clusters
-    /// Connections that were refused because there is no version that both ends know, or because the peer's
-    /// release is too old.
+    /// Connections that were refused because the two ends have no protocol version in common, or because the
+    /// peer's release is too old.
     other_versions
     /// Connections that were refused because another member already has the peer's name.
     names_taken
-    /// Connections that did not use this protocol.
+    /// Connections that did not use Coterie's protocol.
     garbage
     /// Frames that were too large, damaged or malformed.
     bad_frames
-    /// Connections whose handshake was not complete in time.
+    /// Connections whose handshake timed out.
     too_slow
     /// Connections that ended or failed during the handshake.
     half_open

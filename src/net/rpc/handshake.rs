@@ -17,7 +17,7 @@ use super::{HANDSHAKE_TIMEOUT, NetworkStream, Secret, random_bytes};
 /// The kind of process at one end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Wire)]
 pub enum ConnectionParty {
-    /// A member of the cluster, or one that wants to be.
+    /// A member of the cluster, or a process that wants to become one.
     #[tag(1)]
     Peer,
     /// A client.
@@ -25,7 +25,7 @@ pub enum ConnectionParty {
     Client,
 }
 
-/// The first message of each end: its identity and the members that it knows.
+/// The first message that each end sends. It holds the sender's identity and the members that the sender knows.
 #[derive(Clone, Debug, PartialEq, Eq, Wire)]
 pub struct Hello {
     /// Whether this end is a member or a client.
@@ -40,7 +40,7 @@ pub struct Hello {
     pub address: String,
     /// Whether the member belongs to a cluster that is formed already.
     pub formed: bool,
-    /// Whether the member joins a newly formed cluster as a learner, which does not vote.
+    /// Whether the member will be a learner (a non-voting member) when a new cluster is formed.
     pub observes: bool,
     /// The members that this end knows, including itself.
     pub members: Vec<KnownMember>,
@@ -52,7 +52,7 @@ pub struct Hello {
 pub struct Agreement {
     /// The hello of the other end.
     pub hello: Hello,
-    /// The version of all frames in both directions: the newest that both ends know.
+    /// The protocol version of frames in both directions. It is the newest version that both ends support.
     pub version: u16,
     /// Whether the other end can read large frames in parts. Members and clients of earlier releases cannot.
     pub reads_parts: bool,
@@ -60,11 +60,11 @@ pub struct Agreement {
     /// [`REPLY_PAYLOAD_MAX`](super::REPLY_PAYLOAD_MAX) bytes, and can receive watch events in pieces. Clients of
     /// earlier releases cannot.
     pub reads_large_replies: bool,
-    /// Whether the other end is a member that can act as a witness. A client's leases are attached to two
-    /// connections, and the witness monitors one of them. Members of earlier releases cannot do this.
+    /// Whether the other end is a member that can be a *witness*: a second member that a client connects to, so
+    /// that the client's leases are attached to two connections. Members of earlier releases cannot be witnesses.
     pub can_witness: bool,
-    /// Whether both ends see the same two addresses, which shows that no proxy is between them. Earlier
-    /// releases do not report their addresses.
+    /// Whether both ends see the same local and remote addresses, which shows that no proxy is between them.
+    /// Earlier releases do not report their addresses.
     pub is_direct: bool,
 }
 
@@ -85,8 +85,8 @@ pub struct KnownMember {
     pub name: String,
     /// The address at which the member listens.
     pub address: String,
-    /// How many times the member had been started when it announced this entry. Of two entries, the one with the higher
-    /// count is newer.
+    /// The number of times that the member had been started when it announced this entry. An entry with a
+    /// higher count is newer.
     pub life: u64,
 }
 
@@ -146,10 +146,10 @@ pub enum HandshakeError {
     /// The network has failed.
     #[error("{}", explained(.0))]
     Network(#[from] io::Error),
-    /// The handshake was not complete in time.
+    /// The handshake timed out.
     #[error("the other end did not complete the handshake in time")]
     TooSlow,
-    /// The other end does not use this protocol.
+    /// The other end does not use Coterie's protocol.
     #[error("the other end does not use Coterie's protocol: {0}")]
     Garbage(&'static str),
     /// The other end requires TLS, and this end has sent plain text.
@@ -199,7 +199,7 @@ const CHALLENGE: usize = 32;
 const DIALS: &str = "coterie: dials";
 const ACCEPTS: &str = "coterie: accepts";
 
-/// The encoded hello, with the versions and the challenge.
+/// A hello as it is sent on the wire, with the supported protocol versions and a random challenge.
 #[derive(Wire)]
 struct WireHello {
     version_min: u16,
@@ -232,7 +232,7 @@ impl<T: Decode + Default> Decode for LaterField<T> {
     }
 }
 
-/// The last handshake message that each end sends: its proof, or the reason for a refusal.
+/// The last handshake message that each end sends. It holds the sender's proof of the secret, or its reason to refuse.
 #[derive(Wire)]
 struct HandshakeVerdict {
     proof: Bytes,
@@ -250,8 +250,8 @@ pub async fn dial_in(
         let route = stream.route();
         let mut ours = WireHello::new(hello.clone(), version, secret, route)?;
         if let Some(user) = secret.and_then(Secret::user) {
-            // The accepting end derives the user's secret from this name. The proof covers the hello, so the
-            // name cannot be changed on the way.
+            // The accepting end derives the user's secret from this name. The name cannot be altered in
+            // transit, because the proof is computed over the whole hello.
             ours.hello.name = format!("{USER}{user}");
         }
         let ours = ours.to_bytes();
@@ -276,8 +276,8 @@ pub async fn dial_in(
         match verdict.refusal {
             None if is_proved => Ok(opening.agree(version, route)),
             None => Err(HandshakeError::Here(HandshakeRefusal::Secret)),
-            // `NameTaken` makes a new member stop, so this refusal must come with a proof. The check applies
-            // only to connections with a channel binding, because refusals on other connections carry no proof.
+            // `NameTaken` makes a new member shut down, so believe it only if it comes with a proof of the
+            // secret. Skip this check if there is no channel binding, because refusals then never carry a proof.
             Some(HandshakeRefusal::NameTaken { .. }) if binding.is_some() && !is_proved => {
                 Err(HandshakeError::Here(HandshakeRefusal::Secret))
             }
@@ -299,15 +299,15 @@ pub(crate) async fn accept(
 ) -> Result<Agreement, HandshakeError> {
     let theirs = receive(stream.io()).await?;
     let opening: WireHello = decode(theirs.clone())?;
-    // A client with a named secret proves that it knows that secret. This end derives the named secret from the
-    // cluster's secret.
+    // A client that has a per-user secret proves that it knows that secret. Derive the expected per-user
+    // secret from the cluster's secret.
     let mut accepted = secret.map(Secret::accepted).unwrap_or_default();
     if let Some(user) = opening.hello.user() {
         accepted = accepted.iter().map(|secret| Secret::new(secret.named(user).as_bytes())).collect();
     }
     let hello_refusal = opening.refusal(&hello.cluster, version, secret);
-    // Hide the members and their addresses if the other end's hello is refused. An end with the wrong secret
-    // still learns them, because its proof arrives only after this reply.
+    // If this end refuses the other end's hello, omit the members and their addresses from the reply. An end
+    // with the wrong secret still receives that list, because its proof arrives only after this reply.
     let shown = if hello_refusal.is_some() { hello.anonymous() } else { hello.clone() };
     let route = stream.route();
     let ours = WireHello::new(shown, version, secret, route)?.to_bytes();
@@ -317,7 +317,7 @@ pub(crate) async fn accept(
     let their_verdict: HandshakeVerdict = decode(receive(stream.io()).await?)?;
     let proved = accepted.iter().find(|secret| secret.verify(DIALS, said, &their_verdict.proof));
     let unproved = secret.filter(|_| proved.is_none());
-    // Call `judge` last, so that only an end that knows the secret learns its verdict, such as `NameTaken`.
+    // Call `judge` last, so that its refusals, such as `NameTaken`, are revealed only to an end that knows the secret.
     let refusal = hello_refusal
         .or_else(|| unproved.map(|_| HandshakeRefusal::Secret))
         .or_else(|| judge(&opening.hello, version.min(opening.version_max)));
@@ -383,13 +383,13 @@ impl WireHello {
 }
 
 impl Hello {
-    /// Returns the user name of a client that has a named secret. The name is authenticated only if the
+    /// Returns the user name of a client that has a per-user secret. The name is authenticated only if the
     /// accepting end has a secret.
     pub fn user(&self) -> Option<&str> {
         self.name.strip_prefix(USER).filter(|_| self.party == ConnectionParty::Client)
     }
 
-    /// Returns the hello without the members and the address, for ends that are not authenticated.
+    /// Returns a copy of this hello without `members` and `address`, to send to an unauthenticated end.
     fn anonymous(&self) -> Self {
         Self { members: Vec::new(), address: String::new(), ..self.clone() }
     }
@@ -465,7 +465,7 @@ mod tests {
 
     type Outcome = Result<Agreement, HandshakeError>;
 
-    /// Runs a handshake and returns each end's result. The dialling end sends `dialler`; the accepting end is "b".
+    /// Runs a handshake and returns each end's result. `dialler` is the dialling end's hello. The accepting end is "b".
     async fn meet(
         dialler: &Hello,
         versions: [u16; 2],

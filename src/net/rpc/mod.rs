@@ -56,8 +56,8 @@ pub use crate::descriptors::{MarkedDescriptor, OwnedSocket, forks};
 #[error("{0}")]
 pub struct CredentialError(String);
 
-/// The maximum payload size of a frame from a peer, in bytes. A payload may hold a batch of log entries or a
-/// batch of messages about forwarded commands.
+/// The maximum payload size of a frame from a peer, in bytes. A payload may hold a batch of log entries, or a
+/// batch of messages about commands that one member forwards to another.
 pub const PEER_PAYLOAD_MAX: usize = 64 << 20;
 /// The maximum payload size of a frame from a client, in bytes.
 pub const CLIENT_PAYLOAD_MAX: usize = 8 << 20;
@@ -71,15 +71,15 @@ pub const HANDSHAKES_MAX: usize = 256;
 
 /// A frame that carries a replica's message from one peer to another.
 pub const MESSAGE: u8 = 1;
-/// A keep-alive frame, which may carry a grace period ([`ping`]). The receiver of a large frame also sends pings,
-/// because the sender may otherwise get no reply until the whole frame has arrived.
+/// A keep-alive frame, which may carry a grace period (see [`ping`]). An end also sends pings while it is
+/// receiving a large frame, because the sender might otherwise hear nothing until the whole frame has arrived.
 pub const PING: u8 = 2;
 /// A frame with the members that a peer knows ([`KnownMember`]).
 pub const ADDRESS_BOOK: u8 = 3;
 /// A frame that carries one part of a large frame. The receiver concatenates the payloads of the parts to
 /// rebuild the large frame. Other frames may arrive between the parts.
 const PART: u8 = 4;
-/// A frame that tells a peer which quota applied at the start of the sender's log. Added in protocol version 5.
+/// A frame that tells a peer which store quota applied at the start of the sender's log. Added in protocol version 5.
 pub const INITIAL_QUOTA: u8 = 5;
 
 /// How often the dialling end sends a ping.
@@ -89,9 +89,9 @@ pub const PROGRESS_EVERY: Duration = Duration::from_millis(50);
 /// A connection counts as lost if it receives no bytes for this long.
 pub const SILENCE_MAX: Duration = Duration::from_secs(20);
 
-/// Writes a ping. `grace` is the time that clients need to reconnect after losing their connection. A client
-/// sends it to request that time, and a member sends it back to grant the time. A member also sends it to ask
-/// the leader to wait that long if the member dies. Releases before 0.4.0 neither send nor read `grace`.
+/// Writes a ping. `grace` is the time that clients need to reconnect after losing their connection. A client uses it
+/// to request a grace period, and the member echoes it to grant the request. Between members, it tells the leader how
+/// long to wait for the sender's clients if the sender dies. Releases before 0.4.0 neither send nor read `grace`.
 pub fn ping(version: u16, grace: Option<Duration>, out: &mut Vec<u8>) {
     frame::write_in(version, PING, 0, out, |payload| grace.iter().for_each(|grace| grace.encode(payload)));
 }

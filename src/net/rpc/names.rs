@@ -1,8 +1,8 @@
 //! Reads the owner and other fields of X.509 certificates.
 //!
 //! Subject alternative names distinguish members from clients, but they are never used as a user name. If a
-//! client's certificate has no common name, its user name is empty, and its permissions and leases are stored
-//! under the empty name. The client would lose them if we derived a name from the alternative names.
+//! client's certificate has no common name, the client's permissions and leases are stored under an empty user
+//! name. If we began to derive a user name from the alternative names, the client would lose access to them.
 
 use rustls::client::verify_server_name;
 use rustls::pki_types::pem::PemObject;
@@ -23,10 +23,10 @@ const FAR_FUTURE: i64 = 67_090_118_400;
 /// The identity that a certificate was issued to. It stays the same when the certificate is renewed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CertificateOwner {
-    /// The common name. It is empty for all certificates that earlier releases have issued.
+    /// The common name. The string is empty if an earlier release issued the certificate.
     Named(String),
-    /// The encoded subject and alternative names of a certificate that has no common name. If the certificate
-    /// cannot be parsed, this holds the whole certificate.
+    /// For a certificate that has no common name, this holds its encoded subject and its alternative names.
+    /// If the certificate cannot be parsed, this holds the whole certificate.
     Unnamed(Vec<u8>),
 }
 
@@ -47,7 +47,7 @@ impl PresentedCertificate {
         Self { owner: owner_of(&leaf), leaf, intermediates: chain.collect(), verified_at: UnixTime::now() }
     }
 
-    /// Returns the common name, or an empty string if there is none. Roles use it as the client's user name.
+    /// Returns the common name, or an empty string if there is none. Access control uses it as the client's user name.
     pub fn name(&self) -> &str {
         match &self.owner {
             CertificateOwner::Named(name) => name,
@@ -98,7 +98,7 @@ pub(super) fn owner_of(der: &[u8]) -> CertificateOwner {
     // two such certificates never share an owner.
     let Some(certificate) = parse(der) else { return CertificateOwner::Unnamed(der.to_vec()) };
     let subject = certificate.subject();
-    // In certificates that earlier releases issued, the common name is just the first host, and identifies no user.
+    // Earlier releases set a certificate's common name to its first host name, so it does not identify a user.
     let is_of_earlier_release = common_name(certificate.issuer()).is_some_and(|name| name == AUTHORITY)
         && certificate.validity().not_after.timestamp() == FAR_FUTURE
         && subject.iter_organization().next().is_none();
@@ -142,9 +142,9 @@ pub(super) fn parse_list(der: &[u8]) -> Option<CertificateRevocationList<'_>> {
     encoded(list.issuer()).is_some().then_some(list)
 }
 
-/// Returns a distinguished name without its DER tag and length, which is how rustls stores the names of
-/// authorities. Returns `None` if a component of the name is malformed, because the parser would silently
-/// drop that component and all later ones. The truncated name could then match someone else's.
+/// Returns a distinguished name without its DER tag and length, the form in which rustls stores CA names.
+/// Returns `None` if a component of the name is malformed. The parser silently drops such a component and all
+/// later ones, and the truncated name could match someone else's.
 pub(super) fn encoded<'a>(name: &X509Name<'a>) -> Option<&'a [u8]> {
     Any::from_der(name.as_raw()).ok().map(|(_, sequence)| sequence.data)
 }

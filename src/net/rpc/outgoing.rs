@@ -35,7 +35,7 @@ pub struct OutgoingBytes {
 #[derive(Debug, Default)]
 struct OutgoingQueue {
     urgent: Vec<u8>,
-    /// Blocks of whole messages. Urgent messages are sent between two blocks.
+    /// Bulk messages, grouped into blocks of whole messages. Urgent messages may be sent between blocks.
     bulk: VecDeque<BulkBlock>,
     bulk_bytes: usize,
     /// The unsent bytes of the block that is being sent in parts.
@@ -77,8 +77,8 @@ impl OutgoingBytes {
         })
     }
 
-    /// Like [`OutgoingBytes::push`], for a bulk message. `tail` is not copied, because other queues may hold
-    /// the same bytes.
+    /// Like [`OutgoingBytes::push`], for a bulk message made of `head` followed by `tail`. `tail` is not
+    /// copied, because other queues may hold the same bytes.
     pub fn push_shared(&self, head: Vec<u8>, tail: Bytes) -> bool {
         self.enqueue(|queue| {
             queue.bulk_bytes += head.len() + tail.len();
@@ -190,7 +190,7 @@ impl OutgoingBytes {
     }
 }
 
-/// A sequence of whole messages. The last one may end with `tail`, which other queues may share.
+/// A sequence of whole messages. `tail` may hold the end of the last message, and may be shared with other queues.
 #[derive(Debug, Default)]
 struct BulkBlock {
     bytes: Vec<u8>,
@@ -226,7 +226,7 @@ impl LargeBlock {
         });
         self.sent = end;
         if self.is_sent() {
-            // Frees the block at once, because it may be large.
+            // Free the block at once, because it may be large.
             *self = Self::default();
         }
     }

@@ -3,7 +3,7 @@
 //! A client may try TLS and then fall back to plain text, so that the same `connect` call still reaches
 //! members of earlier releases that run with `insecure=True`. The handshake proofs do not cover the dialled
 //! address. So on a plain connection, an attacker can pose as a member by relaying another member's proof.
-//! Any member that accepts plain text and has the same secret and cluster name will do.
+//! That other member only needs to accept plain text, and to have the same secret and cluster name.
 
 use std::io::ErrorKind;
 use std::net::IpAddr;
@@ -27,9 +27,9 @@ pub enum Protection<'a> {
 impl<'a> Protection<'a> {
     /// Returns the protection that a client tries first, and the fallback if the member does not offer it.
     ///
-    /// The members decide whether plain text is allowed. An attacker who disrupts TLS gains nothing from the fallback,
-    /// because a plain connection needs the member's proof, and a member that requires TLS never sends a proof in plain
-    /// text.
+    /// The members decide whether plain text is allowed. An attacker who disrupts TLS gains nothing from the
+    /// fallback. The client accepts a plain connection only if the member proves that it knows the secret,
+    /// and a member that requires TLS never sends that proof in plain text.
     pub fn of_client(
         address: &str,
         tls: Option<&'a Tls>,
@@ -66,15 +66,15 @@ impl<'a> Protection<'a> {
             (outcome, _) => return outcome,
         };
         match fallback.with_each_secret(&dial).await {
-            // The member does not offer the fallback either, or the fallback needs the certificate that was just
-            // refused. Return the first error, which is more informative.
+            // Either the member does not support the fallback, or it asks for a certificate after refusing
+            // ours in the first attempt. Return the first attempt's error, which is more informative.
             Err(HandshakeError::Encrypted) => Err(first),
             Err(HandshakeError::NoCertificate) if matches!(self, Self::Certificates(..)) => Err(first),
             outcome => outcome,
         }
     }
 
-    /// Calls `dial` with the current secret. If it is refused, tries each `also-accept` secret in turn.
+    /// Calls `dial` with the current secret. If that is refused, tries each `also-accept` secret from the secret file.
     async fn with_each_secret<T, F: Future<Output = Result<T, HandshakeError>>>(
         self,
         dial: &impl Fn(Self, Option<Secret>) -> F,

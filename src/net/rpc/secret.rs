@@ -22,7 +22,7 @@ pub struct Secret {
     user: Option<String>,
     /// Further secrets that are accepted while the cluster's secret is being rotated.
     others: Vec<Self>,
-    /// The path of the secret's file and the last valid secret read from it. The file is reread for each connection.
+    /// The path of the secret file, and the last valid secret that it held. The file is reread for each connection.
     file: Option<Arc<(PathBuf, Mutex<Self>)>>,
 }
 
@@ -30,17 +30,17 @@ pub struct Secret {
 /// because a secret may span several lines.
 const ALSO: &[u8] = b"\nalso-accept:";
 
-/// The prefix of a named secret, which has the form `coterie-user:NAME:DIGITS`. A client with such a secret also puts
-/// this prefix before the name in its hello.
+/// The prefix of a per-user secret, which has the form `coterie-user:NAME:DIGITS`. A client with such a
+/// secret also adds this prefix to the name in its `Hello` message.
 pub(super) const USER: &str = "coterie-user:";
 
 /// The length of a proof, in bytes.
 const PROOF: usize = 32;
 
 impl Secret {
-    /// Creates a secret from these bytes. There should be at least 16.
+    /// Creates a secret from `bytes`, which should be at least 16 bytes long.
     pub fn new(bytes: &[u8]) -> Self {
-        // The name may contain colons, so the digits are split off from the end.
+        // The user name may contain colons, so split at the last colon.
         let named =
             std::str::from_utf8(bytes).ok().and_then(|text| text.strip_prefix(USER)?.rsplit_once(':'));
         let user = named.filter(|(_, digits)| digits.len() == 2 * PROOF).map(|(user, _)| user.to_owned());
@@ -63,7 +63,7 @@ impl Secret {
     pub fn reload(&self, party: ConnectionParty) -> Result<(), CredentialError> {
         let Some((path, latest)) = self.file.as_deref() else { return Ok(()) };
         let secret = Self::read(path)?;
-        // A member must not use a named secret, because that secret's user could then act as a member.
+        // A member must not use a per-user secret, because that user could then act as a member.
         if party == ConnectionParty::Peer && secret.user.is_some() {
             let why = "has a named secret; members need the cluster's own";
             return Err(CredentialError(format!("{} {why}", path.display())));
@@ -111,12 +111,12 @@ impl Secret {
         Ok(Self { others: secrets, ..first })
     }
 
-    /// Returns the name in a named secret.
+    /// Returns the user name if this is a per-user secret.
     pub fn user(&self) -> Option<&str> {
         self.user.as_deref()
     }
 
-    /// Returns the text of a user's named secret.
+    /// Derives the per-user secret for `user`, and returns it as text.
     pub fn named(&self, user: &str) -> String {
         format!("{USER}{user}:{}", hexadecimal(&self.prove("coterie: user", &[user.as_bytes()])))
     }

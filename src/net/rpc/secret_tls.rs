@@ -6,7 +6,7 @@
 //! so neither end accepts the other's proof.
 //!
 //! We do not use TLS with a pre-shared key: the member would have to know the user's name before the handshake
-//! in order to derive the named secret. Each session exchanges proofs once, and sessions are never resumed.
+//! in order to derive the user's secret. Each session exchanges proofs once, and sessions are never resumed.
 
 use std::io;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ const TLS_HANDSHAKE: u8 = 22;
 pub struct SecretTls {
     /// The secret that authenticates these connections.
     pub secret: Secret,
-    /// Whether the member uses only this kind of connection, both when it accepts and when it dials.
+    /// Whether the member uses TLS with a secret for all its connections, both incoming and outgoing.
     pub is_required: bool,
     server: Arc<ServerConfig>,
 }
@@ -63,7 +63,7 @@ impl SecretTls {
                 return Ok(NetworkStream::Plain(stream));
             }
         }
-        // A plain-text client gets a TLS alert here, which tells even earlier releases that TLS is required.
+        // A plain-text client gets a TLS alert here. Clients of all releases take it to mean that TLS is required.
         let start = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
         let has_secret = start.client_hello().alpn().is_some_and(|mut names| names.any(|it| it == PROTOCOL));
         let certified = tls.filter(|_| !has_secret);
@@ -98,7 +98,7 @@ pub(super) fn exporter_value(stream: &TlsStream) -> io::Result<[u8; 32]> {
     .map_err(io::Error::other)
 }
 
-/// Accepts every certificate whose key has signed the handshake.
+/// A verifier that accepts any certificate, provided that the handshake was signed with that certificate's key.
 #[derive(Debug)]
 struct AnyCertificate(WebPkiSupportedAlgorithms);
 

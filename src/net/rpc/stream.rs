@@ -113,7 +113,7 @@ impl NetworkStream {
 pub struct FrameReader<R> {
     receiving: R,
     buffer: BytesMut,
-    /// The beginning of a large frame that arrives in parts.
+    /// The parts of a large frame that have been received so far.
     parts: BytesMut,
     payload_max: usize,
     version: u16,
@@ -156,7 +156,7 @@ impl StreamEnd {
         }
     }
 
-    /// Increments the matching error counter if the connection ended through the other end's fault.
+    /// Increments the matching error counter if the connection ended because of a bad frame or a silent peer.
     pub fn count(&self, counters: &Counters) {
         match self {
             Self::Bad(_) | Self::Malformed(_) => Counters::count(&counters.bad_frames),
@@ -195,11 +195,11 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         }
     }
 
-    /// Returns true if a large frame is arriving, but at most once per [`PROGRESS_EVERY`]. Call this after
-    /// [`FrameReader::fill`].
+    /// Returns true while a large frame is arriving, but no more than once per [`PROGRESS_EVERY`]. Call this
+    /// after [`FrameReader::fill`].
     pub fn makes_progress(&mut self) -> bool {
         let arrived = self.buffer.len() + self.parts.len();
-        // A few pending bytes do not indicate a large frame, so require a minimum.
+        // Require a minimum number of buffered bytes, because a few bytes do not indicate a large frame.
         let reports = arrived >= READ_MIN / 4 && self.reported + PROGRESS_EVERY <= now();
         if reports {
             self.reported = now();

@@ -99,7 +99,7 @@ impl Tls {
     /// Returns whether an open connection's certificate, or any certificate in its chain, has been revoked.
     pub fn is_revoked(&self, certificate: &PresentedCertificate) -> bool {
         let PresentedCertificate { leaf, intermediates, verified_at, .. } = certificate;
-        // Verify as of the handshake. If the certificate has expired since then, that error would hide a revocation.
+        // Verify at the time of the handshake, not the current time. Otherwise an expiry error could hide a revocation.
         let verified = self.loaded().verifier.verify_client_cert(leaf, intermediates, *verified_at);
         matches!(verified, Err(rustls::Error::InvalidCertificate(CertificateError::Revoked)))
     }
@@ -108,8 +108,8 @@ impl Tls {
         locked(&self.loaded)
     }
 
-    /// Reloads the files if they have changed, and returns whether they had. On an error, the previously loaded
-    /// files stay in use. That happens, for example, if a new certificate is in place but its key is not yet.
+    /// Reloads the files if they have changed, and returns true in that case. On an error, the previous files stay
+    /// in use. An error occurs, for example, if the certificate has been replaced but its key has not been yet.
     pub fn reload(&self) -> Result<bool, CredentialError> {
         let contents = Self::read(&self.sources)?;
         let mut loaded = self.loaded();
@@ -122,7 +122,7 @@ impl Tls {
     }
 
     fn current(&self) -> LoadedTls {
-        // The error can be ignored here. Members report it elsewhere, and clients notice it when their previous
+        // Ignore a failed reload. A member reports the error elsewhere, and a client finds out when its old
         // certificate is refused.
         let _ = self.reload();
         self.loaded().clone()
@@ -212,7 +212,7 @@ pub(super) fn builder<S: ConfigSide>(
 
 /// One of the three inputs of [`Tls::new`].
 struct PemSource {
-    /// The name of the input in error messages.
+    /// The name that error messages use for this input.
     what: &'static str,
     pem: Pem,
 }
@@ -378,7 +378,7 @@ impl std::fmt::Debug for Tls {
     }
 }
 
-/// Leaves out the bytes, so that no key gets into logs.
+/// Omits the PEM bytes, so that private keys never appear in logs.
 impl std::fmt::Debug for Pem {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {

@@ -1,4 +1,4 @@
-//! Tests in which all parties are in one process.
+//! Tests of the arena in which the pool and all workers run in one process.
 
 use std::thread;
 
