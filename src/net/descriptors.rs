@@ -1,16 +1,16 @@
 //! A table of the file descriptors that members, clients and proxies own, so that a forked child process can
 //! close them.
 //!
-//! A child process inherits every descriptor. While the child holds a listener or a connection, other processes cannot
-//! see that the parent's member has ended. While it holds the `LOCK` file, the member cannot be restarted. After a fork
-//! a child must not rely on any mutex, so this table is a set of atomic bits.
+//! A child process inherits every descriptor. While the child holds a listener or a connection, other processes
+//! cannot see that the member in the parent has ended. While it holds the `LOCK` file, the member cannot be
+//! restarted. After a fork a child must not rely on any mutex, so this table is a set of atomic bits.
 
 use std::ops::{Deref, DerefMut};
 use std::os::fd::{AsRawFd, RawFd};
 use std::sync::Once;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
-/// One bit for each descriptor, up to 65,536: whether a member or a client owns it.
+/// One bit for each of the first 65,536 descriptors. The bit is set if a member or a client owns the descriptor.
 static OURS: [AtomicU64; 1024] = [const { AtomicU64::new(0) }; 1024];
 
 /// The number of forks between this process and the ancestor process that registered the fork handler.
@@ -23,10 +23,10 @@ pub fn forks() -> u64 {
     FORKS.load(SeqCst)
 }
 
-/// A value whose descriptor is in the table as long as this wrapper lives.
+/// Wraps a value that owns a descriptor. While the wrapper lives, forked children close that descriptor.
 #[derive(Debug)]
 pub struct OwnedSocket<T> {
-    /// Declared first, so that it is dropped before `value` closes the descriptor.
+    /// This field comes first, so that it is dropped before `value` closes the descriptor.
     _mark: MarkedDescriptor,
     value: T,
 }
@@ -104,7 +104,7 @@ extern "C" fn close_inherited() {
         while bits != 0 {
             let descriptor = at * 64 + bits.trailing_zeros() as usize;
             bits &= bits - 1;
-            // SAFETY: the descriptor is the child's own copy of an owned descriptor, and nothing in the child
+            // SAFETY: this is the child's own copy of a descriptor in the table, and nothing in the child
             // uses it.
             unsafe { libc::close(descriptor as libc::c_int) };
         }

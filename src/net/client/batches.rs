@@ -24,7 +24,7 @@ const ASK_AGAIN: Duration = Duration::from_secs(60);
 pub(super) struct BatchSupport {
     /// The maximum batch size in bytes, or 0 if each item needs its own command.
     bytes_max: usize,
-    /// When the client must test for support (again). Members that have refused a batch may be upgraded later.
+    /// The time of the next test for batch support. Members that have refused a batch may be upgraded later.
     test_at: Instant,
 }
 
@@ -60,7 +60,7 @@ impl ClientInner {
         deadline: Instant,
         done: CallHandler<Revision>,
     ) {
-        // Finish at once: without items no command is sent, so no answer would complete the call.
+        // Finish at once. An empty list sends no command, so there would be no answer to trigger `done`.
         if items.is_empty() {
             return done(Ok(0));
         }
@@ -95,7 +95,7 @@ struct Outcome {
     /// The number of items whose command has not been answered.
     left: usize,
     revision: Revision,
-    /// The failures so far, by the position of their command.
+    /// The failures so far, keyed by the index of the failed command.
     failures: BTreeMap<usize, ClientFailure>,
     done: Option<CallHandler<Revision>>,
 }

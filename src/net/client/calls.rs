@@ -1,4 +1,4 @@
-//! Sends a client's commands and queries, with session stamps, back-off and retries.
+//! Sends a client's commands and queries, and handles sessions, back-off and retries.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -22,10 +22,10 @@ use crate::system::locked;
 /// The settings of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientSettings {
-    /// The members' [`grace`](coterie_core::replica::ReplicaSettings::grace) period. If the client loses all
-    /// its connections, it has slightly less than this period to reattach its leases before it treats them as
-    /// lost. A distant or busy client asks its member for a longer period, unless this value is zero. With
-    /// `None`, the client relies on its leases until they expire by its own clock. Default 30 ms.
+    /// The members' [`grace`](coterie_core::replica::ReplicaSettings::grace) period. A client that loses all
+    /// its connections has slightly less than this long to attach its leases to a new one, or it treats them
+    /// as lost. A distant or busy client requests a longer period, unless this value is zero. With `None`,
+    /// the client relies on its leases until they expire by its own clock. Default 30 ms.
     pub grace: Option<Duration>,
 }
 
@@ -55,7 +55,7 @@ pub struct ClientInner {
     seen: AtomicU64,
     /// The number of watches created so far, used to number the next watch.
     pub(super) watches: AtomicU64,
-    /// Why the client has closed itself, if it was not closed by its user.
+    /// The reason why the client closed itself. It stays unset if the user closes the client.
     why: OnceLock<String>,
 }
 
@@ -253,8 +253,8 @@ impl ClientInner {
         self.first_release.load(Ordering::Acquire)
     }
 
-    /// Restricts the client to requests of the first release. Called when the connected member does not
-    /// understand a newer request, or is not yet allowed to serve it.
+    /// Restricts the client to the request types of Coterie's first release. Called when the connected member
+    /// does not understand a newer request, or is not yet allowed to serve it.
     pub(super) fn assume_first_release(&self) {
         self.first_release.store(true, Ordering::Release);
     }
@@ -361,7 +361,7 @@ impl ClientInner {
                 let rest = std::mem::take(queue);
                 return self.open_another(sessions, rest);
             }
-            // Other threads may send commands directly again only once the queue is empty.
+            // Without a queue, other threads send commands directly, so remove the queue only when it is empty.
             let Some(waiting) = queue.pop_front() else {
                 sessions.queue = None;
                 return;
@@ -372,8 +372,8 @@ impl ClientInner {
         }
     }
 
-    /// Opens a new session for the commands in `queue`, which must not be empty. The current session is
-    /// retired, and lasts until its commands are answered.
+    /// Opens a new session for the commands in `queue`, which must not be empty. The current session takes no
+    /// more commands, but stays open until those already sent are answered.
     fn open_another(self: &Arc<Self>, mut sessions: MutexGuard<'_, ClientSessions>, queue: CommandQueue) {
         let deadline = queue.iter().map(|waiting| waiting.deadline).max().unwrap_or(Instant::NEVER);
         sessions.retire();
@@ -429,11 +429,11 @@ impl ClientInner {
         waiting.tries += 1;
         let has_tries = waiting.tries < TRIES_MAX;
         if reply == Err(ReplicaError::Unknown) && has_tries && waiting.deadline > now() && !self.is_closed() {
-            // The stamp tells the members whether they have already applied the command, so sending it again is safe.
+            // Resending is safe, because the members use the session stamp to detect a duplicate command.
             waiting.uncertain = true;
             return self.send_stamped(stamp, waiting);
         }
-        // The stamp is used up, whatever the reply: a command that is sent again below gets a new stamp.
+        // Whatever the reply, this stamp is not used again. Any retry below gets a new stamp.
         self.mark_answered(stamp, reply == Err(ReplicaError::SessionExpired));
         let answer = match reply {
             Ok(asks::MemberAnswer::Result { result, .. }) => self.read(result),
@@ -515,8 +515,8 @@ impl ClientInner {
     /// would answer as usual, but watches would miss events, and session ids could belong to other clients.
     pub(super) fn knows(&self, revision: Revision) -> bool {
         let seen = self.seen();
-        // A restore adds `RESTORED_BY` to the revision. No cluster advances by half that much while a client is
-        // reconnecting, so a larger jump means a restore.
+        // A restore adds `RESTORED_BY` to the revision. Normal writes cannot add even half that much while a
+        // client reconnects, so a jump of that size means a restore.
         if (seen..seen.saturating_add(RESTORED_BY / 2)).contains(&revision) {
             return true;
         }
@@ -533,7 +533,7 @@ impl ClientInner {
     }
 }
 
-/// Returns the back-off after this many refusals.
+/// Returns the delay before retrying a request that was refused `refusals` times.
 fn backoff(refusals: u32) -> Duration {
     // The bound on the exponent keeps the shift from overflowing.
     (BACKOFF_MIN * (1 << refusals.min(16))).min(BACKOFF_MAX)
@@ -610,8 +610,8 @@ mod tests {
     fn a_command_in_back_off_fails_when_the_cluster_turns_out_to_be_restored() {
         let client = client_of(|_, _| {});
         let (sender, receiver) = crossbeam_channel::unbounded();
-        // This task stands in for the back-off of a command that an overloaded member has refused. A real back-off
-        // lasts milliseconds.
+        // This delayed task simulates a command that is backing off from an overloaded member. A real
+        // back-off lasts only milliseconds.
         client.inner.run_later(Duration::from_secs(3600), move |inner| _ = sender.send(inner.is_closed()));
         assert!(!client.inner.knows(RESTORED_BY));
         assert_eq!(receiver.recv_timeout(Duration::from_secs(10)), Ok(true));

@@ -25,7 +25,7 @@ pub enum ClientFailure {
     /// Only the leader accepts this request, and the member that received it is not the leader.
     #[error("the member that was asked is not the leader of term {term}")]
     NotLeader {
-        /// The term.
+        /// The Raft term.
         term: u64,
         /// The leader of that term, if known.
         leader: Option<NodeId>,
@@ -39,10 +39,10 @@ pub enum ClientFailure {
     /// The store has refused the request.
     #[error(transparent)]
     Refused(StoreRefusal),
-    /// A member has refused the request, for this reason.
+    /// A member has refused the request. The string gives the reason.
     #[error("{0}")]
     Rejected(String),
-    /// The lease has expired, or a member has detected that its holder is gone.
+    /// The lease has expired, or a member has detected that the lease's holder is gone.
     #[error("the lease has expired")]
     LeaseLost,
     /// This client, or the member that it is connected to, was closed.

@@ -1,12 +1,12 @@
 //! The client's leases, and the thread that renews them.
 //!
-//! The client relies on a lease only while no member could have ended it. That period starts when the latest
-//! renewal is sent, and lasts for the time to live minus the maximum clock drift. A lease is also lost when a
-//! member says so. Finally, a lease is *attached* to the client's connections. If they all end, the lease is lost
+//! The client relies on a lease only while no member could have ended it. That period starts when the latest renewal
+//! is sent, and lasts for the time to live minus the maximum clock drift. A lease is also lost when a member reports
+//! that it has ended. Finally, a lease is *attached* to the client's connections. If they all end, the lease is lost
 //! unless the client attaches it to new connections in time ([`cut_off_at`](coterie_core::replica::cut_off_at)).
 //!
 //! A lease that only keeps keys alive provides no mutual exclusion. The client keeps renewing it through any
-//! outage, and treats it as lost only when a member says so.
+//! outage, and treats it as lost only when a member reports that it has ended.
 //!
 //! [`Lost::is_lost`] checks the lease on every call, because a process that was suspended may call it before any of the
 //! client's threads has run again.
@@ -51,7 +51,7 @@ struct RenewerState {
 
 type DelayedTask = Box<dyn FnOnce(&Arc<ClientInner>) + Send>;
 
-/// The options that locks must have in common to share a lease.
+/// The options of a lease. Two locks can share a lease only if these options are equal.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct LeaseKind {
     pub(super) ttl: Duration,
@@ -81,8 +81,8 @@ struct ClientLease {
 pub(super) struct LeaseUse {
     /// The number of unanswered commands for the lock, plus one while the lock is held.
     pub(super) count: u32,
-    /// Whether an acquire or release has an unknown outcome. That command may still apply, so this lease must
-    /// not be reused for this lock.
+    /// Whether an acquire or release command has an unknown outcome. The command may still take effect, so
+    /// this lease must not be reused for this lock.
     pub(super) outcome_unknown: bool,
     /// Set while the lock is held. It tells the holder when the lock is lost.
     pub(super) lost: Option<Arc<Lost>>,
@@ -98,7 +98,7 @@ pub(super) struct LeaseClaim {
     pub(super) name: Bytes,
 }
 
-/// The callback that is told whether a granted lock is held.
+/// The callback for a granted lock. It receives `true` once the lock is confirmed, or `false` if the lease is lost.
 type OnConfirmed = Box<dyn FnOnce(bool) + Send>;
 
 /// A lease is renewed after a third of its time to live, so that it survives the loss of one renewal.
@@ -137,8 +137,8 @@ impl ClientInner {
     ) {
         let time = now();
         let mut state = locked(&self.leases.state);
-        // Skip leases with less than a quarter of their time to live left. Renewal starts with two thirds
-        // left, so their renewals must be failing, and a lock on such a lease would soon be lost.
+        // Skip leases with less than a quarter of their time to live left. A lease is normally renewed when
+        // two thirds are left, so these renewals must be failing, and a new lock would soon be lost.
         let is_healthy = |lease: &ClientLease| lease.trusted_until - time > kind.ttl / 4;
         let is_free = |lease: &ClientLease| lease.kind == kind && !lease.names.contains_key(&name);
         let free = state.leases.iter_mut().find(|(_, lease)| is_free(lease) && is_healthy(lease));
@@ -154,8 +154,8 @@ impl ClientInner {
         if is_connected {
             return grant(self);
         }
-        // The time to live starts when the lease is requested, so wait for a connection first. To do that,
-        // send a read-only request and wait for its reply.
+        // Wait for a connection first, because the time to live counts from when the lease is requested. Send
+        // a read-only request now, and request the lease when the reply arrives.
         self.submit(deadline - now(), MemberRequest::Members, |inner, _| grant(inner));
     }
 
@@ -248,7 +248,7 @@ impl ClientInner {
     }
 
     /// Called by the transport when its connection has changed or a socket has closed. Records the current connection,
-    /// so that the renewal thread attaches the leases to it, and checks which earlier connections have ended.
+    /// so that the renewal thread attaches the leases to it. Also checks which earlier connections have ended.
     pub(super) fn follow_transport(&self) {
         // The new member may run a later release, so the client tries the newer requests again.
         self.first_release.store(false, Ordering::Release);
@@ -263,7 +263,7 @@ impl ClientInner {
         self.leases.wake(state);
     }
 
-    /// Runs the delayed tasks at once, and revokes all leases through `send`, which releases all locks.
+    /// Runs the delayed tasks at once. Then uses `send` to revoke all leases, thereby releasing all locks.
     pub(super) fn revoke_leases(self: &Arc<Self>, send: impl Fn(MemberRequest)) {
         // Remove the tasks before `take_all` wakes the renewal thread. Otherwise that thread might get the tasks, and
         // run them only after this call has returned.
@@ -322,8 +322,8 @@ impl LeaseClaim {
         }
     }
 
-    /// Ends one use of the lease for the lock: a command was answered, or the lock is no longer held. An
-    /// unused lease is kept for later, or revoked if too many are idle.
+    /// Decrements the lock's [`LeaseUse::count`] after a command is answered or the lock is no longer held.
+    /// If this leaves the lease idle, it is kept for reuse, or revoked if too many leases are idle.
     pub(super) fn leave(&self) {
         let mut state = locked(&self.inner.leases.state);
         let Some(lease) = state.leases.get_mut(&self.lease) else { return };
@@ -357,7 +357,7 @@ impl LeaseRenewer {
         locked(&self.state).leases.contains_key(&lease)
     }
 
-    /// Removes a lease that has ended according to a member, and notifies its holders.
+    /// Removes a lease that a member has reported as ended, and notifies the holders of its locks.
     pub(super) fn lose(&self, lease: LeaseId) {
         let lost = locked(&self.state).leases.remove(&lease);
         if let Some(lost) = lost {
@@ -382,7 +382,7 @@ impl LeaseRenewer {
     /// Stops the thread. Removes and returns all leases, including lost ones whose holders were not notified yet.
     fn take_all(&self) -> Vec<(LeaseId, ClientLease)> {
         let mut state = locked(&self.state);
-        // Stop confirming locks as held, because revoking the leases will hand their locks to other clients.
+        // From now on, `confirm` must fail, because revoking the leases will hand their locks to other clients.
         state.is_closed = true;
         self.wakeup.notify_all();
         std::mem::take(&mut state.leases).into_iter().chain(std::mem::take(&mut state.over)).collect()
@@ -426,7 +426,7 @@ impl LeaseRenewer {
 
 impl ClientLease {
     /// Records that a request sent at `asked` has extended the lease by `span`, and schedules the next renewal.
-    /// Counting from `asked` is safe, because the members count from the later time at which the request arrived.
+    /// Counting from `asked` is safe, because the members start counting later, when the request arrives.
     fn extend(&mut self, asked: Instant, span: Duration) {
         let trusted = span.saturating_sub(span / (1 << DRIFT_SHIFT));
         // Never shorten the lease. The leader may confirm less than the full time to live, or another request may
@@ -440,8 +440,8 @@ impl ClientLease {
         self.cut_off_at = self.cut_off_at.or_else(|| inner.cut_off_at(self.connection?));
     }
 
-    /// Whether the lease is lost. Losing the connection is enough to end a lease only if the lease holds a lock. A
-    /// lease that is only waiting for locks keeps its queue positions if it is reattached in time.
+    /// Whether the lease is lost. A disconnect counts as a loss only if the lease holds a lock. A lease that
+    /// is merely waiting for locks keeps its queue positions if it is reattached in time.
     fn is_over(&self, time: Instant) -> bool {
         let is_cut_off = self.cut_off_at.is_some_and(|at| at <= time) && !self.kind.outlasts_outages;
         self.trusted_until <= time || is_cut_off && self.names.values().any(|used| used.lost.is_some())
@@ -508,7 +508,7 @@ impl RenewerState {
                 // Leases that are nearly due are renewed together with the others, in one message.
                 if lease.renew_at <= time + lease.kind.ttl / TOGETHER {
                     lease.renewing = true;
-                    // The renewal times out when the lease expires, because a later answer would be of no use.
+                    // Use the lease's remaining time as the timeout, because a later answer would be useless.
                     actions.renew.push((*id, (lease.trusted_until - time).min(lease.kind.ttl)));
                 } else {
                     actions.at(lease.renew_at);
@@ -539,8 +539,8 @@ impl LeaseActions {
         for (lease, over) in self.over {
             let until = over.trusted_until.max(now() + REVOKE_TIMEOUT);
             over.notify_lost();
-            // Revoke the lease: if the members still consider it valid, they then free its locks at once
-            // instead of at its expiry.
+            // The members may still consider the lease valid. Revoke it, so that they free its locks now
+            // instead of when it expires.
             inner.command(&StoreCommand::Revoke { lease }, until, drop);
         }
         for lease in self.attach {
@@ -569,7 +569,7 @@ fn renew(inner: &Arc<ClientInner>, lease: LeaseId, timeout: Duration) {
             renewed.extend(asked, left);
             held.extend(renewed.names.values().filter_map(|used| used.lost.clone()));
         } else {
-            // A short lease is retried sooner, so that it gets several attempts before it ends.
+            // Retry sooner if the time to live is short, to fit in several attempts before the lease ends.
             renewed.renew_at = now() + RETRY_DELAY.min(renewed.kind.ttl / 10);
         }
         let renew_at = renewed.renew_at;
@@ -597,8 +597,8 @@ fn attach(inner: &Arc<ClientInner>, lease: LeaseId) {
         let Some(attached) = state.leases.get_mut(&lease) else { return };
         let mut granted = Vec::new();
         if let Some(connection) = connection {
-            // Losing the old connection can no longer end the lease. The members ignore any request to expire
-            // the lease that refers to an earlier attachment.
+            // Losing the old connection can no longer end the lease. The members ignore an expiry request if
+            // it refers to an earlier attachment of the lease.
             (attached.connection, attached.cut_off_at, attached.attach_at) = (connection, None, asked);
             attached.check_connection(&again);
             attached.extend(asked, attached.kind.ttl);

@@ -88,7 +88,7 @@ impl Local {
 
 impl Drop for Local {
     fn drop(&mut self) {
-        // Let the deadline thread end once each waiting caller has been answered.
+        // Tell the `coterie-deadlines` thread to exit once all waiting callers have been answered.
         locked(&self.deadlines.waiting).is_closed = true;
         self.deadlines.wakeup.notify_one();
     }

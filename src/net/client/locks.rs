@@ -27,12 +27,12 @@ pub struct AcquireOptions {
     /// The time to live of the lease: how long the lock stays held if the client cannot renew the lease.
     pub ttl: Duration,
     /// If true, the lock counts as held during an outage of any length, until a member reports that the lock
-    /// has ended. Another client may already hold the lock by then. So use this option only for a lock whose
-    /// purpose is to keep its lease's keys alive.
+    /// has ended. Another client may already hold the lock by then. So use this option only to keep the
+    /// lease's keys alive, not for mutual exclusion.
     pub outlasts_outages: bool,
     /// Whether to wait in the queue until the lock is granted or the acquisition is [cancelled](Acquisition::cancel).
     pub wait: bool,
-    /// How long to wait for a member when `wait` is false.
+    /// How long to wait for a member's answer. Applies only if `wait` is false.
     pub timeout: Duration,
 }
 
@@ -55,14 +55,14 @@ pub struct Acquisition {
 struct AcquireState {
     /// The callback. `None` once it was called or the acquisition was cancelled.
     done: Option<CallHandler<Option<HeldLock>>>,
-    /// The lease with which the client queues.
+    /// The lease that the client's position in the lock's queue is tied to.
     lease: Option<LeaseId>,
     /// When the client most recently joined the queue.
     since: Instant,
     tries: u32,
 }
 
-/// How many times the client tries to join the queue when it keeps losing its position right after joining.
+/// The maximum number of attempts to join a lock's queue, if the position is lost soon after each attempt.
 const TRIES_MAX: u32 = 8;
 
 /// The count of attempts is reset if the client kept its position in the queue for longer than this.
@@ -167,7 +167,7 @@ impl Acquisition {
             if is_unknown && !has_fallback {
                 this.await_upgrade(lease);
             } else if is_unknown && !is_of_first_release {
-                // Members of the first release have a single command for locks and elections.
+                // Fall back to `Acquire`, which Coterie's first release uses for both locks and elections.
                 this.inner.assume_first_release();
                 this.queue(lease);
             } else {
@@ -199,8 +199,8 @@ impl Acquisition {
                 claim.leave();
                 self.begin_again();
             }
-            // The lease ended before the lock was granted. The caller has relied on nothing yet, so the
-            // client queues again with another lease.
+            // The lease ended before the lock was granted. The caller has not relied on the lock yet, so the
+            // client rejoins the queue with another lease.
             Err(ClientFailure::Refused(StoreRefusal::LeaseNotFound)) => {
                 self.inner.leases.lose(lease);
                 self.begin_again();
@@ -281,7 +281,7 @@ impl HeldLock {
     }
 
     /// Releases the lock. `done` receives whether the lock was held until then. If the request fails, the
-    /// client goes on trying.
+    /// client keeps retrying.
     pub fn release(mut self, timeout: Duration, done: impl OnDone<bool>) {
         // Set `kept`, because otherwise dropping `self` would release the lock a second time.
         self.kept = true;
@@ -289,7 +289,7 @@ impl HeldLock {
     }
 
     fn unlock(&self, timeout: Duration, done: impl OnDone<bool>) {
-        // Call `is_lost` before `settle`, because a settled lock no longer checks its lease.
+        // Call `is_lost` first, because it no longer checks the lease once `settle` has been called.
         let is_lost = self.lost.is_lost();
         self.lost.settle();
         self.claim.update(|used| used.lost = None);
@@ -324,9 +324,9 @@ impl LeaseClaim {
             if answer.is_ok() {
                 claim.leave();
             } else if claim.inner.leases.contains(claim.lease) {
-                // The failed release may yet take effect and unlock a later acquisition that uses the same lease.
+                // The failed command may still take effect, and release the lock after this lease has reacquired it.
                 claim.update(|used| used.outcome_unknown = true);
-                // The task does not own the claim, so that it does not keep a dropped client alive.
+                // The retry task must not capture `claim`, because that would keep a dropped client alive.
                 let Self { inner, lease, name } = claim;
                 inner.run_later(RETRY_DELAY, move |inner| {
                     if inner.leases.contains(lease) {
@@ -338,11 +338,11 @@ impl LeaseClaim {
         });
     }
 
-    /// Leaves the queue while this client's acquire command is still pending. The members then answer that
-    /// command. If the attempt to leave fails, the client releases the lock as soon as it is granted.
+    /// Leaves the queue while this client's acquire command is still pending. Leaving makes the members
+    /// answer that command. If leaving fails, the client releases the lock as soon as it is granted.
     fn leave_queue(&self) {
         // Keep the lease reserved until the members have answered this release command too. Otherwise the
-        // command could unlock a later acquisition of the same lock.
+        // command could release the lock after this lease has reacquired it.
         self.update(|used| used.count += 1);
         self.send_release(RELEASE_TIMEOUT, |claim, answer| {
             claim.update(|used| used.outcome_unknown |= answer == Err(ClientFailure::Unknown));

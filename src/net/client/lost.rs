@@ -55,7 +55,7 @@ impl Lost {
     /// Calls `hear` on the thread that notices the loss, or at once if the lock is lost already. `hear` must
     /// not block. Returns an id for [`Lost::stop_listening`].
     pub fn listen(&self, hear: impl FnOnce() + Send + 'static) -> u64 {
-        // `over` is read and set under this lock, so either `lose` or this method runs the callback.
+        // `lose` sets `over` under this mutex, so exactly one of `lose` and `listen` runs the callback.
         let mut all = locked(&self.hear);
         let id = all.last_key_value().map_or(0, |(last, _)| last + 1);
         if self.over.load(Ordering::Acquire) {
@@ -83,7 +83,7 @@ impl Lost {
         let mut listeners = locked(&self.hear);
         self.over.store(true, Ordering::Release);
         let all = std::mem::take(&mut *listeners);
-        // Release the lock first, because a callback may call `listen`.
+        // Release the mutex first, because a callback may call `listen`.
         drop(listeners);
         for hear in all.into_values() {
             hear();
@@ -95,7 +95,7 @@ impl Lost {
         let this = Arc::clone(self);
         let query = StoreQuery::Range(RangeQuery { keys_only: true, ..RangeQuery::one(self.key.clone()) });
         inner.query(&query, Consistency::Lease, now() + QUERY_TIMEOUT, move |answer| {
-            // A failed query proves nothing. A key that was created at another revision belongs to a later acquisition.
+            // Ignore a failed query. If the key was created at another revision, it belongs to a later acquisition.
             if let Ok(answer) = answer
                 && let CommandOutcome::Done(OperationOutcome::Range { entries, .. }) = answer.reply
                 && entries.first().is_none_or(|entry| entry.create_revision != this.token)

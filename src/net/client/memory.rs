@@ -60,12 +60,12 @@ const NAME: &str = "memory";
 /// The error for requests that the member will never answer.
 const STOPPED: ReplicaError = ReplicaError::Stopped(Cow::Borrowed("the cluster in memory was closed"));
 
-/// The named members, keyed by process id and name. The process id is needed because a forked child has none
-/// of its parent's threads.
+/// The named members, keyed by process id and name. A forked child must not find its parent's members,
+/// because their threads do not exist in the child.
 static NAMED: Mutex<BTreeMap<(u32, String), Weak<MemoryMember>>> = Mutex::new(BTreeMap::new());
 
 impl MemoryMember {
-    /// Starts a member without a name, which only its caller can reach.
+    /// Starts an unnamed member. Only the caller can connect to it.
     pub fn start() -> std::io::Result<Arc<Self>> {
         let (inputs, received) = crossbeam_channel::unbounded();
         let thread = std::thread::Builder::new().name("coterie-memory".to_owned());
@@ -117,8 +117,8 @@ impl Drop for MemoryMember {
     fn drop(&mut self) {
         let _ = self.inputs.send(MemoryInput::Stop);
         let thread = self.thread.take();
-        // A reply callback may drop the last reference on the member's own thread, and a thread cannot join
-        // itself.
+        // This code may be running on the member's own thread, if a reply callback dropped the last
+        // reference. A thread cannot join itself.
         if let Some(thread) = thread.filter(|thread| thread.thread().id() != std::thread::current().id()) {
             let _ = thread.join();
         }
@@ -220,7 +220,7 @@ impl MemoryDriver {
         }
     }
 
-    /// Answers a request that is not for the replica.
+    /// Answers a request that need not be submitted to the replica.
     fn answer(&mut self, connection: u64, ask: &MemberRequest) -> MemberResult {
         let replica = &self.executor.protocol;
         match *ask {

@@ -9,7 +9,7 @@
 //! Calls do not block: each takes a callback, which runs on the thread that receives the answer. That may be
 //! the caller's own thread, if it waits in [`Client::wait`].
 //!
-//! **Exactly once.** Every command carries a session stamp
+//! **Exactly once.** Every command carries a session id and a sequence number
 //! ([`SessionStamp`](coterie_core::replica::SessionStamp)). The client opens the session for its first
 //! command. When a caller stops waiting for a command, the client marks the command's sequence number as
 //! answered. If a command with that number arrives later, the members do not apply it.

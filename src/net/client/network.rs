@@ -8,8 +8,8 @@
 //! ```
 //!
 //! Any member accepts requests, but only the leader can serve them without forwarding. So the client
-//! regularly asks its member who leads, and moves to the leader. The client also leaves a member that does
-//! not answer this question.
+//! regularly asks the connected member who the leader is, and reconnects to the leader. The client also
+//! leaves a member that does not answer this leader query.
 //!
 //! A client that has leases keeps a second, idle connection to another member ([`witness`]), and switches to it when
 //! the first connection ends.
@@ -64,8 +64,8 @@ pub struct Endpoints {
 /// A client's [`Transport`] to the members of a cluster, over TCP.
 pub struct ClientNetwork {
     shared: Arc<SharedConnection>,
-    /// The fork count when the client was created. A forked child has a different count, and `thread` does not exist
-    /// there.
+    /// The process's fork count when the client was created. A different count means that this is a forked
+    /// child, where `thread` does not exist.
     forks: u64,
     turns: Arc<Turns>,
     runtime: Weak<Runtime>,
@@ -91,7 +91,7 @@ impl ClientNetwork {
         let thread = std::thread::Builder::new().name("coterie-client".to_owned());
         let thread = thread.spawn(move || {
             theirs.run(&runtime, main_task);
-            // A plain drop would wait for a slow DNS lookup, and block the thread that drops the client.
+            // Dropping the runtime would wait for any slow DNS lookup, blocking whoever drops the client.
             if let Some(runtime) = Arc::into_inner(runtime) {
                 runtime.shutdown_background();
             }
@@ -211,10 +211,10 @@ struct NetworkTask {
     next: u64,
     /// The request id of each watch, by the watch's number.
     watches: BTreeMap<u64, u64>,
-    /// The request ids of closed watches that the member has not been told to cancel yet.
+    /// The request ids of closed watches. The member still has to be told to cancel them.
     unwanted: Vec<u64>,
-    /// Whether the client has confirmed that the cluster still has the history that the client has seen. The
-    /// cluster may have been rolled back to an earlier state while the client was disconnected.
+    /// Whether the client has ruled out a rollback of the cluster. While the client was disconnected, the
+    /// cluster may have been reset to a state older than what the client has seen.
     is_known: bool,
     /// How many times in a row the member has reported that it knows of no leader.
     leaderless: u32,
@@ -222,10 +222,10 @@ struct NetworkTask {
     dial_timeout: Duration,
     /// The longest recent round-trip time to a member.
     round_trip: Duration,
-    /// The recent response time of the connected member. The slower the member is, the longer the client waits
-    /// before it sends a leader query or moves away. Moving would resend all watches and leases to a busy leader.
+    /// The recent response time of the connected member. If it is high, the client asks for the leader less often
+    /// and waits longer before switching members. Switching would resend all watches and leases to a busy leader.
     lag: Duration,
-    /// The addresses to dial, the likeliest first.
+    /// The addresses to dial. Those most likely to answer come first.
     addresses: Vec<String>,
     search: WitnessSearch,
     random: Random,
@@ -288,7 +288,7 @@ impl NetworkTask {
             }
             self.fail_unrepeatable_requests();
         }
-        // The witness's task ends together with this task.
+        // Mark all sockets as closed, including the witness's, because its task ends together with this one.
         locked(&self.shared.sockets).close_all();
         self.shared.notify_observer();
         // Every request gets a reply, including those that are still in the inbox.

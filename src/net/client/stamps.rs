@@ -8,7 +8,7 @@ use coterie_core::replica::{SessionId, SessionStamp};
 #[derive(Debug)]
 pub(super) struct Stamps {
     pub(super) session: SessionId,
-    /// All commands with lower numbers are answered.
+    /// Every command with a sequence number below this value has been answered.
     answered_below: u64,
     /// One flag per command, starting at `answered_below`: whether the command has been answered.
     answered: VecDeque<bool>,
@@ -31,7 +31,7 @@ impl Stamps {
         self.answered.is_empty()
     }
 
-    /// Returns the stamp of the next command.
+    /// Assigns the next sequence number, and returns the [`SessionStamp`] that carries it.
     pub(super) fn next(&mut self) -> SessionStamp {
         let sequence = self.answered_below + self.answered.len() as u64;
         self.answered.push_back(false);

@@ -23,11 +23,11 @@ pub type WatchHandler = Box<dyn FnMut(MemberResult) -> bool + Send>;
 /// the witness.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MemberConnection {
-    /// The member that takes the requests.
+    /// The member to which the client sends its requests.
     pub member: NodeId,
     /// A number that changes whenever one of the connections changes.
     pub number: u64,
-    /// The transport's number for the socket to that member.
+    /// The transport's number for the socket to `member`.
     pub socket: u64,
     /// The transport's number for the socket to the witness.
     pub witness: Option<u64>,
@@ -35,7 +35,7 @@ pub struct MemberConnection {
 
 /// Carries a client's requests to a member, and switches to another member when necessary.
 pub trait Transport: Send + Sync {
-    /// Submits a request. `respond` is called exactly once, no later than shortly after `timeout`. If the
+    /// Submits a request. `respond` is called exactly once, at the latest just after `timeout`. If the
     /// connection ends, a request that may be [repeated](MemberRequest::is_repeatable) is resent on the next
     /// connection. Any other request fails with
     /// [`ReplicaError::Unknown`](coterie_core::replica::asks::ReplicaError::Unknown). All other errors mean
@@ -70,18 +70,18 @@ pub trait Transport: Send + Sync {
         0
     }
 
-    /// Notes that the client is about to have a lease, for which the transport may need a witness.
+    /// Announces that the client is about to request a lease, so the transport may need a witness connection.
     fn expect_leases(&self) {}
 
-    /// Ties a lease to the current connection, so that the members end the lease early when that connection closes.
-    /// Returns the connection. Must be called at most once for each attachment.
+    /// Ties a lease to the current connection, so that the members end the lease early when that connection
+    /// closes. Returns the connection. Call this method at most once for each `attachment` number.
     fn hold(&self, lease: LeaseId, attachment: u64) -> Option<MemberConnection> {
         self.submit(Duration::from_secs(1), MemberRequest::Hold { lease, attachment }, Box::new(|_| {}));
         self.connection()
     }
 
     /// Returns the time at which the client must stop relying on the leases attached to `connection`, or `None`
-    /// while that connection is up. `grace` is the members' configured grace period. Must not call the observer.
+    /// while that connection is up. `grace` is the members' configured grace period. Must not call into the client.
     fn cut_off_at(&self, connection: MemberConnection, grace: Duration) -> Option<Instant> {
         cut_off_at([(self.connection() != Some(connection)).then(|| (now(), grace))])
     }
@@ -101,7 +101,7 @@ pub trait Transport: Send + Sync {
         turns::park(until, call)
     }
 
-    /// Closes the transport, without blocking. All pending requests, and all requests submitted later, are still
-    /// answered.
+    /// Closes the transport, without blocking. Every pending request, and every request submitted later,
+    /// still has its callback called.
     fn close(&self);
 }

@@ -40,7 +40,7 @@ struct TurnState {
     is_lent: bool,
     /// The number of threads that wait for a reply.
     callers: usize,
-    /// The number of short calls in a row during which no other thread waited.
+    /// The number of consecutive short calls that did not overlap with a call from another thread.
     calls: u32,
     /// When the last call began or ended.
     changed: Instant,
@@ -210,7 +210,7 @@ mod tests {
         while !runs_here() {
             assert!(now() < until, "no call of a minute");
         }
-        // The task runs even though no more calls are made.
+        // Once the calls stop, the client's thread must take over and run new tasks.
         let (sender, heard) = crossbeam_channel::unbounded();
         handle.spawn(async move { sender.send(current().id()) });
         let by = heard.recv_timeout(Duration::from_secs(60));

@@ -20,7 +20,7 @@ use super::calls::{CallHandler, CallResult, ClientInner};
 use super::{Client, ClientFailure, OnDone, now};
 use crate::system::locked;
 
-/// All events of a watch up to a revision.
+/// A batch of a watch's events, with no gaps up to the revision `next`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EventBatch {
     /// The events, in the order of their revisions.
@@ -45,7 +45,7 @@ struct WatchState {
     /// revision, and that no member has reported that revision yet.
     next: Option<Revision>,
     asking: bool,
-    /// The callback that waits until the first revision is known.
+    /// The callback to run once the watch's start revision is known.
     begun: Option<CallHandler<()>>,
     /// The callback that waits for the next batch, and a reference that keeps the watch alive until then.
     waiter: Option<(CallHandler<Option<EventBatch>>, Arc<Watcher>)>,
@@ -54,8 +54,8 @@ struct WatchState {
     is_closed: bool,
 }
 
-/// After this time without events, the watch moves its position forward, so that the members may compact the
-/// older history.
+/// If no event arrives for this long, the watch advances its position to the current revision. The members
+/// can then compact the older history without breaking the watch.
 const POLL: Duration = Duration::from_secs(10);
 /// The deadlines of watch requests are rounded up to a multiple of this interval.
 const GRID: Duration = Duration::from_secs(1);
@@ -118,8 +118,8 @@ impl Watcher {
         }
     }
 
-    /// Waits until the first revision of the watch is known. No event after that revision is missed. Only one caller
-    /// can wait at a time.
+    /// Waits until the watch's start revision is known. No event after that revision is missed. Only one
+    /// caller can wait at a time.
     pub fn begun(&self, done: impl OnDone<()>) {
         let mut progress = locked(&self.progress);
         if progress.next.is_none() && progress.ready.is_none() && !progress.is_closed {
@@ -136,8 +136,7 @@ impl Watcher {
         waiter.is_some()
     }
 
-    /// Takes back a batch that did not reach its caller. The next caller receives it, before the events that
-    /// have come since.
+    /// Puts an undelivered batch back into the buffer. The next caller receives it ahead of any newer events.
     pub fn put_back(&self, mut batch: EventBatch) {
         let mut progress = locked(&self.progress);
         // A stored error is dropped, because it will recur on the watch's next request.
@@ -192,10 +191,10 @@ impl Watcher {
 
     fn ask_or_subscribe(self: &Arc<Self>, wait: bool, subscribe: bool) {
         let from = locked(&self.progress).next;
-        // Members of Coterie's first release always report the queues of locks and elections.
+        // `places` requests events for lock and election queues. Coterie's first release always sends them.
         let places = self.query.places || self.inner.is_of_first_release();
-        // The callback holds only a weak reference to the watch. If the watch is dropped, it ends with the
-        // current request.
+        // The callback holds only a weak reference to the watch. If the watch is dropped, the current request
+        // is its last one.
         let this: Weak<Self> = Arc::downgrade(self);
         // Given a start revision, any member can serve the watch, because every member eventually applies all events.
         // Without one, the watch needs the current revision, which only a quorum or a leader with a lease can confirm.
@@ -205,13 +204,13 @@ impl Watcher {
         if subscribe && from.is_some() && self.subscribe(&watch) {
             return;
         }
-        // Round the deadlines, so that thousands of waiting watches expire together. A scan for expired
-        // requests costs the same no matter how many it finds.
+        // Round the deadlines, so that thousands of waiting watches expire together. One scan for expired
+        // requests then finds them all, and a scan costs the same no matter how many it finds.
         let deadline =
             Instant::from_nanos((now() + POLL).as_nanos().next_multiple_of(GRID.as_nanos() as u64));
         self.inner.query(&StoreQuery::Watch(watch), consistency, deadline, move |answer| {
             let Some(this) = this.upgrade() else { return };
-            // Even Coterie's first release supports requests with `places` set, so a refusal of one is a real error.
+            // Even Coterie's first release supports requests with `places` set. If one is refused, the error is real.
             if is_unknown(&answer) && !places {
                 this.inner.assume_first_release();
                 this.ask(wait);
@@ -266,7 +265,7 @@ impl Watcher {
     /// waits for events (`true`) or only fetches the current revision (`false`).
     fn answered(self: &Arc<Self>, waited: bool, answer: CallResult) -> Option<bool> {
         let mut progress = locked(&self.progress);
-        // After a timeout, `begun` keeps waiting for the first revision, because the watch retries the request.
+        // Do not report a timeout to the `begun` callback, because the watch retries the request.
         if let Some(begun) = progress.begun.take_if(|_| !matches!(answer, Err(ClientFailure::Unavailable(_))))
         {
             if let Ok(StoreAnswer { reply: CommandOutcome::Events { next, .. }, .. }) = &answer {

@@ -2,7 +2,7 @@
 //!
 //! A restarted member replays log entries whose lines are already in the file. A member that loads a snapshot
 //! skips some lines. The line numbers reveal both cases. The member syncs this file before it syncs each
-//! snapshot, so it can rebuild any lines that are lost in a crash from the write-ahead log.
+//! snapshot. So if a crash loses lines, the member can rebuild them from the write-ahead log.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead as _, BufReader, Seek as _, SeekFrom, Write as _};
@@ -56,7 +56,7 @@ impl AuditFile {
         let (line, end) = opened.last_line(|_| true)?.unwrap_or_default();
         let mut rest = Vec::new();
         opened.reader(end)?.read_until(b'\n', &mut rest)?;
-        // After a loss of power, the end of a file may be zeros.
+        // Also accept zero bytes, because a file may end in zeros after a power failure.
         let is_torn = rest.iter().zip(br#"{"line":"#).all(|(byte, wanted)| byte == wanted || *byte == 0);
         // Truncate only bytes that look like the start of an audit line, in case the path names an unrelated file.
         let head = if end == 0 { Some(opened.head) } else { AuditHead::after(&line) };
@@ -96,7 +96,7 @@ impl AuditFile {
         let (skipped, text) = text.split_at(skipped);
         let head = head_after(skipped).unwrap_or(*after);
         if head.line < self.begins_after {
-            // All these lines are in a file that was moved away.
+            // All of the given lines were already written to an earlier, rotated file.
             return Ok(());
         } else if head.line > self.head.line {
             // Record a gap. The member has never seen the missing lines, because a snapshot has replaced their entries.
@@ -111,7 +111,7 @@ impl AuditFile {
         }
         self.file.write_all(text)?;
         self.head = head_after(text).unwrap_or(self.head);
-        // The error is ignored: at worst, a new audit file repeats some lines.
+        // Ignore a failure to save the line number. At worst, the next audit file repeats some lines.
         let _ = self.written.write_all_at(&self.head.line.to_le_bytes(), 0);
         Ok(())
     }

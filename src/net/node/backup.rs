@@ -41,11 +41,11 @@ pub struct BackupWriter {
     /// The pages so far; `None` before the first page.
     backup: Option<BackupPages>,
     length: u64,
-    /// The keys of the next page.
+    /// The key range to query for the next page.
     next: KeyRange,
 }
 
-/// The contents of a finished backup.
+/// A summary of a finished backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SavedBackup {
     /// The revision of the backup.
@@ -82,7 +82,7 @@ impl BackupWriter {
         };
         let backup = self.backup.get_or_insert_with(|| BackupPages::new(answer.revision));
         if self.length == 0 {
-            // Leaves room for the head, which `finish` writes when the digest and the checksum are known.
+            // Leave room for the file header. `finish` writes it once the digest and the checksum are known.
             self.length = backup.head().len() as u64;
         }
         let is_first = matches!(self.next, KeyRange::One(_));
@@ -142,8 +142,8 @@ pub struct StoppedMember {
 
 impl StoppedMember {
     /// Reads the directory of a stopped member. Applies the whole log, because an entry may have been
-    /// acknowledged even if this member never learned that it was committed. Pass the member's `quota` only
-    /// if the directory does not record it.
+    /// acknowledged even if this member never learned that it was committed. Pass `quota` only if the
+    /// directory does not record the member's quota.
     pub fn read(data_dir: &Path, quota: Option<u64>) -> Result<Self, StartError> {
         let directory = DataDirectory::find(data_dir)?;
         let unusable = |complaint: &str| MemberFailure::unusable(&directory.path, complaint);
@@ -158,7 +158,7 @@ impl StoppedMember {
         let mut out = Outbox::new();
         raft.start(Instant::ZERO, Random::new(0), recovery.decode().map_err(journal)?, &mut out);
         let (recorded, limits) = (directory.read_initial_quota()?, StoreLimits::default());
-        // A snapshot carries the store's limits.
+        // A snapshot includes the store's limits, and the quota is one of them.
         let knows_quota = recorded.is_some() || raft.snapshot().is_some();
         let complaint = format!("{} has recorded its quota: leave this setting out", data_dir.display());
         ensure(!knows_quota || quota.is_none(), "quota", complaint)?;
@@ -216,9 +216,9 @@ pub struct RestoreTarget {
     pub quota: u64,
 }
 
-/// Returns the fingerprint of the backup that a member was restored from. Returns `None` if the member began
-/// with an empty directory or was restored by an earlier release; such members have odd ids. The upper half
-/// of an even id is the fingerprint, so members can compare backups by looking at the ids in the handshake.
+/// Returns the fingerprint of the backup that a member was restored from. It is the upper half of an even id,
+/// so members can compare their backups using the ids in the handshake. Returns `None` for an odd id, which
+/// means that the member began with an empty directory or was restored by an earlier release.
 pub(super) const fn backup_of(id: NodeId) -> Option<u64> {
     if id.0 & 1 == 0 { Some(id.0 >> 32) } else { None }
 }
@@ -244,8 +244,8 @@ pub fn restore(file: &Path, member: &RestoreTarget) -> Result<u64, StartError> {
     let unreadable = |what: &dyn Display| ConfigError::new("file", format!("{}: {what}", file.display()));
     let RestoreTarget { data_dir, cluster, name, peers, quota } = member;
     ensure(peers.is_empty() || peers.contains_key(name), "peers", format!("{name:?} is not among them"))?;
-    // The directory must be empty, because a restored member is a new member, and an old write-ahead log would bring
-    // back the old id and log. `lost+found` is allowed, because a fresh ext4 volume has it.
+    // The directory must be empty. A restored member is a new member, but a leftover write-ahead log would
+    // bring back the old member's id and entries. `lost+found` is allowed, because a fresh ext4 volume has it.
     let is_empty = fs::read_dir(data_dir).map_or(true, |mut entries| {
         entries.all(|entry| entry.is_ok_and(|it| it.file_name() == "lost+found"))
     });

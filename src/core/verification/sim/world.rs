@@ -25,8 +25,8 @@ use crate::base::random::{GOLDEN, Random, mix};
 use crate::base::time::Instant;
 use crate::verification::check::{Checked, Violation};
 
-/// Simulated processes that run the protocol `P` with the application `H`, over the medium `M`. The watcher
-/// `W` checks them, and the load generator `L` sends them requests.
+/// Simulated processes that run the protocol `P` with the application `H`. `M` connects them to the simulated
+/// network and disk, the watcher `W` checks invariants, and the load generator `L` sends requests.
 ///
 /// The same settings give the same simulation, event by event, on every platform.
 pub struct World<
@@ -110,7 +110,7 @@ enum WorldEvent<P: Protocol, M: Medium<P>> {
     Wake(u64),
 }
 
-/// The maximum number of inputs between two `flush` calls. Each batch picks a random limit from 1 to this.
+/// The maximum number of inputs between two `flush` calls. Each batch gets a random limit in `1..=BATCH_MAX`.
 const BATCH_MAX: u64 = 8;
 /// Request ids at or above this value are reserved for requests that applications make.
 const HOST: u64 = 1 << 63;
@@ -218,8 +218,8 @@ where
             sync: settings.disk.sync.into(),
             apply: settings.apply.into(),
             poll_mask,
-            // Each process has its own phase, so that they do not all handle their inputs at the same
-            // instants.
+            // Each process polls at its own offset within the interval, so that the processes do not all
+            // handle their inputs at the same instant.
             phases: (0..members).map(|index| stream(seed, RandomStream::Phase, index).word()).collect(),
             hints: settings.network.hints,
             factory: Box::new(factory),
@@ -317,7 +317,7 @@ where
         self.plan.push(fault);
     }
 
-    /// Starts a fault of this kind now, for `length`.
+    /// Starts a fault of the given kind now. The fault lasts for `length`.
     pub fn strike(&mut self, length: Duration, kind: FaultKind) {
         self.inject(Fault::new(Duration::from_nanos(self.now), length, kind));
     }
@@ -341,8 +341,8 @@ where
     pub fn pause(&mut self, node: NodeId) {
         if let Some(index) = self.index(node) {
             let kind = FaultKind::Pause { node };
-            // Add the row to the trace for diagrams, but not to the digest. The pause still changes the
-            // digest, because it delays inputs.
+            // Record the pause in the trace, which diagrams are drawn from, but not in the digest. The pause
+            // still changes the digest, because it delays inputs.
             self.record_row(TraceVerb::Begin.of_fault(&kind), &kind);
             self.processes[index].pauses += 1;
         }
@@ -365,7 +365,7 @@ where
     pub fn cut(&mut self, kind: FaultKind) {
         let fault_index = self.plan.faults.len();
         self.plan.push(Fault::new(Duration::from_nanos(self.now), Fault::FOR_EVER, kind));
-        // The fault begins directly, not through the queue, so that it affects the events due now.
+        // Bypass the event queue, so that the fault also affects the events that are already due.
         self.begin_fault(fault_index);
     }
 

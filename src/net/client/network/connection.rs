@@ -30,8 +30,8 @@ const LAG_MAX: Duration = Duration::from_secs(2);
 /// Replaces [`SILENT`] as the minimum tolerated silence while a large request is in flight. A few lost packets can
 /// stall a busy connection for a second or two, and moving to another member would restart the upload.
 const SILENT_UPLOADING: Duration = Duration::from_secs(3);
-/// The longest interval between leader queries. The interval grows the longer requests are pending, because
-/// thousands of clients may be waiting for one lock.
+/// The longest interval between leader queries. The interval grows while requests stay pending, because
+/// thousands of clients that are waiting for one lock would otherwise send many queries.
 const LOOK_MAX: Duration = Duration::from_secs(5);
 /// The pause before the client leaves a member that is stopping, or repeats a request that the member could
 /// not answer yet.
@@ -120,8 +120,8 @@ impl NetworkTask {
             let is_idle = !fresh && self.waiting.is_empty();
             if !is_idle && looked + self.look_every(fresh || asked.is_some(), time) <= time {
                 if moving.is_none() && asked.is_some_and(|asked| time - asked > self.silence_max(asked)) {
-                    // The member may only be slow, and leases are safe while the connection lasts. So the
-                    // client leaves only once another member has answered.
+                    // The member may just be slow, and leases are safe while the connection lasts. So keep
+                    // this connection until another member has answered.
                     moving = Some(self.dial_first(&self.other_addresses(here), |_| true));
                     is_suspect = true;
                 }
@@ -136,8 +136,8 @@ impl NetworkTask {
                 out.ping(None);
             }
             let look = looked + self.look_every(asked.is_some(), time);
-            // Wake up at `look` even if no request waits right now. Otherwise the next request would move the timer
-            // earlier, which costs a system call.
+            // Wake up for the next leader query (`look`) even if no request is pending. Otherwise the next
+            // request would have to move the timer earlier, which costs a system call.
             let wake = if self.waiting.is_empty() && look <= time { ping } else { look.min(ping) };
             let wake = self.next_deadline(wake.min(search).min(corked_until.unwrap_or(Instant::NEVER)));
             tokio::select! {
@@ -177,7 +177,7 @@ impl NetworkTask {
                                     return Disconnect::Closed;
                                 }
                             } else if id == MEMBERS_REQUEST_ID {
-                                // A member sends this reply unsolicited only when it shuts down.
+                                // An unsolicited member list means that the member is shutting down.
                                 let is_closing = asked.take().is_none();
                                 if !is_closing {
                                     self.lag = ((now() - sent) * 2).max(self.lag / 2).min(LAG_MAX);
@@ -207,7 +207,7 @@ impl NetworkTask {
             let first = self.next;
             if corked_until.is_none() && !self.take_asks() {
                 if self.is_known {
-                    // Requests that were submitted before the close get a moment to be sent.
+                    // The client is closing. Allow a moment to send the requests that were already submitted.
                     self.send(&out, first..self.next);
                     out.out.close();
                     let _ = tokio::time::timeout(SLACK, &mut writing).await;
@@ -269,8 +269,8 @@ impl NetworkTask {
                 return None;
             }
             Some(leader) => members.into_iter().find(|member| member.id == leader)?.address,
-            // The first report of no leader may mean that an election is in progress. A second report may mean that
-            // this member is cut off from a majority that has a leader.
+            // The first report of no leader may mean that an election is in progress. A second report may
+            // mean that the majority has a leader, but this member is cut off from it.
             None => {
                 self.leaderless += 1;
                 let missing = if members.is_empty() {
@@ -312,8 +312,8 @@ impl NetworkTask {
     /// Returns how long the current member may stay silent before the client looks for another one. `heard`
     /// is when the client last heard from the current member.
     fn silence_max(&self, heard: Instant) -> Duration {
-        // Moving would restart a large upload, so the client waits for as long as the upload has already
-        // taken. Whether or not the member recovers, this takes at most twice as long as the optimal choice.
+        // Switching members would restart a large upload, so wait as long as the upload has taken so far.
+        // Whether or not the member recovers, this costs at most twice the time of the best choice in hindsight.
         self.uploading_since().map_or(SILENT.max(self.lag), |since| (heard - since).max(SILENT_UPLOADING))
     }
 }

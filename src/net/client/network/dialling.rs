@@ -170,7 +170,7 @@ pub(super) async fn dial(
     timeout: Duration,
 ) -> Result<OpenConnection, HandshakeError> {
     if let Some(secret) = &endpoints.secret {
-        // If reloading fails, the previous secret is used. If that secret is out of date, the members refuse it.
+        // If the secret cannot be reloaded, keep the previous one. The members refuse it if it is out of date.
         let _ = secret.reload(ConnectionParty::Client);
     }
     let begun = now();

@@ -38,7 +38,7 @@ const LARGE: usize = 64 << 10;
 pub(super) const UNAWAITED: u64 = u64::MAX - 1;
 /// The first frame version in which a watch gets more than one reply.
 const WATCHES: u16 = 2;
-/// The first frame version in which members report their health and their log.
+/// The first frame version in which a client can request reports on a member's health and log.
 const REPORTS: u16 = 4;
 
 impl WaitingRequest {
@@ -121,7 +121,7 @@ impl NetworkTask {
         // Commands keep their order. All other requests overtake them, so that a lease renewal need not wait behind
         // commands with large values.
         let mut commands = Vec::new();
-        // Send the unwatch requests first, so that they make room for new watches.
+        // Send the `Unwatch` requests first, so that the member has room for new watches.
         let unwatch =
             |id| RequestEnvelope { id: UNAWAITED, timeout: Duration::MAX, ask: MemberRequest::Unwatch(id) };
         let mut asks: Vec<_> = self.unwanted.drain(..).map(unwatch).collect();
@@ -129,7 +129,7 @@ impl NetworkTask {
         for id in ids {
             let Some(pending) = self.waiting.get_mut(&id) else { continue };
             // A member closes the connection if it does not recognize a request, so fail such requests
-            // locally. A watcher that gets this error stops subscribing and polls for each batch instead.
+            // locally. A `Watcher` that gets this error falls back to one request per batch of events.
             let is_report = matches!(pending.ask, MemberRequest::Report(_));
             if (pending.is_watch() && out.version < WATCHES) || (is_report && out.version < REPORTS) {
                 if let Some(pending) = self.remove(id) {
@@ -204,11 +204,11 @@ impl NetworkTask {
         }
     }
 
-    /// Fails the requests that were sent over the ended connection and must not be repeated. Their outcomes
-    /// are unknown.
+    /// Called after a connection has ended. Fails the requests that were sent over it and must not be
+    /// repeated. Their outcomes are unknown.
     pub(super) fn fail_unrepeatable_requests(&mut self) {
-        // Watches fail too. A watch may have received events, and only its watcher knows from which revision to
-        // continue.
+        // Watch requests are not resent either. They may have delivered events already, and only the
+        // `Watcher` knows from which revision to continue.
         let ends = |pending: &WaitingRequest| {
             pending.sent > 0 && (pending.is_watch() || !pending.ask.is_repeatable())
         };

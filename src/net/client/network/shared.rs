@@ -75,7 +75,7 @@ impl SharedConnection {
         Some(oldest.asked + CORK_MAX).filter(|until| now() < *until)
     }
 
-    /// Calls [`Sockets::choose`], and notifies the observer of a change.
+    /// Calls [`Sockets::choose`], and notifies the client (the observer) if the chosen sockets have changed.
     pub(super) fn publish(&self, chosen: Option<MemberConnection>, awaits_witness: bool) {
         // Call the observer without holding the lock on the sockets, because the observer reads the sockets.
         let has_changed = locked(&self.sockets).choose(chosen, awaits_witness);
@@ -110,7 +110,7 @@ impl ConnectionTrouble {
         (self.is_connected, self.leaderless) = (true, None);
     }
 
-    /// Describes the trouble for the user, with what can be done about it.
+    /// Returns a message that tells the user why the cluster is unavailable and what to do about it.
     pub(super) fn describe(&self) -> Option<String> {
         if self.is_connected {
             return self.leaderless.clone();

@@ -37,7 +37,7 @@ struct SocketState {
     member: NodeId,
     descriptor: RawFd,
     out: Arc<ConnectionWriter>,
-    /// When the socket's task last ran while the connection was established.
+    /// The last time that the socket's task ran and found the connection still up.
     ran: Instant,
     /// The grace period that the member has granted for this connection.
     grace: Duration,
@@ -78,13 +78,14 @@ impl Sockets {
     /// Notes that the client is about to have a lease. Returns whether this is its first lease.
     pub(super) fn expect_leases(&mut self) -> bool {
         let is_first = !std::mem::replace(&mut self.has_leases, true);
-        // Before the first lease, clear `current`, so that the client's thread chooses sockets that include a witness.
+        // For the first lease, clear `current`, so that the client's thread first connects to a witness member.
         self.current.take_if(|_| is_first);
         is_first
     }
 
-    /// Sets the sockets to which leases are attached from now on. If the sockets have changed, gives the connection a
-    /// new number and returns `true`. If a witness may connect soon (`awaits_witness`), leases wait for the witness.
+    /// Sets the sockets to which leases are attached from now on. If the sockets have changed, gives the
+    /// connection a new number and returns `true`. While `awaits_witness` is true, leases are not attached,
+    /// because a witness may connect soon.
     pub(super) fn choose(&mut self, chosen: Option<MemberConnection>, awaits_witness: bool) -> bool {
         let chosen = chosen.filter(|_| !(awaits_witness && self.has_leases));
         let sockets = |connection: MemberConnection| (connection.socket, connection.witness);
@@ -119,7 +120,7 @@ impl Sockets {
         let closed = |number| {
             // A socket without an entry was closed long ago.
             let Some(socket) = self.all.get(&number) else { return Some((Instant::ZERO, Duration::ZERO)) };
-            // A grace of zero means that leases are lost at once, so the member's grant does not extend it.
+            // A `grace` of zero means that leases are lost at once, even if the member granted a longer period.
             Some((socket.ended(time)?, if grace.is_zero() { grace } else { grace.max(socket.grace) }))
         };
         let end = cut_off_at(numbers.clone().map(closed))?;
@@ -140,7 +141,7 @@ impl SocketState {
         self.closed.or_else(|| {
             let by_kernel = gone_for(self.descriptor).map(|gone| {
                 // The kernel reports the time of the last packet, which may be old on an idle connection. The
-                // connection was still up at `ran`, so it cannot have ended earlier.
+                // connection was still up at `self.ran`, so use that time as a lower bound.
                 Instant::from_nanos(time.as_nanos().saturating_sub(gone.as_nanos() as u64)).max(self.ran)
             });
             by_kernel.into_iter().chain(Some(self.ran + STALL_MAX).filter(|at| *at < time)).min()
@@ -191,8 +192,8 @@ impl TrackedConnection {
     }
 
     /// Keeps a replaced connection open until no lease is attached to it, because closing it could end those
-    /// leases. Nothing more is sent on it, because the last frame may have been only partly written. So the
-    /// member closes the connection after [`rpc::SILENCE_MAX`].
+    /// leases. Nothing more is sent on it, because the last frame may have been only partly written. The
+    /// member therefore sees only silence, and closes the connection after [`rpc::SILENCE_MAX`].
     pub(super) async fn linger(mut self) {
         let mut discarded = vec![0; 16 << 10];
         tokio::select! {
@@ -214,7 +215,7 @@ impl TrackedSocket {
         self.shared.observer().is_some_and(|observer| observer.leases.relies_on(self.number))
     }
 
-    /// Records the grace period that the member has granted in a ping.
+    /// Records the grace period that the member has granted. The member's `ping` frame carries the value.
     pub(super) fn note_grace(&self, ping: frame::Frame) {
         if let Ok(granted) = Duration::from_bytes(ping.payload, ping.version)
             && let Some(socket) = locked(&self.shared.sockets).all.get_mut(&self.number)

@@ -1,7 +1,7 @@
 //! The witness: a second member, to which a client with leases keeps an idle connection.
 //!
-//! The members end the client's leases early only when both connections have closed. So the client can rely
-//! on its leases while one connection is open, however long it takes to replace the other. When the main
+//! The members end the client's leases early only when both connections have closed. So the client can rely on
+//! its leases while one connection is open, no matter how long it takes to replace the other. When the main
 //! connection ends, the witness takes over the client's requests. Dialling a new connection instead could
 //! delay lease renewals, because all clients of a dead member would do their handshakes at the same time.
 
@@ -42,7 +42,7 @@ struct Witness {
     socket: u64,
     /// Set when the client needs a different witness. Either the client or the connection's task may set it.
     is_retired: Arc<AtomicBool>,
-    /// The task that keeps the connection open, and the signal that makes the task return the connection.
+    /// The task that keeps the connection open, and a channel for asking that task to hand the connection over.
     keeper: Option<(JoinHandle<Option<TrackedConnection>>, oneshot::Sender<()>)>,
 }
 
@@ -60,8 +60,8 @@ impl WitnessSearch {
         *self = Self { witness: self.witness.take(), ..Self::default() };
     }
 
-    /// Returns the witness's connection, so that it can carry the client's requests. Returns `None` if there is no
-    /// witness or it is retired.
+    /// Returns the witness's connection, so that it can carry the client's requests. Returns `None` if there
+    /// is no witness, or if it is marked for replacement (`is_retired`).
     pub(super) async fn take_over(&mut self) -> Option<TrackedConnection> {
         let mut witness = self.witness.take().filter(|witness| !witness.is_retired.load(Relaxed))?;
         let (task, signal) = witness.keeper.take()?;
@@ -84,8 +84,8 @@ impl Drop for Witness {
 }
 
 impl NetworkTask {
-    /// Publishes the sockets to which leases are attached, and looks for a witness if one is needed. The client's
-    /// requests go over `socket` to the member at `address`. Returns the time by which this must be called again.
+    /// Chooses the sockets to which leases are attached, and looks for a witness if one is needed. `socket` is
+    /// the main connection, to the member at `address`. Returns the deadline for calling this method again.
     pub(super) fn choose_sockets(
         &mut self,
         time: Instant,
@@ -133,7 +133,7 @@ impl NetworkTask {
         if time < search.dial_at {
             return search.dial_at;
         }
-        // The user's addresses are dialled too, because the advertised ones may be unreachable from here.
+        // Also dial the user's addresses, because those that the members advertise may be unreachable.
         let given = self.endpoints.addresses.iter().filter(|address| !self.addresses.contains(address));
         let mut addresses = self.other_addresses(here);
         // Start at a random address, to spread the idle connections over the members.
@@ -183,7 +183,7 @@ async fn keep_open(
     };
     let pinging = async {
         let mut was_retired = false;
-        // Keep the connection for one more interval after the witness is retired, because a lease may have
+        // Keep the connection for one more `LINGER_EVERY` after `is_retired` is set, because a lease may have
         // been attached to it at the last moment.
         while socket.runs_on_time(now()) && (!was_retired || socket.is_relied_on()) {
             was_retired = is_retired.load(Relaxed);
@@ -196,7 +196,7 @@ async fn keep_open(
             FrameReader::new(&mut open.receiving, rpc::CLIENT_PAYLOAD_MAX, open.agreement.version);
         while frames.fill(Duration::from_secs(1 << 30), &shared.counters).await.is_ok() {
             while let Some(frame) = frames.take().ok()? {
-                // A member sends an unsolicited member list only when it shuts down.
+                // An unsolicited member list means that the witness is shutting down.
                 if frame.kind == REPLIES
                     && replies_in(frame)?.iter().any(|reply| reply.id == MEMBERS_REQUEST_ID)
                 {
@@ -207,8 +207,8 @@ async fn keep_open(
         Some(())
     };
     let is_wanted = tokio::select! {
-        // Poll in this order, so that pending frames are sent and read before the handover. If a frame is
-        // left incomplete, the next checksum fails, which ends the connection in the usual way.
+        // Poll in this order, so that pending frames are sent and read before the connection is handed over. If
+        // a frame is left incomplete, the next checksum fails, and the connection ends as it would on any error.
         biased;
         () = socket.out.run(&mut open.sending, open.agreement.parts(), &shared.counters) => false,
         () = pinging => false,

@@ -111,7 +111,7 @@ where
             return;
         };
         if to == node {
-            // Network faults do not affect a message to the process itself, but a crash loses it.
+            // A message that a process sends to itself is immune to network faults, but is lost in a crash.
             let incarnation = self.processes[node].incarnation;
             self.push(self.now, node, WorldEvent::Own { incarnation, message });
             return;
@@ -126,7 +126,7 @@ where
         };
         self.statistics.disturbed += u64::from(route.disturbed);
         let (from, sent) = (node as u32, self.now);
-        // Format the text now, because the message may be unreadable once it is damaged.
+        // Format the text for the trace now, because the message may be unreadable once it is damaged.
         let text = if route.damage.is_some() && self.trace.recording {
             format!("damaged: {message:?}")
         } else {
@@ -163,12 +163,12 @@ where
     /// Ends a sync: the records that it covers are durable, and the messages that waited for them are sent.
     pub(super) fn synced(&mut self, node: usize, incarnation: u32, count: u64) {
         let process = &mut self.processes[node];
-        // Ignore the sync if the process has crashed since it began. The crash determined which records survived.
+        // If the process crashed during this sync, do nothing. The crash already decided which records survive.
         if process.incarnation != incarnation {
             return;
         }
         if process.disk.stalled > 0 {
-            // The records are on the disk, but the disk confirms that only when the fault ends.
+            // The records are written, but a stalled disk does not confirm the sync until the stall ends.
             process.disk.held = Some(count);
             return;
         }
@@ -176,12 +176,12 @@ where
         self.note(TraceVerb::Synced.at(node, None, count), &count);
         let process = &mut self.processes[node];
         process.disk.syncing = false;
-        // Derive the random number from the seed. Drawing it would let the fault advance the disk's random stream.
+        // Derive the random number from the seed. Drawing it from the disk's stream would change later draws.
         let failing = std::mem::take(&mut process.disk.failing)
             .then(|| mix(self.seed ^ mix(process.id.0 ^ count << 8)));
         let Ok(durable) = process.journal.end_sync(count, failing) else {
-            // After a failed sync, the disk's contents are unknown. The driver therefore drops the machine
-            // instead of retrying the sync.
+            // After a failed sync, the disk's contents are unknown. A real driver would stop the protocol
+            // machine instead of retrying the sync, so the simulation crashes the process.
             self.crash_process(node);
             return;
         };
@@ -217,7 +217,7 @@ where
         if let Some(part) = P::part(&event)
             && self.processes[node].part.replace(part) != Some(part)
         {
-            // The row is not part of the digest, which already covers the event that announced the new role.
+            // Record the role change only in the trace. The digest already covers the event that announced it.
             let row = self.row(TraceVerb::Become.at(node, None, part.term));
             self.trace.push(Row { part: Some(part), ..row });
         }

@@ -105,7 +105,7 @@ where
             FaultKind::Drift { ppm, .. } => self.drift(node, -ppm),
             FaultKind::Crash { .. } => {
                 process.outages = process.outages.saturating_sub(1);
-                // The fault was so short that the process has not crashed yet.
+                // If the fault was so short that the scheduled crash has not happened yet, crash the process now.
                 if process.doomed.is_some() {
                     self.crash_process(node);
                 }
@@ -191,23 +191,23 @@ where
         }
     }
 
-    /// Sends all other processes a hint about their connection to `node`.
+    /// Tells every other process that its connection to `node` is in the state `link`.
     fn hint_peers(&mut self, node: usize, link: PeerLink) {
         for peer in (0..self.processes.len()).filter(|&peer| peer != node) {
             self.hint(peer, node, link, 0);
         }
     }
 
-    /// Heals the processes in `core` and the links among them. `index` is the index of the heal in the plan. An empty
-    /// `core` means all processes.
+    /// Heals the processes in `core` and the links among them. `index` is the position of the `Heal` in the
+    /// fault plan. An empty `core` means all processes.
     fn heal_processes(&mut self, core: &[NodeId], index: usize) {
         let core: Vec<usize> = core.iter().filter_map(|&node| self.index(node)).collect();
         let key = self.plan.faults[index].key;
         let healed = HealedFaults { before: index, began_before: self.now() };
         let members: Vec<bool> =
             (0..self.processes.len()).map(|node| core.is_empty() || core.contains(&node)).collect();
-        // Heal the links first, because a process that is started in the loop below notifies only the peers that it can
-        // reach.
+        // Heal the links first. The loop below starts processes, and a starting process notifies only the
+        // peers that it can reach.
         self.links.heal(&members, healed);
         for node in (0..members.len()).filter(|&node| members[node]) {
             let process = &mut self.processes[node];
@@ -215,7 +215,7 @@ where
             (process.outages, process.pauses, process.doomed) = (0, 0, None);
             (process.disk.slow, process.disk.full, process.disk.stalled) = (0, 0, 0);
             process.disk.failing = false;
-            // This also removes the drift that the clock had from the beginning.
+            // Remove all clock drift, including the clock's initial drift, which no fault caused.
             self.drift(node, -self.clocks[node].drift);
             // `end_fault` ignores healed faults, so resume the process and its disk here.
             self.resume(node, key);

@@ -43,7 +43,7 @@ where
         let now = self.clocks[node].read(self.now);
         let mut out = std::mem::take(&mut self.outbox);
         self.machine_of(node, |machine| {
-            // The start is a batch of its own, and each batch ends with `flush`.
+            // The call to `start` counts as a batch of inputs, and every batch ends with `flush`.
             machine.start(now, random, records, &mut out);
             machine.flush(now, &mut out);
         });
@@ -99,7 +99,7 @@ where
         }
     }
 
-    /// Returns the running processes that can exchange messages with `node`. Empty if hints are switched off.
+    /// Returns the running processes that can exchange messages with `node`, or none if `hints` is false.
     fn peers(&self, node: usize) -> Vec<usize> {
         let others = (0..self.processes.len()).filter(|&peer| self.hints && peer != node);
         others
@@ -107,7 +107,7 @@ where
             .collect()
     }
 
-    /// Sends `node` a hint about its connection to `peer`. The delay is a random latency plus `later` nanoseconds.
+    /// Tells `node` the state of its connection to `peer`, after a random latency plus `later` nanoseconds.
     pub(super) fn hint(&mut self, node: usize, peer: usize, link: PeerLink, later: u64) {
         let word = self.processes[node].hints.word();
         let at = self.now.saturating_add(self.links.latency(word)).saturating_add(later);

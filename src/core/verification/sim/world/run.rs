@@ -139,7 +139,7 @@ where
                         self.take(TraceVerb::Expire.at(node, None, P::of_timer(timer)), &timer);
                         self.machine_of(node, |machine| machine.expire(now, timer, out));
                     }
-                    // The timer was postponed after this event was pushed, or the clock has slowed down.
+                    // Not due yet: the timer was postponed after this event was queued, or the clock slowed down.
                     TimerState::Later(at) => self.set(node, timer, at),
                     TimerState::Never => {}
                 }
@@ -172,7 +172,7 @@ where
         self.note_damage(node, TraceEvent { sent, ..TraceVerb::Lost.at(node, Some(from), 1) }, damage);
     }
 
-    /// Adds a damaged message or log to the digest and the trace. Reports a violation if the medium has a bug.
+    /// Adds a damaged message or log to the digest and the trace. Reports a violation if `M` mishandled the data.
     pub(super) fn note_damage(&mut self, node: usize, event: TraceEvent, damage: Damage) {
         self.note(event, &format_args!("{damage}"));
         if let Damage::Missed(violation) = damage {
@@ -180,8 +180,8 @@ where
         }
     }
 
-    /// Records a message that arrived at a process that is down. The digest leaves the loss out, because it
-    /// already includes the crash that caused the loss.
+    /// Records a message that arrived at a process that is down. The loss is not added to the digest, because
+    /// the digest already includes the crash that caused it.
     #[cold]
     pub(super) fn record_lost(&mut self, node: usize, from: u32, sent: u64, parcel: M::Parcel) {
         let event = TraceVerb::Lost.at(node, Some(NodeId(u64::from(from) + 1)), 0);
