@@ -20,12 +20,12 @@ impl ProgressChecker {
         Self { bound, since: None }
     }
 
-    /// Expects progress starting at `at`, the time when a quorum is healthy. Replaces any earlier expectation.
+    /// Starts expecting progress at `at`, the time from which a quorum is healthy. Replaces any earlier start time.
     pub const fn expect_from(&mut self, at: Instant) {
         self.since = Some(at);
     }
 
-    /// Restarts the wait. Call this when a member starts, because it could not make progress while it was down.
+    /// Restarts the wait for progress. Call this when a member starts, since it could make no progress while down.
     pub fn begun(&mut self, at: Instant) {
         // Keep the maximum, because `expect_from` may have set `since` to a time in the future.
         self.since = self.since.map(|since| since.max(at));

@@ -1,8 +1,8 @@
 //! Checkers of the invariants that must hold in every history. They take plain values, such as ids and indexes.
 //!
 //! A simulation (or the write-ahead logs of a real cluster) reports events to a checker as they happen. The
-//! checker returns a [`Violation`] as soon as an event contradicts an invariant. Nothing in here depends on a
-//! protocol.
+//! checker returns a [`Violation`] as soon as an event contradicts an invariant. The checkers do not depend
+//! on any particular protocol.
 
 mod consensus;
 mod leases;
@@ -36,8 +36,8 @@ impl Violation {
         Self { invariant, detail: detail.into() }
     }
 
-    /// Returns a pattern that is the same for similar violations. It consists of the invariant and the
-    /// detail, with a placeholder for each word that contains a digit (members, terms, indexes, times).
+    /// Returns a string for grouping similar violations. It consists of the invariant and the detail, with a
+    /// placeholder for each word that contains a digit (members, terms, indexes, times).
     pub fn kind(&self) -> String {
         format!("{}: {}", self.invariant, pattern(&self.detail))
     }

@@ -10,8 +10,8 @@ use smallvec::SmallVec;
 
 use super::{Checked, Violation, ensure};
 
-/// Checks commands and read requests as they happen. The caller assigns each command a number, which all
-/// requests for that command share.
+/// Checks commands and read requests as they happen. The caller identifies each command by a number, and uses
+/// the same number for every request that carries the command.
 #[derive(Clone, Debug, Default)]
 pub struct RequestChecker {
     commands: BTreeMap<u64, JudgedCommand>,
@@ -64,15 +64,15 @@ impl RequestChecker {
         ensure(applied.contains(&index), "no acknowledged write lost", detail)
     }
 
-    /// Records that a read was answered from the state `at`. `since` is the latest state that clients had seen when the
-    /// read began.
+    /// Records that a read returned the state at index or revision `at`. `since` is the latest index or
+    /// revision that any client had seen when the read began.
     pub fn read(&mut self, since: u64, at: u64) -> Checked {
         self.reads += 1;
         let detail = || format!("a read saw state {at}, but began after a client had seen state {since}");
         ensure(since <= at, "linearizable reads", detail)
     }
 
-    /// Records that a client has seen the state `at`: reads that begin from now on must see it, too.
+    /// Records that a client has seen the state at index or revision `at`. Later reads must not see an older state.
     pub fn saw(&mut self, at: u64) {
         self.seen = self.seen.max(at);
     }

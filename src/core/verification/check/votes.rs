@@ -1,4 +1,4 @@
-//! Checks that a member casts one vote per term, even across restarts (thesis §3.4).
+//! Checks that a member votes at most once per term, even across restarts (Raft thesis §3.4).
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use crate::base::id::NodeId;
 /// Checks the votes of the members.
 #[derive(Clone, Debug, Default)]
 pub struct VoteChecker {
-    /// By member: the term and the candidate of the latest vote that the member has sent.
+    /// For each member, the term and the candidate of the latest vote that it has sent.
     given: BTreeMap<NodeId, (u64, NodeId)>,
     latest: Option<NodeId>,
 }

@@ -1,5 +1,5 @@
-//! A medium that uses real bytes: it sends messages in real frames and stores records in the real write-ahead
-//! log. Both are exposed to the kinds of damage that networks and disks cause.
+//! A [`Medium`] that works with bytes. It sends messages in real frames and stores records in the real
+//! write-ahead log. Both are exposed to the kinds of damage that networks and disks cause.
 
 mod journal;
 

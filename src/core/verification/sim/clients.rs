@@ -14,9 +14,9 @@ pub struct ClientWorkload {
     pub operations: Vec<ClientOperation>,
     /// The number of keys. Default 10.
     pub keys: u64,
-    /// The deadline of each request. If a forwarded command misses its deadline, its outcome is unknown. A
-    /// client waits between 0.25 and 2 times this duration. Then it switches to another member, and either
-    /// retries the command within its session or starts a new operation. Default 500 ms.
+    /// The timeout of each request. If a command times out after a member has forwarded it, its outcome is
+    /// unknown. A client waits between 0.25 and 2 times this duration for an answer. It then switches to another
+    /// member, and either retries the command within its session or starts a new operation. Default 500 ms.
     pub timeout: Duration,
     /// After a timeout, a client sends up to this many extra writes to the same member, without waiting for
     /// answers. These writes make an isolated leader's log longer than the other members' logs. Default 0.
@@ -30,7 +30,7 @@ pub enum ClientOperation {
     Put,
     /// Reads a key. The result reflects all writes that were acknowledged before the read began.
     Get,
-    /// Reads a key like [`Get`](ClientOperation::Get), under the leader's lease if there is one.
+    /// Like [`Get`](ClientOperation::Get), but the read relies on the leader's lease if the leader holds one.
     LeaseGet,
     /// Reads a key from the state that the member has applied, which may be stale.
     StaleGet,

@@ -42,7 +42,7 @@ impl Clock {
         self.local.saturating_add(u64::try_from(passed).unwrap_or(u64::MAX))
     }
 
-    /// Returns the earliest simulated time at which the clock shows at least `at`. Never less than `now`.
+    /// Returns the earliest simulated time, no earlier than `now`, at which the clock shows `at` or later.
     #[inline]
     pub(super) fn when(&self, now: u64, at: Instant) -> u64 {
         let at = at.as_nanos();

@@ -1,7 +1,7 @@
-//! Faults: a plan is a list of faults, written by hand or drawn at random.
+//! Faults and fault plans. A plan is a list of faults, written by hand or drawn at random.
 //!
 //! A plan is plain data. Each fault draws from its own random generator, which is seeded by the fault's
-//! `key`. Removing one fault therefore does not change the others' draws, so a plan can be shrunk.
+//! `key`. Removing one fault therefore does not change the others' draws, which lets a failing plan be shrunk.
 
 use std::time::Duration;
 
@@ -82,7 +82,7 @@ pub enum FaultKind {
         /// If true, the other processes are told that the connection was refused rather than that it ended.
         refused: bool,
     },
-    /// The process crashes at a random point in its next batch of effects, and restarts when the fault ends.
+    /// The process crashes at a random point while running its next batch of effects. It restarts when the fault ends.
     Crash {
         /// The affected member.
         node: NodeId,
@@ -128,14 +128,14 @@ pub enum FaultKind {
         /// The affected member.
         node: NodeId,
     },
-    /// Heals the processes in `core` and the links among them. Their active faults end permanently. Faults
-    /// that come earlier in the plan but have not begun are canceled too. The other processes are unaffected.
-    /// An empty list means all processes.
+    /// Heals the processes in `core` and the links among them, by ending their active faults permanently.
+    /// Also cancels their faults that are listed before this one in the plan but have not begun. The other
+    /// processes are unaffected. An empty `core` means all processes.
     Heal {
         /// The members that are healed.
         core: Vec<NodeId>,
     },
-    /// A bit flips in a part of the write-ahead log that was on the disk before the last sync. The process
+    /// Flips a bit in a part of the write-ahead log that was on the disk before the last sync. The process
     /// detects the damage when it restarts, and then stays down permanently. This fault applies only to
     /// simulations that use [`ByteMedium`](super::ByteMedium).
     Rot {
@@ -144,7 +144,7 @@ pub enum FaultKind {
     },
 }
 
-/// Directed links.
+/// A set of one-way network links, selected by sender and receiver.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Dataclass)]
 #[python(module = "coterie.sim")]
 pub struct Links {
@@ -160,7 +160,7 @@ impl Links {
     /// All links.
     pub const ALL: Self = Self { from: None, to: None };
 
-    /// Returns whether the link from `from` to `to` is one of these.
+    /// Returns whether this set includes the link from `from` to `to`.
     pub(super) fn contains(self, from: NodeId, to: NodeId) -> bool {
         self.from.is_none_or(|own| own == from) && self.to.is_none_or(|own| own == to)
     }
@@ -170,13 +170,13 @@ impl Links {
 /// [`WorldWatch::target`](super::WorldWatch::target). If there is no leader, the fault picks a random
 /// process.
 pub const LEADER: NodeId = NodeId(u64::MAX);
-/// A placeholder for the process that cast the last vote before the fault begins.
+/// A placeholder for whichever process has voted most recently when the fault begins.
 pub const VOTER: NodeId = NodeId(u64::MAX - 1);
 
 /// Defines [`FaultKind::NAMES`] and [`FaultKind::number`] from one table.
 macro_rules! kinds {
     ($($kind:ident => $name:literal,)*) => {
-        /// The names of all kinds, by [`FaultKind::number`].
+        /// The names of all fault kinds, indexed by [`FaultKind::number`].
         pub const NAMES: [&'static str; [$($name),*].len()] = [$($name),*];
 
         /// Returns the number of this kind, its index in [`FaultKind::NAMES`].
@@ -283,13 +283,13 @@ impl Fault {
     /// The length of a fault that never ends.
     pub const FOR_EVER: Duration = Duration::MAX;
 
-    /// Creates a fault that begins at `start` and lasts for `length`. Its key is set when it is added to a plan.
+    /// Creates a fault that begins at `start` and lasts for `length`. Adding it to a plan sets its `key`.
     pub fn new(start: Duration, length: Duration, kind: FaultKind) -> Self {
         Self { start: Instant::ZERO + start, length, kind, key: 0 }
     }
 
-    /// Returns the fault with a key derived from a random word. The key is never 0, because 0 means that a fault has no
-    /// key yet.
+    /// Derives the fault's `key` from the random number `word` and returns the fault. The key is never 0,
+    /// because 0 means "not set yet".
     pub(super) const fn keyed(mut self, word: u64) -> Self {
         self.key = word | 1;
         self
@@ -301,8 +301,8 @@ impl Fault {
     }
 }
 
-/// Describes which faults a [`FaultKind::Heal`] has ended. A heal does not affect later faults, such as those that a
-/// user adds.
+/// Describes which faults a [`FaultKind::Heal`] has ended. Faults that come after the heal, such as those
+/// that a user adds later, are not affected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct HealedFaults {
     /// The index of the heal in the plan. All faults with a lower index end permanently, even those that have not
@@ -332,7 +332,7 @@ impl FaultPlan {
         Self { faults: Vec::new() }
     }
 
-    /// Creates a plan of these faults. A fault without a key gets its position, counted from 1, as its key.
+    /// Creates a plan from `faults`. If a fault's `key` is not set, it defaults to the fault's 1-based position.
     pub fn new(faults: impl IntoIterator<Item = Fault>) -> Self {
         let mut plan = Self::none();
         for fault in faults {
@@ -358,8 +358,8 @@ impl FaultPlan {
 pub struct Swarm {
     /// The number of processes. Their ids count from 1.
     pub members: u64,
-    /// The time after which no fault begins. A random quorum then heals permanently, and the rest may stay
-    /// broken.
+    /// The time after which no fault begins. At that time, a random quorum of processes heals permanently.
+    /// The other processes may stay broken.
     pub horizon: Duration,
     /// Whether a quorum heals at the horizon.
     pub heals: bool,
@@ -373,10 +373,10 @@ pub struct Swarm {
     pub drift_ppm_max: i64,
     /// The maximum jump of a clock; zero for clocks that do not jump.
     pub jump_max: Duration,
-    /// The share of the faults that are aimed at the current leader or the last voter, in thousandths.
+    /// The fraction of faults that target the current leader or the process that voted last, in thousandths.
     pub aimed: u64,
-    /// The share of partitions and pauses that also close connections, in thousandths. The closed connections let the
-    /// other processes notice the fault quickly.
+    /// The fraction of partitions and pauses that also close connections, in thousandths. Closing a
+    /// connection lets the other processes notice the fault quickly.
     pub evident: u64,
     /// When several processes crash together, the maximum time between the first crash and the last.
     pub stagger: Duration,
@@ -417,8 +417,8 @@ impl Swarm {
                 self.strike(kind, &mut random, &mut plan);
             }
         }
-        // The heal comes last in the plan, because it permanently ends the faults before it, even those that
-        // have not begun.
+        // Put the `Heal` last in the plan, because it permanently ends the faults that are listed before it,
+        // even those that have not begun.
         if self.heals {
             self.heal(&mut root, &mut plan);
         }
@@ -427,7 +427,7 @@ impl Swarm {
 
     /// Adds faults of the kind with this [number](FaultKind::number), at random times before the horizon.
     fn strike(&self, kind: u64, random: &mut Random, plan: &mut FaultPlan) {
-        // The mean interval and length also differ from plan to plan, by a factor of up to four.
+        // Randomize the mean interval and the mean length for each plan, between 0.5 and 2 times their settings.
         let interval = share(self.interval, 500, 2_000, random);
         let length = share(self.length, 500, 2_000, random);
         let mut at = Duration::ZERO;
@@ -436,14 +436,14 @@ impl Swarm {
             if at >= self.horizon {
                 return;
             }
-            // Sometimes crash several processes together. A record-loss bug shows up only when a whole quorum
-            // is down at once, and that rarely happens with independent crashes.
+            // Sometimes crash several processes together. A bug that loses log records shows up only when a
+            // whole quorum is down at once, and that rarely happens with independent crashes.
             if kind == CRASH && random.below(3) == 0 {
                 self.crash_together(at, length, random, plan);
                 continue;
             }
             let lasting = share(length, 20, 1_980, random);
-            // Jumps and drifts are left out if the settings allow none.
+            // Skip clock jumps and clock drifts if the settings disable them.
             let Some(drawn) = self.kind(kind, random) else { continue };
             let key = random.word() | 1;
             let drawn = self.aim(drawn, random);

@@ -1,4 +1,4 @@
-//! The traits that surround a simulated protocol machine: its application, the load generator and the watcher.
+//! Traits for the code that runs around a simulated protocol: the application, the load generator and the watcher.
 
 use crate::base::id::{NodeId, RequestId};
 use crate::base::protocol::{Application, Effect, Protocol};
@@ -6,7 +6,7 @@ use crate::base::random::Random;
 use crate::base::time::Instant;
 use crate::verification::check::Checked;
 
-/// An application in a simulated process. It starts and crashes with its machine, but its disk outlives both.
+/// An application in a simulated process. It starts and crashes with the protocol machine, but its disk survives.
 pub trait SimulatedHost<P: Protocol>: Application<P> + Sized {
     /// The data that survives a crash.
     type Disk: Default + Clone;
@@ -39,7 +39,7 @@ impl<P: Protocol> SimulatedHost<P> for NoApplication {
     fn crash(self, _random: &mut Random) {}
 }
 
-/// The view of a process that is passed to a watcher.
+/// The state of a process, as passed to a [`WorldWatch`].
 pub struct ProcessView<'a, P, H> {
     /// The simulated time.
     pub at: Instant,
@@ -51,7 +51,7 @@ pub struct ProcessView<'a, P, H> {
     pub host: &'a H,
 }
 
-/// Checks invariants while a simulation runs. `()` checks nothing and costs nothing.
+/// A watcher, which checks invariants while a simulation runs. Use `()` for no checks and no overhead.
 pub trait WorldWatch<P: Protocol, H> {
     /// Called with a process's recovered records, before the process starts.
     fn recovered(&mut self, _at: Instant, _node: NodeId, _records: &[P::Record]) -> Checked {
@@ -71,7 +71,7 @@ pub trait WorldWatch<P: Protocol, H> {
         Ok(())
     }
 
-    /// Called when a message is sent after waiting for a sync. The records that precede it are now durable.
+    /// Called when a message that was waiting for a sync is sent. All records written before it are now durable.
     fn promised(&mut self, _seen: &ProcessView<'_, P, H>, _to: NodeId, _message: &P::Message) -> Checked {
         Ok(())
     }
@@ -88,7 +88,7 @@ pub trait WorldWatch<P: Protocol, H> {
 
 impl<P: Protocol, H> WorldWatch<P, H> for () {}
 
-/// Makes requests to the processes. `()` makes none.
+/// A load generator, which sends requests to the processes. Use `()` to send no requests.
 pub trait WorldLoad<P: Protocol> {
     /// Called when the simulation begins.
     fn begin(&mut self, _asks: &mut LoadRequests<'_, P>) {}

@@ -27,7 +27,7 @@ impl Latency {
     }
 }
 
-/// A [`Latency`] in nanoseconds, ready to draw from.
+/// A [`Latency`] converted to nanoseconds, for sampling.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Draw {
     min: u64,
@@ -47,15 +47,15 @@ pub(super) fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// A table of quantiles of the exponential distribution with mean 1, in units of 2^-32. The entries are the boundaries
-/// of 256 equally likely steps.
+/// A table of quantiles of the exponential distribution with mean 1, in units of 2^-32. The entries are the
+/// boundaries of 256 equally likely intervals.
 pub(super) struct Quantiles([u64; 257]);
 
 impl Quantiles {
     pub(super) fn new() -> Self {
         let mut table = [0; 257];
         for (step, quantile) in table.iter_mut().enumerate() {
-            // The last boundary would be infinite, so use the median of the last step instead.
+            // The last boundary would be infinite, so use the median of the last interval instead.
             let above = if step == 256 { 0.5 } else { (256 - step) as f64 };
             // Use `libm` for the same result everywhere. Native logarithms differ in their last bits between platforms.
             *quantile = (libm::log(256.0 / above) * 4_294_967_296.0) as u64;
@@ -69,7 +69,7 @@ impl Quantiles {
         if from.tail == 0 {
             return from.min;
         }
-        // Inverse transform sampling: the highest 8 bits choose a step of the table, and the next bits
+        // Inverse transform sampling: the highest 8 bits choose an interval of the table, and the next bits
         // interpolate within it.
         let (step, part) = ((word >> 56) as usize, (word >> 24) & 0xffff_ffff);
         let (low, high) = (self.0[step], self.0[step + 1]);

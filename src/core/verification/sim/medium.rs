@@ -13,7 +13,7 @@ pub trait Medium<P: Protocol> {
     /// The write-ahead log of a process. It survives a crash of the process.
     type Journal: SimulatedJournal<P>;
 
-    /// Creates an empty write-ahead log. Its randomized properties are derived from `word`.
+    /// Creates an empty write-ahead log. The random number `word` determines its settings.
     fn journal(word: u64) -> Self::Journal;
 
     /// Packs a message for the network.
@@ -22,7 +22,7 @@ pub trait Medium<P: Protocol> {
     /// Unpacks a message that arrived.
     fn open(parcel: Self::Parcel) -> Result<P::Message, Damage>;
 
-    /// Returns the size of a message in flight, in bytes; 0 if messages have no size.
+    /// Returns the size of a message in flight, in bytes. Returns 0 if this medium does not encode messages.
     fn size(_parcel: &Self::Parcel) -> usize {
         0
     }
@@ -45,15 +45,15 @@ pub trait SimulatedJournal<P: Protocol> {
     #[inline]
     fn begin_sync(&mut self) {}
 
-    /// Ends the sync in progress. The sync covers the first `count` appends since the process started.
-    /// Returns how many of these appends are durable. If `failing` is set, the sync fails, and the random
-    /// number in `failing` determines how.
+    /// Ends the sync in progress, which covers the first `count` appends since the process started. Returns
+    /// how many of these appends are durable. If `failing` is `Some`, the sync fails, and the random number
+    /// that it holds determines the kind of failure.
     fn end_sync(&mut self, count: u64, failing: Option<u64>) -> Result<u64, DiskFailed>;
 
     /// Handles a crash of the process. Some or all of the records that are not yet durable may be lost.
     fn crash(&mut self, random: &mut Random);
 
-    /// Flips a bit of the data on the disk, and returns whether there was one to flip.
+    /// Flips one bit of the data on the disk. Returns false if there is no data to damage.
     fn rot(&mut self, _random: &mut Random) -> bool {
         false
     }
@@ -70,7 +70,7 @@ pub struct DiskFailed;
 /// A message that differs from what was sent, or a write-ahead log that differs from what was written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Damage {
-    /// The damage was noticed, as it must be: the message is lost, or the process stays down.
+    /// The damage was detected, as it should be. A damaged message is dropped; a process with a damaged log stays down.
     #[error("damaged: {0}")]
     Noticed(String),
     /// Damage was not noticed, or undamaged data was refused. The medium has a bug.

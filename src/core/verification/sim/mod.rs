@@ -10,8 +10,8 @@
 //! every platform. Each link, disk, process and fault has its own sequence of random draws, so that removing one fault
 //! leaves all other draws unchanged.
 //!
-//! Disk faults are simulated at the level of the disk: a missing sync, a directory that was not synced, or a
-//! snapshot that is gone after a crash.
+//! Disk faults are injected into the simulated disk itself. They cover a missing sync, a directory that was not
+//! synced, and a snapshot that is gone after a crash.
 
 mod bytes;
 mod clients;

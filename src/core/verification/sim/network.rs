@@ -22,8 +22,8 @@ pub struct NetworkSettings {
     /// Whether processes are notified when a connection to a peer goes down or comes back up.
     pub hints: bool,
     /// The bandwidth of each link, in bytes per second. If `None`, a message's size adds no delay. Messages
-    /// queue for the link, unless they are allowed to overtake others. Messages have a size only in
-    /// simulations that use [`ByteMedium`](super::ByteMedium).
+    /// wait their turn on the link, unless they are allowed to overtake others. Bandwidth matters only with
+    /// [`ByteMedium`](super::ByteMedium), because messages have no size otherwise.
     pub bandwidth: Option<u64>,
 }
 
@@ -35,14 +35,14 @@ impl Default for NetworkSettings {
     }
 }
 
-/// How a message arrives.
+/// When and in what condition a message arrives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Route {
     /// The nanoseconds until the message arrives.
     pub(super) after: u64,
     /// The nanoseconds until a duplicate arrives, if there is one.
     pub(super) again: Option<u64>,
-    /// The random word that determines the damage, if the message is damaged.
+    /// If the message is to be damaged, the random number that determines how.
     pub(super) damage: Option<u64>,
     /// Whether a fault has changed how the message arrives.
     pub(super) disturbed: bool,
@@ -53,8 +53,8 @@ struct LinkState {
     random: Random,
     /// The arrival time of the latest message. Used only if messages stay in order.
     last: u64,
-    /// `(sent, arrived)`: when the link finishes sending the queued in-order messages, and when the last of
-    /// them arrives.
+    /// Two times, `(sent, arrived)`. At `sent`, the link finishes sending its queue of in-order messages. At
+    /// `arrived`, the last of those messages reaches the receiver.
     busy: (u64, u64),
     /// The number of active partitions that cut this link.
     cuts: u32,
@@ -64,7 +64,7 @@ struct LinkState {
     faults: SmallVec<[u32; 4]>,
 }
 
-/// An active fault on links, with its random generator.
+/// An active network fault, with its own random generator.
 struct ActiveLinkFault {
     random: Random,
     what: LinkFault,
@@ -122,8 +122,8 @@ impl LinkTable {
         let word = link.random.word();
         let after = self.quantiles.draw(self.latency, word);
         let mut route = Route { after, again: None, damage: None, disturbed: false };
-        // Background message loss is decided by the same random number, so it needs no extra draw. A link
-        // that has been healed has no background loss.
+        // Reuse `word` to decide whether the message is lost to the baseline drop rate, which avoids an extra
+        // draw. That rate no longer applies once the link has been healed.
         if self.drop > 0 && mix(word ^ 3) < self.drop && link.healed == HealedFaults::default() {
             return None;
         }
@@ -141,8 +141,8 @@ impl LinkTable {
             }
             route.disturbed = route != usual;
         }
-        // A message waits for the previous message on its link. A message that a fault holds back is exempt, because
-        // otherwise all later messages would wait for it and could not overtake it.
+        // Keep the link in FIFO order, except for a message that a fault holds back. If that message were
+        // included, all later messages would wait for it instead of overtaking it.
         if self.fifo && !overtakes {
             route.after = route.after.max(link.last.saturating_sub(now));
             link.last = now + route.after;
@@ -203,8 +203,8 @@ impl LinkTable {
     /// Ends the fault at index `fault_index` of the plan.
     pub(super) fn end(&mut self, fault_index: usize, start: Instant, kind: &FaultKind) {
         for (from, to, link) in self.each() {
-            // Skip a fault that a heal has already ended. The heal reset `cuts`, so the count covers only later
-            // partitions.
+            // Do not decrement `cuts` for a fault that a heal has already ended. The heal reset `cuts` to 0,
+            // so it counts only the partitions that began afterwards.
             if cuts(kind, from, to) && !link.healed.has(fault_index, start) {
                 link.cuts = link.cuts.saturating_sub(1);
             }
@@ -282,7 +282,7 @@ impl ActiveLinkFault {
     }
 }
 
-/// Converts a probability to a threshold: the event happens if a random word is below it.
+/// Converts a probability to a threshold. An event happens if a random `u64` is below the threshold.
 fn threshold(rate: f64) -> u64 {
     // The cast saturates at `u64::MAX`, so even an event with probability 1 is missed once in 2^64 draws.
     (rate.clamp(0.0, 1.0) * 18_446_744_073_709_551_616.0) as u64

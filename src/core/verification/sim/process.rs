@@ -23,11 +23,11 @@ pub(super) struct SimulatedProcess<P: Protocol, H: SimulatedHost<P>, M: Medium<P
     pub(super) alarms: ProcessAlarms<P::Timer>,
     pub(super) journal: M::Journal,
     pub(super) disk: DiskState,
-    /// Messages that wait for a sync, each with the number of records that must be durable first.
+    /// Messages that are waiting for a sync. Each has the number of records that must be durable before it is sent.
     pub(super) promises: VecDeque<(u64, NodeId, P::Message)>,
-    /// The time at which the application's latest request is scheduled. No later request is scheduled before it.
+    /// The arrival time of the application's latest request. Its next request must not arrive earlier.
     pub(super) applied: u64,
-    /// The random streams for the sizes of batches, the latencies of connection hints, and the lengths of syncs.
+    /// Separate random generators for batch sizes, the delays of connection up/down notices, and sync durations.
     pub(super) batches: Random,
     pub(super) hints: Random,
     pub(super) syncs: Random,
@@ -37,8 +37,8 @@ pub(super) struct SimulatedProcess<P: Protocol, H: SimulatedHost<P>, M: Medium<P
     pub(super) inbox: Vec<Input>,
     /// The number of active faults that keep the process down.
     pub(super) outages: u32,
-    /// If set, the process crashes during its next batch of effects. The random word selects the effect at which it
-    /// crashes.
+    /// If set, the process crashes during its next batch of effects. The value is a random number that
+    /// decides how many effects run before the crash.
     pub(super) doomed: Option<u64>,
     /// The faults that no longer affect the process.
     pub(super) healed: HealedFaults,
@@ -62,18 +62,18 @@ pub(super) struct DiskState {
     pub(super) appended: u64,
     pub(super) durable: u64,
     pub(super) syncing: bool,
-    /// The nanoseconds by which syncs take longer.
+    /// The extra delay of each sync, in nanoseconds.
     pub(super) slow: u64,
     /// The number of active faults that keep syncs from beginning (`full`) and from ending (`stalled`).
     pub(super) full: u32,
     pub(super) stalled: u32,
-    /// The number of records covered by the sync that a stalled disk is holding up, if there is one.
+    /// If the disk has stalled during a sync, the number of records that this sync covers.
     pub(super) held: Option<u64>,
     /// Whether the next sync fails.
     pub(super) failing: bool,
 }
 
-/// The timers of one incarnation, sorted by name.
+/// The timers of one incarnation of a process, sorted by name.
 ///
 /// Postponing a timer does not push a new event to the simulation's queue. Instead, the new time is looked up when
 /// the old event fires. This avoids most events, because most timers are postponed many times before they expire.
@@ -127,8 +127,8 @@ impl<T: Copy + Ord> ProcessAlarms<T> {
         if alarm.event.is_some_and(|(_, comes)| comes <= due) {
             return None;
         }
-        // An event cannot be removed from the queue, so start a new generation. An event that was pushed for a later
-        // time is then ignored, because its generation is outdated.
+        // Events cannot be removed from the queue, so give the new event a new generation number. If the timer
+        // still has an older event queued, that event is ignored when it fires, because its generation is outdated.
         self.generation = self.generation.wrapping_add(1);
         alarm.event = Some((self.generation, due));
         Some(self.generation)
@@ -153,8 +153,8 @@ impl<T: Copy + Ord> ProcessAlarms<T> {
         if alarm.event.is_none_or(|(number, _)| number != generation) {
             return TimerState::Never;
         }
-        // This event has left the queue, so clear it. The next `set` then asks for a new event. The caller
-        // relies on this when it reschedules the timer after a `Later` result.
+        // This event has left the queue, so clear it. The next call to `set` then tells its caller to push a
+        // new event. The simulation relies on that to reschedule the timer after a `Later` result.
         alarm.event = None;
         match alarm.at {
             Some(at) if at <= now => {

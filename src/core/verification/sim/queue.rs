@@ -3,14 +3,14 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-/// The width of a key's slot field, in bits. From the highest bits to the lowest, a key holds the time, the
-/// number of items pushed so far, and the item's slot.
+/// The width of the slot field in a sort key, in bits. From the highest bits to the lowest, a key holds the
+/// item's time, the number of items pushed so far, and the item's index in `slots`.
 const SLOT_BITS: u32 = 24;
 const SLOT_MASK: u128 = (1 << SLOT_BITS) - 1;
 /// The maximum length of `soon`, which is searched linearly.
 const SOON_MAX: usize = 32;
 
-/// A priority queue of `T`. Only keys are moved; the items themselves stay in slots, which are reused.
+/// A priority queue of `T`. It sorts only integer keys; the items themselves stay in reusable slots.
 pub(super) struct EventQueue<T> {
     /// The keys that are smaller than all keys in `later`, in descending order. This is a fast path, because
     /// most events are messages that arrive before the next timer or fault. In the heap, each such message
@@ -46,7 +46,7 @@ impl<T> EventQueue<T> {
         }
         let mut position = self.soon.len();
         self.soon.push(key);
-        // The smallest key is last, so that `pop` moves nothing.
+        // Insert the key in descending order, so that `pop` can take the smallest key from the end.
         while position > 0 && self.soon[position - 1] < key {
             self.soon[position] = self.soon[position - 1];
             position -= 1;

@@ -7,18 +7,18 @@ use super::faults::{Fault, FaultKind, FaultPlan};
 use crate::base::id::NodeId;
 use crate::base::random::Random;
 
-/// The probability that a process outside the healed core gets a bit flip.
+/// The probability of a bit flip for each process that the plan does not heal.
 const SHARE: f64 = 0.5;
 /// How long a crashed process stays down before it restarts and detects the damage.
 const DOWN: Duration = Duration::from_millis(300);
 
 impl FaultPlan {
-    /// Adds bit rot to a plan for `members` processes. The *core* is the set of processes that the plan heals.
+    /// Adds bit rot to a plan for `members` processes. Only the processes that the plan does not heal are affected.
     ///
-    /// A process with a corrupt write-ahead log never starts again, and the core must make progress in the
-    /// end. So only processes outside the core are affected, each with a probability of one half. Only a
-    /// restart detects the damage, so half of them also crash soon afterwards. A plan stays unchanged if it
-    /// heals no core, or if it heals all processes.
+    /// The healed processes are spared because they must make progress in the end, and a process with a corrupt
+    /// write-ahead log never starts again. Each other process gets a bit flip with a probability of one half. Half
+    /// of the affected processes also crash soon afterwards, because only a restart detects the damage. A plan
+    /// stays unchanged if it heals no processes, or if it heals all of them.
     pub fn add_rot(&mut self, members: u64, horizon: Duration, seed: u64) {
         let core = self.faults.iter().find_map(|fault| match &fault.kind {
             FaultKind::Heal { core } if !core.is_empty() => Some(core.clone()),

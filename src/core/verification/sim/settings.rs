@@ -21,10 +21,10 @@ pub struct WorldSettings {
     pub skew_max: Duration,
     /// The maximum drift of a clock in parts per million, fast or slow; each clock draws its own. Default 0.
     pub drift_ppm_max: i64,
-    /// The delay between an event and the requests that the application makes in response. Default: zero.
+    /// The delay from when the application receives an event until its resulting requests arrive. Default: zero.
     pub apply: Latency,
-    /// The interval at which a process polls for inputs, rounded up to a power of two in nanoseconds. Polling
-    /// can make several inputs due at the same time. If zero, each input is handled immediately. Default 16 µs.
+    /// The interval at which a process polls for inputs, rounded up to a power of two in nanoseconds. Inputs that
+    /// arrive between two polls become due at the same time. If zero, each input is handled immediately. Default 16 µs.
     pub poll: Duration,
     /// The planned faults.
     pub faults: FaultPlan,

@@ -1,10 +1,10 @@
-//! Shrinks a failing run: fewer faults, a shorter time and rounder numbers, but still the *same* failure.
+//! Shrinks a failing run to one with the *same* failure but fewer faults, a shorter duration and rounder numbers.
 //!
 //! A run depends only on its fault plan, so this module is independent of the protocol. The caller's `trial`
-//! says whether a plan still fails in the same way, and when. The passes come in the same order as in the
+//! function reports whether a plan still fails in the same way, and when. The shrinking passes are ordered as in the
 //! Hypothesis library (`MacIver` and Donaldson, "Test-case reduction via test-case generation", ECOOP 2020):
-//! delete first, by halves (Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input",
-//! 2002), then reduce the remaining values.
+//! first delete faults, in blocks that halve in size (Zeller and Hildebrandt, "Simplifying and isolating
+//! failure-inducing input", 2002), then reduce the remaining values.
 //!
 //! A change is kept only if the run fails no later than before, so the time to the failure only decreases. Some passes
 //! shorten that time directly, by moving all faults earlier together. Faults that begin after the failure are removed.
@@ -22,7 +22,7 @@ use crate::base::time::Instant;
 /// The outcome of a trial run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ShrinkTrial {
-    /// The same failure, this long after the beginning of the run.
+    /// The run failed in the same way as the original. Holds the time from the start of the run to the failure.
     Same(Duration),
     /// Another failure, or none.
     Different,
@@ -51,7 +51,7 @@ pub fn shrink(
     length: Duration,
     trial: impl FnMut(&FaultPlan, Duration) -> ShrinkTrial,
 ) -> Option<Shrunk> {
-    // Give each fault a key, so that removing a fault does not change the random draws of the others.
+    // Fix each fault's random seed (its `key`), so that removing a fault does not change the draws of the others.
     let mut original = FaultPlan::new(plan.faults.iter().cloned());
     original.faults.sort_by_key(|fault| fault.start);
     let mut shrinker = Shrinker {
@@ -96,7 +96,7 @@ const DRAWN: u64 = 8;
 
 impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
     fn run(&mut self) {
-        // One pass may enable another, so all are repeated until none changes anything.
+        // One pass may help another to shrink further, so repeat all passes until the plan stops changing.
         loop {
             let before = (self.plan.clone(), self.length);
             let end = Instant::ZERO + self.length;
@@ -147,7 +147,7 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
         }
     }
 
-    /// Tries the current plan with a `change`. Keeps the change and returns true if the failure stays the same.
+    /// Runs the current plan with `change` applied. Keeps the change and returns true if it fails in the same way.
     fn tries(&mut self, change: impl FnOnce(&mut Vec<Fault>)) -> bool {
         if self.stopped {
             return false;
@@ -157,8 +157,8 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
         plan != self.plan && self.try_plan(plan, self.length)
     }
 
-    /// Removes faults, in large blocks at first. The last faults are tried first, since late faults are
-    /// needed less often.
+    /// Removes faults, in large blocks at first. Starts from the end of the plan, since a failure is less
+    /// likely to depend on late faults.
     fn delete(&mut self) {
         let mut size = self.plan.faults.len().div_ceil(2);
         while size > 0 {
@@ -209,8 +209,8 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
         }
     }
 
-    /// Removes many random faults at once. This helps when the failure depends on timing: removing any single
-    /// fault may make it disappear, while some random half of the faults happens to reproduce it.
+    /// Removes many random faults at once. This helps when the failure depends on timing. Removing any single
+    /// fault may then hide the failure, yet a random half of the faults may happen to reproduce it.
     fn thin(&mut self) {
         for attempt in 0..RANDOM_TRIALS {
             if self.stopped || self.plan.faults.len() <= FEW {
@@ -253,7 +253,7 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
         }
     }
 
-    /// Halves the length of each fault for as long as the failure stays the same.
+    /// Halves the length of each fault repeatedly, until the run no longer fails in the same way.
     fn shorten(&mut self) {
         for index in 0..self.plan.faults.len() {
             loop {
@@ -305,7 +305,7 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
         }
     }
 
-    /// Resets each fault's key to the default (the fault's position), so that a printed plan can omit the keys.
+    /// Resets each fault's `key` (its random seed) to the default, its position, so that a printed plan can omit keys.
     fn rename(&mut self) {
         // A new key changes a fault's random draws, so the failure may disappear. Try all keys at once, and
         // fall back to one key at a time.
@@ -348,7 +348,7 @@ fn simpler_kinds(kind: &FaultKind) -> Vec<FaultKind> {
         FaultKind::Drop { on, rate } if *rate < 1.0 || *on != Links::ALL => {
             vec![FaultKind::Drop { on: *on, rate: 1.0 }]
         }
-        // A damaged message is refused, so dropping the message has the same effect and is easier to understand.
+        // The receiver rejects a damaged message, so a `Drop` has the same effect and is easier to understand.
         FaultKind::Corrupt { on, rate } if *rate < 1.0 => vec![FaultKind::Drop { on: *on, rate: 1.0 }],
         FaultKind::Duplicate { on, rate } if *rate < 1.0 => vec![FaultKind::Duplicate { on: *on, rate: 1.0 }],
         _ => Vec::new(),

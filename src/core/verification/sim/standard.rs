@@ -25,7 +25,7 @@ use crate::base::id::NodeId;
 
 /// The time after which no more faults begin.
 pub const HORIZON: Duration = Duration::from_secs(50);
-/// How long the healed quorum is watched after the horizon.
+/// How long the simulation keeps checking the healed quorum after `HORIZON`.
 pub const EPILOGUE: Duration = Duration::from_secs(10);
 /// The longest time for which the healed quorum may go without an acknowledged write.
 pub const PROGRESS_BOUND: Duration = Duration::from_secs(6);
@@ -37,8 +37,8 @@ impl Fingerprint for crate::textbook::gossip::Gossip {}
 impl Fingerprint for crate::textbook::ledger::LedgerMember {}
 impl Fingerprint for crate::textbook::replication::Replication {}
 
-/// A map from process ids to values, stored as a vector indexed by id. Watchers look up a value after each batch of
-/// inputs, and a simulation's ids are small enough to serve as indexes.
+/// A map from process ids to values, stored as a vector indexed by id. Lookups must be fast, because watchers
+/// do one after each batch of inputs. A simulation's ids are small enough to serve as indexes.
 #[derive(Clone, Debug, Default)]
 struct ByProcess<T>(Vec<Option<T>>);
 

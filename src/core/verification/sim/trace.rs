@@ -33,7 +33,7 @@ pub trait Fingerprint: Protocol {
         of_hash(&timer)
     }
 
-    /// The digest of an event for the application.
+    /// The digest of an event that is passed to the application.
     fn of_event(event: &Self::Event) -> u64 {
         of_hash(event)
     }
@@ -60,11 +60,11 @@ pub trait Fingerprint: Protocol {
 pub struct ProcessRole {
     /// The name of the role, as the protocol calls it.
     pub role: &'static str,
-    /// The term in which it has that role.
+    /// The term in which the process has this role.
     pub term: u64,
 }
 
-/// The fingerprint of a value's `Debug` form.
+/// Returns a digest of a value's `Debug` output.
 pub fn of_debug(value: &impl Debug) -> u64 {
     let mut digest = TraceDigest::default();
     // Writing to a digest cannot fail.
@@ -72,14 +72,14 @@ pub fn of_debug(value: &impl Debug) -> u64 {
     digest.word()
 }
 
-/// The fingerprint of a value's `Hash`.
+/// Returns a digest of a value, computed with its `Hash` implementation.
 pub fn of_hash(value: &impl Hash) -> u64 {
     let mut digest = TraceDigest::default();
     value.hash(&mut digest);
     digest.word()
 }
 
-/// A running digest of words; the same on every platform.
+/// A running digest of 64-bit words. The result is the same on every platform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TraceDigest(u64);
 
@@ -93,7 +93,7 @@ impl TraceDigest {
     /// Adds a word to the digest.
     #[inline]
     pub const fn fold(&mut self, word: u64) {
-        // Multiplication mixes each bit only into higher bits, so the shift mixes the high bits back into the low ones.
+        // Multiplication mixes each bit only into higher bits. The shift then mixes the high bits into the low ones.
         let folded = (self.0 ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         self.0 = folded ^ (folded >> 29);
     }
@@ -187,7 +187,7 @@ pub enum TraceVerb {
     Answer,
     /// The application was notified of an event.
     Notify,
-    /// A message was lost. The row is shown at the receiver if the message reached it, otherwise at the sender.
+    /// A message was lost. The event belongs to the receiver if the message got that far, and otherwise to the sender.
     Lost,
     /// A process crashed.
     Crash,
@@ -207,7 +207,7 @@ impl TraceVerb {
         format!("{self:?}").to_lowercase()
     }
 
-    /// Returns an event of this kind at the process with the index `node`.
+    /// Creates a trace event of this kind for the process whose index is `node`.
     #[inline]
     pub(super) const fn at(self, node: usize, peer: Option<NodeId>, fingerprint: u64) -> TraceEvent {
         TraceEvent { verb: self, node: Some(NodeId(node as u64 + 1)), peer, fingerprint, sent: None }
@@ -240,7 +240,7 @@ pub(super) struct TraceEvent {
 pub struct Row {
     /// The simulated time.
     pub at: Instant,
-    /// The number of inputs that had been handled.
+    /// The number of inputs that the simulation had handled when the event happened.
     pub step: u64,
     /// The process where the event happened, or `None` if it concerns the whole simulation.
     pub node: Option<NodeId>,
@@ -250,7 +250,7 @@ pub struct Row {
     pub peer: Option<NodeId>,
     /// The digest of the event's subject, such as a message or a record.
     pub fingerprint: u64,
-    /// When the message was sent. Set only if the message reached its receiver, even if it was lost there.
+    /// When the message was sent. Set only for a message that reached its receiver, whether or not it was then dropped.
     pub sent: Option<Instant>,
     /// The new role of the process, in a row of the kind [`TraceVerb::Become`].
     pub part: Option<ProcessRole>,
@@ -313,9 +313,9 @@ impl Trace {
         if self.recording || self.rows.len() < self.kept {
             return self.rows.push(row);
         }
-        // There is no oldest row if the trace keeps no rows at all.
+        // `get` returns `None` only if the trace is configured to keep no rows.
         if let Some(old) = self.rows.get(self.oldest) {
-            // Save these rows. Each records a lasting change to a process, fault or role, and no later row repeats it.
+            // Keep the old row if it records a lasting change to a process, fault or role. No later row repeats it.
             if matches!(old.verb, Start | Crash | Begin | End | Become) {
                 self.retain_state(old.clone());
             }
@@ -332,7 +332,7 @@ impl Trace {
                 == (Begin, row.peer, row.fingerprint, &row.text)
         };
         match row.verb {
-            // The fault ended before the oldest remaining row, so drop its `Begin` row too.
+            // The fault ended before the oldest row that is still in `rows`, so forget its `Begin` row as well.
             End => {
                 if let Some(position) = self.before.iter().position(is_its_beginning) {
                     self.before.remove(position);

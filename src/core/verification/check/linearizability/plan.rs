@@ -1,4 +1,4 @@
-//! The history of one object, prepared for the search. It lists the pending operations at each answer.
+//! The history of one object, prepared for the search. For each answer, it lists the operations still pending.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +11,8 @@ pub(super) const NONE: u32 = u32::MAX;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct AnsweredOperation<A> {
     pub(super) action: A,
-    /// The operation's position in the search's bit sets. Pure and impure operations have separate sets.
-    /// Within one set, operations that overlap in time have different slots.
+    /// The operation's position in the search's bit sets. Pure operations (which change no state) and impure
+    /// ones have separate sets. Within one set, operations that overlap in time have different slots.
     pub(super) slot: u32,
     pub(super) is_pure: bool,
     call: u32,
@@ -23,7 +23,7 @@ pub(super) struct AnsweredOperation<A> {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct UnansweredOperation<A> {
     pub(super) action: A,
-    /// The index of the previous operation with the same action, or `NONE`. The search must use that one first.
+    /// The index of the previous unanswered operation with the same action, or `NONE`. The search uses that one first.
     pub(super) before: u32,
     call: u32,
 }
@@ -55,15 +55,15 @@ pub(super) struct HistoryPlan<A> {
     foresight: Option<Foresight>,
 }
 
-/// The reads that come after each event, for models whose states grow.
+/// Look-ahead data for models whose states only grow. For each event, it identifies the upcoming reads.
 #[derive(Clone, Debug)]
 struct Foresight {
     /// The pure operations as `(read, clear)` pairs, in the order of their answers. `clear` is the first
     /// event by which every [reset](Model::resets) that could precede `read` has completed.
     reads: Vec<(u32, u32)>,
-    /// By event: the index in `reads` of the first read that is answered at that event or later.
+    /// For each event, the index in `reads` of the first read that is answered at that event or later.
     from: Vec<u32>,
-    /// By event: of the reads that begin after the event, the one that saw the smallest state.
+    /// For each event, the read that saw the smallest state among the reads that begin after that event.
     least: Vec<u32>,
     /// The first event after which no operation resets the state.
     clear: u32,
@@ -85,7 +85,7 @@ impl<A: Copy + Ord> HistoryPlan<A> {
         let mut latest = BTreeMap::new();
         for operation in operations {
             let Operation { action, call, end, .. } = *operation;
-            // An unanswered operation that changes nothing is left out: it constrains no order and explains no answer.
+            // Skip an unanswered operation that changes nothing. It cannot affect the order or any other answer.
             if operation.is_known() {
                 known.push(AnsweredOperation { action, slot: 0, is_pure: model.is_pure(action), call, end });
             } else if let Some(action) = model.forget(action) {
@@ -117,8 +117,8 @@ impl<A: Copy + Ord> HistoryPlan<A> {
         resets.extend(self.unknown.iter().filter(|it| model.resets(it.action)).map(|it| (it.call, u32::MAX)));
         resets.sort_unstable();
         let (mut reads, mut from) = (Vec::new(), Vec::with_capacity(self.known.len()));
-        // The answers are in order, so a reset that began before an answer also began before all later
-        // answers.
+        // The answers are in time order, so a reset that began before one answer also began before all later
+        // answers. That is why `begun` and `clear` carry over from one iteration to the next.
         let (mut begun, mut clear) = (0, 0);
         for (event, known) in (0..).zip(&self.known) {
             from.push(reads.len() as u32);
@@ -146,17 +146,17 @@ impl<A: Copy + Ord> HistoryPlan<A> {
         Foresight { reads, from, least, clear }
     }
 
-    /// Returns upcoming reads whose results the state at `event` must be able to grow into: the next few
-    /// reads, plus the not-yet-begun read that saw the smallest state. A read is omitted if a future reset
-    /// could precede it. A read that has begun may already be placed, so it is returned with its slot.
+    /// Returns the reads to look ahead to: the next few reads, plus the read that saw the smallest state among those
+    /// yet to begin. The state at `event` must be able to grow into what each of them saw. Omits a read if a future
+    /// reset could precede it. A read that has begun comes with its slot, since the search may already have placed it.
     #[inline]
     pub(super) fn ahead(&self, event: u32) -> impl Iterator<Item = (A, Option<u32>)> + '_ {
         let now = self.known[event as usize].end;
         self.foresight.iter().flat_map(move |foresight| {
             let from = foresight.from[event as usize] as usize;
             let next = foresight.reads[from..].iter().take(LOOK_AHEAD);
-            // Stop at the first read that a future reset could precede. The same holds for all later reads,
-            // because `clear` never decreases.
+            // Stop at the first read that a future reset could precede. A reset could then precede all later
+            // reads as well, because `clear` never decreases.
             let next = next.take_while(move |&&(_, clear)| clear <= event).map(|&(read, _)| read);
             let least = foresight.least[event as usize];
             let least = (least != NONE && foresight.clear <= event).then_some(least);
@@ -182,8 +182,8 @@ impl<A: Copy + Ord> HistoryPlan<A> {
             let end = self.known[event].end;
             while let Some(index) = calls.next_if(|&index| self.known[index as usize].call < end) {
                 let kind = usize::from(self.known[index as usize].is_pure);
-                // Slots are reused, so the sets of the search need one bit per concurrently pending
-                // operation, not one per operation in the history.
+                // Slots are reused, so the search's bit sets need one bit per concurrently pending operation,
+                // not one per operation in the history.
                 self.known[index as usize].slot = free[kind].pop().unwrap_or_else(|| {
                     slots[kind] += 1;
                     slots[kind] - 1
@@ -222,7 +222,7 @@ impl<A: Copy + Ord> HistoryPlan<A> {
         self.known.len() as u32
     }
 
-    /// Returns the other operations that are pending at the event and may change the state, in the order of
+    /// Returns the operations that are still pending at `event` and may change the state, in the order of
     /// their answers.
     #[inline]
     pub(super) fn impure(&self, event: u32) -> &[u32] {
@@ -230,7 +230,7 @@ impl<A: Copy + Ord> HistoryPlan<A> {
         &self.others[pending.impure as usize..pending.pure as usize]
     }
 
-    /// Returns the other operations that are pending at the event and change no state.
+    /// Returns the operations that are still pending at `event` and do not change the state.
     #[inline]
     pub(super) fn pure(&self, event: u32) -> &[u32] {
         let pending = &self.pending[event as usize];

@@ -1,15 +1,16 @@
 //! Searches for a valid order of the operations. This is Wing and Gong's algorithm, with Lowe's memoization
 //! and just-in-time linearization.
 //!
-//! The search places operations one at a time. A *configuration* describes its progress: the next answer to
-//! explain (all earlier ones are explained), the pending operations that are already placed, and the state. An
-//! operation is placed only when an answer needs it (Lowe, "Testing for linearizability", 2017, "just-in-time"), and no
-//! configuration is visited twice (Wing and Gong, 1993, with Lowe's memoization). There are seven further reductions.
-//! Each one discards an order only if the search keeps another order that is at least as good:
+//! The search builds the order by *placing* one operation at a time. An answer is *explained* once its operation is
+//! placed and gives that answer. An *unknown* operation is one with an unknown outcome. A *configuration* holds the
+//! first unexplained answer, the pending operations that are already placed, and the state. An operation is placed
+//! only when an answer needs it (Lowe, "Testing for linearizability", 2017, "just-in-time"). No configuration is
+//! visited twice (Wing and Gong, 1993, with Lowe's memoization). Seven further reductions prune the search. Each
+//! one discards an order only if the search keeps another order that is at least as good:
 //!
-//! 1. **Pure operations first.** A pending operation that changes no state is placed as soon as its answer fits.
-//!    An order that places it later explains nothing more, so nothing is lost. Pure operations never branch.
-//! 2. **A pure answer ends the branching.** If (1) explains the next answer at once, all other pending
+//! 1. **Pure operations first.** A pure operation changes no state. It is placed as soon as it is pending and its
+//!    answer fits the state. Placing it later would explain no more answers, so the search never branches on it.
+//! 2. **No branching at a pure answer.** If reduction 1 already explains the next answer, all other pending
 //!    operations can wait: they are placed just in time.
 //! 3. **Domination.** Let configurations A and B have the same next answer, state and placed impure operations.
 //!    Suppose that A has used a subset of B's unknown operations, and has placed a superset of B's pure operations.
@@ -40,7 +41,7 @@ struct SearchNode<const N: usize> {
     placed: Bits<N>,
     /// The pure pending operations that are placed, by slot.
     seen: Bits<N>,
-    /// The unknown operations that are used, by index.
+    /// The operations of unknown outcome that are placed, by index in `HistoryPlan::unknown`.
     used: Bits<N>,
     /// The next answer to explain.
     event: u32,
@@ -143,8 +144,8 @@ impl<const N: usize> Search<N> {
             if node.used.has(index) || unknown.before != NONE && !node.used.has(unknown.before) {
                 continue;
             }
-            // Reduction 4: an equal operation that has an answer goes first. That operation must be placed anyway, and
-            // the unknown operation stays available.
+            // Reduction 4: if an answered operation has the same action, place that one first. It must be
+            // placed anyway, and the unknown operation stays available for later.
             if can_place(unknown.action, impure) {
                 continue;
             }
@@ -180,7 +181,7 @@ impl<const N: usize> Search<N> {
         false
     }
 
-    /// Continues from `node` until there is a choice, and remembers that configuration. Returns whether all
+    /// Advances `node` until the search has to branch, and remembers that configuration. Returns whether all
     /// answers are explained.
     #[inline]
     fn reach<M: Model>(
@@ -191,8 +192,8 @@ impl<const N: usize> Search<N> {
         steps: &mut u64,
     ) -> bool {
         loop {
-            // A read that fits the state changes nothing, so it can be placed now: placing it later would
-            // allow no additional order.
+            // Place each pending read whose result matches the state. A read changes nothing, so placing it
+            // later would not make any other order possible.
             for &other in plan.pure(node.event) {
                 let known = &plan.known[other as usize];
                 if !node.seen.has(known.slot) && model.step(node.state, known.action).is_some() {
@@ -202,8 +203,8 @@ impl<const N: usize> Search<N> {
                     node.before = NONE;
                 }
             }
-            // The operation that is answered next must be placed by now. Its slot is then free for another
-            // operation.
+            // To get past the next answer, the search must have placed its operation. The operation's slot is
+            // then free for reuse.
             let due = &plan.known[node.event as usize];
             if due.is_pure {
                 if !node.seen.has(due.slot) && model.step(node.state, due.action).is_none() {

@@ -16,9 +16,9 @@ use crate::verification::check::{Checked, Violation, ensure};
 
 /// The real [write-ahead log](crate::base::wal), on files in memory.
 ///
-/// A sync performs its file operations when it ends. If the process crashes before then, only a random number
-/// of the operations are performed. Recovery must return exactly the durable records, followed by a prefix of
-/// the other written records. The journal checks this.
+/// A simulated sync performs all its file operations at the moment it ends. If the process crashes earlier, only
+/// a random number of them are performed. This type also checks that recovery returns exactly the durable
+/// records, followed by a prefix of the other written records.
 #[derive(Debug)]
 pub struct ByteJournal<R> {
     files: MemoryFiles,
@@ -36,7 +36,7 @@ pub struct ByteJournal<R> {
     records: PhantomData<R>,
 }
 
-/// Whether and when a disk loses the end of its log. A `Rot` fault turns `AfterRot` into `AtNextCrash`.
+/// Whether and when a disk loses the end of its log. A `Rot` fault changes this from `AfterRot` to `AtNextCrash`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum EndFault {
     Never,
@@ -82,8 +82,8 @@ impl<R> ByteJournal<R> {
     }
 
     /// Makes a `Rot` fault [destroy the end of the log](MemoryFiles::lose_end) at the next crash, instead of
-    /// flipping a bit. That crash kills only the process. A power failure could also roll back the log's
-    /// high-water mark, and then the loss could go unnoticed.
+    /// flipping a bit. That crash is a process kill, not a power failure. A power failure could roll back the
+    /// log's high-water mark, which recovery needs in order to detect the loss.
     pub const fn rot_at_the_end(&mut self) {
         self.end = EndFault::AfterRot;
     }
@@ -91,7 +91,7 @@ impl<R> ByteJournal<R> {
     /// Opens the write-ahead log. Sometimes simulates a crash during the first attempt, and then tries again.
     fn open(&mut self, random: &mut Random) -> Result<(Wal, Recovery), WalError> {
         if random.below(INTERRUPT_ONE_IN) == 0 {
-            // Recovery also modifies files. Crash after one of its first few file operations, to check that
+            // Recovery itself modifies files. Crash after one of its first few file operations, to check that
             // the write-ahead log can still be recovered.
             self.files.halt_after(random.below(8));
             let attempt = Wal::open(&mut self.files, self.settings);
@@ -103,7 +103,7 @@ impl<R> ByteJournal<R> {
         Wal::open(&mut self.files, self.settings)
     }
 
-    /// Classifies a recovery error: `Damage::Noticed` if the simulation damaged the log's files, and otherwise a bug.
+    /// Classifies a recovery error. It is `Damage::Noticed` if the simulation damaged the log, and a bug otherwise.
     fn unreadable(&mut self, error: &WalError) -> Damage {
         // A flipped bit explains the error only if the damaged file still exists. A checkpoint may have removed it.
         let files = self.files.list().unwrap_or_default();
@@ -160,8 +160,8 @@ impl<P: Protocol<Record: Encode + Decode>> SimulatedJournal<P> for ByteJournal<P
 
     fn crash(&mut self, random: &mut Random) {
         if let Some(mut sync) = self.sync_plan.take() {
-            // Run a random number of the sync's operations, from none to all. All of them may have run,
-            // because a crash can come after the last operation but before its completion is reported.
+            // Run a random number of the sync's operations, from none to all. Running all of them simulates a
+            // crash that comes after the last operation but before the sync is reported as complete.
             let done = random.below(sync.operations().len() as u64 + 1);
             let _ = (0..done).try_for_each(|_| sync.step(&mut self.files).map(drop));
         }

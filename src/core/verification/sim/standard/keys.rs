@@ -1,4 +1,4 @@
-//! The replicated state of the standard simulation: the last operation on each key.
+//! The replicated state of the standard simulation: for each key, the number of the last operation that wrote it.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use crate::base::protocol::{Application, Protocol};
 use crate::base::random::Random;
 use crate::raft::{Entries, Position, Raft, RaftEvent, RaftRequest, RunPayload, Snapshot, SnapshotId};
 
-/// A command that sets `key` to the number of its operation.
+/// A command that writes its own operation number to `key`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PutKey {
     /// The number of the operation, which is also the value that it writes.
@@ -36,7 +36,7 @@ impl PutKey {
     }
 }
 
-/// Holds the replicated state (the last operation on each key) and the snapshots on disk.
+/// Holds the replicated state (the number of the last write to each key) and the snapshots on disk.
 #[derive(Clone, Debug, Default)]
 pub struct KeyWrites {
     id: NodeId,

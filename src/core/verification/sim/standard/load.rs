@@ -27,8 +27,8 @@ pub trait SimulatedClient {
 
     /// Draws the time for which the client waits for an answer: between a quarter of `timeout` and twice `timeout`.
     fn draw_timeout(&mut self, timeout: Duration) -> Duration {
-        // The request's deadline is `timeout`, so some clients give up while the member is still working on
-        // the request, and others wait for the member's error.
+        // The request's deadline is `timeout`. A client that waits less may give up while the member is still
+        // working on the request. A client that waits longer gets the member's error.
         let timeout = timeout.as_nanos() as u64;
         Duration::from_nanos(timeout / 4 + self.random().below((timeout / 4 * 7).max(1)))
     }
@@ -46,7 +46,7 @@ pub trait SimulatedClient {
     /// Called with the answer to a request.
     fn answered(&mut self, request: PendingRequest<Self::Intent>, answer: Result<Self::Answer, Self::Error>);
 
-    /// Called when the client times out. It does not know the outcome of the request.
+    /// Called when the client stops waiting for an answer. The outcome of the request is then unknown.
     fn timed_out<P: Serves<Self>>(
         &mut self,
         request: PendingRequest<Self::Intent>,
@@ -54,8 +54,8 @@ pub trait SimulatedClient {
         asks: &mut LoadRequests<'_, P>,
     );
 
-    /// Offers the client an answer, in case it is for an extra request that the client made outside
-    /// [`Self::ask`]. Returns whether the answer belongs to this client.
+    /// Lets the client claim the answer to an extra request, one that it made outside [`Self::ask`]. Returns
+    /// whether the answer belongs to this client.
     fn answered_beside<P: Serves<Self>>(
         &mut self,
         _id: RequestId,
@@ -66,7 +66,7 @@ pub trait SimulatedClient {
         false
     }
 
-    /// Called when one of the client's own alarms fires. The client sets these with an [`own_alarm`] token.
+    /// Called when a timer that the client set fires. The client sets one by scheduling an [`own_alarm`] token.
     fn woken<P: Serves<Self>>(
         &mut self,
         _alarm: u64,
@@ -77,7 +77,7 @@ pub trait SimulatedClient {
     }
 }
 
-/// A protocol that serves the clients `C`.
+/// A protocol whose request, answer and error types match those of the client type `C`.
 pub trait Serves<C: SimulatedClient + ?Sized>:
     Protocol<Request = C::Request, Answer = C::Answer, Error = C::Error>
 {
@@ -113,16 +113,16 @@ pub struct LoadGenerator<C: SimulatedClient> {
     operator: Option<Operator>,
 }
 
-// Each wake-up carries a token that says why it was requested. For a client's next request, the token is the client's
-// number. For a timeout or a client's own alarm, it packs a marker bit, the client's number and the request's id.
+// Each wake-up carries a token that gives its purpose. To trigger a client's next request, the token is just the
+// client's number. For a timeout or a client's own timer, the token packs a marker bit, that number and a request id.
 const OPERATOR: u64 = 1 << 32;
 const TIMEOUT: u64 = 1 << 63;
 const OWN: u64 = 1 << 62;
 const ALARM_SHIFT: u32 = 56;
 const CLIENT_SHIFT: u32 = 48;
 
-/// Returns the wake-up token for a client's own alarm. The token encodes the client, the alarm's number and the request
-/// that the alarm concerns.
+/// Returns the wake-up token for a timer that a client sets itself. The token encodes the client's number,
+/// the timer's number (`alarm`) and the id of the related request.
 pub const fn own_alarm(client: u64, alarm: u64, id: RequestId) -> u64 {
     OWN | alarm << ALARM_SHIFT | client << CLIENT_SHIFT | id.0
 }

@@ -30,7 +30,7 @@ pub struct Operator {
     orders: Orders,
     /// The current leader, as far as the operator knows.
     leader: Option<NodeId>,
-    /// The id of the latest request. Also holds the request's order, if it can still be redirected to the leader.
+    /// The id of the latest request, and the order that it carried. The order is `None` once it has been redirected.
     latest: Option<(RequestId, Option<OperatorOrder>)>,
 }
 
@@ -49,7 +49,7 @@ enum OperatorOrder {
 const ORDER_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl OperatorOrder {
-    /// Sends the order to the presumed leader `node`. A campaign goes to its candidate instead.
+    /// Sends the order to `node`, the presumed leader. A `Campaign` goes to the member that it names instead.
     fn send<P: RaftInside>(self, node: NodeId, asks: &mut LoadRequests<'_, P>) -> RequestId {
         let (node, request) = match self {
             Self::Transfer(to) => (node, RaftRequest::Transfer { to }),
@@ -71,10 +71,10 @@ impl Operator {
         Self { random, members, orders, leader: None, latest: None }
     }
 
-    /// Gives an order unless the horizon has passed, and requests the next wake-up with `token`.
+    /// Issues an admin command and schedules the next wake-up with `token`. Does nothing after `HORIZON`.
     pub(super) fn operate<P: RaftInside>(&mut self, token: u64, asks: &mut LoadRequests<'_, P>) {
-        // Stop giving orders after the horizon. The cluster must make progress from then on, and orders
-        // disturb it just as faults do.
+        // Stop after `HORIZON`. The cluster must make progress from then on, and admin commands disturb it
+        // just as faults do.
         if asks.now().since(Instant::ZERO) > HORIZON {
             return;
         }
@@ -86,8 +86,8 @@ impl Operator {
         }
     }
 
-    /// Handles an answer, if it is for the latest order. Only the leader carries out orders. Another member
-    /// may reply with the leader's id.
+    /// Handles the answer to the latest order, and ignores other answers. Only the leader carries out orders,
+    /// so any other member may reply with the leader's id.
     pub(super) fn answered<P: RaftInside>(
         &mut self,
         id: RequestId,
@@ -115,7 +115,7 @@ impl Operator {
         }
     }
 
-    /// Draws a membership change for one member. Half of the changes add a voter, so that voters do not run out.
+    /// Draws a membership change for one member. Half of the changes add a voter, to keep enough voters in the cluster.
     fn change(&mut self) -> OperatorOrder {
         let of = NodeId(1 + self.random.below(self.members));
         OperatorOrder::Change(match self.random.below(8) {

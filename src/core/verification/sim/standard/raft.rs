@@ -50,7 +50,7 @@ pub trait RaftInside: Protocol<Record = RaftRecord> {
     /// Returns the Raft event within an event, if there is one.
     fn inner_event(event: &Self::Event) -> Option<&RaftEvent>;
 
-    /// Returns the entries that an event applies, if the protocol has its own event for that.
+    /// Returns the log entries to apply, if the protocol delivers them in its own event instead of a Raft event.
     fn applied_entries(_event: &Self::Event) -> Option<&Entries> {
         None
     }
@@ -124,8 +124,8 @@ impl RaftChecker {
                 self.gives(at, node, P::inner_message(message))?;
                 self.promised(seen, *to, message)
             }
-            // A vote is checked against leases as soon as it is decided. The vote itself is recorded later, in
-            // `promised`, because a crash may still drop the message, and an unsent vote binds nobody.
+            // Check a vote against the leases as soon as the member decides on it. `promised` records the vote
+            // later, when it is sent, because a crash may still drop the message and an unsent vote does not count.
             Effect::SendAfterSync(_, message) => self.gives(at, node, P::inner_message(message)),
             Effect::Notify(event) => match (P::inner_event(event), P::applied_entries(event)) {
                 (Some(RaftEvent::Membership(index, _)), _) => {
@@ -210,14 +210,14 @@ impl RaftChecker {
             self.consensus.elected(node, term)?;
             self.leases.elected(node, term, at)?;
         } else if before.is_some_and(|before| before.commit < commit) {
-            // The checker has not yet seen the entries that the leader appended in this batch. `commit` cannot
-            // cover those entries, because no quorum has stored them.
+            // The checker has not yet seen the entries that the leader appended in this batch. That does not
+            // matter here: no quorum has stored those entries, so `commit` cannot include them.
             self.consensus.counted(node, commit)?;
         }
         self.counts(at, node, machine)
     }
 
-    /// Checks that a leader does not rely on its lease past the time that a quorum has promised.
+    /// Checks that a leader stops relying on its lease by the time that the grants from a quorum expire.
     fn counts(&mut self, at: Instant, node: NodeId, machine: &Raft) -> Checked {
         let Some(left) = machine.lease_left() else {
             if machine.settings().lease.is_some() {
@@ -225,7 +225,7 @@ impl RaftChecker {
             }
             return Ok(());
         };
-        // The leader is part of the quorum, and needs no promise from itself.
+        // The leader counts toward the quorum, and does not need to grant a lease to itself.
         let until = |voter| if voter == node { Instant::NEVER } else { self.leases.promised_until(voter) };
         let promised = machine.membership().reached(until).unwrap_or(Instant::NEVER);
         self.leases.counts(node, machine.term(), at, left, promised)
@@ -254,7 +254,7 @@ impl RaftChecker {
     }
 }
 
-/// Reports a record that a member has written.
+/// Reports to `consensus` that a member has written `record` to its write-ahead log.
 pub(super) fn wrote(consensus: &mut ConsensusChecker, node: NodeId, record: &RaftRecord) -> Checked {
     match record {
         RaftRecord::Identity { .. } | RaftRecord::HardState(_) => Ok(()),
@@ -264,8 +264,8 @@ pub(super) fn wrote(consensus: &mut ConsensusChecker, node: NodeId, record: &Raf
         RaftRecord::Checkpoint(checkpoint) => {
             let base = checkpoint.base;
             consensus.compacted(node, base.index, base.term)?;
-            // The checkpoint replaces the whole write-ahead log, so the mirrored log must end at the checkpoint's last
-            // entry.
+            // The checkpoint replaces the whole write-ahead log, so truncate the checker's copy of the log
+            // after the checkpoint's last entry.
             let last = checkpoint.entries.last().map_or(base.index, |last| last.index);
             consensus.appended(node, last + 1, [])
         }
@@ -328,8 +328,8 @@ pub(super) fn recall<'a>(
 fn plain(entries: &Entries) -> impl Iterator<Item = LogEntryDigest> + '_ {
     entries.runs().iter().flat_map(|run: &Arc<Run>| {
         let term = run.term;
-        // A pair of `Option`s gives every kind of run the same iterator type, without an allocation. Each
-        // command is a separate entry.
+        // Use a pair of `Option`s so that every kind of payload has the same iterator type, without an
+        // allocation. In a batch of commands, each command is a separate log entry.
         let (mut single, mut commands) = match &run.payload {
             RunPayload::Blank => (Some(1), None),
             RunPayload::Membership(membership) => (Some(of_hash(membership)), None),

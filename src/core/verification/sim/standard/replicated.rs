@@ -1,4 +1,4 @@
-//! The standard simulation of a replica: a store, and clients with sessions and timeouts.
+//! The standard simulation of a replicated store, with clients that use sessions and timeouts.
 
 mod client;
 mod judge;
@@ -49,7 +49,7 @@ pub struct ReplicatedScenario {
     pub replica: replica::ReplicaSettings,
     /// The workload of the clients.
     pub clients: ClientWorkload,
-    /// The kinds of orders that the simulated operator gives, and how often. The orders stop at `HORIZON`.
+    /// The kinds of admin commands that the simulated operator issues, and how often. It stops at `HORIZON`.
     pub orders: Option<Orders>,
 }
 
@@ -73,7 +73,7 @@ impl ReplicatedScenario {
         self.build_with(|id, settings| Replica::new(id, settings).expect("settings that work"))
     }
 
-    /// Builds the simulation with members made by `make`. For tests that plant a bug in a member.
+    /// Builds the simulation, calling `make` to create each member. For tests that inject a bug into a member.
     pub fn build_with<P, H, M>(
         self,
         make: impl Fn(NodeId, replica::ReplicaSettings) -> P + Send + 'static,
@@ -97,15 +97,15 @@ impl ReplicatedScenario {
         let bound = PROGRESS_BOUND.max(longest_wait);
         let (from, core) = heals(&self.world.faults);
         let mut progress = ProgressChecker::new(bound);
-        // Raft guarantees progress only with `pre_vote` and `check_quorum`. The check also needs clients,
-        // because it measures progress by acknowledged commands.
+        // Raft guarantees progress only with `pre_vote` and `check_quorum`. The progress check also needs
+        // active clients, because only an acknowledged command counts as progress.
         let is_live = self.replica.raft.pre_vote && self.replica.raft.check_quorum;
         if let Some(from) = from.filter(|_| is_live && self.clients.rate > 0.0 && self.clients.count > 0) {
             progress.expect_from(Instant::ZERO + from);
         }
         let answer = self.clients.timeout * 2 + Duration::from_secs(4);
         let judge = ReplicatedChecker::new(StoreLimits::default(), progress, core, answer);
-        // Cap the version of the store's semantics at `CALLERS_FROM`. A single-member cluster writes this version to
+        // Cap the store's semantics version at `CALLERS_FROM`. A single-member cluster writes this version to
         // its log, so a newer version would change the simulation digests that users have stored.
         let settings =
             replica::ReplicaSettings { semantics: self.replica.semantics.min(CALLERS_FROM), ..self.replica };

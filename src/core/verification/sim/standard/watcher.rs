@@ -71,8 +71,8 @@ impl<P: SpeaksRaft, H> WorldWatch<P, H> for RaftWatcher {
                 P::record(record).map_or(Ok(()), |record| wrote(&mut self.consensus, seen.node, record))
             }
             Effect::Notify(event) => match P::event(event) {
-                // A Python process reveals its role only through this event. For a native machine, ignore the
-                // event: `handled` may already have seen a newer role.
+                // A Python process reveals its role only through this event. For a Rust machine, ignore the
+                // event, because `handled` may already have seen a newer role.
                 Some(RaftEvent::Role { role, term, .. }) if seen.machine.machine().is_none() => {
                     self.plays(seen.node, *role, *term)
                 }

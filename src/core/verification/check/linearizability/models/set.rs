@@ -84,9 +84,9 @@ impl Model for Set {
         }
     }
 
-    /// If each element is inserted once and none is removed, the set only grows. The reads are then ordered by how many
-    /// members they saw. Each read is placed as early as possible, after the insertions that it saw and before all
-    /// other insertions.
+    /// If each element is inserted once and none is removed, the set only grows, so the reads can be ordered
+    /// by how many members they saw. Each read is placed in the linearization as early as possible: after the
+    /// insertions that it saw, and before all other insertions.
     fn by_values(&self, operations: &[Operation<SetAction>]) -> Option<bool> {
         let mut inserts = BTreeMap::new();
         let mut reads = Vec::new();
@@ -133,7 +133,7 @@ fn grows(mut inserts: Inserts<'_>, mut reads: Vec<(&[ValueNumber], &Operation<Se
         if !earliest.place_beside(fresh.into_iter()) || !earliest.place(read) {
             return false;
         }
-        // The read must have seen every insertion that ended before the moment at which the read is placed.
+        // The read must have seen every insertion that ended before the read's linearization point.
         let mut finished = std::iter::from_fn(|| ended.next_if(|(end, _)| *end <= earliest.now));
         if finished.any(|(_, element)| seen.binary_search(&element).is_err()) {
             return false;

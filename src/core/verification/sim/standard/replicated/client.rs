@@ -24,16 +24,16 @@ const APPENDED_MAX: usize = 64;
 #[derive(Clone, Debug)]
 pub struct StoreClient {
     random: Random,
-    /// The member that answered last.
+    /// The member that most recently answered this client.
     favourite: Option<NodeId>,
     session: Option<SessionId>,
     /// The sequence number of the session's next command.
     sequence: u64,
     /// Sessions that the client left without closing them, with their next sequence numbers. It may use them again.
     left: Vec<(SessionId, u64)>,
-    /// The command to retry next, with its session stamp. Set when a command's outcome is unknown.
+    /// The command to retry next, with its session id and sequence number. Set when a command's outcome is unknown.
     again: Option<(SessionStamp, StoreCommand)>,
-    /// By key: the value that the client last saw.
+    /// For each key, the value that the client last saw.
     seen: BTreeMap<Bytes, Option<Bytes>>,
 }
 
@@ -55,13 +55,13 @@ pub enum StoreIntent {
     Session,
     /// To close a session.
     Closing,
-    /// To run a command, with its stamp if it has one.
+    /// To run a command. Includes the session id and sequence number if the command is sent within a session.
     Command(Option<SessionStamp>, StoreCommand),
     /// To read the value of a key.
     Value(Bytes),
 }
 
-/// Creates the clients for the simulation of `seed`.
+/// Creates `count` clients, whose random generators are derived from `seed`.
 pub(super) fn clients(seed: u64, count: u64) -> impl Iterator<Item = StoreClient> {
     let mut random = Random::new(mix(seed ^ 0x6361_6c6c_6572_7321));
     (0..count).map(move |_| StoreClient {
@@ -162,7 +162,7 @@ impl StoreClient {
             return (ReplicaRequest::Query { query, consistency, deadline }, StoreIntent::Value(key));
         }
         let command = self.write(kind, key, tags);
-        // Send some commands without a session stamp, so that the log mixes stamped and unstamped commands.
+        // Send some commands outside the session, so that the log mixes commands with and without a session.
         let stamped = self.random.below(8) > 0;
         let stamp = self.session.filter(|_| stamped).map(|session| self.stamp(session));
         command_request(stamp, command, deadline)
@@ -231,7 +231,7 @@ impl StoreClient {
     fn stamp(&mut self, session: SessionId) -> SessionStamp {
         let sequence = self.sequence;
         self.sequence += 1;
-        // `answered_below` tells the members which results the client has received. Let it trail `sequence` by 0 to 3.
+        // `answered_below` tells the members which results the client has received. Set it 0 to 3 below `sequence`.
         let answered_below = sequence.saturating_sub(self.random.below(4));
         SessionStamp { session, sequence, answered_below }
     }

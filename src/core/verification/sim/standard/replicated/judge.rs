@@ -47,7 +47,7 @@ pub struct ReplicatedChecker {
     members: ByProcess<(Index, Revision)>,
     /// The digest of the session table at each log index where a snapshot was made.
     sessions: BTreeMap<Index, u64>,
-    /// Sessions that the log has opened, but whose ids no client has received yet.
+    /// Sessions that were opened by a log entry, but whose ids no client has received yet.
     ungiven: BTreeSet<SessionId>,
     counts: JudgedCounts,
 }
@@ -68,7 +68,7 @@ pub struct AskedRequest {
 /// The number of checks that were made, by kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct JudgedCounts {
-    /// Commands that were skipped because their session refused them or detected a retry.
+    /// Commands that were skipped because the session table refused them or recognized them as retries.
     pub repeated: u64,
     /// Stale reads.
     pub stale_reads: u64,
@@ -135,12 +135,12 @@ impl ReplicatedChecker {
     }
 }
 
-/// Checks on the log and on each member's state.
+/// Checks of the log and of each member's state.
 impl ReplicatedChecker {
-    /// Returns the entries that no member has applied before, each as a run of one entry.
+    /// Returns the entries that no member has applied yet. Each entry is returned in a `Run` of its own.
     pub fn fresh(&self, entries: &Entries) -> impl Iterator<Item = Run> + use<> {
         let next = self.digests.len() as Index;
-        // Filter before cloning, so that a run is cloned only for the first member that applies it.
+        // Filter before cloning, so that each `Run` is cloned only for the first member that applies it.
         let runs: Vec<_> = entries.runs().iter().filter(|run| run.last() >= next).cloned().collect();
         runs.into_iter()
             .flat_map(move |run| (run.first.max(next)..=run.last()).map(move |index| run.slice(index, index)))
@@ -159,8 +159,8 @@ impl ReplicatedChecker {
         for request in Application::<Replica>::hear(&mut self.reference, event) {
             match request {
                 ReplicaRequest::Applied { mut outcomes, .. } => outcome = outcomes.pop().unwrap_or(outcome),
-                // This entry completes earlier commands that were waiting, for example for a lock. Their results are
-                // stored under their own indexes.
+                // This entry completes earlier commands that were waiting, for example for a lock. Store each
+                // result under the log index of the command that was waiting.
                 ReplicaRequest::Woken(woken) => {
                     let woken = woken.into_iter().filter_map(|(ticket, result)| Some((ticket, result?)));
                     self.results.extend(woken);
@@ -185,8 +185,8 @@ impl ReplicatedChecker {
             }
         };
         if let Some((stamp, command)) = command {
-            // The outcome of a retry repeats the result and the index of the original entry. So this entry has taken
-            // effect only if the outcome's index equals `index`.
+            // For a retry, the outcome holds the result and the index of the original entry. So this entry
+            // has taken effect only if the outcome's index equals `index`.
             match &outcome {
                 EntryOutcome::Result { index: first, result } if *first == index => {
                     self.results.insert(index, result.clone());
@@ -214,7 +214,7 @@ impl ReplicatedChecker {
         let agrees = self.digests.get(index as usize) == Some(&host.state().digest());
         let detail = || format!("the state of {node:?} at index {index} differs from what the log gives");
         ensure(agrees, "state-machine safety", detail)?;
-        // Sessions must be encoded to be compared, so compare them only at indexes where a snapshot was made.
+        // Comparing session tables requires encoding them, so compare them only at indexes where a snapshot was made.
         if self.sessions.contains_key(&index) { self.sessions_agree(node, host) } else { Ok(()) }
     }
 
@@ -227,7 +227,7 @@ impl ReplicatedChecker {
     }
 }
 
-/// Checks on client requests and their answers.
+/// Checks of client requests and their answers.
 impl ReplicatedChecker {
     /// Records a request. A member that is down need not answer, so a command sent to it may have any outcome.
     pub fn asked(&mut self, at: Instant, node: NodeId, id: RequestId, request: &ReplicaRequest) {
@@ -237,7 +237,7 @@ impl ReplicatedChecker {
                 self.requests.asked(name_of(*session, command), session.is_some());
                 0
             }
-            // A stale read may lag behind other clients, but must see all that this member had already applied.
+            // A stale read may miss what other clients have seen, but must include all that this member had applied.
             ReplicaRequest::Query { consistency: Consistency::Stale, .. } => there.map_or(0, |known| known.1),
             ReplicaRequest::Query { .. } => self.requests.seen(),
             ReplicaRequest::OpenSession { .. }
@@ -328,15 +328,15 @@ impl ReplicatedChecker {
         ensure(expected == answer.reply || is_compacted, "reads return what was written", detail)
     }
 
-    /// Checks that a session which was reported to a client as closed is also closed in the reference store.
+    /// Checks that `session` is closed in the reference store. Called when a client is told that it is closed.
     fn is_closed(&self, session: SessionId) -> Checked {
         let detail = || format!("a client was told that {session} is closed, but it is open");
         ensure(!self.reference.sessions().is_open(session), "a closed session stays closed", detail)
     }
 }
 
-/// Returns the number that identifies a command in the request checker. Retries of a session's command have the same
-/// number.
+/// Returns the number that identifies a command in the request checker. A command that is retried within a
+/// session keeps its number.
 fn name_of(stamp: Option<SessionStamp>, command: &[u8]) -> u64 {
     xxh3_64_with_seed(command, stamp.map_or(0, |stamp| mix(stamp.session ^ stamp.sequence.rotate_left(32))))
 }
@@ -363,8 +363,8 @@ impl<P: Replicates, H: SimulatedHost<P> + AsRef<Machine<Store>>> WorldWatch<P, H
     }
 
     fn effect(&mut self, seen: &ProcessView<'_, P, H>, effect: &Effect<P>) -> Checked {
-        // Raft's checks come first: they ensure that entries are applied in order and identically on all
-        // members, which `fresh` relies on.
+        // Run the Raft checks first, because `fresh` relies on them. They ensure that all members apply the
+        // same entries in the same order.
         self.raft.effect(seen, effect)?;
         match effect {
             Effect::Notify(ReplicaEvent::Apply { entries, .. }) => {
@@ -388,7 +388,7 @@ impl<P: Replicates, H: SimulatedHost<P> + AsRef<Machine<Store>>> WorldWatch<P, H
 
     fn crashed(&mut self, _at: Instant, node: NodeId) {
         self.members.remove(node);
-        // The member will never answer the requests that it had.
+        // The crashed member will never answer its pending requests.
         self.pending.retain(|_, asked| asked.node != node);
         self.raft.crashed(node);
     }
