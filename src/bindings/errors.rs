@@ -1,4 +1,4 @@
-//! Converts Rust errors to the classes of `coterie.exceptions`, with their fields.
+//! Converts Rust errors to the exceptions in `coterie.exceptions`, and fills in the exceptions' fields.
 
 use std::fmt::Display;
 use std::path::Path;
@@ -34,7 +34,7 @@ pub(super) fn no_thread(error: impl Display) -> PyErr {
     config(format!("no thread can be started: {error}"))
 }
 
-/// Creates an exception of class `E`, whose fields are set by `fill`. If that fails, returns the resulting error.
+/// Creates an exception of class `E`, and lets `fill` set its fields. If either step fails, returns that step's error.
 pub(super) fn with_fields<'py, E: PyTypeInfo>(
     py: Python<'py>,
     message: &str,

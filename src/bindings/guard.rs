@@ -19,9 +19,9 @@ use super::errors;
 /// A thread never waits for a lock while attached. That would deadlock if the lock's owner were waiting for the
 /// interpreter, for example to log or to drop an object.
 ///
-/// A thread also never holds a lock while detached, so it cannot detach and then block on the lock. This rule
-/// makes forking safe. CPython forks only while no other thread is running attached: the forking thread holds the
-/// GIL, or has stopped all other threads. So a forked child never inherits a locked mutex.
+/// Nor does a thread block on a lock while detached, because it would then hold the lock while detached. When
+/// CPython forks, the forking thread holds the GIL or has stopped all attached threads, so only detached
+/// threads can be running. As detached threads hold no locks, a forked child never inherits a locked mutex.
 #[inline]
 pub(super) fn attached<T: Send, R>(
     py: Python<'_>,
@@ -79,7 +79,7 @@ impl<T> ProcessBound<T> {
         self.value.as_ref().filter(|_| forks() == self.forks)
     }
 
-    /// Returns the value, or raises `StoppedError` in a forked child. The message assumes that a client owns the value.
+    /// Returns the value, or raises `StoppedError` in a forked child. The error text always refers to a client.
     pub(super) fn get(&self) -> PyResult<&T> {
         let message = "this client belongs to the process that this one was forked from; connect again";
         self.here().ok_or_else(|| errors::StoppedError::new_err(message))

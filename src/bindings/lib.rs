@@ -1,7 +1,7 @@
 //! The Python bindings. Only this crate uses `PyO3`, and no other crate depends on this one. The derive macros
 //! generate code that uses the `words` and `guard` modules.
 //!
-//! The compiled module `coterie._coterie` is flat; the Python modules add structure, documentation and types.
+//! The compiled module `coterie._coterie` has no submodules. The Python modules add structure, documentation and types.
 
 #![expect(
     clippy::doc_link_with_quotes,

@@ -1,9 +1,9 @@
 //! Passes log records from Rust to Python's `logging`. That module is not imported until the first record arrives,
 //! because the import takes longer than starting a worker, and a program that never logs does not need it.
 //!
-//! Member and client threads never wait for the interpreter, so a separate thread logs their records. If they did
-//! wait, a busy program would delay them. A program would also hang if it waited for a client's thread while
-//! exiting or while garbage-collecting the client. Python threads log directly.
+//! Python threads log directly. Member and client threads pass their records to a separate thread, so that
+//! they never wait for the interpreter. Otherwise a busy program would delay them. The program could also
+//! deadlock, because it may wait for a client's thread when it exits or garbage-collects the client.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -32,7 +32,7 @@ struct LazyLogger(OnceLock<pyo3_log::Logger>);
 pub(super) fn install() {
     if log::set_logger(&LOGGER).is_ok() {
         log::set_max_level(LEVEL_MAX);
-        // If this fails, the only harm is that the program's last records may be lost.
+        // Flush the log at exit. If the hook cannot be registered, at worst the program's last records are lost.
         let _ = Python::attach(|py| {
             let register = py.import("atexit")?.getattr("register")?;
             register.call1((wrap_pyfunction!(flush_log, py)?,)).map(drop)

@@ -1,8 +1,8 @@
 //! The pool's Python bindings: the core object and the worker loop.
 //!
-//! Code here may take the driver's lock while attached to the interpreter. The wait is always short, because the lock's
-//! holder never waits for the interpreter and touches no Python object. In a forked child the lock may stay held
-//! forever, so a child treats the pool as stopped and never touches the lock.
+//! This module may take the pool's lock while attached to the interpreter. The wait is always short, because
+//! the lock's holder never waits for the interpreter and touches no Python object. In a forked child the lock
+//! may stay held forever, so a child treats the pool as stopped and never touches the lock.
 
 mod call;
 mod codec;
@@ -63,12 +63,12 @@ pub(super) struct PoolCore {
     decoding: AtomicU64,
 }
 
-/// The Python object that receives the pool's callbacks. `problem` holds the exception if a worker fails to start.
+/// The Python object that receives the pool's callbacks. If a worker fails to start, `problem` holds the exception.
 struct PyHost {
     object: Py<PyAny>,
     problem: Mutex<Option<PyErr>>,
-    /// This reference is weak, because `PoolCore` must be the table's only owner. Otherwise it does not let the
-    /// garbage collector visit the objects in the table.
+    /// A weak reference to the object table. `PoolCore` lets the garbage collector visit the table's objects
+    /// only while no other strong reference exists.
     objects: Weak<Objects>,
 }
 
@@ -91,8 +91,8 @@ impl PoolHost for PyHost {
         self.attach(|host| {
             host.call_method1("start", (worker,)).and_then(|id| id.extract()).map_err(|error| {
                 let why = error.to_string();
-                // The driver gets only the text. The exception is kept, so that `populate` can raise it with
-                // its own type.
+                // The pool gets only the error message. Keep the exception itself, so that `populate` can
+                // raise it with its original type.
                 let _ = guard::attached(host.py(), &self.problem, |problem| *problem = Some(error));
                 why
             })
@@ -232,8 +232,8 @@ impl PoolCore {
         let header = DefinitionHeader { style, is_parcel: !views.is_empty(), is_fresh, fails_once };
         let mut kept = Vec::new();
         let definition = if self.threads {
-            // Drop the functions that are no longer used. The driver cannot drop them itself, because no Python
-            // object may be dropped under its lock.
+            // Drop the functions that are no longer used. The pool cannot drop them itself, because no Python
+            // object may be dropped under the pool's lock.
             for freed in pool.freed() {
                 self.objects.take(py, codec::word(DefinitionHeader::split(&freed)?.1))?;
             }
@@ -426,13 +426,13 @@ pub(super) fn pool_await_end(py: Python<'_>, process: i32, timeout: Option<f64>)
         if system::now() >= deadline {
             return Ok(false);
         }
-        // The sleep has ended early, as it does when a signal arrives.
+        // The wait ended early, perhaps because a signal arrived.
         py.check_signals()?;
     }
 }
 
 /// Returns shared memory with `limit` bytes for large buffers. The default is a quarter of the memory available to
-/// this process. If the default cannot be mapped (say, address space is limited), the pool gets less or none.
+/// this process. If that much cannot be mapped (say, address space is limited), the buffers get less space or none.
 fn shared_memory(workers: usize, limit: Option<usize>) -> std::io::Result<PoolMemory> {
     if let Some(limit) = limit {
         return PoolMemory::shared(workers, limit);
@@ -525,7 +525,7 @@ impl PoolCore {
     }
 }
 
-/// Returns the planted bug named by `COTERIE_POOL_MUTANT`. Only the soak test sets this, in a `mutants` build.
+/// Returns the bug to inject in a `mutants` build, as named by `COTERIE_POOL_MUTANT`. Only the soak test sets it.
 #[cfg(feature = "mutants")]
 fn planted() -> Option<coterie_pool::scheduler::PoolMutant> {
     let name = std::env::var("COTERIE_POOL_MUTANT").ok()?;

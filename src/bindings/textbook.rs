@@ -1,5 +1,5 @@
-//! The bindings of `coterie.textbook`: simulated groups, and two state machines that work with Python
-//! objects.
+//! The bindings of `coterie.textbook`: simulated groups of members, and two standalone state machines (gossip
+//! and atomic commit) that work with Python objects.
 //!
 //! The user's values stay in Python; Rust sees only numbers that stand for them.
 #![forbid(unsafe_code)]
@@ -77,7 +77,7 @@ impl TextbookPaxos {
     /// down.
     fn propose(&self, py: Python<'_>, proposals: Vec<(u64, u64)>) -> PyResult<Option<u64>> {
         guard::attached(py, &self.0, |world| {
-            // All requests are made before the world runs, so that the proposers compete.
+            // All requests are made before the simulation runs, so that the proposers compete.
             let ask = |(member, number): (u64, u64)| {
                 world.request(NodeId(member), PaxosRequest::Propose(encode_number(number)))
             };
@@ -181,8 +181,8 @@ impl TextbookReplication {
     }
 }
 
-/// A state machine outside any simulation. Its records count as durable at once, and its clock never
-/// advances.
+/// A state machine that runs outside any simulation. Its journal writes count as durable immediately, and its
+/// clock never advances.
 type SingleMachine<P> = Executor<P, NoJournal>;
 
 /// Passes a request to a machine, and ignores the answer.

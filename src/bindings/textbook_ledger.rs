@@ -1,4 +1,4 @@
-//! The bindings of `coterie.textbook.Ledger`, and a recorded run of each protocol, for diagrams.
+//! The bindings of `coterie.textbook.Ledger`. This module also records a trace of each protocol for diagrams.
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeSet;
@@ -49,8 +49,8 @@ fn key_pair(secret: &[u8]) -> Ed25519KeyPair {
     Ed25519KeyPair::from_seed_unchecked(secret).expect("`secret_key` returns 32 bytes")
 }
 
-/// Returns the keys of a ledger. The chain's id is a hash of its members, so changing a member gives a
-/// different chain.
+/// Returns a ledger's public keys and chain id. The id is a hash of the member list, so changing a member
+/// gives a different chain.
 fn ledger_keys(members: &[(String, Bytes)]) -> LedgerKeys {
     let chain = sha256(&members.to_bytes());
     let public = (1..).map(NodeId).zip(members.iter().map(|(_, key)| key.clone())).collect();
@@ -76,7 +76,7 @@ fn unhex(text: &str) -> Option<Bytes> {
     text.as_bytes().chunks(2).map(|pair| Some(half(&pair[0])? << 4 | half(pair.get(1)?)?)).collect()
 }
 
-/// Signatures by member, in hexadecimal.
+/// Pairs of a member's id and its signature in hexadecimal.
 type Signatures = Vec<(u64, String)>;
 /// A block: height, hash, the parent's height and hash, entries, signatures.
 type BlockRow = (u64, String, (u64, String), Vec<(u64, String)>, Signatures);

@@ -11,8 +11,8 @@ use pyo3::types::{PyBool, PyBytes, PyDict, PyFloat, PyInt, PyList, PyString, PyT
 
 use super::guard;
 
-/// The dataclasses seen during encoding, by name. This lets the decoder restore a value's original class, no
-/// matter where that class was defined.
+/// The dataclasses that the encoder has seen, keyed by name. This table lets the decoder restore a value's
+/// original class, no matter where that class was defined.
 #[derive(Default)]
 pub(super) struct Classes(Mutex<BTreeMap<String, Py<PyType>>>);
 
@@ -23,7 +23,7 @@ impl Classes {
     }
 
     fn nested(&self, value: &Bound<'_, PyAny>, depth: usize) -> PyResult<WireValue> {
-        // The depth limit also stops a list that contains itself from overflowing the stack.
+        // The depth limit also prevents a stack overflow if a list contains itself.
         let Some(below) = depth.checked_sub(1) else {
             let message = format!("the value is nested too deeply; at most {DEPTH_MAX} levels are allowed");
             return Err(PyValueError::new_err(message));
@@ -31,7 +31,7 @@ impl Classes {
         if value.is_none() {
             return Ok(WireValue::None);
         }
-        // Only exact types are accepted, because a subclass would come back as its base class.
+        // Only exact types are accepted, because an instance of a subclass would be decoded as its base class.
         if let Ok(truth) = value.cast_exact::<PyBool>() {
             return Ok(WireValue::Bool(truth.is_true()));
         }

@@ -1,9 +1,9 @@
 //! The client's Python bindings. Each call either blocks or resolves a future on an event loop. A blocking call
 //! detaches from the interpreter, and checks regularly for Ctrl-C.
 //!
-//! The threads of a client never wait for the interpreter. Results for an event loop are queued until the loop takes
-//! them, and results for a blocked thread are handed to that thread. So a thread that holds the GIL for a long time
-//! does not delay lease renewals.
+//! A client's background threads never wait for the interpreter. Results for an event loop are queued until
+//! the loop takes them, and other results go straight to the blocked caller. So a thread that holds the GIL
+//! for a long time does not delay lease renewals.
 //!
 //! A forked child has none of the client's threads. In the child, every object in this module rejects calls
 //! before taking any lock, and leaks its contents instead of dropping them.
@@ -121,13 +121,13 @@ struct BlockedCall<T>(oneshot::Receiver<Finished<T>>);
 /// The failure of a call whose callback was dropped without being called.
 const NO_RESULT: ClientFailure = ClientFailure::Internal("a call has ended without a result");
 
-/// How long a thread may run the client's tasks itself while it waits for a lock or for watch events. After
-/// this long, the client's background thread will have taken over the tasks again.
+/// How long a calling thread may run the client's async tasks while it waits for a lock or for watch events.
+/// After that time, the client's background thread will have taken the tasks back.
 const CALLER_WAIT: Duration = Duration::from_millis(3);
 
 /// How often a blocked main thread checks for signals.
 const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(150);
-/// The interval for other threads. It is long because they run no signal handlers, and thousands may be waiting.
+/// The interval for non-main threads. It is long because they run no signal handlers, and thousands may be waiting.
 const SIGNAL_CHECK_INTERVAL_LONG: Duration = Duration::from_secs(10);
 
 impl<T: Send> BlockedCall<T> {
@@ -151,22 +151,22 @@ impl<T: Send> BlockedCall<T> {
         until: Instant,
         cancel: impl FnOnce() -> bool,
     ) -> PyResult<Option<T>> {
-        // During a burst of calls, it is faster for a calling thread to run the client's tasks. Only one thread
-        // can do so at a time, so this thread stops after `CALLER_WAIT` to let others use that fast path.
+        // A burst of calls is faster if the calling thread runs the client's async tasks itself. Only one
+        // thread can run them at a time, so this thread stops after `CALLER_WAIT` to give other callers a turn.
         let mut waited = self.start_and_wait(py, Some(client), until.min(client::now() + CALLER_WAIT), || {});
         if matches!(waited, Ok(None)) {
             waited = self.wait(py, until);
         }
         if !matches!(waited, Ok(Some(_))) && !cancel() {
-            // After a signal, the result is dropped here. Dropping it releases an acquired lock, or returns undelivered
-            // events to their watch.
+            // It is too late to cancel, so wait for the result. If a signal handler has raised, the result is
+            // then dropped, which releases an acquired lock or returns undelivered events to their watch.
             waited = waited.and(self.wait(py, Instant::NEVER));
         }
         waited?.transpose().map_err(|failure| errors::failure(py, &failure))
     }
 
-    /// Starts a call, and waits for the result. With a `client`, this thread may run the client's tasks while
-    /// it waits.
+    /// Starts a call, and waits for the result. If `client` is given, this thread may run the client's async
+    /// tasks while it waits.
     fn start_and_wait(
         &mut self,
         py: Python<'_>,
@@ -253,7 +253,7 @@ impl Drop for ClientCore {
         Python::try_attach(|py| {
             let Ok(message) = CString::new(message) else { return };
             if let Err(error) = PyErr::warn(py, &py.get_type::<PyResourceWarning>(), &message, 1) {
-                // A filter has turned the warning into an exception, which a destructor cannot raise.
+                // A warnings filter has turned the warning into an exception, which a destructor cannot raise.
                 error.write_unraisable(py, None);
             }
         });
@@ -565,7 +565,7 @@ impl ClientCore {
             let under_way = ProcessBound::new(client.acquire(acquire, |held| waiter.finish(held)));
             return ClientAcquisition { under_way }.into_py_any(py);
         }
-        // With `wait=0`, the call does not queue for the lock, so only the request's timeout limits it.
+        // With `wait=0`, the call does not queue for the lock. It needs no deadline besides the request's timeout.
         let until = deadline(wait.filter(|wait| *wait > 0.0));
         let (mut blocked, waiter) = BlockedCall::new();
         let under_way = client.acquire(acquire, |held| waiter.finish(held));

@@ -19,8 +19,8 @@ use pyo3::types::{IntoPyDict, PyBool, PyBytes, PyDict, PyList};
 use super::client::ClientCore;
 use crate::errors;
 
-/// A type that can be read from Python as a member setting. Some of these types belong to other crates, so this
-/// crate cannot implement `FromPyObject` for them.
+/// Converts a Python value to one of a member's settings. `FromPyObject` cannot be used instead, because some
+/// of the settings' types belong to other crates.
 pub(crate) trait Setting: Sized {
     fn read(value: &Bound<'_, PyAny>) -> PyResult<Self>;
 }
@@ -42,8 +42,8 @@ impl<T: Setting> Setting for Option<T> {
     }
 }
 
-/// `None` or `True` selects this user's default secret, which applies on loopback addresses. `False` selects no
-/// secret. Any other value is the secret as bytes, or the path of its file.
+/// `None` or `True` selects the current OS user's default secret, which is used on loopback addresses. `False`
+/// means no secret. Any other value is either the secret as bytes or the path of a file that holds it.
 impl Setting for SecretSource {
     fn read(secret: &Bound<'_, PyAny>) -> PyResult<Self> {
         if secret.is_none() || secret.is(PyBool::new(secret.py(), true)) {
@@ -84,8 +84,8 @@ pub(crate) fn endpoints(
     let is_loopback = |address: &String| {
         address.to_socket_addrs().is_ok_and(|mut resolved| resolved.all(|address| address.ip().is_loopback()))
     };
-    // Loopback matters only for the default secret, so a client with any other secret setting skips the DNS
-    // lookup.
+    // Only the default secret depends on whether the addresses are loopback addresses. With any other secret
+    // setting, skip the DNS lookup.
     let loopback =
         matches!(secret, SecretSource::Automatic) && tls.is_none() && addresses.iter().all(is_loopback);
     let secret = secret.load(&cluster, loopback).map_err(errors::config)?;
@@ -330,8 +330,8 @@ pub(crate) fn read_certificates(pem: &[u8]) -> Vec<(Vec<u8>, Vec<u8>, i64)> {
 #[pyfunction]
 pub(crate) fn named_secret(user: &str, cluster: &str, secret: &Bound<'_, PyAny>) -> PyResult<String> {
     match SecretSource::read(secret)?.load(cluster, true).map_err(errors::config)? {
-        // Members always derive a named secret directly from the cluster's secret. They would reject one that was
-        // derived from another named secret.
+        // Members always derive a user's secret directly from the cluster's secret. They would reject a
+        // secret that was derived from another user's secret.
         Some(secret) if secret.user().is_none() => Ok(secret.named(user)),
         _ => Err(errors::config("secret: a named secret is made from the cluster's own secret")),
     }

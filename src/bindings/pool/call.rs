@@ -9,7 +9,7 @@ use pyo3::prelude::*;
 type Vectorcall =
     unsafe extern "C" fn(*mut PyObject, *const *mut PyObject, usize, *mut PyObject) -> *mut PyObject;
 
-/// Tells the callee that it may use the slot before the arguments.
+/// A vectorcall flag. It lets the callee temporarily overwrite the array slot that precedes the arguments.
 const ARGUMENTS_OFFSET: usize = 1 << (usize::BITS - 1);
 
 /// `PyObject_Vectorcall` is part of the stable ABI from CPython 3.12 on. CPython 3.11 has the same function, but a

@@ -1,7 +1,7 @@
-//! Encodes Python objects as messages, and decodes them. Objects of exactly these types are sent by value: 64-bit
-//! int, float, str, bytes and `None`. So are small containers of them (`nested.rs`). Everything else, including
-//! subclasses, goes through pickle, which preserves the type. Large message bodies and pickle's out-of-band
-//! buffers are stored in the arena.
+//! Encodes Python objects as messages, and decodes them. Objects of exactly these types are sent by value:
+//! 64-bit int, float, str, bytes and `None`. So are small containers of such values (see `nested.rs`).
+//! Everything else, including subclasses, goes through pickle, which preserves the type. Large message bodies
+//! and pickle's out-of-band buffers are stored in the arena, the pool's shared memory.
 
 use std::collections::VecDeque;
 use std::ffi::c_int;
@@ -163,8 +163,8 @@ impl LentBytes {
         if self.0.len_bytes() == 0 {
             return &[];
         }
-        // SAFETY: these are contiguous bytes of an object that we hold. If another thread writes to an
-        // argument while it is sent, the receiver gets a mix of old and new bytes.
+        // SAFETY: the bytes are contiguous, and `self` keeps their object alive. If another thread modifies
+        // the object while it is being sent, the receiver gets a mix of old and new bytes.
         unsafe { std::slice::from_raw_parts(self.0.buf_ptr().cast::<u8>(), self.0.len_bytes()) }
     }
 }
@@ -173,7 +173,7 @@ impl LentBytes {
 pub(super) struct Sender<'a, 'py> {
     dumps: Bound<'py, PyAny>,
     arena: Option<&'a Arc<Arena>>,
-    /// Whether the receiver takes ownership of the arena extents, or copies their contents.
+    /// Whether the receiver takes ownership of data placed in the arena, or copies that data.
     mode: PartMode,
     /// Whether some data did not fit into the arena.
     pub(super) is_crowded: bool,
@@ -259,8 +259,8 @@ impl<'a, 'py> Sender<'a, 'py> {
         send(BodyKind::Parcel, &Parcel { kind, body: part, buffers }.write(), kept)
     }
 
-    /// Returns a message part for each buffer, and adds the buffers' extents to `kept`. A buffer that is already in a
-    /// shared extent is not copied.
+    /// Returns a message part for each buffer, and adds the buffers' arena extents to `kept`. A buffer that
+    /// is already in a shared, read-only extent is not copied.
     pub(super) fn place_buffers<'b>(
         &mut self,
         buffers: &'b [LentBytes],
@@ -311,7 +311,7 @@ pub(super) struct PoolBuffer {
 }
 
 impl PoolBuffer {
-    /// Wraps the buffer in a `memoryview`, which supports the operations that unpickled classes expect of bytes.
+    /// Wraps the buffer in a `memoryview`, because classes expect a bytes-like object when they are unpickled.
     pub(super) fn into_view(self, py: Python<'_>) -> PyResult<Bound<'_, PyMemoryView>> {
         PyMemoryView::from(Bound::new(py, self)?.as_any())
     }
@@ -418,7 +418,7 @@ pub(super) fn word(body: &[u8]) -> u64 {
     body.first_chunk().copied().map_or(0, u64::from_le_bytes)
 }
 
-/// A batch of encoded items that call the same function.
+/// A batch of encoded items, all of which will be passed to the same function.
 #[derive(Default)]
 pub(super) struct Encoded {
     pub(super) items: ItemOffer,

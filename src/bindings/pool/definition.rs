@@ -1,4 +1,4 @@
-//! The encoded form of a task function: a header, followed by a pickle, a parcel or a handle.
+//! The encoded form of a task function: a header, followed by a pickle, a `Parcel` or an object handle.
 #![forbid(unsafe_code)]
 
 use pyo3::prelude::*;
@@ -33,9 +33,9 @@ pub(super) struct DefinitionHeader {
     pub(super) is_parcel: bool,
     /// Whether the function is reloaded for each call, so that no call sees state changed by earlier calls.
     pub(super) is_fresh: bool,
-    /// Whether the function belongs to a map. A map raises only one exception, however many items fail. So the
-    /// worker encodes only its first failure, and resends that encoding for later ones. A map in which every item
-    /// fails is then as fast as one that succeeds.
+    /// Whether the function belongs to a map. A map raises only one exception, however many items fail. So
+    /// the worker encodes only the first exception, and resends those bytes for later failures. A map in
+    /// which every item fails is then as fast as one that succeeds.
     pub(super) fails_once: bool,
 }
 

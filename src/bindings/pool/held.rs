@@ -12,10 +12,10 @@ use super::super::guard;
 use super::offer::{ItemSource, Offering};
 use super::{PoolCore, PoolFunction};
 
-/// Waiting offers, in the order in which they will enter the pool. Single calls are ordered by index.
+/// Waiting offers (submitted work), in the order in which they will enter the pool. Single calls are sorted by index.
 ///
-/// The offers are hidden from the garbage collector. This way, submitted work still runs even if the only
-/// references to the pool are in that work's own arguments.
+/// The offers are hidden from the garbage collector. So if a waiting task's arguments hold the only reference
+/// to the pool, the pool is not collected, and the task still runs.
 #[derive(Default)]
 pub(super) struct HeldOffers(Mutex<BTreeMap<(JobId, u64), HeldOffer>>);
 
@@ -34,8 +34,8 @@ impl HeldOffers {
         guard::attached(py, &self.0, |offers| offers.insert((job, position), held)).map(drop)
     }
 
-    /// Removes and returns the next offer of `job`. `count` is the number of items that the job has already
-    /// submitted. Returns `None` if the submitting thread has not stored the next offer yet.
+    /// Removes and returns the job's next offer. `count` is the number of its items that have already entered
+    /// the pool. Returns `None` if the submitting thread has not stored the next offer yet.
     fn take_next(&self, py: Python<'_>, job: JobId, count: u64) -> PyResult<Option<(u64, HeldOffer)>> {
         guard::attached(py, &self.0, |offers| {
             let (&(_, position), held) = offers.range((job, 0)..=(job, u64::MAX)).next()?;
@@ -98,8 +98,8 @@ impl PoolCore {
                 HeldOffer::Rest { function, mut source, sealed } => {
                     let mut offering = Offering::new(self, job, function.bind(py), false)?;
                     let is_over = offering.with_room(&mut source, true)?;
-                    // Mark the offer as served first. `finish` runs the driver's `pump`, which would otherwise still
-                    // count the offer as waiting.
+                    // Call `served` before `finish`. `finish` runs the pool's `pump`, which would otherwise
+                    // still count this offer as waiting.
                     if is_over {
                         pool.served(job);
                     }
@@ -110,7 +110,7 @@ impl PoolCore {
                 }
             }
         }
-        // The driver notifies the host again if offers are left and there is room.
+        // If offers are still waiting and there is room, this makes the pool notify its Python host object again.
         pool.pump_once();
         Ok(())
     }

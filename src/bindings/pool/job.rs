@@ -105,7 +105,7 @@ impl PoolJob {
         waits: bool,
     ) -> PyResult<u64> {
         let (core, pool) = (self.core.get(), self.core.get().ours()?);
-        // Threads pass objects by handle, so deferring the call would save no memory.
+        // A thread pool passes objects by handle, so deferring the call would save no memory.
         let Some(index) = (if core.threads { None } else { pool.enter(self.id) }) else {
             return core.encode_call(self.id, function.get().number, item, waits);
         };
@@ -203,7 +203,7 @@ impl PoolJob {
     /// Drops the job. No further item or chunk is started, and the results of those still running are discarded.
     fn cancel(&self, py: Python<'_>) -> PyResult<()> {
         let Some(pool) = self.pool() else { return Ok(()) };
-        // Items that are waiting for room are not in the driver yet, so they must be dropped separately.
+        // Items that are waiting for room have not entered the pool yet, so they must be dropped separately.
         self.core.get().held.forget(py, self.id)?;
         pool.cancel(self.id);
         Ok(())

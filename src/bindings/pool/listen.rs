@@ -53,8 +53,8 @@ impl PoolListener {
         if system::process_id() != self.owner || std::thread::current().id() == self.id {
             return Ok(true);
         }
-        // Every caller must wait, not only the one that gets the join handle. Any caller may go on to shut down
-        // the interpreter, which crashes if the thread still runs.
+        // Every caller must wait, not only the one that gets the join handle. Any caller may shut down the
+        // interpreter next, and the shutdown would crash if the listener thread were still running.
         let timeout = Instant::from_seconds(timeout) - Instant::ZERO;
         if py.detach(|| self.alive.recv_timeout(timeout)) == Err(RecvTimeoutError::Timeout) {
             return Ok(false);

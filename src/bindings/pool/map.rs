@@ -100,8 +100,8 @@ impl PoolMap {
                 state.is_over = true;
                 return Ok(true);
             }
-            // Check for signals here, because results may arrive so fast that this thread never sleeps. Limit
-            // how often, because each check also runs the garbage collector, and a hundred collections
+            // Check for signals here, because results may arrive so fast that this thread never sleeps. Do
+            // not check too often: each check also runs the garbage collector. Every hundred collections
             // trigger a full collection, which visits all objects.
             if system::now() - checked >= SIGNAL_CHECK_INTERVAL {
                 checked = system::now();

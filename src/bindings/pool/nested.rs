@@ -79,9 +79,9 @@ fn append(object: &Bound<'_, PyAny>, bytes: &mut Vec<u8>, depth: u32) -> Option<
     }
 }
 
-/// Appends an element of a container. The receiver gets a copy, so object identity is lost. An element that
-/// is also referenced elsewhere, perhaps within the same item, is therefore accepted only if it is immutable:
-/// a plain value, a bool, or a tuple of plain values.
+/// Appends an element of a container. The receiver gets a copy, so object identity is lost. That matters if
+/// there are other references to the element, perhaps within the same item. In that case, the element must be
+/// immutable: a plain value, a bool, or a tuple of plain values.
 #[inline(always)]
 #[expect(clippy::inline_always, reason = "a call for each element slows a map of small containers")]
 fn append_element(element: &Bound<'_, PyAny>, bytes: &mut Vec<u8>, depth: u32) -> Option<()> {
@@ -173,8 +173,8 @@ struct NestedReader<'a, 'py> {
     keys: &'a mut Vec<Option<RecentKey>>,
 }
 
-/// The methods that read elements return `Option`, which fits in a register, unlike `PyResult`. When they
-/// return `None`, either a Python exception is set or the bytes are corrupt.
+/// The methods that decode elements return `Option`, because it fits in a register and `PyResult` does not.
+/// `None` means that either a Python exception is set or the bytes are corrupt.
 impl<'a, 'py> NestedReader<'a, 'py> {
     fn next(&mut self) -> PyResult<Bound<'py, PyAny>> {
         self.object(DEPTH_MAX + 1).ok_or_else(|| PyErr::take(self.py).unwrap_or_else(corrupt))
@@ -214,8 +214,8 @@ impl<'a, 'py> NestedReader<'a, 'py> {
             unsafe { set(sequence.as_ptr(), at, element) };
         }
         if is_tuple && length > 0 && !has_containers {
-            // SAFETY: the tuple is new. A tuple of plain values cannot be in a cycle, so the garbage
-            // collector would untrack it too.
+            // SAFETY: the tuple is new. It holds only plain values, so it cannot be part of a cycle. The
+            // garbage collector would eventually untrack it anyway.
             unsafe { ffi::PyObject_GC_UnTrack(sequence.as_ptr().cast()) };
         }
         Some(sequence)

@@ -15,8 +15,8 @@ use super::codec::{self, Encoded, Sender};
 use super::stopwatch::Spent;
 use super::{PoolCore, PoolFunction};
 
-/// The size in bytes of the slices in which items are submitted. Slicing lets workers start before all items
-/// are encoded. A slice is half the ring buffer; smaller slices would wake the workers more often.
+/// Items are submitted in batches of this many bytes, so that workers can start before all items are encoded.
+/// The size is half the ring buffer. Smaller batches would wake the workers more often.
 const SLICE: usize = RING / 2;
 
 /// The input of a map, from which items are read one by one.
@@ -37,7 +37,7 @@ struct ItemChunks {
     /// A Python callable that receives the items of a chunk. If they share objects, it returns a function
     /// that holds all the items and runs one of them, given its index. Otherwise it returns `None`.
     join: Py<PyAny>,
-    /// Whether `join` is called for every chunk, and not only for chunks with items that need pickle.
+    /// Whether `join` is called for every chunk. If false, it is called only when an item has to be pickled.
     is_always: bool,
     size: u64,
 }
@@ -57,8 +57,8 @@ pub(super) enum Item<'py> {
 }
 
 impl ItemSource {
-    /// Returns a source that reads `items`. If `numbers` is true, a range may be read as plain numbers. For `chunks`,
-    /// see `coterie._pool.chunks.Chunks`.
+    /// Returns a source that reads `items`. If `numbers` is true, a `range` may be read without creating
+    /// Python ints. For `chunks`, see `coterie._pool.chunks.Chunks`.
     pub(super) fn of(
         items: &Bound<'_, PyAny>,
         numbers: bool,
@@ -135,8 +135,8 @@ impl ItemSource {
     }
 
     /// Passes `first` and the rest of its chunk to `ItemChunks::join`. If `first` is `None`, passes the whole
-    /// next chunk. Returns the item count and the function that holds the items. If there is no such
-    /// function, the items are buffered so that they can be read again one by one.
+    /// next chunk. Returns the item count and the result of that call. If the result is `None`, the items are
+    /// buffered so that they can be read again one by one.
     fn join<'py>(
         &mut self,
         py: Python<'py>,
@@ -225,7 +225,7 @@ pub(super) struct Offering<'a, 'py> {
     waits: bool,
     batch: Encoded,
     /// If `pauses` is set, [`Self::some`] returns after it submits a batch. `has_handed_out` records whether
-    /// the current call of that method has submitted one.
+    /// the current call to `some` has submitted a batch.
     pauses: bool,
     has_handed_out: bool,
     watch: Spent<'a>,
@@ -268,8 +268,8 @@ impl<'a, 'py> Offering<'a, 'py> {
                 None => return Ok(true),
                 Some(Item::Number(bits)) => self.push_number(Number { kind: BodyKind::Int, bits }),
                 Some(Item::Object(object)) => {
-                    // Items sent by value share no objects. So Python checks the rest of the chunk for shared
-                    // objects only once an item has to be pickled.
+                    // Items sent by value share no objects. So the chunk is not checked for shared objects
+                    // until an item has to be pickled. Then `join` checks the rest of the chunk.
                     self.sender.refuses_pickle = source.chunks.is_some() && !source.is_joined;
                     if !self.push(&object)? {
                         most = most.saturating_sub(self.join(source, Some(&object))?.unwrap_or(0));
@@ -282,8 +282,8 @@ impl<'a, 'py> Offering<'a, 'py> {
         Ok(false)
     }
 
-    /// Reads `first` and the rest of its chunk. If these items share objects, wraps them in one function, submits
-    /// one call per index, and returns the item count. Returns `None` if they must be submitted one by one.
+    /// Reads `first` and the rest of its chunk. If these items share objects, bundles them into one function, submits a
+    /// call to it for each item, and returns the item count. Returns `None` if the items must be submitted one by one.
     fn join(&mut self, source: &mut ItemSource, first: Option<&Bound<'py, PyAny>>) -> PyResult<Option<u64>> {
         let (count, Some(function)) = source.join(self.py, first)? else { return Ok(None) };
         // Earlier items have lower indices, so they are submitted first. They may run on any worker.
@@ -333,8 +333,8 @@ impl<'a, 'py> Offering<'a, 'py> {
     }
 
     fn push_other(&mut self, item: &Bound<'py, PyAny>) -> PyResult<bool> {
-        // Two references are expected: one from the input list and one from this function's caller. An item
-        // with more may appear twice in the chunk, and copying would turn it into two separate objects.
+        // Two references are expected: one from the input list and one from this function's caller. If there are
+        // more, the item may appear twice in the chunk, and copying would turn it into two separate objects.
         if self.sender.refuses_pickle && codec::references(item) > 2 && codec::plain(item).is_none() {
             return Ok(false);
         }

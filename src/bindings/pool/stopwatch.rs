@@ -12,10 +12,10 @@ const STRIDE_MAX: u32 = 64;
 /// Items that take longer than this, in nanoseconds, are measured one by one.
 const LONG: u64 = 20_000;
 
-/// A worker's stopwatch. It reports all elapsed time except pauses, split into three phases: reading, calling
-/// and writing. The last measured item determines the proportions.
+/// A worker's stopwatch. It reports all elapsed time except pauses. It splits that time into reading, calling
+/// and writing, in the same proportions as for the last measured item.
 pub(super) struct Stopwatch {
-    /// The time before this instant has already been reported.
+    /// The start of the period that has not been reported yet.
     since: Instant,
     /// One item in this many is measured.
     stride: u32,

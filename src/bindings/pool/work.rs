@@ -39,7 +39,7 @@ pub(in super::super) struct PoolWorkerChannel {
     objects: Option<Arc<Objects>>,
     /// The channel is taken out of the mutex while in use, so that a signal handler never finds the lock held.
     channel: Mutex<Option<WorkerChannel>>,
-    /// The claim count of the last item that was interrupted or has already finished. A SIGINT for it is ignored.
+    /// The sequence number of the last claimed item that was interrupted or has finished. A SIGINT for it is ignored.
     interrupted: AtomicU32,
 }
 
@@ -124,7 +124,7 @@ struct WorkerLoop<'a, 'py> {
     functions: Vec<WorkerFunction>,
     /// [`DefinitionHeader::fails_once`] for each function.
     fails_once: Vec<bool>,
-    /// The map function that failed most recently, and its encoded failure.
+    /// The number of the map function that failed most recently, and the encoded exception.
     failure: Option<(u32, Vec<u8>)>,
     watch: Stopwatch,
 }
@@ -183,13 +183,13 @@ impl<'py> WorkerLoop<'_, 'py> {
                 }
                 ReaderResult::Message(header, body) => {
                     let item = self.receiver.decode(header.kind, body);
-                    // The message is released only after decoding, because `body` may borrow from the ring.
+                    // The message is released only after decoding, because `body` may borrow from the ring buffer.
                     channel.release();
                     return Ok((header.function, item));
                 }
                 ReaderResult::Nothing => {
-                    // The fragments received so far have been copied out of the ring. Release their space, and ask the
-                    // pool for the rest.
+                    // The fragments received so far have been copied out of the ring buffer. Release their
+                    // space, and ask the pool for the rest.
                     channel.release();
                     channel.ring();
                     wait(self.py, channel, WorkerChannel::has_more)?;
@@ -252,7 +252,7 @@ impl<'py> WorkerLoop<'_, 'py> {
         if let Some(objects) = self.receiver.objects {
             return send(self.py, channel, BodyKind::Object, &objects.put(result)?.to_le_bytes());
         }
-        // Fast path for numbers. If the ring is full, fall through to the code below, which waits for room.
+        // Fast path for numbers. If the ring buffer is full, fall through to the code below, which waits for room.
         if codec::number(result).is_some_and(|number| channel.write_number(number)) {
             return Ok(());
         }
@@ -288,7 +288,7 @@ impl<'py> WorkerLoop<'_, 'py> {
     }
 }
 
-/// Sends a result of any size, and waits for room if it must.
+/// Sends a result of any size. If the ring buffer is full, waits for room.
 fn send(py: Python<'_>, channel: &mut WorkerChannel, kind: BodyKind, body: &[u8]) -> PyResult<()> {
     let (is_small, mut stream) = (body.len() <= BODY_MAX, FragmentWriter::new(kind, 0));
     loop {
@@ -307,7 +307,7 @@ fn send(py: Python<'_>, channel: &mut WorkerChannel, kind: BodyKind, body: &[u8]
     }
 }
 
-/// Waits, detached from the interpreter; runs signal handlers when a signal arrives.
+/// Detaches from the interpreter and waits for `is_there`. If a signal interrupts the wait, runs the signal handlers.
 fn wait(
     py: Python<'_>,
     channel: &mut WorkerChannel,

@@ -1,7 +1,7 @@
 //! The compiled part of `coterie.balance`, on top of `coterie_core::balance`.
 //!
-//! `pick` and `done`, like a ring's `get`, are methods of the compiled class. A Python wrapper would double
-//! their cost.
+//! Users call the compiled `pick` and `done` methods directly, because a Python wrapper would double their
+//! cost. The same goes for a hash ring's `get`.
 #![forbid(unsafe_code)]
 
 mod identities;
@@ -38,12 +38,12 @@ use crate::{errors, guard};
 pub(crate) struct PyBalancer {
     shared: Arc<SharedBalancer>,
     view: LayerView,
-    /// The balancer that this layer wraps, or `None` for the lowest balancer. Only the lowest balancer
+    /// The balancer that this layer wraps, or `None` for the innermost balancer. Only the innermost balancer
     /// reports the shared objects to the garbage collector.
     below: Option<Py<PyBalancer>>,
     /// Whether `pick` and `done` need the time.
     timed: bool,
-    /// Whether picks without a lock are possible: there are no layers, and the policy is [`Stateless`].
+    /// Whether `pick` can run without a lock. It can if there are no layers and the policy is [`Stateless`].
     lock_free: bool,
 }
 
@@ -54,7 +54,7 @@ struct SharedBalancer {
     /// A snapshot for lock-free picks; `None` if the policy needs a lock.
     fast: ArcSwapOption<FastBalancer>,
     inner: Mutex<BalancerTable>,
-    /// The slot of each backend, found by equality; [`NOWHERE`] while the backend is being added.
+    /// A Python dict that maps each backend to its slot, or to [`NOWHERE`] while the backend is being added.
     slots: Py<PyDict>,
     clock: OnceLock<Py<PyAny>>,
     /// A `threading.RLock` that guards changes to the table, paired with the id of the process that created
@@ -63,7 +63,7 @@ struct SharedBalancer {
     changes: ArcSwap<(u32, Py<PyAny>)>,
     /// `None` if the policy does not use keys. Otherwise, whether its ring reduces integer keys modulo 2^64.
     keyed: Option<bool>,
-    /// The fork count at the time the policy was seeded. `None` if the user gave a seed or the policy is a ring.
+    /// The process's fork count when the policy's RNG was seeded. `None` for a user-supplied seed or a hash ring.
     seeded_in: Option<AtomicU64>,
 }
 
@@ -83,7 +83,7 @@ struct BalancerTable {
     identities: Identities,
 }
 
-/// Returns the layer for the settings of `coterie.balance.Healthy`. That class has already validated them.
+/// Builds a `Healthy` layer from its settings, which `coterie.balance.Healthy` has already validated.
 fn healthy(given: &Bound<'_, PyDict>, seed: u64) -> PyResult<Healthy> {
     let settings = read_settings!(given, HealthSettings:
         consecutive_failures success_rate_min window window_requests_min ejection_time ejection_time_max ejected_max
@@ -98,9 +98,9 @@ fn seconds(span: f64) -> Duration {
     Duration::try_from_secs_f64(span).unwrap_or(Duration::MAX)
 }
 
-/// A backend's state as passed to Python: the backend, its weight, its pick, failure and open request counts,
-/// its expected latency in seconds, whether it is draining, the reason it cannot take requests (if any), and
-/// the fraction of its usual traffic that it gets while warming up.
+/// A backend's state as passed to Python: the backend, its weight, three counts (picks, failures, open
+/// requests), its expected latency in seconds, whether it is draining, the reason it cannot take requests (if
+/// any), and the fraction of its usual traffic that it gets while warming up.
 type BackendState = (Py<PyAny>, f64, u64, u64, u64, Option<f64>, bool, Option<String>, Option<f64>);
 
 #[shielded]
@@ -134,7 +134,7 @@ impl PyBalancer {
         let (policy, keyed) = if let Some(ring) = ring {
             let (ring, nodes) = ring.get().parts(py)?;
             let wraps = ring.wraps();
-            // No node has a slot yet: Python inserts the backends, and then calls `_place`.
+            // The ring's nodes have no backend slots yet. Python adds the backends later, then calls `_place`.
             (RingBackends { ring, slots: vec![NOWHERE; nodes.len()] }.policy(), Some(wraps))
         } else {
             let named = balance::policy(policy, seed, seconds(decay), seconds(penalty));
@@ -260,7 +260,7 @@ impl PyBalancer {
         let shared = &self.shared;
         let now = shared.now(py)?;
         let _changing = shared.changing(py)?;
-        // A removed backend stays in `slots` until it is purged, and would count as present.
+        // Purge first. Otherwise a removed backend could still be in `slots`, and would count as present.
         shared.purge(py)?;
         let slots = shared.slots.bind(py);
         if let Some(slot) = slots.get_item(backend)? {
@@ -268,7 +268,7 @@ impl PyBalancer {
             let resume = |inner: &mut BalancerTable| {
                 let is_resumed = inner.balancer.resume(now, slot, weight);
                 if is_resumed && let Some(address) = cell(&mut inner.addresses, slot) {
-                    // Proxies identify a backend by its address's `Arc`, so a new `Arc` makes it look new to them.
+                    // Make proxies treat the backend as new. They identify it by the `Arc` that holds its address.
                     *address = Arc::from(&**address);
                 }
                 is_resumed
@@ -291,7 +291,7 @@ impl PyBalancer {
             slot
         })?;
         slots.set_item(backend, slot)?;
-        // The initial backends are published together, after the last one has been added.
+        // For the initial backends, the lock-free snapshot is published only once, after the last one is added.
         if first { Ok(()) } else { shared.publish(py) }
     }
 
@@ -314,7 +314,7 @@ impl PyBalancer {
         let _changing = shared.changing(py)?;
         let slot = shared.slot(py, backend)?;
         shared.locked(py, |inner| inner.balancer.drain(slot))?;
-        // Publish before the removal below, so that no lock-free pick can choose the backend afterwards.
+        // Publish a new snapshot first, so that no lock-free pick can choose the backend after it is removed.
         shared.publish(py)?;
         let remove = if drain { balance::Balancer::remove_if_drained } else { balance::Balancer::drop_now };
         shared.locked(py, |inner| remove(&mut inner.balancer, slot))?;
@@ -377,8 +377,8 @@ impl PyBalancer {
     }
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
-        // The garbage collector must visit each reference only once, so only the lowest balancer reports the shared
-        // references.
+        // The garbage collector must visit each reference only once. All layers share the same objects, so
+        // only the innermost balancer reports them.
         if let Some(below) = &self.below {
             return visit.call(below);
         }
@@ -479,8 +479,8 @@ impl PyBalancer {
         let version = shared.version.load(Ordering::SeqCst);
         let fast = shared.fast.load();
         let Some(fast) = &*fast else { return Ok(false) };
-        // A draining backend is not in the snapshot. The caller then falls back to `done_locked`, which can
-        // remove the backend.
+        // This lookup fails for a draining backend, which is not in the snapshot. The caller then falls back
+        // to `done_locked`, which can remove the backend.
         let Some(slot) = fast.identities.find(backend.as_ptr()) else { return Ok(false) };
         let Some((_, counters)) = &fast.members[slot as usize] else { return Ok(false) };
         counters.end(outcome);

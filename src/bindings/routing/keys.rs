@@ -10,18 +10,18 @@ use pyo3::ffi;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyInt, PyList, PyString};
 
-/// The keys of a batch. Lookups run detached from the interpreter, so other threads may change the original
-/// Python objects meanwhile. Such changes do not affect the keys.
+/// The keys for a batch lookup. The lookup runs detached from the interpreter, so other threads may modify
+/// the original Python objects meanwhile. Such changes do not affect this batch.
 #[derive(Default)]
 pub(super) struct KeyBatch<'py> {
     /// The keys. They borrow from `full`, `open` and `kept`, so they must not outlive this batch.
     keys: Vec<RingKey<'static>>,
-    /// Full buffers that hold the concatenated texts of short keys. Buffers never reallocate, so the texts
-    /// keep their addresses.
+    /// The buffers that have filled up. Each holds the bytes of short keys, back to back. Buffers never
+    /// reallocate, so the bytes never move.
     full: Vec<Vec<u8>>,
-    /// The buffer to which the next text is appended.
+    /// The buffer to which the next short key is appended.
     open: Vec<u8>,
-    /// The objects whose texts are too long to be copied.
+    /// The Python objects of keys that are too long to be worth copying.
     kept: Vec<Bound<'py, PyAny>>,
     /// Empty buffers from an earlier batch.
     spare: Vec<Vec<u8>>,
@@ -31,7 +31,7 @@ pub(super) struct KeyBatch<'py> {
 /// the lookups themselves.
 static MEMORY: Mutex<Option<Allocations>> = Mutex::new(None);
 
-/// Empty vectors for keys and for texts.
+/// Empty vectors for a batch's keys and for its text buffers.
 type Allocations = (Vec<RingKey<'static>>, Vec<Vec<u8>>);
 
 /// Maximum capacity that is kept for the next batch, in keys.
@@ -39,10 +39,10 @@ const MEMORY_KEYS_MAX: usize = 1 << 18;
 /// Maximum capacity that is kept for the next batch, in bytes of text.
 const MEMORY_TEXTS_MAX: usize = 1 << 23;
 
-/// Maximum length in bytes of a text that is copied; a longer text is borrowed from its object. Copying a
-/// short text is cheaper than keeping a reference, which has to be released at the end of the batch.
+/// Text keys of up to this many bytes are copied. Longer ones are borrowed from their Python objects. Copying
+/// a short key is cheaper than keeping a reference, which has to be released at the end of the batch.
 const COPIED_MAX: usize = 256;
-/// Capacity in bytes of a buffer for texts.
+/// Capacity in bytes of each buffer that holds copied keys.
 const TEXTS: usize = 1 << 16;
 
 impl<'py> KeyBatch<'py> {
@@ -152,7 +152,7 @@ impl<'py> KeyBatch<'py> {
         if format.to_bytes() == b"c" {
             return Ok(false); // single bytes, which Python reads as `bytes` of length 1
         }
-        // Elements in another byte order are left to `tolist`, which converts them.
+        // If the byte order is not native, the caller falls back to `tolist`, which converts the elements.
         let foreign: &[u8] = if cfg!(target_endian = "little") { b">!" } else { b"<" };
         if format.to_bytes().first().is_some_and(|order| foreign.contains(order)) {
             return Ok(false);
@@ -186,7 +186,7 @@ impl<'py> KeyBatch<'py> {
         let (count, size) = (buffer.item_count(), buffer.item_size());
         let (mut keys, mut text) = (Vec::with_capacity(count), Vec::with_capacity(size));
         for i in 0..count {
-            // SAFETY: `i` is below the one dimension's length, and an element has `size` bytes.
+            // SAFETY: the array is one-dimensional, `i` is in bounds, and each element has `size` bytes.
             let element = unsafe { std::slice::from_raw_parts(buffer.get_ptr(&[i]).cast::<u8>(), size) };
             text.clear();
             if unit == b's' {
@@ -194,7 +194,7 @@ impl<'py> KeyBatch<'py> {
             } else {
                 let points = element[..length_without_padding(element, 4)].chunks_exact(4);
                 let points = points.map(|point| u32::from_ne_bytes([point[0], point[1], point[2], point[3]]));
-                // ASCII is valid UTF-8, so such a text needs no encoding.
+                // An all-ASCII string needs no encoding, because each code point is already its UTF-8 byte.
                 if points.clone().fold(0, |all, point| all | point) < 0x80 {
                     text.extend(points.map(|point| point as u8));
                 } else {
@@ -219,8 +219,8 @@ fn widened<T: Element + TryInto<i64>>(
     Ok(elements.into_iter().map(|element| element.try_into().ok().map(RingKey::Integer)).collect())
 }
 
-/// Returns the length of an element without its trailing zeros. NumPy pads strings with zeros, and ignores them when
-/// reading.
+/// Returns the length of an element without its trailing zeros. NumPy pads strings with zeros, and strips
+/// that padding when it reads them.
 fn length_without_padding(element: &[u8], unit: usize) -> usize {
     let last = element.chunks_exact(unit).rposition(|unit| unit.iter().any(|&byte| byte != 0));
     last.map_or(0, |last| (last + 1) * unit)

@@ -1,9 +1,9 @@
-//! The rings for Python: a single class for all kinds.
+//! Python bindings for hash rings. One class serves all kinds of ring.
 //!
 //! A lookup takes no lock. It reads one snapshot, which holds both the key placement and the node objects, so
 //! it never sees a half-applied change. To change the ring, a thread computes the next snapshot while
 //! detached from the interpreter, then swaps it in under the lock. If another thread has changed the ring
-//! meanwhile, it retries. `BoundedLoad` is the exception: its placement lives inside the lock, because every
+//! meanwhile, it retries. `BoundedLoad` is the exception: its placement is guarded by the lock, because every
 //! `acquire` modifies it.
 #![forbid(unsafe_code)]
 
@@ -28,7 +28,7 @@ use crate::guard;
 
 /// The smallest batch, in keys, that is worth splitting across threads. Starting a thread takes about 50 µs.
 const PARALLEL_MIN: usize = 16_384;
-/// Maximum number of threads for a batch. More threads would only wait for memory.
+/// Maximum number of threads for a batch. More threads would only stall on memory access.
 const THREADS_MAX: usize = 8;
 /// The number of threads for a large batch. It is cached, because `available_parallelism` may read cgroup files.
 /// The initializer runs no Python code, so it cannot deadlock.
@@ -41,8 +41,8 @@ pub(crate) struct PyRing {
     snapshot: ArcSwap<RingSnapshot>,
     /// Whether an integer key beyond 64 bits is reduced modulo 2^64. See [`Ring::wraps`].
     wraps: bool,
-    /// The placement if the ring is a `BoundedLoad`, otherwise `None`. This lock is held during every change of the
-    /// ring. Take it only through the `guard` module.
+    /// The key placement of a `BoundedLoad`; `None` for other rings. For all rings, this lock is held during
+    /// every change. Take it only through the `guard` module.
     bounded: Mutex<Option<BoundedLoad>>,
 }
 
@@ -74,7 +74,7 @@ struct RingSettings {
     epsilon: f64,
 }
 
-/// The placement of a ring, and its nodes by position.
+/// A ring's mapping from keys to node positions, and the node object at each position.
 pub(crate) type RingParts = (Arc<dyn Ring>, Vec<Py<PyAny>>);
 
 /// The state of a ring for pickling: nodes, names, weights and [`RingMemory`].
@@ -385,10 +385,10 @@ impl PyRing {
         if snapshot.nodes.is_empty() && !owners.is_empty() { Err(empty()) } else { Ok((owners, snapshot)) }
     }
 
-    /// Replaces the snapshot. `edit` must either remove the node `name` from the placement or append it.
+    /// Replaces the snapshot. `edit` must either remove the node called `name` from the ring, or append that node.
     ///
-    /// Computing the next placement is slow, so it runs detached and without the lock. Otherwise a fork
-    /// during the computation would leave the child with a lock that is held. If another thread has changed
+    /// Computing the new key placement is slow, so the thread detaches from the interpreter. It does not hold
+    /// the lock then, because a fork would leave the lock held in the child. If another thread has changed
     /// the ring meanwhile, this method retries.
     fn change(
         &self,
@@ -414,8 +414,8 @@ impl PyRing {
                 Some(at) => drop(nodes.remove(at)),
                 None => nodes.push(node.clone().unbind()),
             }
-            // After the swap attempt, `spare` holds the unused snapshot, old or new. It is dropped outside the lock,
-            // because dropping it may free Python objects and so run Python code.
+            // After the swap attempt, `spare` holds whichever snapshot is not in use. It is dropped outside
+            // the lock, because freeing its Python objects may run Python code.
             let mut spare = Some(Arc::new(RingSnapshot { nodes, ring }));
             let swapped = guard::attached(py, &self.bounded, |held| {
                 // `current` keeps the old snapshot alive, so no new snapshot can have the same address.

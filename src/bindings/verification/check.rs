@@ -1,4 +1,4 @@
-//! The bindings of `coterie.check`: histories from Python, and verdicts on them.
+//! The bindings of `coterie.check`. They take a history from Python and check it for linearizability.
 
 mod history;
 mod models;
@@ -17,8 +17,8 @@ use self::history::HistoryTable;
 use self::models::{Prepared, Rows, with_model};
 use crate::errors;
 
-/// The number of configurations to search before checking again for a timeout or Ctrl-C. One such slice takes
-/// a few milliseconds.
+/// How many configurations the search explores between two checks for a timeout or Ctrl-C. Exploring that
+/// many takes a few milliseconds.
 const SLICE: u64 = 50_000;
 
 /// The compiled part of `coterie.check.History`.
@@ -43,10 +43,10 @@ impl CheckPart {
     }
 }
 
-/// A verdict for Python: the outcome, the reason if it is "unknown", and the non-linearizable part, if any.
+/// A verdict for Python: the outcome, the reason if it is "unknown", and any non-linearizable subhistory.
 type PyJudgment = (&'static str, Option<String>, Option<CheckPart>);
 
-/// The records of a conflict, their roles, and whether the conflict is minimal.
+/// A conflict (a set of non-linearizable operations): its record indices, their roles, and whether it is minimal.
 type PyConflict = (Vec<u32>, Vec<&'static str>, bool);
 
 #[shielded]
@@ -157,8 +157,8 @@ impl Rows<'_> {
             (judge.advance(SLICE), judge)
         });
         loop {
-            // Raise the model's exception instead of returning a verdict. After an exception the model refuses every
-            // step, so the verdict proves nothing about the history.
+            // Raise the model's exception instead of returning a verdict. Once the model has raised, it
+            // rejects every step, so the verdict proves nothing about the history.
             judge.model().check(self.py)?;
             match verdict {
                 // The deadline applies only while there is no verdict, so a short history is checked even

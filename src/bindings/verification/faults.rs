@@ -1,4 +1,4 @@
-//! Faults of `coterie_core::verification::sim` as the dataclasses of `coterie.sim`.
+//! Converts between the faults of `coterie_core::verification::sim` and the dataclasses of `coterie.sim`.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ impl PythonValue for Duration {
     }
 }
 
-/// In Python, each kind of fault is a class, which inherits the common fields.
+/// In Python, each kind of fault has its own class, which inherits the `start`, `length` and `key` fields.
 impl PythonValue for Fault {
     fn show<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
         let fields = PyDict::new(py);

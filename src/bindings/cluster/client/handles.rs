@@ -62,7 +62,7 @@ impl ClientHold {
         let (mut blocked, waiter) = BlockedCall::new();
         let listener = listen(waiter);
         let heard = blocked.wait(py, deadline(timeout));
-        // Remove the listener. Otherwise listeners would pile up, as a holder may call this in a loop for months.
+        // Remove the listener, or listeners would pile up: a lock holder may call `wait_lost` in a loop for months.
         lost.stop_listening(listener);
         // After a timeout, check the lease directly, because the thread that reports a loss may not have run yet.
         convert::plain(py, heard?.is_some() || lost.is_lost())

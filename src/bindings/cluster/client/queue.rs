@@ -22,7 +22,7 @@ type QueuedResult = Box<dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Send>;
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(crate) struct ClientQueue {
     shared: ProcessBound<Arc<SharedFutures>>,
-    /// The futures that wait for a result, by the slot of their ticket.
+    /// The pending futures, keyed by the slot number in their `AnswerTicket`.
     futures: Mutex<BTreeMap<usize, Py<PyAny>>>,
 }
 
@@ -55,7 +55,7 @@ impl Drop for AnswerTicket {
         finished.push((self.slot, self.result.take()));
         drop(finished);
         if is_first {
-            // If the pipe is full, the event loop has been woken already.
+            // Ignore a failed write: if the pipe is full, the event loop has already been woken.
             let _ = (&self.shared.writes).write(&[1]);
         }
     }

@@ -43,8 +43,8 @@ impl Identities {
     }
 }
 
-/// A hasher for object addresses. They are multiples of 16 and close together, so a single multiplication
-/// spreads them.
+/// A hasher for object addresses. The addresses are multiples of 16 and close together, so one multiplication
+/// is enough to distribute them.
 #[derive(Default)]
 struct AddressHasher(u64);
 

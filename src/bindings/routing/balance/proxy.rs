@@ -80,8 +80,8 @@ fn certificate_files((certificate, key): (PathBuf, PathBuf)) -> CertificateFiles
     CertificateFiles { certificate, key }
 }
 
-/// A route's host, prefix and balancer, and the fields of its [`HealthCheck`]. Python keeps the balancer
-/// alive.
+/// A route as passed from Python: its host, prefix, balancer and [`HealthCheck`] fields. The Python side
+/// keeps the balancer alive.
 type RouteArguments<'py> =
     (String, String, Bound<'py, PyBalancer>, Option<(String, Option<String>, Option<u16>, u32, u32)>);
 
@@ -194,8 +194,8 @@ pub(crate) struct PyProxy {
     /// The addresses at which the proxy listens.
     #[pyo3(get, name = "_addresses")]
     addresses: Vec<String>,
-    /// `None` once the proxy is closed. A forked child must not use this field: it lacks the proxy's thread, and
-    /// another thread may have held the lock at the fork.
+    /// `None` once the proxy is closed. A forked child must not use this field: the proxy's thread does not
+    /// exist in the child, and the lock may have been held at the time of the fork.
     running: ProcessBound<Mutex<Option<Proxy>>>,
 }
 

@@ -97,8 +97,8 @@ impl SharedBalancer {
         Ok(result)
     }
 
-    /// Logs the layers' decisions, and releases the objects of removed backends. Both may run Python code, so
-    /// the lock must not be held.
+    /// Logs balancer events such as ejections, and releases the Python objects of removed backends. Both
+    /// steps may run Python code, so the table's lock must not be held.
     pub(super) fn report(&self, py: Python<'_>) -> PyResult<()> {
         let events = self.locked(py, |inner| {
             let events = inner.balancer.take_events();
@@ -110,7 +110,7 @@ impl SharedBalancer {
             };
             events.into_iter().map(with_backend).collect::<Vec<_>>()
         })?;
-        // Purging first is safe, because each event holds its own reference to the backend that it names.
+        // It is safe to purge removed backends before logging, because each event holds a reference to its backend.
         self.purge(py)?;
         for (event, backend) in events {
             let name = backend.map(|backend| backend.bind(py).repr()).transpose()?;
@@ -171,7 +171,7 @@ impl SharedBalancer {
         key: Option<RingKey<'_>>,
     ) -> PyResult<Option<Py<PyAny>>> {
         loop {
-            // Read the version before the snapshot, so that the check below detects any change made after the snapshot.
+            // Read the version first, so that the check below detects any change made after the snapshot is loaded.
             let version = self.version.load(Ordering::SeqCst);
             let fast = self.fast.load();
             // If no backend is active, fall back to the locked path, which builds an error that explains why.
@@ -204,8 +204,8 @@ impl SharedBalancer {
                 let identities = Identities::of(members.iter().map(|member| Some(&member.as_ref()?.0)));
                 Arc::new(FastBalancer { policy, active, members, identities })
             });
-            // The version changes after the swap: otherwise a pick could read the new version with the old
-            // snapshot, and miss the change.
+            // Increment the version after the swap. Otherwise a concurrent `pick` could see the new version
+            // together with the old snapshot, and miss the change.
             let old = self.fast.swap(fast);
             self.version.fetch_add(1, Ordering::SeqCst);
             old

@@ -1,4 +1,4 @@
-//! A history as a table of numbers. Each value, key and process is interned once, independently of the model.
+//! A history as a table of numbers. Each value, key and process is interned once, whichever model is used.
 
 use coterie_core::verification::check::linearizability::{NEVER, NOTHING, SequenceKind, ValueNumber};
 use pyo3::gc::PyVisit;
@@ -11,7 +11,7 @@ use pyo3::{PyTraverseError, intern};
 use super::malformed;
 use crate::errors;
 
-/// How a record ended.
+/// The outcome of a recorded operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RecordOutcome {
     Ok,
@@ -31,7 +31,7 @@ pub(super) struct HistoryRecord {
     pub(super) outcome: RecordOutcome,
     /// The call's position in the time-ordered sequence of all call and end events.
     pub(super) call: u32,
-    /// The position of the end, or [`NEVER`].
+    /// The position of the operation's end event, or [`NEVER`].
     pub(super) end: u32,
     /// The expected and the new value of a compare-and-swap.
     pub(super) pair: Option<(ValueNumber, ValueNumber)>,
@@ -136,7 +136,7 @@ pub(super) struct HistoryTable {
     at: Vec<u32>,
     /// The kind and the items of each value, indexed by value number. Used for appends and sets.
     pub(super) contents: Vec<ValueContent>,
-    /// The numbers of `True` and `False`, if they occur in the history.
+    /// The numbers under which `True` and `False` are interned, if they occur in the history.
     pub(super) truth: Option<ValueNumber>,
     pub(super) false_number: Option<ValueNumber>,
     pub(super) empty_list: ValueNumber,
@@ -189,8 +189,8 @@ impl HistoryTable {
                 pair: None,
                 single: NOTHING,
             };
-            // Some models need a `cas` split into its expected and new values, or an appended item wrapped in
-            // a list. Intern these now, because the table is read-only by the time the model is known.
+            // Some models need the two values of a `cas` separately, or an appended item as a one-item list.
+            // Intern these values now, because the table is read-only by the time the model is known.
             match &*table.names[name_number as usize] {
                 "cas" => record.pair = table.pair(&given)?,
                 "append" => {
@@ -202,7 +202,7 @@ impl HistoryTable {
             table.records.push(record);
         }
         table.assign_positions(start, end)?;
-        // This runs after all records are read, so that it covers every value.
+        // Fill `contents` only after all records have been read, so that it covers every value.
         table.look_inside(py)?;
         Ok(table)
     }
@@ -221,7 +221,7 @@ impl HistoryTable {
         self.at[position as usize]
     }
 
-    /// Returns the object number of each record, for a history that is not partitioned by its keys.
+    /// Returns the number of the object that each record touches. Used if the history is not partitioned by key.
     pub(super) fn objects(keys: &Bound<'_, PyAny>) -> PyResult<Vec<u32>> {
         let mut numbers = InternedValues::with_none(keys.py())?;
         let object = |(index, key): (usize, PyResult<Bound<'_, PyAny>>)| {
@@ -234,7 +234,7 @@ impl HistoryTable {
 
     fn pair(&mut self, value: &Bound<'_, PyAny>) -> PyResult<Option<(ValueNumber, ValueNumber)>> {
         let is_sequence = value.is_instance_of::<PyTuple>() || value.is_instance_of::<PyList>();
-        // Do not reject a value that is not a pair here, because a Python model may accept it in a `cas`.
+        // If the value is not a pair, do not raise yet: a Python model may accept other values for a `cas`.
         if !is_sequence || value.len()? != 2 {
             return Ok(None);
         }
@@ -242,10 +242,10 @@ impl HistoryTable {
         Ok(Some((self.values.number(&expected)?, self.values.number(&new)?)))
     }
 
-    /// Finds the positions of all calls and ends.
+    /// Sorts the operations' call and end events by time, and stores each event's position.
     fn assign_positions(&mut self, start: &Bound<'_, PyList>, end: &Bound<'_, PyList>) -> PyResult<()> {
         let times = times(&self.records, start, end)?;
-        // The indices in `times` of the calls and ends that get a position.
+        // The events to sort, as indices into `times`.
         let mut marks = Vec::with_capacity(2 * self.records.len());
         for (index, record) in self.records.iter().enumerate() {
             match record.outcome {
@@ -280,10 +280,10 @@ impl HistoryTable {
         let appends = self.has_appends();
         // The list model starts with the empty list, so intern it even if it is not in the history.
         self.empty_list = self.values.number(&PyTuple::empty(py))?;
-        // `True == 1` and `False == 0` in Python, so these are also the numbers of 1 and 0.
+        // `True == 1` and `False == 0` in Python, so 1 and 0 are interned under the same numbers.
         self.truth = self.number(&PyBool::new(py, true))?;
         self.false_number = self.number(&PyBool::new(py, false))?;
-        // Items are values, too, so the list of values may grow during the loop.
+        // The loop interns the items of each container, so the list of values may grow meanwhile.
         while let Some(value) = self.values.values.get(self.contents.len()) {
             let value = value.bind(py).clone();
             let content = if value.is_exact_instance_of::<PyFrozenSet>() {
@@ -309,7 +309,7 @@ impl HistoryTable {
     pub(super) fn content_of(&self, value: &Bound<'_, PyAny>) -> PyResult<ValueContent> {
         let frozen = freeze(value, DEPTH_MAX)?;
         let Ok(items) = frozen.cast_exact::<PyTuple>() else { return symbols(value) };
-        // All items that were never interned can share one number, because no read operation returned them.
+        // If an item was never interned, no read in the history returned it. So all such items can share one number.
         let numbers = items.iter().map(|item| Ok(self.number(&item)?.unwrap_or(ValueNumber::MAX)));
         Ok((SequenceKind::List, numbers.collect::<PyResult<_>>()?))
     }
@@ -351,8 +351,8 @@ fn outcome_of(index: usize, outcome: &Bound<'_, PyAny>) -> PyResult<RecordOutcom
     }
 }
 
-/// Converts the times of calls and ends to integers that have the same order. Index `2 * i` holds the call time of
-/// record `i`, and index `2 * i + 1` holds its end time.
+/// Converts the operations' call and end times to integers, preserving their order. Index `2 * i` holds the
+/// call time of record `i`, and index `2 * i + 1` holds its end time.
 fn times(
     records: &[HistoryRecord],
     start: &Bound<'_, PyList>,
@@ -396,7 +396,7 @@ fn times(
             real.push(number);
         }
     }
-    // If all times are integers, use them as they are. Floats could lose the order of nanoseconds since 1970.
+    // If all times are integers, use them as they are. Floats are too coarse for nanosecond Unix timestamps.
     if whole.len() == real.len() {
         return Ok(whole);
     }

@@ -43,7 +43,7 @@ pub(super) struct Rows<'a> {
     pub(super) table: &'a HistoryTable,
     /// The object to which each record belongs, if the history is not partitioned by key.
     pub(super) objects: Option<&'a [u32]>,
-    /// Limits the rows to these records, which all belong to one object.
+    /// If set, only these records are checked. They all belong to one object.
     pub(super) part: Option<&'a [u32]>,
 }
 
@@ -71,7 +71,7 @@ impl Rows<'_> {
         let Some(number) = names.iter().position(|name| !known.contains(&name.as_str())) else {
             return Ok(());
         };
-        // The check above looks at names, not records. Find a record with the bad name for the error message.
+        // The error message must point to a record, so find the first record that uses the unknown name.
         let record = records.iter().position(|record| record.operation as usize == number);
         let what = format!("a {model} has no operation '{}'; it has {}", names[number], known.join(", "));
         Err(malformed(record.unwrap_or_default(), what))
@@ -109,7 +109,7 @@ impl Rows<'_> {
         self.value(record.reported()?).extract().ok()
     }
 
-    /// Returns the action that appends `piece`, with the new length if the record reports one.
+    /// Returns the action that appends `piece`. The action includes the resulting length if the record has one.
     fn append(&self, piece: ValueNumber, record: &HistoryRecord) -> RegisterAction {
         RegisterAction::Append(piece, self.reported_integer(record).and_then(|length| length.try_into().ok()))
     }
@@ -185,8 +185,8 @@ impl Rows<'_> {
     pub(super) fn lock(&self, expires: bool) -> PyResult<Prepared<Lock>> {
         self.check_names("lock", &["acquire", "release"])?;
         let mut tokens = BTreeMap::new();
-        // `unknown` is one more than the number of `acquire` calls whose outcome is unknown. A gap of this
-        // size between two tokens leaves room for a token for each of those calls.
+        // `unknown` counts the `acquire` calls whose outcome is unknown, plus one. If two fencing tokens
+        // differ by that much, each of those calls could have received a token in between.
         let mut unknown = 1;
         let records = self.table.records.iter().enumerate();
         for (index, record) in records.filter(|(_, record)| self.name(record) == "acquire") {
@@ -194,7 +194,7 @@ impl Rows<'_> {
             // The result of an acquire may be a bool instead of a token.
             let is_token = |value: &ValueNumber| !self.value(*value).is_instance_of::<PyBool>();
             let Some(reported) = record.reported().filter(is_token) else { continue };
-            // `0 == False` in Python, so a result of 0 is a refusal, too.
+            // `0 == False` in Python, so a result of 0 also means that the lock was not granted.
             if Some(reported) == self.table.false_number {
                 continue;
             }
@@ -262,7 +262,7 @@ impl Rows<'_> {
                     let is_member = record.is_answered() && self.truth(record).ok_or(wrong)?;
                     SetAction::Contains(record.value, is_member)
                 }
-                // The remaining operations read all members.
+                // All other operations read the whole set.
                 _ if !record.is_answered() => SetAction::Members(0),
                 _ => {
                     // Equal results share one list of members, which is sorted only once.

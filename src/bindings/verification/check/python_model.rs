@@ -1,4 +1,4 @@
-//! A model written in Python. Its states are numbered, and each of its steps is computed only once.
+//! A model written in Python. Its states are interned as numbers, and the results of its `step` method are cached.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use super::Raises;
 use super::history::{HistoryTable, InternedValues};
 use crate::errors;
 
-/// A record as the model sees it: the number of the operation's name, the value, and the result if it is
+/// A record as the model sees it: the index of the operation's name, the value, and the result if it is
 /// known.
 type ModelInput = (u32, ValueNumber, Option<ValueNumber>);
 
@@ -19,7 +19,7 @@ struct ModelAction {
     value: Py<PyAny>,
     result: Py<PyAny>,
     is_read: bool,
-    /// The number of this action's variant whose result is unknown.
+    /// The number of the action that is identical to this one, except that its result is unknown.
     without_result: u32,
 }
 
@@ -62,8 +62,8 @@ impl PythonModel {
         })
     }
 
-    /// Returns the number of an action. Also registers a variant of the action whose result is unknown. The
-    /// conflict search uses that variant when it discards results.
+    /// Returns the number of an action. Also registers a copy of the action with an unknown result. The
+    /// search for a minimal conflict uses that copy when it ignores an operation's result.
     pub(super) fn action(&mut self, py: Python<'_>, table: &HistoryTable, input: ModelInput) -> u32 {
         // Equal records become one action. So `step` runs once for all of them, and the search sees that they are
         // interchangeable.
