@@ -72,7 +72,7 @@ class Election(BaseElection[Core, Hold]):
             If the leadership was lost already.
         """
         hold = self._leading()
-        # Drop the hold before sending the request, so that this object stops leading even if no member answers.
+        # Forget the leadership before sending the request, so that this object stops leading even if no member answers.
         self._holds.take(owner())
         if hold.release(self._timeout) is False:
             raise lost_error(self._name, hold.token)

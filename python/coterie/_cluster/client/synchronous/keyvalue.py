@@ -164,7 +164,7 @@ class KeyValue(Requester[Core]):
                 *bounds, left, descending, keys_only, limit == 0, revision, self._wait(timeout)
             )
             entries += [Entry(*entry) for entry in part]
-            # Later parts are read as of the same revision, so that concurrent writes do not mix into the result.
+            # Read later pages at the first page's revision, so that concurrent writes do not affect the result.
             revision = entries.revision = seen if revision is None else revision
             if not more or not part or len(entries) == limit:
                 return entries

@@ -107,7 +107,7 @@ def open_lease(
 
     Unless `outlasts_outages` is set, the lease is given up as soon as the members may have ended it.
     """
-    # A lock with a unique name keeps the lease alive, and reports when the lease is lost.
+    # Acquire a lock with a unique name. The lock keeps the lease alive, and reports if the lease is lost.
     name = f"coterie/lease/{uuid.uuid4().hex}"
     purpose = "lease" if outlasts_outages else "lock"
     hold = core.acquire(name, b"", checked_ttl(ttl), timeout, timeout, purpose=purpose)

@@ -85,8 +85,8 @@ class _Lock(BaseLock[Core, Hold]):
             if labels is None or labels.is_valid(hold.key, value):
                 self._holds.add(owner(), hold)
                 return True
-            # The members are too old for labels, so release the lock and ask again without one. If the release fails,
-            # the client retries it in the background.
+            # The members are too old to support lock labels (see `Labels`), so release the lock and request
+            # it again without a label. If the release fails, the client retries it in the background.
             with contextlib.suppress(CoterieError):
                 hold.release(self._timeout)
             value, wait = b"", wait and max(began + wait - time.monotonic(), 0.0)
@@ -310,7 +310,7 @@ class RLock(_Lock):
     _state: Reentrance[Lock]
 
     def __init__(self, state: Reentrance[Lock], timeout: float | None) -> None:
-        # Use the settings, acquisitions and scopes of the shared lock. Only `_block_timeout` is this object's own.
+        # Share the underlying lock's settings, acquisitions and scopes. Only `_block_timeout` is per object.
         vars(self).update(vars(state.lock))
         self._state, self._block_timeout = state, lock_timeout(timeout, blocking=True)
 

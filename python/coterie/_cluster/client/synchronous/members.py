@@ -98,8 +98,8 @@ class Members(Requester[Core]):
         retries = Retries(change, wait)
         while True:
             try:
-                # A new member has no id yet. For any other change, look up the id on each attempt, because the member
-                # list may be out of date.
+                # A member that is being added has no id yet. For other changes, look up the id on every
+                # attempt, because the member list may be out of date.
                 known = [] if change == "add" else self.list()
                 member = name if change == "add" else id_among(known, name)
                 if retries.must_demote(known, member):

@@ -13,7 +13,7 @@ from coterie._cluster.client.rules import NO_RECORDS, NO_REPORT, ROLES_KEY, Pref
 from coterie._cluster.client.threads import sleep
 from coterie.exceptions import ConfigError, RequestError
 
-# The store supports roles once its `semantics` version is at least this number.
+# The first version of the store's semantics that supports roles.
 _ROLES_FROM = 4
 
 
@@ -131,7 +131,7 @@ class Roles:
     def _check_format(self) -> None:
         """Raise an exception if the store would treat the roles as an ordinary key, which restricts nobody."""
         version = 0
-        # Poll for about a second, because a new cluster raises the store version only just after its first election.
+        # Poll for about a second, because a new cluster upgrades its store version shortly after its first election.
         for _ in range(20):
             sleep(0.05 if version else 0)
             try:

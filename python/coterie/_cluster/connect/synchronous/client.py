@@ -168,7 +168,7 @@ class Client(BaseClient):
     def __init__(self, url: str, core: Core, timeout: float) -> None:
         super().__init__(url, core, timeout, capabilities_of(url))
         self._registered: set[ServiceFollower] = set()
-        # The queues, keyed by name and then by settings. Each queue keeps the inner dictionary for its name alive.
+        # The work queues, keyed by name and then by settings. Each queue keeps its inner dictionary alive.
         self._queues: weakref.WeakValueDictionary[str, Siblings] = weakref.WeakValueDictionary()
         self._counters: weakref.WeakValueDictionary[str, ObjectFollower] = weakref.WeakValueDictionary()
         self.members = Members(core, timeout)
@@ -181,7 +181,7 @@ class Client(BaseClient):
         client = cls(origin.url, cast("Core", connection), origin.options["timeout"])
         at_fork(client, Client._leave_parent, connection)
         if is_unpickled:
-            # Reset the client when an event loop ends. Jobs in a pool worker share it, and each may run its own loop.
+            # A pool worker's jobs share this client, but each may run its own event loop. Reset it when a loop ends.
             hook = weakref.WeakMethod(client._hook_loop_end)
             connection.on_open = lambda: (method := hook()) and method()
         return client

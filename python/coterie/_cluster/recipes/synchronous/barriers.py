@@ -61,7 +61,7 @@ class ClusterBarrier(Uncopied):
             me = uuid.uuid4().hex
             arrivals.positions[me] = None
             try:
-                # Wait until the new key reaches the local copy. Otherwise it would look as if it had been deleted.
+                # Wait until the local copy has the new key. Otherwise the key would appear to have been deleted.
                 follower.wait(lease.put_unique(arrivals.key(me), str(arrivals.parties)))
                 if self._is_complete(me, end):
                     return arrivals.positions[me] or 0

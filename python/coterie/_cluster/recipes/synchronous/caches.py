@@ -34,7 +34,7 @@ _MEASURE_INTERVAL = 1.0
 _LOCAL_RESULTS = 1024
 # Seconds between two attempts to reach the cluster in an outage.
 _RETRY_INTERVAL = 0.1
-# A marker key shows that a computation is running. This is appended to its value if no result can be shared.
+# Appended to the value of a running computation's marker key if the computation has no result to share.
 _FAILED = b"failed"
 # The errors after which a cached function computes its result locally.
 _TROUBLE = (*OUTAGES, LockLostError, QuotaError)
@@ -82,8 +82,8 @@ class _Cache(Cache[BaseClient]):
 
     def invalidate_method(self, instance: object, /, *args: object, **named: object) -> None:
         """Call `invalidate` for a method of an instance."""
-        # Programs written for release 0.4.0 also pass the instance explicitly, so try the arguments both
-        # ways. Deleting an extra result does no harm.
+        # Programs written for release 0.4.0 pass the instance explicitly, so try the arguments both with and
+        # without `instance` in front. Deleting an extra result does no harm.
         if "self" in named or (args and isinstance(args[0], type(instance))):
             with contextlib.suppress(TypeError):
                 self.invalidate(*args, **named)

@@ -27,8 +27,8 @@ from coterie.exceptions import (
     UnknownOutcomeError,
 )
 
-# If a call from another process raises an exception in this one, this process delays its snapshot by this
-# many seconds. The call may have succeeded in the calling process, so that process should store the snapshot.
+# Seconds by which this process delays its snapshot when it applies another process's call and gets an
+# exception. The call may have succeeded in the calling process, so that process should store the snapshot.
 _DOUBT = 0.5
 
 
@@ -310,7 +310,7 @@ class ObjectFollower(ObjectCopy, Follower):
             if not self._announce(saved):
                 self.kv.delete(prefix=self._home + snapshot.folder)
                 return
-        # Run the first deletion in the foreground. A short-lived process would exit before a background task ran.
+        # Delete old calls in the foreground the first time, or a short-lived process could exit before deleting any.
         if self._has_deleted:
             try_spawn(self._delete_before, snapshot)  # if this fails at exit, the next snapshot deletes them
         elif snapshot.commands:
@@ -342,7 +342,7 @@ class ObjectFollower(ObjectCopy, Follower):
                     return False
             change = self._transaction().require(key, mod_revision=announced)
             result = change.put(key, saved.header()).commit()
-            # Do not wait if the watch is closed. It closes at shutdown, when the event loop cancels its reader.
+            # Do not wait on a closed watch. It is closed at shutdown, when the event loop cancels the event reader.
             timeout = 0 if self.watch is not None and self.watch.is_closed else self.timeout
             has_changed = self.wait_until(lambda: self.log.announced != announced, timeout)  # noqa: B023 - used at once
             if result or not has_changed:

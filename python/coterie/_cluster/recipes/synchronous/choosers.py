@@ -20,7 +20,7 @@ from coterie._cluster.recipes.backlog import Backlog, Layout, Offer, StoredItem,
 from coterie._cluster.recipes.synchronous.mirrors import Follower
 from coterie.exceptions import RequestError
 
-# Seconds for which a copy waits for the events that it expects, before it reads all keys again.
+# Seconds that the local copy of the queue waits for an expected event before it rereads all keys.
 _EVENT_TIMEOUT = 2.0
 
 
@@ -135,8 +135,8 @@ class CopyChooser(Follower):
             return None
         is_ours = results[0] or item.key in self._backlog.without_ticket
         self._backlog.without_ticket.add(item.key)
-        # If another consumer took the ticket, there is no way to tell whether it is still alive, so retry
-        # later. The random jitter keeps the remaining consumers from all retrying at the same time.
+        # If another consumer took the ticket, there is no way to tell whether that consumer is still alive,
+        # so retry later. The random jitter keeps the remaining consumers from all retrying at the same time.
         due = inf if is_ours else time.time() + self._ttl * (1 + random.random())  # noqa: S311 - not used for security
         self._remember(item := item._replace(consumer="", due=due))
         return Offer("taken", item._replace(tries=item.tries + 1), inf, revision) if is_ours else None

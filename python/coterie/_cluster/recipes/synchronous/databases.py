@@ -26,7 +26,7 @@ from coterie._cluster.recipes.parts import Xid, check_can_prepare, ended_early
 from coterie._cluster.recipes.synchronous.drivers import Part, part_of
 from coterie.exceptions import LockLostError, QuotaError, RequestError, UnavailableError, UnknownOutcomeError
 
-# The possible decisions. `_LEFT` is a decision to commit that a live coordinator has handed over to `recover`.
+# The possible decisions. `_LEFT` means commit, but the live coordinator has left that work to `recover`.
 _COMMIT, _ROLL_BACK, _LEFT = b"commit", b"roll back", b"commit, left to others"
 
 _HOME = "coterie/transaction/"
@@ -92,7 +92,7 @@ def _coordinator_of(client: BaseClient) -> _Coordinator:
         coordinator = _coordinators.get(client)
         if coordinator is None or not coordinator.lock.locked():
             context = context_of(client)
-            # A lost lock is not acquired again under the same id: `recover` may have rolled back that id's parts.
+            # Use a new id if the lock was lost, because `recover` may have rolled back the old id's transactions.
             coordinator = _Coordinator(context, _cluster_of(context))
             # No other client competes for this lock, so only an outage can delay it.
             if not coordinator.lock.acquire(timeout=context.timeout):
@@ -204,7 +204,7 @@ def recover(client: BaseClient, *connections: object, timeout: float = 60.0) -> 
 
     is_locked = False
     try:
-        # Only one process runs recovery at a time. So if a part vanishes meanwhile, someone ended it manually.
+        # Only one process runs recovery at a time, so a prepared transaction that vanishes was ended manually.
         with context.lock("coterie/recovery", timeout):
             is_locked = True
             end_all()
@@ -267,7 +267,7 @@ def _is_free(context: Context, coordinator: str) -> bool:
     except QuotaError:
         if not context.capabilities.has_members:
             raise
-        # Members keep the holder and the waiters of a lock in these keys.
+        # Count the keys in which the cluster's members store the lock's holder and waiters.
         return not context.kv.count(f"\0queue/lock/coterie/coordinator/{coordinator}\0")
     lock.release()
     return True
@@ -433,7 +433,7 @@ class DatabaseTransaction:
         try:
             failures = self._on_all(lambda part: part.commit())
             if not failures and not all(part.is_tested for part in self._parts):
-                # Confirm only after all commits, because a server's list of prepared parts covers all its databases.
+                # Finish all commits before checking, because a server lists the prepared parts of all its databases.
                 failures = self._on_all(lambda part: part.confirm(self.name))
         except BaseException as error:  # Ctrl-C arrived while a helper was still using its connection
             self._grace.notice(error)

@@ -50,7 +50,8 @@ class Part(parts.BasePart):
         self.has_ended = watch_part(self.driver)
 
     def prepare(self) -> None:
-        # Drivers such as oracledb return False for XA's "read-only" vote. The part has ended, so a commit would fail.
+        # Drivers such as oracledb return False for XA's "read-only" vote. The database has then already ended
+        # its part of the transaction, so a commit would fail.
         if self.driver.tpc_prepare() is False:
             self.state = "committed"
 
@@ -64,7 +65,8 @@ class Part(parts.BasePart):
             self.driver.tpc_rollback()
             self.state = "rolled back"
             if self._is_mariadb:
-                # Release 1.1 of this driver would still consider the part open, and refuse every later `commit`.
+                # Reset the state. Otherwise version 1.1 of the MariaDB driver would consider the transaction
+                # still open, and refuse every later `commit`.
                 self.driver.tpc_state = 0
 
     def confirm(self, name: str) -> None:
@@ -162,6 +164,6 @@ class _SqlalchemyPart(parts.SqlalchemyHooks, Part):
             return
         if self.state == "closed":
             self._wrapper.invalidate()
-        # Do not roll back a part that is still open, because a call that has not returned may be using it.
+        # Do not roll back while the state is "open", because an unfinished call may still be using the connection.
         if self.state != "open" and not (self.state == "new" and self._was_begun):
             self._wrapper.rollback()

@@ -21,7 +21,8 @@ from coterie._cluster.recipes.synchronous.calls import ObjectFollower
 from coterie._cluster.recipes.synchronous.mirrors import Source
 from coterie.exceptions import AuthError, StoppedError
 
-# Local copies of unpickled shared objects, keyed by unpickled client and then by token. Later pool jobs reuse them.
+# The local copies of unpickled shared objects, kept so that later pool jobs can reuse them. The outer key is
+# the unpickled client, and the inner key is the object's `Source.token`.
 _reopened: weakref.WeakKeyDictionary[BaseClient, dict[bytes, ObjectFollower]] = weakref.WeakKeyDictionary()
 
 

@@ -33,12 +33,13 @@ from coterie.exceptions import (
     UnavailableError,
 )
 
-# Seconds before a consumer that fell back to a local copy tries the members again, in case they were upgraded.
+# If the cluster's members reject queue requests, a consumer falls back to a local copy of the queue. After
+# this many seconds it asks the members again, in case they were upgraded.
 _ASK_AGAIN = 60.0
 # The retry interval for taking an item during an outage, and the polling interval for pending requests, in seconds.
 _RETRY_INTERVAL, _SETTLE_INTERVAL = 0.1, 0.005
 
-#: The followers of one queue in one client, by their settings.
+#: One client's `QueueFollower` objects for one queue, keyed by their settings.
 Siblings = weakref.WeakValueDictionary[Settings, "QueueFollower"]
 
 # The `WorkQueue` objects, keyed by the ids of their followers. A follower may outlive its `WorkQueue`.
@@ -464,8 +465,8 @@ class QueueFollower(Consumer, Follower):
             if offer.kind in ("taken", "empty"):
                 return offer
             if offer.item is not None:
-                # The item has no tries left. Its last consumer either could not move it to the failures, or allowed
-                # more tries than this consumer does.
+                # The item has no tries left. Either its last consumer could not mark it as failed, or that
+                # consumer allowed more tries than this one does.
                 reason = "its consumer died or was disconnected" if offer.item.consumer else "no tries left"
                 if revision := self._chooser.give_back(offer.item.failed(reason), has_failed=True):
                     self.announce(revision)
@@ -474,7 +475,7 @@ class QueueFollower(Consumer, Follower):
 
     def _request(self, consumer: str) -> Offer:
         """Request an item, making sure that it is either recorded in `_taken` or given back."""
-        # A lock would be too slow here. Instead, `_leave` waits for the requests that have passed `self.check()`.
+        # A lock would be too slow. Instead, `_leave` waits for every request that got past the `self.check()` below.
         self._open_requests.add(request := object())
         try:
             self.check()
@@ -497,9 +498,9 @@ class QueueFollower(Consumer, Follower):
 
     def _ask(self, consumer: str) -> Offer:
         """Ask the members for an item. If they reject the request, choose one from a local copy of the queue."""
-        # An item may be on its last try after its previous consumer died. With `isolates`, a consumer runs
-        # such items one at a time. Turn this off if the caller already holds an item on its last try, because
-        # the caller would wait for itself.
+        # An item may be on its last try because its previous consumer died. If `isolates` is true, a consumer
+        # runs such items one at a time. Set it to false if the caller already holds an item on its last try,
+        # or the caller would wait for itself.
         isolates = owner() not in [*self._last_tries.values()]
         if self._chooser is self.members or time.monotonic() >= self._asks_again_at:
             try:

@@ -143,8 +143,8 @@ class ServiceFollower(ServiceCopy, Follower):
         # The new key counts as obsolete until its write is confirmed, because even a failed write may set it.
         self._obsolete.append(new)
         if self not in self._registered:
-            # Only a thread needs `end`, to stop at exit; a task is canceled instead. Passing `end` for a task
-            # would also stop this service, because `spawn` calls it even when the task returns normally.
+            # Pass `end` only for a thread, which needs it to stop at exit; a task is canceled instead. For a
+            # task, `spawn` would call `end` even after a normal return, and that would stop this service.
             spawn(self._maintain, end=self._end if OPERATORS_WAIT else None)
             self._registered.add(self)
         self.wait(lease.put(new.key, address))
@@ -210,7 +210,7 @@ class ServiceFollower(ServiceCopy, Follower):
     def handle(self, batch: list[RawEvent] | None, failure: CoterieError | None) -> bool:
         if batch or not isinstance(failure, AuthError):
             return super().handle(batch, failure)
-        # Retry until read access is restored. Calling `fail` would stop the addresses from ever being re-registered.
+        # Retry until read access is restored. After a call to `fail`, the addresses would never be registered again.
         self._refusal = failure
         while self._own and not (self.failure or self.is_ending or self.core.is_closed()):
             sleep(self.ask_interval)
