@@ -12,7 +12,7 @@ use super::chunks::{area, chunk_numbers, read_region};
 use super::expression::{AxisSpan, Expression, ExpressionNode, Op, axis_groups};
 use super::rewrite;
 
-/// The needed box of each expression. An expression without an entry is not needed at all.
+/// Maps each expression to the region that must be computed. An expression without an entry is not needed at all.
 pub(super) type Needs = BTreeMap<*const ExpressionNode, Region>;
 
 pub(super) fn needs(roots: &[Expression]) -> Needs {

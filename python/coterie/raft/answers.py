@@ -61,7 +61,7 @@ class Committed(Answer):
 
 @dataclass(frozen=True, slots=True)
 class Read(Answer):
-    """A read may be served once this entry is applied.
+    """The read may be served once the entry at this index is applied.
 
     Attributes
     ----------
@@ -74,7 +74,7 @@ class Read(Answer):
 
 @dataclass(frozen=True, slots=True)
 class Changed(Answer):
-    """The change is committed; this entry holds the new membership.
+    """The change is committed. The entry at this index holds the new membership.
 
     Attributes
     ----------
@@ -87,14 +87,14 @@ class Changed(Answer):
 
 @dataclass(frozen=True, slots=True)
 class Transferred(Answer):
-    """Another member leads now.
+    """Leadership has passed to another member.
 
     Attributes
     ----------
     leader : int
-        The member that leads now.
+        The new leader.
     term : int
-        The term in which it leads.
+        The new leader's term.
     """
 
     leader: int

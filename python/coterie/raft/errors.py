@@ -1,9 +1,9 @@
 # Generated from src/core/raft/messages.rs by tests/rust/declarations.rs. Do not edit.
 """The reason why a request to a Raft member failed.
 
-Except for :class:`Unknown`, the request had no effect and never will.
+Every error except :class:`Unknown` means that the request had no effect and never will.
 
-Errors are values in an answer, not exceptions: a member raises nothing for a failed request.
+A member never raises an exception for a failed request. It returns the error as the answer.
 
 Examples
 --------
@@ -73,7 +73,7 @@ class NotLeader(Error):
 
 @dataclass(frozen=True, slots=True)
 class Overloaded(Error):
-    """A limit is reached. Try again later.
+    """A limit has been reached. Try again later.
 
     Attributes
     ----------
@@ -136,7 +136,7 @@ class NoTarget(Error):
 
 @dataclass(frozen=True, slots=True)
 class ChangeInProgress(Error):
-    """Another change is not committed yet, or the leader has not committed an entry of its own term yet."""
+    """Another membership change is still uncommitted, or the leader has not yet committed an entry of its own term."""
 
     _words = "another change of the membership is under way"
 
@@ -176,7 +176,7 @@ class Behind(Error):
 
 @dataclass(frozen=True, slots=True)
 class Bootstrapped(Error):
-    """The write-ahead log is not empty, or the initial membership is invalid."""
+    """The bootstrap request was refused: the write-ahead log is not empty, or the initial membership is invalid."""
 
     _words = "this member has a cluster already"
 

@@ -49,7 +49,7 @@ class Event:
 
 @dataclass(frozen=True, slots=True)
 class Restore(Event):
-    """The member has restarted: load this snapshot as the state. Later events deliver the entries after it.
+    """The member has restarted: restore the state from this snapshot. Later events deliver the entries after it.
 
     Attributes
     ----------
@@ -62,7 +62,7 @@ class Restore(Event):
 
 @dataclass(frozen=True, slots=True)
 class Committed(Event):
-    """These entries are committed: apply them in order. Successive events leave no gap between entries.
+    """These entries are committed: apply them in order. Each event continues where the previous one ended.
 
     Attributes
     ----------
@@ -156,7 +156,7 @@ class Write(Event):
 
 @dataclass(frozen=True, slots=True)
 class Install(Event):
-    """The incoming snapshot is complete: load it as the state, in place of everything applied so far.
+    """The incoming snapshot is complete: restore the state from it, replacing everything applied so far.
 
     Attributes
     ----------

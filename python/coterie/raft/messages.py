@@ -1,7 +1,7 @@
 # Generated from src/core/raft/messages.rs by tests/rust/declarations.rs. Do not edit.
 """A message from one member of a Raft group to another, or to itself.
 
-As text, each message has the one-line form that traces and the conversations in ``tests/raft-scenarios`` show.
+Each message prints as one line, in the format used in traces and in ``tests/raft-scenarios``.
 
 Examples
 --------
@@ -63,9 +63,10 @@ class Heartbeat:
     Attributes
     ----------
     round : int
-        The leader's round of heartbeats to which this heartbeat belongs.
+        The round that this heartbeat belongs to.
     sent : float
-        The time on the leader's clock when the heartbeat was sent. The response echoes it, and a lease counts from it.
+        The time on the leader's clock when the heartbeat was sent. The response echoes this time, and a lease is
+        measured from it.
 
     Examples
     --------
@@ -125,9 +126,9 @@ class RequestVote(Message):
     last : Position
         The last entry of the candidate's log.
     transfer : tuple of int, or None
-        Set only if the leader has told the candidate to take over (§3.10): the ``term`` and ``round`` of the leader's
-        :class:`TimeoutNow`. The receiver may then vote although it still hears from the leader. It may also ignore the
-        leases that it granted up to that heartbeat round.
+        Set only if the leader has told the candidate to take over (§3.10). Holds the ``term`` and ``round`` of the
+        leader's :class:`TimeoutNow`. The receiver may then vote even if it still hears from the leader, and may ignore
+        the leases that it granted up to that heartbeat round.
     """
 
     term: int
@@ -153,7 +154,7 @@ class Vote(Message):
 
 @dataclass(frozen=True, slots=True)
 class Append(Message):
-    """Replicates the entries that follow ``previous``. Without entries, it shows that the leader is alive (§3.5).
+    """Replicates the entries that follow ``previous``. An append with no entries shows that the leader is alive (§3.5).
 
     Attributes
     ----------
@@ -162,11 +163,12 @@ class Append(Message):
     previous : Position
         The entry that precedes ``entries`` in the log.
     commit : int
-        The leader's commit index; 0 if the follower needs a snapshot first.
+        The leader's commit index. It is 0 in a bare heartbeat: an empty append with ``previous`` at index 0. The leader
+        sends a bare heartbeat if, for example, the follower needs a snapshot first.
     matched : int
-        The index up to which the leader knows that the follower has stored its log. Some heartbeats, which have
-        ``previous`` at index 0, send the greatest index that the follower has ever acknowledged to this leader instead.
-        A follower whose log ends before ``matched`` learns that its disk has lost entries.
+        The highest index that the follower has stored, as far as the leader knows. In a bare heartbeat, this is instead
+        the highest index that the follower has ever acknowledged to this leader. If the follower's log ends before
+        ``matched``, the follower knows that its disk has lost entries.
     joined : int
         The index of the membership entry at which the leader began to track the follower. The follower echoes it. If
         the follower is removed and added again, the index changes, so the leader can ignore older answers.
@@ -215,8 +217,8 @@ class Rejected(Message):
     previous : int
         The index of the append's ``previous`` entry.
     hint : Position
-        The follower's last entry that may match the leader's log. Its later entries, up to ``previous``, cannot match,
-        so the leader skips them when it retries.
+        The last entry in the follower's log that may match the leader's log. The entries after it, up to ``previous``,
+        cannot match, so the leader skips them when it retries.
     joined : int
         A copy of the ``joined`` field of the leader's message. See :class:`Append`.
     beat : Heartbeat or None
@@ -232,16 +234,16 @@ class Rejected(Message):
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatResponse(Message):
-    """The answer to a heartbeat: the sender still follows the leader, or knows a later term.
+    """The answer to a heartbeat. Either the sender still follows the leader, or it has seen a later term.
 
     Attributes
     ----------
     term : int
-        The leader's term; if the sender knows a later term, that term.
+        The leader's term, or a later term if the sender has seen one.
     beat : Heartbeat
         The heartbeat that this message answers.
     lease : bool
-        Whether the sender also promises to vote for nobody until the lease has expired.
+        Whether the sender grants the leader a lease, which is a promise not to vote until the lease expires.
     """
 
     term: int
@@ -251,7 +253,7 @@ class HeartbeatResponse(Message):
 
 @dataclass(frozen=True, slots=True)
 class Install(Message):
-    """Sends a chunk of a snapshot to a follower that needs entries which the log no longer holds (§5).
+    """Sends a snapshot chunk to a follower, because the leader has compacted entries that it needs (§5).
 
     Attributes
     ----------
@@ -319,7 +321,7 @@ class RequestRead(Message):
     Attributes
     ----------
     term : int
-        The term in which the sender follows the leader.
+        The follower's current term.
     token : int
         The follower's token for these reads.
     """
@@ -332,7 +334,7 @@ class RequestRead(Message):
 class Read(Message):
     """The answer to :class:`RequestRead`.
 
-    The leader first checks with a quorum that it was still the leader when the request arrived.
+    Before it answers, the leader confirms with a quorum that it was still leading when the request arrived.
 
     Attributes
     ----------

@@ -59,7 +59,7 @@ class Identity(Record):
 
 @dataclass(frozen=True, slots=True)
 class HardState(Record):
-    """A member's term and vote, in one record so that no crash can separate them.
+    """A member's term and vote, in one record so that both are persisted atomically.
 
     Attributes
     ----------
@@ -80,7 +80,7 @@ class HardState(Record):
 
 @dataclass(frozen=True, slots=True)
 class Append(Record):
-    """Appends entries, which replace the log from the first entry's index on.
+    """Appends entries. Any existing entries at or after the first new index are replaced.
 
     Attributes
     ----------

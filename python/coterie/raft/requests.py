@@ -62,12 +62,12 @@ class Bootstrap(Request):
 
 @dataclass(frozen=True, slots=True)
 class Propose(Request):
-    """Replicate these commands. Only the leader accepts them, and answers once all are committed.
+    """Replicate these commands. Only the leader accepts this request. It answers once all of them are committed.
 
     Attributes
     ----------
     commands : tuple of bytes
-        The commands, one entry each.
+        The commands. Each one becomes a log entry.
     deadline : float
         The time at which the caller gives up. The answer is then ``errors.Unknown``, or ``errors.TimedOut`` if the
         commands are not in the log yet.
@@ -84,8 +84,8 @@ class Read(Request):
     Attributes
     ----------
     lease : bool
-        Whether a leader that holds a valid lease may answer at once. Leases must be enabled in the whole cluster.
-        Otherwise the leader first checks, with a round of heartbeats, that it still leads.
+        If true, a leader with a valid lease may answer at once. This requires leases to be enabled on every member. In
+        all other cases, the leader first sends a round of heartbeats to confirm that it is still the leader.
     deadline : float
         The time at which the caller gives up.
     """
@@ -96,7 +96,7 @@ class Read(Request):
 
 @dataclass(frozen=True, slots=True)
 class Change(Request):
-    """Change the membership. Only the leader accepts this, one change at a time.
+    """Change the membership. Only the leader accepts this request, and only one change at a time.
 
     The answer comes once the new membership is committed.
 
@@ -130,7 +130,7 @@ class Transfer(Request):
 class Campaign(Request):
     """Campaign now, as if the election timeout had expired.
 
-    The usual rules apply: the member asks for pre-votes first, and voters that hear from a leader refuse.
+    The usual rules apply. The member asks for pre-votes first, and a voter refuses if it still hears from a leader.
     """
 
 

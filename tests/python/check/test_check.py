@@ -25,7 +25,7 @@ from hypothesis import given, strategies as st
 
 import coterie
 from coterie import check
-from coterie.check import History, Operation, linearizable
+from coterie.check import History, Operation, _timeline, linearizable
 
 # Generated histories may be empty.
 pytestmark = pytest.mark.filterwarnings("ignore:the history has no operations")
@@ -756,7 +756,7 @@ def test_bars_of_one_lane_never_touch(rows: list[Any]) -> None:
     if not verdict.is_violation:
         assert verdict.timeline() == ""
         return
-    bars = verdict._bars()
+    bars = _timeline.bars(verdict.conflict, verdict.roles)
     for one, two in itertools.combinations(bars, 2):
         if one.lane == two.lane:
             assert one.last is not None

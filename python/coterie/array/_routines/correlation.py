@@ -28,7 +28,7 @@ def _related(
         raise ValueError(f"{function.__name__}() needs arrays of at most two dimensions")
     if ddof is not None and ddof != int(ddof):
         raise ValueError("ddof must be integer")
-    rows = [one[None] if one.ndim < 2 else one if rowvar else one.T for one in arrays]
+    rows = [one[(None,) * (2 - one.ndim)] if one.ndim < 2 else one if rowvar else one.T for one in arrays]
     count, observations = sum(one.shape[0] for one in rows), rows[0].shape[1]
     kind = np.result_type(*(one.dtype for one in arrays), float) if dtype is None else np.dtype(dtype)
     names = [name for name in ("fweights", "aweights") if settings.get(name) is not None]

@@ -619,7 +619,7 @@ class _NonzeroIndices(AwaitsElements):
     """
 
     def step(self, resolver: Resolver) -> Any:
-        ((a,), _) = resolver.known(self.inputs)
+        (a,), _, _ = resolver.known(self.inputs)
         fits = 32 * a.size * a.ndim <= resolver.limit and running.engine_for([a]) is None
         if a.size <= calls.PIECE or fits or a.dtype.kind not in "biufc":
             return super().step(resolver)

@@ -39,7 +39,7 @@ impl Store {
             self.changed_keys.extend(self.history.find(&key));
         }
         // Remove the lock queues, so that the commit does not answer any waiting command. The loop below queues
-        // those commands again, under the new keys of their places.
+        // those commands again, each under its new key.
         let queues = std::mem::replace(&mut self.locks, LockQueues::new(semantics)).queues;
         self.commit();
         let mut ended = Vec::new();

@@ -25,7 +25,7 @@ from coterie._cluster.recipes.databases import LAST_STEP, Grace, PartOutcome, Re
 from coterie._cluster.recipes.parts import Xid, check_can_prepare, ended_early
 from coterie.exceptions import LockLostError, QuotaError, RequestError, UnavailableError, UnknownOutcomeError
 
-# The possible decisions. `_LEFT` means commit, but the live coordinator has left that work to `recover`.
+# The possible decisions. `_LEFT` also means commit, and tells `recover` not to wait for the coordinator.
 _COMMIT, _ROLL_BACK, _LEFT = b"commit", b"roll back", b"commit, left to others"
 
 _HOME = "coterie/transaction/"
