@@ -528,7 +528,8 @@ impl Raft {
     /// Returns the voter that should take over. Prefers active voters, then the one with the highest `matched`.
     pub(super) fn best_successor(&self) -> Option<NodeId> {
         // A voter of weight 0 never campaigns, and an outgoing voter would soon have to step down.
-        let candidates = self.peers.iter().filter(|peer| self.membership().weight(peer.id) > Some(0));
+        let may_lead = |id: NodeId| self.membership().weight(id).is_some_and(|weight| weight > 0);
+        let candidates = self.peers.iter().filter(|peer| may_lead(peer.id));
         candidates.max_by_key(|peer| (peer.active, peer.matched, Reverse(peer.id))).map(|peer| peer.id)
     }
 }

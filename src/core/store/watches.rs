@@ -125,7 +125,8 @@ impl WaitingWatches {
     /// Marks the watches of restricted users as ready, so that their rights are checked again.
     pub(super) fn roles_changed(&mut self, revision: Revision) {
         for token in self.begun_by(revision) {
-            if self.waiting[&token].1.is_limited {
+            let (_, user) = &self.waiting[&token];
+            if user.is_limited {
                 self.wake(token, revision);
             }
         }

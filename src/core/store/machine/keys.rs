@@ -101,16 +101,25 @@ impl Store {
 
     #[inline]
     fn admit_put(&self, put: &Put) -> Refusable<()> {
-        let keeps = put.value.is_none() || put.lease == PutLease::Keep;
-        match put.lease {
-            _ if put.key.is_empty() => Err(StoreRefusal::EmptyKey),
-            // The keys of lock queues (places) are reserved. A client that could set one could jump the queue
-            // or forge a lock holder. Semantics version 1 reserves no keys.
-            _ if self.semantics() > 1 && is_place(&put.key) => self.admit_roles(put),
-            PutLease::With(id @ 1..) if !self.leases.contains_key(&id) => Err(StoreRefusal::LeaseNotFound),
-            _ if keeps && self.history.get(&put.key).is_none() => Err(StoreRefusal::KeyNotFound),
-            _ => Ok(()),
+        if put.key.is_empty() {
+            return Err(StoreRefusal::EmptyKey);
         }
+        // The keys of lock queues (places) are reserved. A client that could set one could jump the queue
+        // or forge a lock holder. Semantics version 1 reserves no keys.
+        if self.semantics() > 1 && is_place(&put.key) {
+            return self.admit_roles(put);
+        }
+        if let PutLease::With(lease) = put.lease
+            && lease != 0
+            && !self.leases.contains_key(&lease)
+        {
+            return Err(StoreRefusal::LeaseNotFound);
+        }
+        let keeps = put.value.is_none() || put.lease == PutLease::Keep;
+        if keeps && self.history.get(&put.key).is_none() {
+            return Err(StoreRefusal::KeyNotFound);
+        }
+        Ok(())
     }
 
     /// Refuses a deletion if the client asks for the deleted entries and they do not all fit into the answer. The
