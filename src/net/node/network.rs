@@ -71,7 +71,8 @@ pub(super) struct MemberNetwork {
     /// For each peer, the signal that ends its latest incoming connection.
     incoming: RefCell<BTreeMap<NodeId, Rc<Notify>>>,
     handshakes: Cell<usize>,
-    pub(super) clients: RefCell<Vec<Arc<ServedConnection>>>,
+    /// The connected clients, numbered in the order of their arrival.
+    pub(super) clients: RefCell<BTreeMap<u64, Arc<ServedConnection>>>,
     sockets: Rc<RefCell<BTreeSet<RawFd>>>,
     random: RefCell<Random>,
     /// This member's initial quota: the one in force at the start of its log.
@@ -781,18 +782,19 @@ impl MemberNetwork {
         let (certificate, is_trusted) = (connection.certificate.as_ref(), caller.is_trusted);
         let of_peer = certificate.filter(|it| is_trusted && own.as_ref() != Some(&it.owner)).cloned();
         let served = Arc::new(ServedConnection::new(&connection.agreement, caller, of_peer));
-        self.clients.borrow_mut().push(Arc::clone(&served));
+        let number = self.clients.borrow().last_key_value().map_or(0, |(last, _)| last + 1);
+        self.clients.borrow_mut().insert(number, Arc::clone(&served));
         let halves = (&mut connection.receiving, &mut connection.sending);
         // Disconnect a client that is no longer trusted as a member. It gets its current rights when it reconnects.
         let has_lost_trust = || is_trusted && self.has_roles() && !self.is_of_a_member(certificate);
         served.serve(halves, self.dismissal(certificate, has_lost_trust), &self.shared).await;
-        self.clients.borrow_mut().retain(|client| !Arc::ptr_eq(client, &served));
+        self.clients.borrow_mut().remove(&number);
         self.log.write(LogLevel::Debug, format!("{client} has left"));
     }
 
     /// Closes every connection. Queued data is still sent, if there is time.
     pub(super) fn close(&self) {
-        self.clients.borrow().iter().for_each(|connection| connection.close());
+        self.clients.borrow().values().for_each(|connection| connection.close());
         self.peers.borrow().values().for_each(|peer| peer.out.close());
     }
 

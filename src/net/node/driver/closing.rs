@@ -145,7 +145,7 @@ impl Driver {
     fn move_clients(&self, round: usize) -> usize {
         let (clients, replica) = (self.network.clients.borrow(), self.replica());
         let (holders, others): (Vec<_>, Vec<_>) =
-            clients.iter().partition(|client| client.holds_any(replica));
+            clients.values().partition(|client| client.holds_any(replica));
         let left = holders.len();
         // If this member is connected to no peer, it has no other member to send its clients to.
         if left == 0 || self.network.connected().is_empty() {
