@@ -178,7 +178,7 @@ impl Client {
             return done();
         }
         // The transport closes when the last of the requests below is answered, or at once if there are none.
-        let guard = Arc::new(CloseOnDrop(Arc::clone(inner), Mutex::new(Some(done))));
+        let guard = Arc::new(CloseOnDrop { inner: Arc::clone(inner), done: Mutex::new(Some(done)) });
         let send = |ask| {
             let guard = Arc::clone(&guard);
             inner.transport.submit(CLOSE_TIMEOUT, ask, Box::new(move |_| drop(guard)));
@@ -212,12 +212,15 @@ impl Client {
 
 /// When dropped, closes the client's transport and runs the callback. Each of the client's final requests holds a
 /// reference to this guard until its reply arrives.
-struct CloseOnDrop<F: FnOnce()>(Arc<ClientInner>, Mutex<Option<F>>);
+struct CloseOnDrop<F: FnOnce()> {
+    inner: Arc<ClientInner>,
+    done: Mutex<Option<F>>,
+}
 
 impl<F: FnOnce()> Drop for CloseOnDrop<F> {
     fn drop(&mut self) {
-        self.0.transport.close();
-        if let Some(done) = locked(&self.1).take() {
+        self.inner.transport.close();
+        if let Some(done) = locked(&self.done).take() {
             done();
         }
     }

@@ -87,7 +87,12 @@ pub(super) struct LeaseUse {
     /// Set while the lock is held. It tells the holder when the lock is lost.
     pub(super) lost: Option<Arc<Lost>>,
     /// A lock that was granted, but does not count as held until the lease is attached to the current connection.
-    granted: Option<(Arc<Lost>, OnConfirmed)>,
+    granted: Option<GrantedLock>,
+}
+
+struct GrantedLock {
+    lost: Arc<Lost>,
+    done: OnConfirmed,
 }
 
 /// A handle to one lock's [`LeaseUse`] in a lease. Dropping the handle does not remove that entry.
@@ -302,7 +307,7 @@ impl LeaseClaim {
         match kept.and_then(|lease| lease.names.get_mut(&self.name)) {
             Some(used) if !attached => {
                 // The callback runs when `attach` succeeds, or when the lease is lost.
-                used.granted = Some((lost, done));
+                used.granted = Some(GrantedLock { lost, done });
                 self.inner.leases.wake(state);
             }
             used => {
@@ -450,7 +455,7 @@ impl ClientLease {
     /// Marks the granted locks as held, and returns their callbacks for the caller to run.
     fn take_granted(&mut self) -> Vec<OnConfirmed> {
         let granted = self.names.values_mut().filter_map(|used| {
-            let (lost, done) = used.granted.take()?;
+            let GrantedLock { lost, done } = used.granted.take()?;
             used.lost = Some(lost);
             Some(done)
         });
@@ -464,8 +469,8 @@ impl ClientLease {
             if let Some(lost) = used.lost {
                 lost.lose();
             }
-            if let Some((_, done)) = used.granted {
-                done(false);
+            if let Some(granted) = used.granted {
+                (granted.done)(false);
             }
         }
     }

@@ -47,11 +47,16 @@ struct WatchState {
     asking: bool,
     /// The callback to run once the watch's start revision is known.
     begun: Option<CallHandler<()>>,
-    /// The callback that waits for the next batch, and a reference that keeps the watch alive until then.
-    waiter: Option<(CallHandler<Option<EventBatch>>, Arc<Watcher>)>,
+    waiter: Option<BatchWaiter>,
     /// The events or the error that arrived while no caller was waiting.
     ready: Option<Result<EventBatch, ClientFailure>>,
     is_closed: bool,
+}
+
+/// The callback that waits for the next batch, and a reference that keeps the watch alive until then.
+struct BatchWaiter {
+    done: CallHandler<Option<EventBatch>>,
+    _watcher: Arc<Watcher>,
 }
 
 /// If no event arrives for this long, the watch advances its position to the current revision. The members
@@ -112,7 +117,7 @@ impl Watcher {
             drop(progress);
             done(Err(ClientFailure::Rejected("another call is already waiting for this watch".to_owned())));
         } else {
-            progress.waiter = Some((Box::new(done), Arc::clone(self)));
+            progress.waiter = Some(BatchWaiter { done: Box::new(done), _watcher: Arc::clone(self) });
             drop(progress);
             self.ask_if_idle();
         }
@@ -168,8 +173,8 @@ impl Watcher {
         if let Some(begun) = begun {
             begun(Err(self.inner.stopped()));
         }
-        if let Some((done, _watcher)) = waiter {
-            done(Ok(None));
+        if let Some(waiter) = waiter {
+            (waiter.done)(Ok(None));
         }
     }
 
@@ -304,8 +309,8 @@ impl Watcher {
         progress.asking = then.is_some();
         drop(progress);
         // The callback runs without the lock, because it may call `next` or `put_back`.
-        if let Some(((done, _watcher), result)) = handed {
-            done(result.map(Some));
+        if let Some((waiter, result)) = handed {
+            (waiter.done)(result.map(Some));
         }
         then
     }
