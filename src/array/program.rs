@@ -251,8 +251,15 @@ impl ProgramPiece {
         arrays: &mut ChunkedArrays,
     ) -> Compiled<Self> {
         let shape = &expressions[0].shape;
-        let (program, known, sites, known_sites) = Default::default();
-        let mut compiler = Compiler { shape, done, arrays, program, known, sites, known_sites };
+        let mut compiler = Compiler {
+            shape,
+            done,
+            arrays,
+            program: Program::default(),
+            known: BTreeMap::new(),
+            sites: Vec::new(),
+            known_sites: BTreeMap::new(),
+        };
         let compile = |compiler: &mut Compiler<'_>, within: Region| {
             let mut program = compiler.program(within, expressions, &identity(shape.len()))?;
             // `rows::join` must run before `finish`, because `rows::join` cannot handle fused steps.

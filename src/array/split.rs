@@ -100,8 +100,16 @@ fn blockwise(
     let shape = cuts.iter().map(|cuts| cuts[cuts.len() - 1]).collect();
     let (function, name) = (Arc::new(EngineFunction(build)), name.to_owned());
     let (inputs, spans) = inputs.into_iter().unzip();
-    let [is_elastic, is_remote, is_traceable] = [false; 3];
-    let call = Call { function, name, spans, cuts, is_elastic, borrows: true, is_remote, is_traceable };
+    let call = Call {
+        function,
+        name,
+        spans,
+        cuts,
+        is_elastic: false,
+        borrows: true,
+        is_remote: false,
+        is_traceable: false,
+    };
     ExpressionNode::call(call, inputs, shape, node.dtype)
 }
 

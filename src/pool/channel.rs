@@ -163,8 +163,13 @@ impl PoolMemory {
 
     fn sleep_words(&self, sleeper: Sleeper) -> SleepWords<'_> {
         match sleeper {
-            Sleeper::Helper | Sleeper::Dispatcher => (&self.pool().bell, &self.pool().asleep),
-            Sleeper::Worker(worker) => (&self.words(worker).pool.wake, &self.words(worker).worker.asleep),
+            Sleeper::Helper | Sleeper::Dispatcher => {
+                SleepWords { word: &self.pool().bell, asleep: &self.pool().asleep }
+            }
+            Sleeper::Worker(worker) => {
+                let words = self.words(worker);
+                SleepWords { word: &words.pool.wake, asleep: &words.worker.asleep }
+            }
         }
     }
 

@@ -80,8 +80,14 @@ impl Sleeper {
     }
 }
 
-/// The word on which a thread sleeps, and the flags that say which threads are asleep on it.
-pub type SleepWords<'a> = (&'a AtomicU32, &'a AtomicU32);
+/// The words through which a thread sleeps and is woken.
+#[derive(Clone, Copy, Debug)]
+pub struct SleepWords<'a> {
+    /// The word on which the thread sleeps.
+    pub word: &'a AtomicU32,
+    /// The flags that say which threads are asleep on `word`.
+    pub asleep: &'a AtomicU32,
+}
 
 /// How a wait ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

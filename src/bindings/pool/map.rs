@@ -157,7 +157,10 @@ impl PoolMap {
     /// Returns all results in order, or an empty list and the first failure. Returns None if the pool ended
     /// before the map did.
     fn results<'py>(&self, py: Python<'py>) -> PyResult<Option<MapValues<'py>>> {
-        let state @ MapState { is_over: true, .. } = self.take_state(py)? else { return Ok(None) };
+        let state = self.take_state(py)?;
+        if !state.is_over {
+            return Ok(None);
+        }
         if let Some(failure) = state.failure {
             return Ok(Some((PyList::empty(py), Some(failure.into_bound(py)))));
         }

@@ -170,6 +170,12 @@ struct Backend {
     counters: Arc<RequestCounters>,
 }
 
+#[derive(Debug)]
+struct OpenRequest {
+    slot: BackendIndex,
+    began: Instant,
+}
+
 /// A layer that admits only backends whose labels satisfy a trust policy.
 #[derive(Debug, Default)]
 struct Trusted {
@@ -196,7 +202,7 @@ pub struct Balancer {
     trusted: Vec<Trusted>,
     healthy: Vec<Healthy>,
     /// The slot and the start time of each lease, in the order in which the leases expire.
-    leases: BTreeMap<OpenRequestId, (BackendIndex, Instant)>,
+    leases: BTreeMap<OpenRequestId, OpenRequest>,
     leases_begun: u64,
     /// The latest time that any caller has passed in.
     now: Instant,
@@ -319,7 +325,7 @@ impl Balancer {
     /// Removes the backend in `slot` at once, even if it has open requests.
     pub fn drop_now(&mut self, slot: BackendIndex) {
         self.active.retain(|&active| active != slot);
-        self.leases.retain(|_, &mut (leased, _)| leased != slot);
+        self.leases.retain(|_, lease| lease.slot != slot);
         self.forget(slot);
     }
 
@@ -378,7 +384,7 @@ impl Balancer {
     pub fn lease(&mut self, now: Instant, slot: BackendIndex, until: Instant) -> OpenRequestId {
         self.leases_begun += 1;
         let id = (until, self.leases_begun);
-        self.leases.insert(id, (slot, now));
+        self.leases.insert(id, OpenRequest { slot, began: now });
         id
     }
 
@@ -391,7 +397,7 @@ impl Balancer {
         view: &LayerView,
     ) -> bool {
         // Ids are never reused, so closing a lease again cannot end another request.
-        let Some((slot, began)) = self.leases.remove(&id) else { return false };
+        let Some(OpenRequest { slot, began }) = self.leases.remove(&id) else { return false };
         self.done(now, slot, outcome(now - began), view);
         true
     }

@@ -136,7 +136,10 @@ impl PoolWorker {
         if let Some(budget) = &mut self.budget {
             let begun = (items.job, items.first / chunk);
             // A chunk may be handed over in several pieces, but counts as one task.
-            *budget -= u64::from(self.chunk.replace(begun) != Some(begun));
+            if self.chunk != Some(begun) {
+                *budget -= 1;
+                self.chunk = Some(begun);
+            }
         }
         self.pieces.push_back(HandedItems { count, ..items });
     }

@@ -139,18 +139,18 @@ impl Sleepers {
         Vec::new()
     }
 
-    /// Sleeps until `who` is woken or `deadline` passes. Returns at once if `words.0` is not `expected`.
+    /// Sleeps until `who` is woken or `deadline` passes. Returns at once if `words.word` is not `expected`.
     #[inline]
     pub fn wait(&self, who: Sleeper, words: SleepWords<'_>, expected: u32, deadline: Instant) -> WaitResult {
         // The helper and the dispatcher sleep on the same word; the bitset lets a worker wake just one of
         // them.
-        wait(words.0, expected, who.bit(), deadline)
+        wait(words.word, expected, who.bit(), deadline)
     }
 
     /// Wakes `who`, and returns whether it was asleep. The caller must first change the word it sleeps on.
     #[inline]
-    pub fn wake(&self, who: Sleeper, (word, _): SleepWords<'_>) -> bool {
-        wake(word, who.bit(), 1)
+    pub fn wake(&self, who: Sleeper, words: SleepWords<'_>) -> bool {
+        wake(words.word, who.bit(), 1)
     }
 }
 

@@ -103,9 +103,10 @@ impl Sleepers {
         writers.chain([&self.workers[&worker].file]).map(AsRawFd::as_raw_fd).collect()
     }
 
-    /// Sleeps until `who` is woken or `deadline` passes. Returns at once if `words.0` is not `expected`.
+    /// Sleeps until `who` is woken or `deadline` passes. Returns at once if `words.word` is not `expected`.
     pub fn wait(&self, who: Sleeper, words: SleepWords<'_>, expected: u32, deadline: Instant) -> WaitResult {
-        let ((word, asleep), pipe) = (words, self.pipe(who));
+        let SleepWords { word, asleep } = words;
+        let pipe = self.pipe(who);
         asleep.fetch_or(who.bit().get(), Ordering::SeqCst);
         let mut waited = WaitResult::Woken;
         if word.load(Ordering::SeqCst) == expected {
@@ -120,8 +121,8 @@ impl Sleepers {
     }
 
     /// Wakes `who`, and returns whether it was asleep. The caller must first change the word it sleeps on.
-    pub fn wake(&self, who: Sleeper, (_, asleep): SleepWords<'_>) -> bool {
-        let sleeps = asleep.load(Ordering::SeqCst) & who.bit().get() != 0;
+    pub fn wake(&self, who: Sleeper, words: SleepWords<'_>) -> bool {
+        let sleeps = words.asleep.load(Ordering::SeqCst) & who.bit().get() != 0;
         if sleeps {
             self.pipe(who).ring();
         }

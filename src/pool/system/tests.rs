@@ -20,12 +20,16 @@ struct SleeperWords {
 
 impl SleeperWords {
     fn sleep(&self, sleepers: &Sleepers, who: Sleeper, expected: u32, deadline: Instant) -> WaitResult {
-        sleepers.wait(who, (&self.word, &self.asleep), expected, deadline)
+        sleepers.wait(who, self.borrowed(), expected, deadline)
     }
 
     fn wake(&self, sleepers: &Sleepers, who: Sleeper) -> bool {
         self.word.fetch_add(1, Ordering::SeqCst);
-        sleepers.wake(who, (&self.word, &self.asleep))
+        sleepers.wake(who, self.borrowed())
+    }
+
+    fn borrowed(&self) -> SleepWords<'_> {
+        SleepWords { word: &self.word, asleep: &self.asleep }
     }
 
     fn value(&self) -> u32 {
@@ -147,7 +151,7 @@ fn each_sleeper_is_woken_alone() {
         };
         let (helper, dispatcher) = (sleep(Sleeper::Helper), sleep(Sleeper::Dispatcher));
         let wake_asleep = |who| {
-            while !sleepers.wake(who, (&words.word, &words.asleep)) {
+            while !sleepers.wake(who, words.borrowed()) {
                 thread::yield_now();
             }
         };
@@ -194,7 +198,7 @@ fn surplus_wake_ups_do_not_block_and_are_drained_at_once() {
     let who = Sleeper::Worker(0);
     words.asleep.store(1, Ordering::SeqCst); // as if a sleeper was killed in its sleep
     for _ in 0..200_000 {
-        sleepers.wake(who, (&words.word, &words.asleep));
+        sleepers.wake(who, words.borrowed());
     }
     words.asleep.store(0, Ordering::SeqCst);
     words.sleep(&sleepers, who, 0, now() + SHORT); // the next sleeper may get a spurious wake-up
