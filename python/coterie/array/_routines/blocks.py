@@ -38,8 +38,6 @@ Pairs = Sequence[tuple[Any, Letters | None]]
 _Named = Mapping[str, object]
 _Chunks = Sequence[Shape]
 _Function = Callable[..., Any]
-# The keyword arguments of `map_blocks` itself.
-_SETTINGS = ("name", "token", "dtype", "chunks", "drop_axis", "new_axis", "enforce_ndim", "meta")
 
 
 class Blocks:
@@ -251,7 +249,8 @@ def call_blocks(
     # Arrays inside the constant arguments also become inputs, so that they are computed once, not once per
     # block. They must come after the chunked inputs, because `call` relies on that order.
     constants = [[arg if letters is None else None for arg, letters in pairs], kwargs or {}]
-    whole, with_whole, first_whole = arrays_in(constants), template_of(constants), len(chunked)
+    whole, with_whole = arrays_in(constants), template_of(constants)
+    first_whole = len(chunked)  # `call` may be pickled, so it must not refer to the arrays
     arrays = [array.array if isinstance(array, Blocks) else array for array, _ in chunked] + whole
     spans += [[None] * array.ndim for array in whole]
     inputs, dtypes = list(zip(map(node, arrays), spans, strict=True)), [array.dtype for array in arrays]
@@ -511,16 +510,26 @@ def _fetched(arguments: object) -> Any:
 class Plan:
     """How :func:`map_blocks` calls a function, and which blocks result. Takes the same arguments as `map_blocks`."""
 
-    def __init__(self, func: _Function, /, *args: Any, **kwargs: Any) -> None:
+    def __init__(
+        self,
+        func: _Function,
+        /,
+        *args: Any,
+        name: object = None,  # noqa: ARG002 - dask's parameter
+        token: object = None,  # noqa: ARG002 - dask's parameter
+        dtype: DTypeLike | None = None,
+        chunks: Sequence[object] | None = None,
+        drop_axis: ArrayLike | None = None,
+        new_axis: ArrayLike | None = None,
+        enforce_ndim: bool = False,
+        meta: Any = None,
+        **kwargs: object,
+    ) -> None:
         if not callable(func):
             raise TypeError(
                 f"the first argument must be the function, as in map_blocks(function, x), not {type(func).__name__}"
             )
-        # Remove the settings of `map_blocks`. The remaining keyword arguments are for the function.
-        settings = {key: kwargs.pop(key, None) for key in _SETTINGS}
-        chunks, drop_axis, new_axis = settings["chunks"], settings["drop_axis"], settings["new_axis"]
-        self.func, self.kwargs, self.name = func, kwargs, name_of(func)
-        self.enforce_ndim = settings["enforce_ndim"]
+        self.func, self.kwargs, self.enforce_ndim, self.name = func, kwargs, enforce_ndim, name_of(func)
         # As in Dask, `block_id` and `block_info` are passed only if the function has a parameter of that
         # name. In the trial call, they are None.
         self._extra = {key: None for key in ("block_id", "block_info") if takes(func, key)}
@@ -531,8 +540,7 @@ class Plan:
         self._input_chunks = {i: arg.chunks for i, arg in enumerate(args) if isinstance(arg, (Array, Blocks))}
         lengths = lengths_of(self.pairs, align=False)
         ndim = len(lengths)
-        named = self._extra | kwargs
-        self.dtype = _result_dtype("map_blocks", func, args, named, settings["dtype"], settings["meta"])
+        self.dtype = _result_dtype("map_blocks", func, args, {**self._extra, **kwargs}, dtype, meta)
         dropped, made = _axes(drop_axis), _axes(new_axis)
         if any(not -ndim <= axis < ndim for axis in dropped):
             raise ValueError(f"drop_axis={drop_axis!s} is out of range for {ndim} axes")
@@ -562,7 +570,7 @@ class Plan:
     def _new_lengths(self, args: Sequence[object], made: list[int]) -> dict[int, int]:
         """Find the lengths of the new axes `made` by a trial call, before they are added to `self.letters`."""
         try:
-            shape = np.shape(_trial(self.func, args, self._extra | self.kwargs))
+            shape = np.shape(_trial(self.func, args, {**self._extra, **self.kwargs}))
         except Exception:  # noqa: BLE001 - a function may fail on arrays of one element; the length is 1 then
             return {}
         return {axis: shape[axis] for axis in made} if len(shape) == len(self.letters) + len(made) else {}
@@ -587,7 +595,8 @@ class Plan:
         for position, chunks in self._input_chunks.items():
             # Along a dropped axis, the function gets all chunks as a single block.
             letters = range(len(chunks))[::-1]
-            parts = [chunks[-1 - one] if one in location else (sum(chunks[-1 - one]),) for one in letters]
+            axes = zip(chunks, letters, strict=True)
+            parts = [one if letter in location else (sum(one),) for one, letter in axes]
             at = [location[letter] if len(one) > 1 else 0 for one, letter in zip(parts, letters, strict=True)]
             info[position] = _position(parts, at)
         shape = of_block(self.chunks, block)

@@ -202,9 +202,10 @@ def apply_gufunc(
     if given is None:
         called: Callable[..., object] = functools.partial(func, **kwargs)
         given = _trial(np.vectorize(called, signature=signature) if vectorize else called, arrays, counts)
-    each = given if isinstance(given, (list, tuple)) else [given]  # dtypes, or else examples of the results
+    single = not isinstance(given, (list, tuple))
+    each = [given] if single else given  # dtypes, or else examples of the results
     dtypes = [np.asarray(one).dtype if output_dtypes is None else np.dtype(one) for one in each]
-    if len(dtypes) != len(outputs) or (several and each is not given):
+    if len(dtypes) != len(outputs) or (single and several):
         raise ValueError(f"{signature!r} has {len(outputs)} results, but there are dtypes for {len(dtypes)}")
     loops = max(counts, default=0)
     # Number the loop axes from the end, because broadcasting aligns the last axes. Core axes use their names.

@@ -144,8 +144,12 @@ def _histogram_between(
     a: Array, bins: Any, limits: Any, weights: Array | None, density: bool
 ) -> tuple[Array, Array]:
     """Return a lazy histogram with lazy edges."""
-    named = {"weights": weights, "density": density}
-    call = AwaitsLengths(lambda a, edges, **named: histogram(a, *edges, **named), [a], named, [bins, limits])
+
+    def count(a: Array, weights: Array | None, values: list[Any]) -> object:
+        bins, limits = values
+        return histogram(a, bins, limits, weights=weights, density=density)
+
+    call = AwaitsLengths(count, [a, weights], {}, values=[bins, limits])
     shape = _shape(bins)
     if len(shape) > 1:
         raise ValueError("`bins` must be 1d, when an array")

@@ -163,9 +163,13 @@ def _field(x: Array, key: Any) -> Array:
 
 def _get_by_flag(x: Array, parts: list[Any]) -> Array:
     """Return the elements for an index with scalar booleans, each of which masks a new axis of length one."""
-    # Count the axes of `x` that each part indexes. A scalar boolean indexes none, so it gets a new axis.
-    counts = [part.ndim if _is_mask(part) else 1 for part in parts if part is not None]
-    axes = [slice(None) if count else None for count in counts for _ in range(max(count, 1))]
+    axes: list[slice | None] = []
+    for part in parts:
+        if _is_mask(part) and not part.ndim:
+            axes.append(None)
+        elif part is not None:
+            count = part.ndim if _is_mask(part) else 1
+            axes += [slice(None)] * count
     inner = [part.reshape(1) if _is_mask(part) and not part.ndim else part for part in parts]
     return get(get(x, tuple(axes)), tuple(inner))
 

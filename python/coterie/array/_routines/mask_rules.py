@@ -125,7 +125,9 @@ def _reduced(
     function: object, routine: _Routine, x: Array, axis: Axes, keepdims: bool, **settings: Any
 ) -> Array:
     """Reduce the unmasked elements. A result is masked if no elements remain, or too few for a variance."""
-    kept = ~mask_of(x) & settings.pop("where") if "where" in settings else ~mask_of(x)
+    kept = ~mask_of(x)
+    if "where" in settings:
+        kept = kept & settings.pop("where")
     if function in _EXTREMES:
         if x.dtype.kind not in "biuf":
             raise refuse_mask(function)

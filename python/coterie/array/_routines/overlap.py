@@ -107,7 +107,8 @@ def map_overlap(
         )
     arrays = [elementwise.asarray(arg) for arg in args]
     depths, boundaries = (one if isinstance(one, list) else [one] * len(arrays) for one in (depth, boundary))
-    borders = [borders_of(*settings, x.ndim) for x, *settings in zip(arrays, depths, boundaries, strict=True)]
+    settings = zip(arrays, depths, boundaries, strict=True)
+    borders = [borders_of(deep, edge, array.ndim) for array, deep, edge in settings]
     arrays = _aligned(arrays, borders, align_arrays, allow_rechunk)
     plan = Plan(func, *map(_widened, arrays, borders), **kwargs)
     # Trim by the borders of the first array of maximal `ndim`. `plan.letters` counts axes from the end.

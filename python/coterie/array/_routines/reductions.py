@@ -269,8 +269,9 @@ def sum_dtype(dtype: DType, wanted: DTypeLike | None = None) -> DType:
         np.add(np.empty(0, dtype), np.empty(0, dtype))  # raises NumPy's error: dates have no sum
     if wanted is not None:
         return np.dtype(wanted)
-    is_narrow = dtype.kind in "biu" and dtype.itemsize < 8
-    return np.dtype(np.uint64 if dtype.kind == "u" else np.int64) if is_narrow else dtype
+    if dtype.kind in "biu" and dtype.itemsize < 8:
+        return np.dtype(np.uint64 if dtype.kind == "u" else np.int64)
+    return dtype
 
 
 # The types in which float16 and complex64 are summed.
@@ -486,12 +487,21 @@ def limit_of(dtype: DType, sign: int) -> float:
     return np.iinfo(dtype).max if sign > 0 else np.iinfo(dtype).min
 
 
+# For each minimum or maximum, the ufunc that applies it to two elements.
+_COMBINING: dict[object, np.ufunc] = {
+    np.min: np.minimum,
+    np.max: np.maximum,
+    np.nanmin: np.fmin,
+    np.nanmax: np.fmax,
+}
+
+
 def _extreme(
     function: _Function, x: Array, axes: _Axes, keepdims: bool, initial: object = None, where: _Where = None
 ) -> Array:
     name, sign = ("minimum", 1) if function in (np.min, np.nanmin) else ("maximum", -1)
     skips_nan = function in (np.nanmin, np.nanmax)
-    combine: np.ufunc = (np.fmin if sign > 0 else np.fmax) if skips_nan else _JOINING[function]
+    combine = _COMBINING[function]
     message = f"zero-size array to reduction operation {combine.__name__} which has no identity"
     # Excluded elements are usually replaced by `limit_of(dtype)`, but only real numbers have such a limit.
     if x.dtype.kind not in "biuf" and where is not None:

@@ -142,7 +142,9 @@ class _Distinct(Unresolved):
         return outputs
 
 
-def _distinct(ar: Array, return_index: bool, return_inverse: bool, return_counts: bool) -> object:
+def _distinct(
+    ar: Array, return_index: bool, return_inverse: bool, return_counts: bool
+) -> Array | tuple[Array, ...]:
     """Return the distinct elements of a large array of numbers, within the memory limit."""
     call = _Distinct(ar, return_index, return_counts)
     dtypes = [ar.dtype, *(np.dtype(np.int64) for is_wanted in (return_index, return_counts) if is_wanted)]

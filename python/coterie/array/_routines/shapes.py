@@ -97,8 +97,10 @@ def swapaxes(a: ArrayLike, axis1: int, axis2: int) -> Array:
     (4, 3, 2)
     """
     a = asarray(a)
+    order = list(range(a.ndim))
     one, other = axis_of(axis1, a.ndim), axis_of(axis2, a.ndim)
-    return transpose(a, [{one: other, other: one}.get(axis, axis) for axis in range(a.ndim)])
+    order[one], order[other] = other, one
+    return transpose(a, order)
 
 
 @like(np.moveaxis)
@@ -746,7 +748,8 @@ def roll(array: ArrayLike, shift: Any, axis: Axes = None) -> Array:
         rolled = axis_of(int(along), array.ndim)
         length = shape[rolled]
         # The element at `cut` comes to the front, and those before it go to the end.
-        if cut := -int(one) % length if length else 0:
+        cut = -int(one) % length if length else 0
+        if cut:
             parts = []
             for offset, start, end in ((0, cut, length), (length - cut, 0, cut)):
                 origin, size = [0] * len(shape), shape.copy()
