@@ -10,6 +10,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar, copy_context
+from dataclasses import dataclass
 
 from coterie._engine.modules import reserved
 from coterie._engine.tasks import Parcel, opened, packed
@@ -28,35 +29,44 @@ _ABSENT = object()
 _arguments: ContextVar[list[bytes]] = ContextVar("arguments")
 
 
+@dataclass
+class _Global:
+    """A global that a pool's initializer has set in an imported module."""
+
+    namespace: dict[str, object]
+    name: str
+    #: The value that is currently swapped out of the module: either the pool's value or the module's original one.
+    other: object
+
+
 class _PoolState(initialized.Record):
     """The globals that a pool's initializer has set in this process."""
 
     def __init__(self) -> None:
         super().__init__(is_worker=True)
         self.is_ready = False
-        # One entry per global of an imported module: its namespace, its name, and the value that `swap` installs next.
-        self.globals: list[tuple[dict[str, object], str, object]] = []
+        self.globals: list[_Global] = []
 
     def initialize(self, initializer: Callable[..., object], arguments: tuple[object, ...]) -> None:
         names = {module_name(each.__globals__) for each in reached(initializer, arguments)[0]} - {"__main__"}
         before = {name: dict(vars(sys.modules[name])) for name in names if name in sys.modules}
         initialized.call_initializer(self, initializer, arguments, shares_main=False)
         self.globals = [
-            (vars(sys.modules[module]), name, before[module].get(name, _ABSENT))
+            _Global(vars(sys.modules[module]), name, before[module].get(name, _ABSENT))
             for module in before.keys() & self.namespaces.keys()
             for name in self.namespaces[module][1]
         ]
-        reserved.update((id(namespace), name) for namespace, name, _ in self.globals)
+        reserved.update((id(each.namespace), each.name) for each in self.globals)
         self.swap()
         self.is_ready = True
 
     def swap(self) -> None:
         """Put this pool's values into the imported modules, or on the next call, restore the original values."""
-        for index, (namespace, name, value) in enumerate(self.globals):
-            reserved.symmetric_difference_update({(id(namespace), name)})
-            self.globals[index] = namespace, name, namespace.pop(name, _ABSENT)
+        for each in self.globals:
+            reserved.symmetric_difference_update({(id(each.namespace), each.name)})
+            value, each.other = each.other, each.namespace.pop(each.name, _ABSENT)
             if value is not _ABSENT:
-                namespace[name] = value
+                each.namespace[each.name] = value
 
 
 class _Turns:

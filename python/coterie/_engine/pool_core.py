@@ -135,8 +135,13 @@ class RemoteCore(Starter):
     @property
     def own_settings(self) -> list[str]:
         """The names of the given settings that apply only to the pool's calls, and not to graphs on its cluster."""
-        is_given = self._options.initializer, self._options.seed is not None, self._options.resources
-        return list(itertools.compress(("initializer=", "seed=", "resources="), is_given))
+        options = self._options
+        given = {
+            "initializer=": options.initializer,
+            "seed=": options.seed is not None,
+            "resources=": options.resources,
+        }
+        return [name for name, value in given.items() if value]
 
     @property
     def expected_size(self) -> int:

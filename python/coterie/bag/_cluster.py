@@ -298,7 +298,7 @@ def _streams_of(name: str, column: _Column) -> list[Call]:
 
     If the column has several streams, they are collected first, so that they are transferred only once.
     """
-    _, start, end, sources, *_ = column
+    start, end, sources = column.start, column.end, column.sources
     if end - start > 1 and len(sources) > 1:
         sources = [graph.Task(name, bundles.collected, list(sources), start, end)]
     held = list(map(Held, sources))

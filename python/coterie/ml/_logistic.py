@@ -162,7 +162,8 @@ class LogisticRegression(
         """Return the best coefficients, as one row per output with the intercept last."""
         outputs = 1 if len(self.classes_) == 2 else len(self.classes_)
         is_newton = self.solver_ == "newton-cholesky"
-        is_free = np.tile([True] * width + [bool(self.fit_intercept)], (outputs, 1))
+        is_free = np.ones((outputs, width + 1), bool)
+        is_free[:, -1] = self.fit_intercept
         # The loss is divided by the total weight, so the penalty must be too. The intercept is not penalized.
         penalty = np.tile([self._strength() / total] * width + [0.0], (outputs, 1))[is_free]
         coef, kept = np.zeros(is_free.shape), np.flatnonzero(is_free)

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import math
-import operator
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import accumulate, pairwise, takewhile
+from itertools import accumulate, pairwise
 from numbers import Integral, Number, Real
 from typing import Any
 
@@ -214,8 +213,11 @@ def reshaped(chunks: Chunks, shape: Sequence[int], merges: bool = True) -> Chunk
     if not merges and all(old) and 0 < lost < len(old) and old[lost + 1 :] == new[1:]:
         return (chunks[lost] * math.prod(old[:lost]), *chunks[lost + 1 :])
     # Count how many leading axes and how many trailing axes keep their length.
-    first = sum(takewhile(bool, map(operator.eq, old, new)))
-    last = sum(takewhile(bool, map(operator.eq, reversed(old[first:]), reversed(new[first:]))))
+    first = last = 0
+    while first < min(len(old), len(new)) and old[first] == new[first]:
+        first += 1
+    while last < min(len(old), len(new)) - first and old[-1 - last] == new[-1 - last]:
+        last += 1
     middle = new[first : len(new) - last]
     # The old chunks are usually not rectangular in the new shape, so preserve only how many there are.
     blocks = math.prod(len(parts) for parts in chunks[first : len(chunks) - last])

@@ -102,8 +102,7 @@ def from_dask(x: Any) -> Array:
         values = [futures[x.name, *block] for block in np.ndindex(x.numblocks)]
         if (held := _on_cluster(values, x.chunks, x.dtype)) is not None:
             return held
-    graphs = (getattr(layer, "mapping", None) for layer in x.dask.layers.values())
-    if not x.dtype.hasobject and any(isinstance(one, _Tasks) and one.is_shared for one in graphs):
+    if not x.dtype.hasobject and any(map(_has_whole_task, x.dask.layers.values())):
         # If the array were read chunk by chunk, the task that computes the whole array would run again for each chunk.
         whole = calls.whole(x.compute, "from_dask", [], x.chunks, x.dtype)
         calls.function_of(whole).dask_array = x  # tells a write which files the array reads
@@ -136,6 +135,11 @@ def ours(value: object) -> Any:
 def converted(key: object) -> Any:
     """Convert the arrays of Dask in an index."""
     return tuple(map(converted, key)) if type(key) is tuple else ours(key)
+
+
+def _has_whole_task(layer: object) -> bool:
+    tasks = getattr(layer, "mapping", None)
+    return isinstance(tasks, _Tasks) and tasks.is_shared
 
 
 def _unmasked(x: Any) -> object:
