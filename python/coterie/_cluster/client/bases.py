@@ -44,8 +44,9 @@ class Acquirer(Requester[_Core], Generic[_Core, _H]):
     #: Returns the running thread or task.
     _owner: Callable[[], object]
 
-    def __init__(self, core: _Core, name: Key, ttl: float, timeout: float) -> None:
-        self._core, self._name, self._ttl, self._timeout = core, checked_name(name), checked_ttl(ttl), timeout
+    def __init__(self, core: _Core, name: Key, ttl: float, request_seconds: float) -> None:
+        self._core, self._timeout = core, request_seconds
+        self._name, self._ttl = checked_name(name), checked_ttl(ttl)
         self._holds: Holds[_H] = Holds()
 
     @property

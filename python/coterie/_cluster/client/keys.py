@@ -73,7 +73,9 @@ def keys_after(last: bytes, bounds: Bounds, *, descending: bool) -> Bounds:
     if descending:
         return begin, last, False
     # Appending a zero byte to `last` gives the smallest key after it.
-    return last + b"\0", prefix_end(encoded(begin)) if is_prefix else end, False
+    if not is_prefix:
+        return last + b"\0", end, False
+    return last + b"\0", prefix_end(encoded(begin)), False
 
 
 def encoded(key: Key) -> bytes:

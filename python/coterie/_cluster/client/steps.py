@@ -110,8 +110,10 @@ class Conditional(Steps, Requester[_Core]):
     def _result(self, reply: TransactionReply) -> TransactionResult:
         succeeded, raw_results, revision = reply
         steps = self._steps if succeeded else self._failure
-        results = [
-            (Entry(*result[0]) if result else None) if kind == "get" else result
-            for (kind, _, _), result in zip(steps, raw_results, strict=True)
-        ]
+        results: list[Entry | int | None] = []
+        for (kind, _, _), result in zip(steps, raw_results, strict=True):
+            if kind == "get":
+                results.append(Entry(*result[0]) if result else None)
+            else:
+                results.append(result)
         return TransactionResult(succeeded, results, revision)

@@ -130,7 +130,12 @@ class ServiceCopy(LocalCopy):
     def _ender(self) -> Callable[[], None]:
         """Return a function that calls `_end`, and does not keep this object alive."""
         reference = weakref.WeakMethod(self._end)
-        return lambda: None if (end := reference()) is None else end()
+
+        def end() -> None:
+            if (method := reference()) is not None:
+                method()
+
+        return end
 
     def _take_inherited_balancers(self, *, is_blocking: bool) -> list[weakref.ref[Balancer]]:
         """In a forked child, detach the balancers. Return them if the child can follow the service; otherwise warn."""

@@ -51,11 +51,17 @@ class _Lock(BaseLock[Core, Hold]):
     _state: Reentrance[Lock] | None = None
 
     def __init__(
-        self, core: Core, name: Key, ttl: float, wait: float | None, timeout: float, labels: Labels | None
+        self,
+        core: Core,
+        name: Key,
+        ttl: float,
+        timeout: float | None,
+        request_seconds: float,
+        labels: Labels | None = None,
     ) -> None:
-        super().__init__(core, name, ttl, timeout)
+        super().__init__(core, name, ttl, request_seconds)
         # `_block_timeout` is how many seconds `async with` waits for the lock. `_timeout` limits each request.
-        self._block_timeout, self._labels = lock_timeout(wait, blocking=True), labels
+        self._block_timeout, self._labels = lock_timeout(timeout, blocking=True), labels
         self._scopes = Scopes()
 
     @property
@@ -203,9 +209,9 @@ class Semaphore(Lock):
     _purpose = "permit"
 
     def __init__(
-        self, core: Core, name: Key, permits: int, ttl: float, wait: float | None, timeout: float
+        self, core: Core, name: Key, permits: int, ttl: float, timeout: float | None, request_seconds: float
     ) -> None:
-        super().__init__(core, name, ttl, wait, timeout, None)
+        super().__init__(core, name, ttl, timeout, request_seconds)
         self._permits = whole_number("permits", permits, least=1)
         # The members check that all holders use the same number of permits.
         self._value = str(self._permits).encode()
@@ -265,9 +271,15 @@ class RWLock:
     """
 
     def __init__(
-        self, core: Core, name: Key, ttl: float, wait: float | None, timeout: float, labels: Labels | None
+        self,
+        core: Core,
+        name: Key,
+        ttl: float,
+        timeout: float | None,
+        request_seconds: float,
+        labels: Labels | None = None,
     ) -> None:
-        self._arguments = core, checked_name(name), checked_ttl(ttl), wait, timeout, labels
+        self._arguments = core, checked_name(name), checked_ttl(ttl), timeout, request_seconds, labels
 
     @property
     def name(self) -> Key:
