@@ -148,7 +148,7 @@ class _MappedFiles:
         if id(mapped) not in self._unlinked:
             is_deleted = False
             with contextlib.suppress(OSError):
-                *_, is_deleted = mapping_at(mapped.ctypes.data)
+                is_deleted = mapping_at(mapped.ctypes.data).is_deleted
             self._unlinked[id(mapped)] = is_deleted or not os.path.exists(mapped.filename)  # noqa: PTH110 - the file name is already a str
             weakref.finalize(mapped, self._unlinked.pop, id(mapped), None)
         return self._unlinked[id(mapped)]
@@ -320,11 +320,7 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             self._engine = core and core.engine
             n_jobs = self.effective_n_jobs(asked)
         else:
-            # As with loky, the workers are reused across a notebook's cells. That is safe because joblib's calls send
-            # their functions by value.
-            self._pool = _replace_idle(None, self._wanted) or UnseededPool(
-                n_jobs, initializer, initargs, blas_threads=threads, keep_workers=True
-            )
+            self._pool = _idle.take(self._wanted)
             self._files = _MappedFiles(max_nbytes, temp_folder, mmap_mode, self._pool)
         return n_jobs
 
@@ -360,7 +356,7 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         if self._pool is not None and runtime_of(self._pool).cluster is not None:
             self._pool.terminate()
         elif self._pool is not None:
-            _replace_idle((self._wanted, self._pool))
+            _idle.keep(_IdlePool(self._wanted, self._pool))
         self._pool = None
         self._end_files()
         self.reset_batch_stats()
@@ -388,26 +384,43 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             self._files = None
 
 
-# The last pool and its settings. It is reused, because its workers have already imported the modules that calls need.
-_idle: tuple[_Workers, Pool] | None = None
-_idle_lock = threading.Lock()
+class _IdlePool(NamedTuple):
+    settings: _Workers
+    pool: Pool
 
 
-def _replace_idle(new: tuple[_Workers, Pool] | None, wanted: _Workers | None = None) -> Pool | None:
-    """Make `new` the idle pool. Return the previous one if it has the `wanted` settings, and otherwise terminate it."""
-    global _idle
-    with _idle_lock:
-        before, _idle = _idle, new
-    # Leave a pool alone if it was inherited from the parent process.
-    if before is not None and runtime_of(before[1]).owner == os.getpid():
-        settings, pool = before
-        if settings == wanted and runtime_of(pool).is_alive():
-            return pool
-        pool.terminate()
-    return None
+class _Idle:
+    """Keeps the last pool for reuse, because its workers have already imported the modules that the calls need."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._kept: _IdlePool | None = None
+
+    def take(self, wanted: _Workers) -> Pool:
+        """Return the idle pool if it has these settings; otherwise end it and return a new pool."""
+        if (idle := self._swap(None)) is not None:
+            if idle.settings == wanted and runtime_of(idle.pool).is_alive():
+                return idle.pool
+            idle.pool.terminate()
+        size, blas_threads, initializer, initargs = wanted
+        # As with loky, the workers are reused across a notebook's cells. That is safe because joblib's calls send their
+        # functions by value.
+        return UnseededPool(size, initializer, initargs, blas_threads=blas_threads, keep_workers=True)
+
+    def keep(self, idle: _IdlePool | None) -> None:
+        """Keep `idle` for reuse (nothing if it is None), and terminate the pool that was kept before."""
+        if (before := self._swap(idle)) is not None:
+            before.pool.terminate()
+
+    def _swap(self, idle: _IdlePool | None) -> _IdlePool | None:
+        """Replace the idle pool. Return the previous pool, unless it was inherited from the parent process."""
+        with self._lock:
+            before, self._kept = self._kept, idle
+        return before if before is not None and runtime_of(before.pool).owner == os.getpid() else None
 
 
-atexit.register(_replace_idle, None)
+_idle = _Idle()
+atexit.register(_idle.keep, None)
 
 
 def __dir__() -> list[str]:

@@ -16,7 +16,7 @@ import pickle
 import sys
 import threading
 from collections.abc import Callable, Collection, Iterator
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from coterie._coterie import PoolCore
 
@@ -242,19 +242,28 @@ def _offset(address: int) -> int:
     """Return the offset of an address in the file that is mapped there."""
     global _mapped  # noqa: PLW0603 - a cache; a worker has only one such mapping
     if address not in _mapped[0]:
-        addresses, offset, inode, _ = mapping_at(address)
-        if inode != os.fstat(memory_file).st_ino:
+        region = mapping_at(address)
+        if region.inode != os.fstat(memory_file).st_ino:
             raise OSError("the pool's shared memory is not mapped here")
-        _mapped = addresses, offset
+        _mapped = region.addresses, region.offset
     return address - _mapped[0].start + _mapped[1]
 
 
-def mapping_at(address: int) -> tuple[range, int, int, bool]:
-    """Describe the mapping at `address`: its addresses, file offset and inode, and whether the file is deleted."""
+class Region(NamedTuple):
+    """A range of this process's memory, and the file that is mapped there."""
+
+    addresses: range
+    offset: int
+    inode: int
+    is_deleted: bool
+
+
+def mapping_at(address: int) -> Region:
+    """Return the mapping that contains `address`."""
     with open("/proc/self/maps", "rb") as maps:  # noqa: PTH123 - pathlib loads slowly
         for line in maps:
             span, _, offset, _, inode, *_ = line.split()
             addresses = range(*(int(part, 16) for part in span.split(b"-")))
             if address in addresses:
-                return addresses, int(offset, 16), int(inode), line.endswith(b" (deleted)\n")
+                return Region(addresses, int(offset, 16), int(inode), line.endswith(b" (deleted)\n"))
     raise OSError("nothing is mapped at this address")

@@ -172,6 +172,9 @@ class Pool(multiprocessing.pool.Pool):
         name = "coterie.Pool" if kind is Pool else f"{kind.__module__}.{kind.__qualname__}"
         return f"<{name} state={self._state} pool_size={self._processes}>"
 
+    def __exit__(self, *_: object) -> None:
+        self.terminate()
+
     def __del__(self, _warn: Callable[..., None] = warnings.warn, _run: str = RUN) -> None:
         if self._state == _run and self._runtime.owner == os.getpid():
             _warn(f"unclosed running multiprocessing pool {self!r}", ResourceWarning, source=self)

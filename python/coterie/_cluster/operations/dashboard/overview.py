@@ -7,7 +7,8 @@ import math
 import threading
 import time
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
 
 from coterie._cluster.client.synchronous.keyvalue import KeyValue
 from coterie._cluster.connect.urls import member_addresses
@@ -23,8 +24,11 @@ _REUSE, _REUSE_MAX, _HISTORY = 1.0, 30.0, 600
 _REST = 20
 
 
-# A table of the page: the name of a method of `Contents`, and its arguments.
-_Table = tuple[str, tuple[bytes, ...]]
+class _Table(NamedTuple):
+    """A table of the page: a method of `Contents`, and its arguments."""
+
+    method: Callable[..., Row]
+    arguments: tuple[bytes, ...]
 
 
 class Overview:
@@ -48,8 +52,8 @@ class Overview:
 
     def read(self, search: bytes = b"", prefix: bytes = b"", start: bytes = b"") -> Row:
         """Return all data for the page. `Contents` describes the arguments."""
-        wanted: list[_Table] = [(name, (search,)) for name in ("locks", "queues", "services")]
-        wanted.append(("keys", (prefix, start)))
+        wanted = [_Table(it, (search,)) for it in (Contents.locks, Contents.queues, Contents.services)]
+        wanted.append(_Table(Contents.keys, (prefix, start)))
         with self._lock:
             if time.monotonic() > self._examined + _REUSE:
                 self._examine()
@@ -65,7 +69,7 @@ class Overview:
                 "quota": min((report["quota"] for report in facts.reports), default=None),
                 "history": [it for it in self._history if it["time"] > self._examined - _HISTORY],
                 "trouble": trouble,
-                **{table[0]: self._tables[table][1] for table in wanted if table in self._tables},
+                **{it.method.__name__: self._tables[it][1] for it in wanted if it in self._tables},
             }
 
     def _examine(self) -> None:
@@ -114,12 +118,12 @@ class Overview:
         url = _url(address for address, answer in self._facts.answers.items() if answer in members)
         try:
             with contextlib.closing(self._dialer.open(url)) as core:
-                for name, arguments in tables:
+                for table in tables:
                     contents, began = Contents(KeyValue(core, self._dialer.timeout)), time.monotonic()
-                    rows = getattr(contents, name)(*arguments)
+                    rows = table.method(contents, *table.arguments)
                     now = time.monotonic()
                     expires = now + max(_REUSE, min(_REST * (now - began), _REUSE_MAX))
-                    self._tables[name, arguments] = expires, rows
+                    self._tables[table] = expires, rows
                     self._own_reads += contents.requests
         except CoterieError as error:
             return str(error)
