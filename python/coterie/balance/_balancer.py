@@ -375,9 +375,7 @@ class Balancer(_coterie.Balancer, Generic[Backend]):
         panicking, not_ejected = self._health()
         backends = {}
         for backend, weight, picks, failures, in_flight, latency, draining, refusal, warmth in self._states():
-            state: _State = "active" if warmth is None else "warming"
-            if draining or refusal is not None:
-                state = "draining" if draining else "refused"
+            state = _state_of(refusal, warmth, is_draining=draining)
             counts = picks, failures, in_flight
             backends[backend] = BackendStats(weight, *counts, latency, state, refusal or "")
         return Stats(backends, panicking, not_ejected)
@@ -473,6 +471,14 @@ def _first_use(balancer: Balancer[Backend], name: str, /, *args: object, **optio
 
 
 os.register_at_fork(after_in_child=_leave_parent)
+
+
+def _state_of(refusal: str | None, warmth: float | None, *, is_draining: bool) -> _State:
+    if is_draining:
+        return "draining"
+    if refusal is not None:
+        return "refused"
+    return "active" if warmth is None else "warming"
 
 
 def checked_seed(seed: int | None) -> int | None:

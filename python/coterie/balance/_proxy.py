@@ -279,13 +279,25 @@ class Proxy(_coterie.Proxy):
             timeout = _FOREVER if timeout else 3600.0 if tcp else 60.0
         if buffer_requests and buffer_max is None:
             buffer_max = _BUFFER_MAX
-        limits = timeout, connect_timeout, queue_timeout, connections, requests, buffer_max
-        networks = None if trusted_proxies is None else _networks(trusted_proxies)
-        files = _certificate(certificate, key)
-        tls = files, _authorities(authorities), authorities is not None, server_name, backend_alpn
-        log = None if access_log is None else os.fspath(access_log)
-        protocols = bool(proxy_protocol), send_proxy_protocol
-        settings = _Settings(bool(tcp), *limits, networks, sticky, *tls, *protocols, log)
+        settings = _Settings(
+            tcp=bool(tcp),
+            timeout=timeout,
+            connect_timeout=connect_timeout,
+            queue_timeout=queue_timeout,
+            connections=connections,
+            requests=requests,
+            buffer_max=buffer_max,
+            trusted_proxies=None if trusted_proxies is None else _networks(trusted_proxies),
+            sticky=sticky,
+            certificate=_certificate(certificate, key),
+            authorities=_authorities(authorities),
+            needs_authorities=authorities is not None,
+            server_name=server_name,
+            backend_alpn=backend_alpn,
+            proxy_protocol=bool(proxy_protocol),
+            send_proxy_protocol=send_proxy_protocol,
+            access_log=None if access_log is None else os.fspath(access_log),
+        )
         counts = {"check_failures": check_failures, "check_successes": check_successes}
         checks = Route((), check=check, check_host=check_host, check_status=check_status, **counts)
         routed = _upstreams(balancer, routes, checks, settings)

@@ -7,7 +7,7 @@ import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from html import escape
 from pathlib import Path
-from typing import Any, Literal, Self, TypeAlias, cast, final
+from typing import Any, Literal, NamedTuple, Self, TypeAlias, cast, final
 
 from coterie import _coterie
 from coterie.check import _formats, _timeline
@@ -19,6 +19,14 @@ Role: TypeAlias = Literal["answered", "perhaps", "last"]
 
 # The greatest number of operations that the text of a verdict lists.
 SHOWN = 20
+
+
+class _Conflict(NamedTuple):
+    """The indexes and roles of the operations that no order explains."""
+
+    records: list[int]
+    roles: list[Role]
+    is_minimal: bool
 
 
 @final
@@ -74,7 +82,7 @@ class Verdict:
         self._history, self._chosen, self._limits = history, chosen, limits
         self.outcome, reason, self._part = heard
         self.reason = reason or ""
-        self._cached_conflict: tuple[list[int], list[str], bool] | None = None
+        self._cached_conflict: _Conflict | None = None
 
     def __bool__(self) -> bool:
         raise TypeError("a verdict has three values; ask for .is_linearizable, .is_violation or .is_unknown")
@@ -106,8 +114,7 @@ class Verdict:
         To find the conflict, the checker takes all operations up to the first impossible result. It then ignores each
         result that the contradiction does not need. So the conflict holds whatever the other operations did.
         """
-        records, _, _ = self._conflict()
-        return tuple(self._history[record] for record in records)
+        return tuple(self._history[record] for record in self._conflict().records)
 
     @property
     def roles(self) -> tuple[Role, ...]:
@@ -116,17 +123,18 @@ class Verdict:
         ``"answered"``: its result contributes to the conflict. ``"perhaps"``: it may have taken effect at any
         time after its start, or never. ``"last"``: no order explains its result in addition to the others.
         """
-        _, roles, _ = self._conflict()
-        return tuple(cast("list[Role]", roles))
+        return tuple(self._conflict().roles)
 
-    def _conflict(self) -> tuple[list[int], list[str], bool]:
-        """Return the indexes of the conflict's operations, their roles, and whether the conflict is minimal."""
+    def _conflict(self) -> _Conflict:
+        if self._part is None:
+            return _Conflict([], [], is_minimal=True)
         # Compute the conflict only on first use, because minimizing it takes further searches.
-        if self._cached_conflict is None and self._part is not None:
+        if self._cached_conflict is None:
             kind, settings, _ = self._chosen
             table = records_of(self._history).table
-            self._cached_conflict = table._conflict(self._part, kind, settings, *self._limits)  # noqa: SLF001 - a compiled method
-        return self._cached_conflict or ([], [], True)
+            records, roles, is_minimal = table._conflict(self._part, kind, settings, *self._limits)  # noqa: SLF001 - a compiled method
+            self._cached_conflict = _Conflict(records, cast("list[Role]", roles), is_minimal)
+        return self._cached_conflict
 
     def raise_for_violation(self) -> Self:
         """Raise :class:`coterie.InvariantViolated` if this is a violation; its `trace` is the conflict.
@@ -157,8 +165,7 @@ class Verdict:
             return f"Linearizable: an order explains {whole} ({name}){free}."
         if self.is_unknown:
             return f"Unknown whether {count} operations are linearizable ({name}): {self.reason}."
-        _, _, is_minimal = self._conflict()
-        return _explanation(self, name, count, is_minimal=is_minimal)
+        return _explanation(self, name, count, is_minimal=self._conflict().is_minimal)
 
     def _all_overlap(self) -> bool:
         """Return whether all operations overlap each other, which suggests that the times are too coarse."""
@@ -224,7 +231,7 @@ def _explanation(verdict: Verdict, name: str, count: int, *, is_minimal: bool) -
             f"  {number}. {operation.process}: {_timeline.describe(operation)}, from {operation.start} {until}{note}"
         )
     answered = [str(number) for number, role in enumerate(roles, start=1) if role == "answered"]
-    order = "" if is_long else _order(_timeline.bars(operations, roles))
+    order = "" if is_long else _order(operations, roles)
     if answered:
         results = "result" if len(answered) == 1 else "results"
         others = "all other results" if is_long else f"the {results} of {_listed(answered, ' and ')}"
@@ -237,11 +244,12 @@ def _explanation(verdict: Verdict, name: str, count: int, *, is_minimal: bool) -
     return "\n".join(lines)
 
 
-def _order(bars: Sequence[_timeline.Bar]) -> str:
+def _order(operations: Sequence[Operation], roles: Sequence[Role]) -> str:
     """Describe which operations ended before others began, omitting pairs that follow by transitivity."""
-    # If an operation may take effect at any later time, its `bar.last` is None, and it precedes no other operation.
-    ended = [(number, bar.last) for number, bar in enumerate(bars, 1) if bar.last is not None]
-    every = [(one, two) for one, last in ended for two, bar in enumerate(bars, 1) if last < bar.first]
+    starts, ends = _formats.ranked([it.start for it in operations], [it.end for it in operations])
+    # An operation with the role "perhaps" may take effect at any later time, so its end imposes no order.
+    ended = [(one, end) for one, end in enumerate(ends, 1) if end is not None and roles[one - 1] != "perhaps"]
+    every = [(one, two) for one, end in ended for two, start in enumerate(starts, 1) if end < start]
     implied = {(one, three) for one, two in every for middle, three in every if middle == two}
     pairs = [pair for pair in every if pair not in implied]
     clauses = [
