@@ -16,6 +16,7 @@ _HOMES = {
     "_histories": ("check",),
     "_member": ("",),
     "_proxy": ("balance",),
+    "aio._embed": ("aio",),
     "array._standard": ("array._routines.array_api",),
     "array._xarray": ("array._interop.xarray",),
     **{f"array._{name}": ("array",) for name in ("dask", "files", "running", "statistics", "storing")},

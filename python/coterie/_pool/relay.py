@@ -156,6 +156,8 @@ class Relay:
                     stream.flush()
                 case "sigint":
                     self._ignores_ctrl_c = True
+                case _:  # text for a stream that is None
+                    pass
         except Exception:  # noqa: BLE001 - reported like an uncaught exception in a thread
             sys.excepthook(*sys.exc_info())
 

@@ -137,6 +137,14 @@ def test_a_refusal_does_not_turn_a_mutex_into_a_lock_with_tokens(value: object, 
     assert linearizable(history, "lock").is_linearizable
 
 
+def test_a_violation_is_explained_even_if_processes_are_not_hashable() -> None:
+    history = [
+        Operation(["a"], "write", 1, start=0, end=1),
+        Operation(["b"], "read", None, 2, start=2, end=3),
+    ]
+    assert "No order explains" in str(linearizable(history))
+
+
 def test_a_lock_is_held_by_one_and_its_tokens_grow() -> None:
     def history(*rows: tuple[str, str, Any]) -> list[Operation]:
         return [

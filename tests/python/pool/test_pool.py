@@ -710,3 +710,10 @@ def test_threads_that_join_together_close_each_descriptor_once(
         monkeypatch.setattr(os, "close", close_slowly)
         joins = [threads.submit(pool.join) for _ in range(3)]
         assert [join.exception(TIMEOUT) for join in joins] == [None] * 3
+
+
+def test_exit_can_be_called_without_arguments() -> None:
+    pool = Pool(1)
+    pool.__exit__()
+    with pytest.raises(ValueError, match="not running"):
+        pool.apply(abs, (1,))

@@ -200,8 +200,9 @@ class Member(Client):
         if not isinstance(audit, (str, os.PathLike, type(None))):
             raise refused("audit", audit, "the path of a file")
         if not isinstance(next_secret, (bytes, str, os.PathLike, type(None))):
-            kind = type(next_secret).__name__  # never show the value, which may be a secret
-            raise ConfigError(f"next_secret must be bytes or the path of a file, not {kind}")
+            raise ConfigError(  # never show the value, which may be a secret
+                f"next_secret must be bytes or the path of a file, not {type(next_secret).__name__}"
+            )
         secret_source(next_secret)  # refuses a secret that was passed as text
         name, peers, timeout = text("name", name), peer_addresses(peers), seconds("timeout", timeout)
         directory = Path(directory_path("data_dir", data_dir)).absolute()

@@ -44,8 +44,8 @@ def bincount(
     x = asarray(x)
     arrays = [x] if weights is None else [x, asarray(weights)]
     # A trial on one element gives the dtype and raises NumPy's errors.
-    trials: list[Any] = [np.zeros((1,) * one.ndim, one.dtype) for one in arrays]
-    dtype = np.bincount(*trials, minlength=minlength).dtype
+    trials = [np.zeros((1,) * one.ndim, one.dtype) for one in arrays]
+    dtype = np.bincount(trials[0], None if weights is None else trials[1], minlength).dtype
     if arrays[-1].shape != x.shape:
         raise ValueError(f"weights has the shape {arrays[-1].shape}, but x has {x.shape}")
     unresolved: Unresolved = AwaitsElements(np.bincount, arrays, {"minlength": minlength})
