@@ -262,7 +262,8 @@ fn joined<T: Copy, W: Copy>(elements: &[T], widen: impl Fn(T) -> W, join: impl F
                 lanes[lane] = join(lanes[lane], widen(group[lane]));
             }
         }
-        // Join the lanes pairwise. If they were joined in sequence, the compiler would not vectorize a maximum.
+        // Without `black_box`, the compiler vectorizes the loop above with short vectors, or not at all.
+        let mut lanes = std::hint::black_box(lanes);
         for half in [LANES / 2, LANES / 4, LANES / 8, LANES / 16, LANES / 32] {
             for lane in 0..half {
                 lanes[lane] = join(lanes[lane], lanes[lane + half]);

@@ -31,10 +31,14 @@ VALUES = np.random.default_rng(0).random((600, 500))
 
 @pytest.fixture(scope="module")
 def client():
+    with new_client() as client:
+        yield client
+
+
+def new_client():
     settings = {"host": "127.0.0.1", "dashboard_address": None, "resources": {"slot": 1}}
     settings["scheduler_kwargs"] = {"dashboard_address": "127.0.0.1:0"}  # otherwise it takes port 8787
-    with distributed.Client(n_workers=2, threads_per_worker=1, **settings) as client:
-        yield client
+    return distributed.Client(n_workers=2, threads_per_worker=1, **settings)
 
 
 def on_workers(values=VALUES, chunks=(100, 250)):
@@ -245,21 +249,22 @@ def test_joblib_sends_an_argument_once_and_outlasts_a_worker(client, tmp_path: P
 
 @pytest.mark.filterwarnings("ignore:Dask's client cannot run a shuffle")
 @pytest.mark.parametrize("is_random", [False, True])
-def test_a_shuffle_that_the_client_persists_is_right_or_raises_after_a_worker_is_killed(
-    client, is_random
-) -> None:
+def test_a_shuffle_that_the_client_persists_is_right_or_raises_after_a_worker_is_killed(is_random) -> None:
     groups = bag.range(6000, npartitions=8).groupby(
         lambda one: random.randrange(500) if is_random else one % 500
     )
-    kept = client.persist(groups.pluck(1).flatten())
-    futures, pids = distributed.futures_of(kept), client.run(os.getpid)
-    distributed.wait(futures)
-    holder = client.who_has(futures)[futures[-1].key][0]
-    client.gather(client.map(len, futures[:4], workers=list(pids.keys() - {holder})))  # copies that survive
-    os.kill(pids[holder], signal.SIGKILL)
-    with contextlib.suppress(*[coterie.WorkerDiedError] * is_random):
-        assert sorted(kept.compute()) == [*range(6000)]
-    client.wait_for_workers(2)
+    # Use a separate cluster, so that no other test depends on the restart of the killed worker.
+    with new_client() as client:
+        kept = client.persist(groups.pluck(1).flatten())
+        futures, pids = distributed.futures_of(kept), client.run(os.getpid)
+        distributed.wait(futures)
+        holder = client.who_has(futures)[futures[-1].key][0]
+        client.gather(
+            client.map(len, futures[:4], workers=list(pids.keys() - {holder}))
+        )  # copies that survive
+        os.kill(pids[holder], signal.SIGKILL)
+        with contextlib.suppress(*[coterie.WorkerDiedError] * is_random):
+            assert sorted(kept.compute()) == [*range(6000)]
 
 
 def test_a_persisted_bag_is_an_argument_of_delayed_functions(client) -> None:
