@@ -225,9 +225,18 @@ class DaskCluster(Cluster):
 
     def _register(self, name: str, version: object, plugin: Callable[[], object]) -> None:
         with self._sending:
-            if self._sent.get(name) != (state := (self._client.scheduler_comm, version)):
-                self._client.register_plugin(plugin(), name=name)
-                self._sent[name] = state
+            if self._sent.get(name) == (state := (self._client.scheduler_comm, version)):
+                return
+            for retries_left in (2, 1, 0):
+                try:
+                    self._client.register_plugin(plugin(), name=name)
+                    break
+                except OSError:
+                    # Dask fails if a worker has just died. Give the scheduler time to remove that worker.
+                    if not retries_left or not self.is_open:
+                        raise
+                    time.sleep(0.5)
+            self._sent[name] = state
 
     def _send_modules(self) -> str | None:
         """Send the script's modules if they have changed, and return their digest."""
