@@ -43,7 +43,8 @@ const REPORTS: u16 = 4;
 
 impl WaitingRequest {
     pub(super) fn stop(self) {
-        self.finish(0, Err(ReplicaError::Stopped("the client is closed".into())));
+        let unanswered = self.sent;
+        self.finish(unanswered, Err(ReplicaError::Stopped("the client is closed".into())));
     }
 
     const fn is_watch(&self) -> bool {

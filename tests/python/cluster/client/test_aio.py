@@ -336,6 +336,24 @@ async def test_closing_the_client_ends_the_calls_that_wait(
     await one.close()
 
 
+def test_closing_the_client_leaves_the_outcome_of_a_sent_write_unknown() -> None:
+    async def close_during_a_pause(cluster: coterie.Cluster) -> None:
+        client = coterie.aio.connect(cluster.url, secret=cluster.secret)
+        await client.kv.put("key", "old")
+        cluster.pause(0)
+        write, read = map(asyncio.ensure_future, (client.kv.put("key", "new"), client.kv.get("key")))
+        await asyncio.sleep(0.2)
+        await client.close()
+        cluster.resume(0)
+        with pytest.raises(coterie.UnknownOutcomeError):
+            await write
+        with pytest.raises(coterie.StoppedError):
+            await read
+
+    with coterie.Cluster(1, processes=True) as cluster:
+        asyncio.run(close_during_a_pause(cluster))
+
+
 def test_a_client_belongs_to_one_loop() -> None:
     client = coterie.aio.connect("memory:")
 
