@@ -16,8 +16,9 @@ use crate::base::wire::{Decode, Encode, Malformed, WireReader, write_count};
 impl Encode for Entries {
     #[inline]
     fn encode(&self, out: &mut Vec<u8>) {
-        // Reserve the space up front, so that even a long append needs only one allocation.
-        out.reserve(size_of::<u32>() + self.bytes());
+        // Reserve the space up front, so that even a long append needs only one allocation. A run's header is
+        // no larger on the wire than a `Run` is in memory.
+        out.reserve(size_of::<u32>() + self.bytes() + self.runs().len() * size_of::<Run>());
         self.runs().encode(out);
     }
 }

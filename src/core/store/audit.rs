@@ -13,7 +13,7 @@
 //! the other members' files.
 
 use coterie_macros::Wire;
-use sha2::{Digest as _, Sha256};
+use ring::digest::{SHA256, digest};
 use smallvec::SmallVec;
 
 use super::callers::CallerHeader;
@@ -143,7 +143,9 @@ impl AuditTrail {
 impl AuditHead {
     /// Returns the hash of `line`, which must not include the line break.
     pub fn hash_of(line: &[u8]) -> [u8; 32] {
-        Sha256::digest(line).into()
+        let mut hash = [0; 32];
+        hash.copy_from_slice(digest(&SHA256, line).as_ref());
+        hash
     }
 
     /// Returns a line that marks a gap in an audit file: the lines from `before.line + 1` through `self.line`
@@ -183,7 +185,7 @@ impl AuditHead {
     fn end_line(&self, field: &str, out: &mut Vec<u8>) {
         write_name(field, out);
         out.push(b'"');
-        out.extend_from_slice(self.hash.map(hexadecimal).as_flattened());
+        out.extend(self.hash.into_iter().flat_map(hexadecimal));
         out.extend_from_slice(b"\"}\n");
     }
 }
