@@ -23,6 +23,7 @@ import importlib.util
 import json
 import marshal
 import os
+import pickle
 import resource
 import signal
 import statistics
@@ -385,7 +386,7 @@ if __name__ == "__main__":
         assert pool.map(pool_tasks.square, range(2), 1) == [0, 1]
         pool.close()
     else:
-        from coterie import Pool
+        bench_pool.bare_start()
     print((time.perf_counter() - began) * 1e3)
 """
 
@@ -393,7 +394,7 @@ if __name__ == "__main__":
 def start_and_stop(name: str, workers: int) -> float:
     """Milliseconds to import and start a pool, get a first result and stop, when NumPy is loaded already.
 
-    With no workers, only Coterie's `Pool` is imported.
+    With no workers, `bare_start` is measured instead.
     """
     directory = str(Path(__file__).resolve().parent)
     code = START.format(directory=directory, name=name, workers=workers)
@@ -431,6 +432,30 @@ def bare_map(function: Callable[[Any], Any], make: Callable[[int], Any]) -> Call
         return len(items) / max(results, (results + calls) / 2)
 
     return run
+
+
+def bare_start() -> None:
+    """Import the pool's base class and the compiled module, fork three processes, get two results, and stop.
+
+    Two of the processes are workers. The third keeps the program's present state, from which later workers must start.
+    """
+    importlib.import_module("multiprocessing.pool")
+    importlib.import_module("coterie._coterie")
+    children = []
+    for _ in range(3):
+        there, back = os.pipe(), os.pipe()
+        if (child := os.fork()) == 0:
+            while task := pickle.loads(os.read(there[0], 4096)):
+                os.write(back[1], pickle.dumps(task[0](task[1])))
+            os._exit(0)
+        children.append((child, there[1], back[0]))
+    for item, (_, requests, _) in enumerate(children[:2]):
+        os.write(requests, pickle.dumps((tasks.square, item)))
+    assert [pickle.loads(os.read(replies, 4096)) for _, _, replies in children[:2]] == [0, 1]
+    for _, requests, _ in children:
+        os.write(requests, pickle.dumps(None))
+    for child, _, _ in children:
+        os.waitpid(child, 0)
 
 
 def pair(number: int) -> tuple[int, str]:
@@ -478,7 +503,7 @@ LIMITS: dict[str, Callable[[], float]] = {
     "a bare map of ints": bare_map(tasks.square, int),
     "a bare map of tuples": bare_map(tasks.given, pair),
     "a bare map of dicts": bare_map(tasks.given, mapping),
-    "a bare import": lambda: start_and_stop("coterie", 0),
+    "a bare start": lambda: start_and_stop("coterie", 0),
     "a round trip": round_trip,
     "warm copy 1 MB": warm_copy(1),
     "warm copy 16 MB": warm_copy(16),
@@ -510,7 +535,7 @@ WORK: dict[str, tuple[Callable[[Contestant], float] | None, str, bool, str | Non
     "skew_block": (skew([0.04] * 40 + [0.002] * 360), "", False, None, POOLS),
     "skew_tail": (skew([0.002] * 360 + [0.04] * 40), "", False, None, POOLS),
     "skew_one": (skew([0.001] * 999 + [0.5]), "", False, None, POOLS),
-    "import, start, first result, stop": (None, "ms", True, "a bare import", POOLS),
+    "import, start, first result, stop": (None, "ms", True, "a bare start", POOLS),
     "the same with another thread": (with_threads, "ms", True, None, POOLS),
     **{name: (run, "ms", True, None, POOLS) for name, run in SHARED.items()},
     **{f"scikit-learn: {name}": (learn(name), "ms", True, None, BACKENDS) for name in LEARNING},
