@@ -418,11 +418,15 @@ pub(super) unsafe fn copy(
         // SAFETY: as the caller promises.
         return unsafe { std::ptr::copy_nonoverlapping(from, to, size) };
     };
+    // The next axis gets a plain loop, because advancing `at` takes as long as copying a short row.
+    let (rows, from_step, to_step) = axes.pop().unwrap_or((1, 0, 0));
     let mut at: SmallVec<[usize; 4]> = smallvec![0; axes.len()];
     let (mut source, mut target) = (from, to);
     'rows: loop {
-        // SAFETY: as the caller promises.
-        unsafe { copy_row(source, target, inner, size) };
+        for row in 0..rows as isize {
+            // SAFETY: as the caller promises.
+            unsafe { copy_row(source.offset(row * from_step), target.offset(row * to_step), inner, size) };
+        }
         for axis in (0..axes.len()).rev() {
             let (length, from, to) = axes[axis];
             at[axis] += 1;

@@ -21,6 +21,8 @@ pub(super) const REPEATED: usize = 32;
 const ENDLESS: usize = 100_000;
 /// The maximum nesting of assembled arrays and block functions. Each level uses space on the threads' stacks.
 const NESTED: usize = 32;
+/// The maximum total size in bytes of the expressions that are stored because they are broadcast.
+const BROADCAST_BYTES: usize = 1 << 22;
 
 /// The planner's state for one expression.
 #[expect(clippy::struct_excessive_bools, reason = "they are independent facts")]
@@ -119,9 +121,10 @@ impl Plan {
         let has_calls = order.iter().any(|node| matches!(&node.op, Op::Call(call) if !call.is_whole()));
         set_levels(&mut nodes);
         let last_read = last_reads(&nodes, &root_numbers);
+        let broadcast = find_broadcast(&nodes, BROADCAST_BYTES.min(room / 32));
         let mut levels: Vec<Vec<Expression>> = Vec::new();
         for (at, node) in nodes.into_iter().enumerate() {
-            if node.is_kept || root_numbers.contains(&at) {
+            if node.is_kept || root_numbers.contains(&at) || broadcast.contains(&at) {
                 levels.resize_with(levels.len().max(node.pass()), Vec::new);
                 levels[node.pass() - 1].push(node.expression);
             }
@@ -166,6 +169,30 @@ fn find_shared(nodes: &mut [Node], roots: &BTreeSet<usize>) {
             nodes[input].is_shared |= *readers[input].get_or_insert(reader) != reader;
         }
     }
+}
+
+/// Finds the small elementwise results that are broadcast to large arrays, such as the means in `x - x.mean(axis=0)`.
+/// They are computed ahead of their readers, so that their operations are not repeated for each row. They add no
+/// level, because that could separate passes that read the same chunks. Together they take at most `room` bytes.
+fn find_broadcast(nodes: &[Node], mut room: usize) -> BTreeSet<usize> {
+    let mut calls = Vec::new();
+    let mut broadcast = BTreeSet::new();
+    for Node { expression, inputs, is_kept, .. } in nodes {
+        // Expressions that call functions are left out, because a reader in the same batch would repeat the calls.
+        calls.push(!is_kept && (matches!(expression.op, Op::Call(_)) || inputs.iter().any(|at| calls[*at])));
+        if let (Op::View(_), [input]) = (&expression.op, &expression.inputs[..])
+            && matches!(input.op, Op::Map(..))
+            && !calls[inputs[0]]
+            // A scalar is already computed once per tile, and a small reader does not justify another pass.
+            && input.size() > 1
+            && expression.size() / 16 >= input.size().max(1 << 16)
+            && input.bytes() <= room
+            && broadcast.insert(inputs[0])
+        {
+            room -= input.bytes();
+        }
+    }
+    broadcast
 }
 
 fn keep_repeated_nodes(nodes: &mut [Node], room: usize, may_add_blocks: bool) {
