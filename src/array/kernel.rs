@@ -111,7 +111,7 @@ compiled_twice!(ternary, ternary_loop, <T>, (F: Fn(T, T, T) -> T));
 compiled_twice!(
     /// Returns a loop for a function with two implementations. It uses the branch-free `Fast` if the CPU has FMA
     /// and `Fits` accepts the argument. Otherwise it uses `Slow`, from the system's math library.
-    fitting, fitting_loop, <A>, (Fast: Fn(A) -> A, Slow: Fn(A) -> A, Fits: Fn(A) -> bool)
+    fitting, fitting_loop, <A, B>, (Fast: Fn(A) -> B, Slow: Fn(A) -> B, Fits: Fn(A) -> bool)
 );
 
 compiled_twice!(
@@ -207,10 +207,10 @@ unsafe fn ternary_loop<T: Copy>(call: LoopCall<'_>, f: impl Fn(T, T, T) -> T) {
 }
 
 #[inline(always)]
-unsafe fn fitting_loop<A: Copy>(
+unsafe fn fitting_loop<A: Copy, B: Copy>(
     call: LoopCall<'_>,
-    fast: impl Fn(A) -> A,
-    slow: impl Fn(A) -> A,
+    fast: impl Fn(A) -> B,
+    slow: impl Fn(A) -> B,
     fits: impl Fn(A) -> bool,
 ) {
     let is_modern = call.is_modern;
@@ -220,7 +220,7 @@ unsafe fn fitting_loop<A: Copy>(
         return unsafe { call.output(0).fill(careful(call.first(0))) };
     }
     // SAFETY: as the caller promises; the operand is not a scalar.
-    let (input, output) = unsafe { (call.elements::<A>(0), call.output::<A>(0)) };
+    let (input, output) = unsafe { (call.elements::<A>(0), call.output::<B>(0)) };
     // The first loop has no branch, so it is vectorized. The second loop recomputes the tile only if `fast`
     // does not support one of the arguments.
     let mut unfit = !is_modern;
@@ -278,6 +278,11 @@ pub fn find(name: &str, operand: DType) -> Option<(Kernel, DType)> {
     if let Some(kernel) = predicate(name, operand) {
         return Some((kernel, Bool));
     }
+    // This operation has its own name, because the engine cannot tell complex numbers from other opaque elements.
+    if (name, operand) == ("complex_absolute", DType::Opaque(16)) {
+        let (fast, slow) = (|Complex(x, y)| math::hypot(x, y), |Complex(x, y)| x.hypot(y));
+        return Some((fitting(fast, slow, |Complex(x, y)| math::fits_hypot(x, y)), F64));
+    }
     let kernel = match operand {
         Bool => of_bools(name),
         F32 | F64 => of_floats(name, operand),
@@ -286,6 +291,11 @@ pub fn find(name: &str, operand: DType) -> Option<(Kernel, DType)> {
     };
     Some((kernel?, operand))
 }
+
+/// A complex number in double precision. It is packed, because opaque elements need not be aligned.
+#[derive(Clone, Copy)]
+#[repr(C, packed)]
+struct Complex(f64, f64);
 
 fn predicate(name: &str, operand: DType) -> Option<Kernel> {
     macro_rules! compare {

@@ -1,5 +1,5 @@
-//! Sine, cosine, exponential and logarithm without branches, so that compilers turn loops over them into
-//! vector instructions.
+//! Sine, cosine, exponential, logarithm and hypotenuse without branches, so that compilers turn loops over them
+//! into vector instructions.
 //!
 //! Each function is accurate to 2 ULP (units in the last place) for arguments that pass its `fits_*` check.
 //! For other arguments, the caller uses the system's math library. The functions here need a CPU with fused
@@ -119,4 +119,16 @@ pub(super) fn ln(x: f64) -> f64 {
     let half = 0.5 * f * f;
     // The small terms come first, so that the large ones do not round them away.
     k * 1.908_214_929_270_587_7e-10 + s * (half + even + odd) - half + f + k * 0.693_147_180_369_123_8
+}
+
+/// Whether [`hypot`] supports these arguments: the sum of their squares neither underflows nor overflows.
+#[inline(always)]
+pub(super) fn fits_hypot(x: f64, y: f64) -> bool {
+    (1e-290..=f64::MAX).contains(&(x * x + y * y)) | (x == 0.0) & (y == 0.0)
+}
+
+/// Returns the length of the vector `(x, y)`.
+#[inline(always)]
+pub(super) fn hypot(x: f64, y: f64) -> f64 {
+    (x * x + y * y).sqrt()
 }

@@ -142,7 +142,8 @@ def _nodes(
     nodes = [cast(array, kind) for array, kind in zip(arrays, resolved, strict=False)]
     # The engine needs all operands to have one dtype, but NumPy compares signed with unsigned integers using two.
     if ufunc.nout == 1 and None not in nodes and len(set(resolved[: ufunc.nin])) == 1:
-        expression = ArrayNode.map(name, [node for node in nodes if node], list(shape))
+        loop = f"complex_{name}" if resolved[0].kind == "c" else name
+        expression = ArrayNode.map(loop, [node for node in nodes if node], list(shape))
         if expression is not None:
             return [expression]
 
