@@ -21,8 +21,9 @@ pub(super) const REPEATED: usize = 32;
 const ENDLESS: usize = 100_000;
 /// The maximum nesting of assembled arrays and block functions. Each level uses space on the threads' stacks.
 const NESTED: usize = 32;
-/// The maximum total size in bytes of the expressions that are stored because they are broadcast.
-const BROADCAST_BYTES: usize = 1 << 22;
+/// The maximum total size in bytes of the expressions that are stored because they are broadcast. It does not
+/// depend on the memory limit, because storing an expression can change the order in which a sum is added up.
+const BROADCAST_BYTES: usize = 1 << 18;
 
 /// The planner's state for one expression.
 #[expect(clippy::struct_excessive_bools, reason = "they are independent facts")]
@@ -121,7 +122,7 @@ impl Plan {
         let has_calls = order.iter().any(|node| matches!(&node.op, Op::Call(call) if !call.is_whole()));
         set_levels(&mut nodes);
         let last_read = last_reads(&nodes, &root_numbers);
-        let broadcast = find_broadcast(&nodes, BROADCAST_BYTES.min(room / 32));
+        let broadcast = find_broadcast(&nodes);
         let mut levels: Vec<Vec<Expression>> = Vec::new();
         for (at, node) in nodes.into_iter().enumerate() {
             if node.is_kept || root_numbers.contains(&at) || broadcast.contains(&at) {
@@ -173,8 +174,9 @@ fn find_shared(nodes: &mut [Node], roots: &BTreeSet<usize>) {
 
 /// Finds the small elementwise results that are broadcast to large arrays, such as the means in `x - x.mean(axis=0)`.
 /// They are computed ahead of their readers, so that their operations are not repeated for each row. They add no
-/// level, because that could separate passes that read the same chunks. Together they take at most `room` bytes.
-fn find_broadcast(nodes: &[Node], mut room: usize) -> BTreeSet<usize> {
+/// level, because that could separate passes that read the same chunks.
+fn find_broadcast(nodes: &[Node]) -> BTreeSet<usize> {
+    let mut room = BROADCAST_BYTES;
     let mut calls = Vec::new();
     let mut broadcast = BTreeSet::new();
     for Node { expression, inputs, is_kept, .. } in nodes {
