@@ -176,7 +176,7 @@ def qr(a: ArrayLike, *, mode: str = "reduced") -> _QRResult:
     return _QRResult(times(None), r)
 
 
-def _factors(a: Array) -> tuple[Callable[[Array | None], Array], Array]:
+def _factors(a: Array, least_pieces: int = 1) -> tuple[Callable[[Array | None], Array], Array]:
     """Factorize a matrix, and return `(times, R)`: `times(None)` returns Q, and `times(m)` returns `Q @ m`."""
     rows, columns = known_shape(a)[-2:]
     least = min(rows, columns)
@@ -188,11 +188,17 @@ def _factors(a: Array) -> tuple[Callable[[Array | None], Array], Array]:
         return lambda right: q if right is None else matmul(q, right), r
     # Benson, Gleich, Demmel: Direct QR factorizations for tall-and-skinny matrices in MapReduce architectures (2013),
     # section III: each piece is factorized, and then the stacked R factors of the pieces are factorized again.
-    pieces = a.rechunk((height, -1))
+    pieces = a.rechunk((min(height, max(rows // least_pieces, 4 * columns)), -1))
     heights = tuple(min(length, columns) for length in pieces.chunks[0])
     wide = np.result_type(a.dtype, np.float64)
-    triangles = map_blocks(factors.triangles, pieces, dtype=wide, chunks=(heights, (3 * columns,)))
-    inner_times, r = _factors(triangles[:, :columns].astype(a.dtype))
+    # Unlike `map_blocks`, `on_blocks` does not copy the pieces.
+    inputs = [(pieces, [(0, list(pairwise(chunking.cuts(pieces.chunks[0])))), None])]
+    cuts, chunks = [chunking.cuts(heights), [0, 3 * columns]], (heights, (3 * columns,))
+    triangles = calls.on_blocks(
+        lambda _block, _region, blocks: factors.triangles(blocks[0]), "triangles", inputs, cuts, wide, chunks
+    )
+    # One thread computes all R factors that a piece of the next level needs, so that level needs enough pieces.
+    inner_times, r = _factors(triangles[:, :columns].astype(a.dtype), least_pieces=16)
 
     def times(right: Array | None) -> Array:
         # Multiply the small factors first, which saves a pass over the tall factor.

@@ -177,3 +177,7 @@ def test_lazy_results_of_numpys_linalg_convert_as_numpys_own() -> None:
     assert round(np.linalg.norm(x), 2) == 2.83
     assert np.linalg.norm(x, 1).item() == 2
     assert np.linalg.inv(x).tolist() == [[0.5, 0], [0, 0.5]]
+
+
+def test_the_pieces_of_a_tall_matrix_are_shared_among_many_tasks() -> None:
+    assert "in 16 tasks" in linalg.svdvals(da.ones((160_000, 50))).explain()

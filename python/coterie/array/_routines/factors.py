@@ -27,8 +27,9 @@ def triangles(piece: NDArray) -> NDArray:
 
     If Householder reflections are used instead, the two matrices after R are zero.
     """
-    # Compute in double precision, as NumPy's own factorizations do.
-    piece = piece.astype(np.result_type(piece, np.float64), copy=False)
+    # Compute in double precision, as NumPy's own factorizations do. Use C order, so that the products are
+    # rounded as in `q_times`.
+    piece = np.ascontiguousarray(piece, np.result_type(piece, np.float64))
     with one_thread:  # other threads are busy with other pieces
         if (factors := _cholesky_twice(piece)) is not None:
             return np.hstack(factors)
