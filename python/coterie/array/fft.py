@@ -85,7 +85,10 @@ def _of_reals(block: NDArray, n: int, axis: int, norm: Any) -> NDArray:
     # algorithms spread nan and infinity differently.
     if not np.isfinite(half[..., 0]).all():
         return np.fft.fft(block, n, axis, norm)
-    np.conjugate(half[..., (n - 1) // 2 : 0 : -1], out=lines[..., n // 2 + 1 :])
+    with np.errstate():  # restores the buffer size
+        # NumPy copies lines that are shorter than its buffer into that buffer, which takes longer than conjugating.
+        np.setbufsize(_LONG_LINE)
+        np.conjugate(half[..., (n - 1) // 2 : 0 : -1], out=lines[..., n // 2 + 1 :])
     return spectrum
 
 
