@@ -60,3 +60,26 @@ def test_the_transform_of_real_lines_has_both_halves(dtype: str, settings: dict[
         actual, wanted = da.fft.fft(a, **settings).compute(), np.fft.fft(a, **settings)
     for part in (np.real, np.imag):
         np.testing.assert_allclose(part(actual), part(wanted), 0, error)
+
+
+def test_absolute_values_of_complex_numbers_neither_overflow_nor_underflow() -> None:
+    parts = [0.0, -0.0, 5e-324, 1e-300, 1e-160, 1e-145, -3, 4, 1e154, -1e200, 1e308, np.inf, -np.inf, np.nan]
+    rare = np.array([complex(real, imaginary) for real in parts for imaginary in parts])
+    usual = np.random.default_rng(0).normal(size=(50, 70, 2)) @ [1, 1j]
+    for a in (rare, usual, usual.T, usual[0, 0], usual.astype("c8"), usual.astype(">c16")):
+        wanted = abs(a)
+        error = 2 * np.finfo(wanted.dtype).eps
+        np.testing.assert_allclose(abs(da.asarray(a)).compute(), wanted, error, strict=True)
+    assert "NumPy" not in abs(da.asarray(usual)).explain()
+
+
+@pytest.mark.parametrize("dtype", ["f4", "f8"])
+def test_a_small_operand_is_computed_before_it_is_broadcast(dtype: str) -> None:
+    a = np.random.default_rng(0).random((1100, 1000)).astype(dtype)
+    x = da.from_array(a, 500)
+    for source in (x, x.map_blocks(np.copy)):
+        centered = source - source.mean(axis=0)
+        assert "applies 1 operation, computes the maximum" in centered.max().explain()
+        wanted = a - a.mean(axis=0, dtype=float)
+        np.testing.assert_allclose(centered, wanted, atol=1e-6)
+        np.testing.assert_allclose(centered[5:, 700:], wanted[5:, 700:], atol=1e-6)
