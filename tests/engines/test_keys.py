@@ -16,6 +16,8 @@ import pytest
 
 import coterie
 import coterie.aio
+from coterie._cluster.backends.etcd.server import EtcdServer
+from coterie._cluster.backends.server import NoAnswer
 
 Server = Any  # the class is in conftest.py, which tests cannot import
 
@@ -354,3 +356,20 @@ def test_a_key_expires_after_its_client_is_closed_or_is_refused(server: Server, 
             writer.kv.put("code", "1", ttl=2.5)
         assert next(event.key for event in watch if event.kind == "delete") == b"code"
     assert dict(client.kv) == {b"kept": b"2", b"long": b"1"}
+
+
+@pytest.mark.parametrize("server", ["etcd"], indirect=True)
+@pytest.mark.parametrize("ttl", [None, 600])
+def test_a_put_whose_answer_is_lost_is_not_sent_to_etcd_again(client, monkeypatch, ttl):
+    def post_and_lose_the_answer(self, path, question, *arguments):
+        answer = post(self, path, question, *arguments)
+        if path == "kv/put" or question.get("success"):
+            monkeypatch.undo()
+            raise NoAnswer("the connection has ended", sent=True)
+        return answer
+
+    post = EtcdServer._post
+    monkeypatch.setattr(EtcdServer, "_post", post_and_lose_the_answer)
+    with pytest.raises(coterie.UnknownOutcomeError):
+        client.kv.put("code", "1", ttl=ttl)
+    assert client.kv.entry("code").version == 1

@@ -7,7 +7,7 @@ from math import ceil
 from typing import Any
 
 from coterie._cluster.backends.core import covered, key_range, now, value_bytes
-from coterie._cluster.backends.etcd.server import EtcdServer, text_of
+from coterie._cluster.backends.etcd.server import EtcdServer, Json, text_of
 from coterie._cluster.backends.etcd.watch import EtcdWatch, decode_entry
 from coterie._cluster.backends.keys import Keys
 from coterie._cluster.backends.records import condition
@@ -47,7 +47,13 @@ class EtcdKeys(EtcdServer, Keys):
         if not lease:
             return super().put(key, value, lease, timeout)
         question = {"key": text_of(encoded(key)), "value": text_of(value_bytes(value)), "lease": str(lease)}
-        return int(self.request("kv/put", question, timeout, changes=True)["header"]["revision"])
+        return int(self._write("kv/put", question, timeout)["header"]["revision"])
+
+    def _write(self, path: str, question: Json, timeout: float) -> Json:
+        """Send a write at most once, because etcd cannot tell a duplicate from a new write."""
+        until = now() + timeout
+        self.check_connection(timeout)
+        return self.request(path, question, until - now(), changes=True)
 
     def range(self, *question: Any) -> RangeReply:
         start, end, prefix, limit, descending, keys_only, count_only, revision, timeout = question
@@ -75,10 +81,7 @@ class EtcdKeys(EtcdServer, Keys):
             "success": [_step(*step) for step in success],
             "failure": [_step(*step) for step in failure],
         }
-        until = now() + timeout
-        self.check_connection(timeout)
-        # The request is not retried once it was sent, because etcd cannot tell a duplicate from a new transaction.
-        response = self.request("kv/txn", question, until - now(), changes=True, repeatable=False)
+        response = self._write("kv/txn", question, timeout)
         succeeded = response.get("succeeded", False)
         steps, results = success if succeeded else failure, list[Any]()
         for (kind, _, _), answer in zip(steps, response.get("responses", []), strict=True):

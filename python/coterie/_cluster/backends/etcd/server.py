@@ -102,15 +102,13 @@ class EtcdServer(Server):
         weakref.finalize(self, _close_all, self._idle)
         self._heard_at = 0.0
 
-    def request(
-        self, path: str, question: Json, timeout: float, *, changes: bool = False, repeatable: bool = True
-    ) -> Json:
-        """Send a request, and return its answer. `changes` and `repeatable` are passed on to `ask`."""
+    def request(self, path: str, question: Json, timeout: float, *, changes: bool = False) -> Json:
+        """Send a request, and return its answer. A request that `changes` keys is not retried once it was sent."""
 
         def post(limit: float) -> Json:
             return self.logged_in(limit, functools.partial(self._post, path, question, limit))
 
-        return self.ask(post, timeout, changes=changes, repeatable=repeatable)
+        return self.ask(post, timeout, changes=changes, repeatable=not changes)
 
     def logged_in(self, limit: float, call: Callable[[str, dict[str, str]], _T]) -> _T:
         """Return the result of `call(member, headers)`, with a new login if the last one is no longer valid."""
