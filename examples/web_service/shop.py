@@ -1,6 +1,6 @@
 """A web shop whose workers share a queue, an object and a cache. docs/recipes.md explains it.
 
-SHOP_CLUSTER=coterie://127.0.0.1:7101 gunicorn shop:app --workers 2 --worker-class uvicorn_worker.UvicornWorker
+SHOP_CLUSTER=coterie://127.0.0.1:7433 gunicorn shop:app --workers 2 --worker-class uvicorn_worker.UvicornWorker
 """
 
 import asyncio
