@@ -118,8 +118,9 @@ local events, results = {}, {}
 
 local function free(key)
     if redis.call('DEL', key) == 0 then return 0 end
-    redis.call('RPUSH', 'coterie:freed:' .. key, '')
-    redis.call('PEXPIRE', 'coterie:freed:' .. key, 1000)
+    local freed = 'coterie:freed:' .. key
+    if redis.call('EXISTS', freed) == 0 then redis.call('RPUSH', freed, '') end
+    redis.call('PEXPIRE', freed, 1000)
     return 1
 end
 

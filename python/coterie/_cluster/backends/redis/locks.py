@@ -20,14 +20,15 @@ from coterie._cluster.backends.server import PAUSE
 from coterie._cluster.client.keys import encoded
 from coterie._cluster.client.values import Key, RawEntry
 
+# Returns the token as a string, or else the milliseconds that the current holder has left as an integer.
 _ACQUIRE = """
 local held = redis.call('GET', KEYS[1])
 if held and string.sub(held, 1, #ARGV[1]) ~= ARGV[1] then
-    return {'', redis.call('PTTL', KEYS[1])}
+    return redis.call('PTTL', KEYS[1])
 end
 local token = held and string.match(held, '^%S+ (%d+)') or string.format('%.0f', redis.call('INCR', KEYS[2]))
 redis.call('SET', KEYS[1], ARGV[1] .. ' ' .. token .. ' ' .. ARGV[3], 'PX', ARGV[2])
-return {token, 0}
+return token
 """
 
 _RENEW = """
@@ -37,12 +38,15 @@ return redis.call('PEXPIRE', KEYS[1], ARGV[2])
 """
 
 # Waiting clients block on a list. One pushed item wakes only one client, and the others keep waiting.
+# An item that is still in the list will wake the next client, so no second item is pushed.
 _RELEASE = """
 local held = redis.call('GET', KEYS[1])
 if not held or string.sub(held, 1, #ARGV[1]) ~= ARGV[1] then return 0 end
 redis.call('DEL', KEYS[1])
-redis.call('RPUSH', KEYS[2], '')
-redis.call('PEXPIRE', KEYS[2], 1000)
+if redis.call('PEXPIRE', KEYS[2], 1000) == 0 then
+    redis.call('RPUSH', KEYS[2], '')
+    redis.call('PEXPIRE', KEYS[2], 1000)
+end
 return 1
 """
 
@@ -79,12 +83,12 @@ class _RedisClaim(Claim):
         arguments = self._owner, _milliseconds(self._ttl), self._value
         # The flag stays set if the request raises. `withdraw` then frees the lock, in case it was acquired.
         self._is_unsure = True
-        asked, (token, left) = self._core.timed(_ACQUIRE, timeout, [self._key, _TOKENS], *arguments)
+        asked, reply = self._core.timed(_ACQUIRE, timeout, [self._key, _TOKENS], *arguments)
         self._is_unsure = False
-        if not token:
-            self._left = left / 1000
+        if isinstance(reply, int):
+            self._left = reply / 1000
             return None
-        hold = _RedisHold(self._core, self._key, self._owner, int(token), self._ttl, asked)
+        hold = _RedisHold(self._core, self._key, self._owner, int(reply), self._ttl, asked)
         self._core.renewals.add(hold)
         return hold
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import os
 import re
+import select
 import time
 from collections.abc import Callable, Sequence
 from hashlib import sha1
@@ -125,11 +126,8 @@ class RedisServer(Server):
             self._process, self._idle = os.getpid(), []
         while self._idle:
             connection = self._idle.pop()
-            try:
-                if not connection.can_read():  # it is still open, and has no unread answer
-                    return connection
-            except (self._errors.RedisError, OSError):
-                pass
+            if _is_usable(connection):
+                return connection
             connection.disconnect()
         connection = self._new()
         connection.socket_connect_timeout = limit
@@ -165,7 +163,7 @@ class RedisServer(Server):
     def _exchange(self, connection: Any, limit: float, command: tuple[object, ...]) -> Any:
         until = now() + limit
         connection._sock.settimeout(limit)  # noqa: SLF001 - redis-py has no timeout for one command
-        connection.send_command(*command)
+        connection.send_packed_command([_packed(command)])
         if not connection.can_read(max(0.01, until - now())):
             raise self._errors.TimeoutError(SILENT)
         return connection.read_response()
@@ -222,6 +220,20 @@ class RedisServer(Server):
     def close(self) -> None:
         super().close()
         self._drop(None)
+
+
+def _is_usable(connection: Any) -> bool:
+    """Return whether an idle connection is open. It is readable only if the server has closed it."""
+    if (socket := connection._sock) is None:  # noqa: SLF001 - `can_read` needs three system calls for this
+        return False
+    (poller := select.poll()).register(socket, select.POLLIN)
+    return not poller.poll(0)
+
+
+def _packed(command: Sequence[object]) -> bytes:
+    """Return a command of bytes, strings and numbers in Redis's protocol. This is faster than redis-py's encoder."""
+    parts = [part if isinstance(part, bytes) else str(part).encode() for part in command]
+    return b"*%d\r\n" % len(parts) + b"".join([b"$%d\r\n%s\r\n" % (len(part), part) for part in parts])
 
 
 @functools.cache
