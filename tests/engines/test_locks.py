@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import redis
 import urllib3
 from kazoo.client import KazooClient
 from kazoo.exceptions import LockTimeout
@@ -30,6 +31,7 @@ import coterie
 import coterie.aio
 from coterie.__main__ import main
 from coterie._cluster.backends.claims import Ticket
+from coterie._cluster.backends.zookeeper.locks import ZookeeperCore
 
 Connect = Callable[..., coterie.client.Client]
 Server = Any  # the class is in conftest.py, which tests cannot import
@@ -455,6 +457,43 @@ def test_a_closed_client_stops_its_waiters_and_leaves_the_queue(
             eventually(lambda: len(client._core.renewals._held) == 30)
         assert {type(wait.exception(60)) for wait in waits} == {coterie.StoppedError}
         assert holder.lock("left").acquire(timeout=30)
+
+
+def test_releases_on_redis_leave_at_most_one_notification(servers: Callable[[str], Server]) -> None:
+    url = servers("redis").url
+    with coterie.connect(url, timeout=30) as client, redis.Redis.from_url(url) as server:
+        lock = client.lock("busy")
+        for _ in range(5):
+            with lock:
+                key = lock.key
+            assert lock.acquire()
+            client.kv.delete(key)
+            with pytest.raises(coterie.LockLostError):
+                lock.release()
+        assert server.llen(b"coterie:freed:" + key) in (0, 1)
+
+
+def test_a_free_lock_on_zookeeper_needs_no_separate_listing(
+    servers: Callable[[str], Server], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with coterie.connect(servers("zookeeper").url, timeout=30) as client:
+        monkeypatch.setattr(ZookeeperCore, "waiters", None)
+        assert client.lock("quick").acquire(blocking=False)
+        assert not client.lock("quick").acquire(blocking=False)
+
+
+def test_zookeeper_lists_the_queue_again_if_the_first_listing_fails(
+    servers: Callable[[str], Server], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    listing, paths = KazooClient.get_children_async, ["/missing"]
+    with coterie.connect(servers("zookeeper").url, timeout=30) as client, client.lock("listed"):
+        monkeypatch.setattr(
+            KazooClient,
+            "get_children_async",
+            lambda self, path: listing(self, paths.pop() if paths else path),
+        )
+        assert not client.lock("listed").acquire(blocking=False)
+        assert not paths
 
 
 def test_kazoos_own_locks_and_ours_exclude_each_other(servers: Callable[[str], Server]) -> None:

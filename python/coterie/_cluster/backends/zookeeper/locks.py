@@ -10,7 +10,7 @@ import contextlib
 import secrets
 import threading
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from coterie._cluster.backends.claims import Queues, Ticket
 from coterie._cluster.backends.core import next_wait, now, should_stop
@@ -24,10 +24,13 @@ from coterie.exceptions import CoterieError
 
 if TYPE_CHECKING:
     from kazoo.client import KazooClient
+    from kazoo.interfaces import IAsyncResult
     from kazoo.protocol.states import ZnodeStat
 
     from coterie._cluster.backends.zookeeper.session import Session
 
+    #: A waiter's path and metadata, and the names of all nodes in its queue (or None if they are not known).
+    _Node = tuple[str, ZnodeStat, list[str] | None]
 
 # In a node's name, this separates the acquisition's id from the sequence number, as in kazoo.
 _MARK = "__lock__"
@@ -64,6 +67,30 @@ class _Waiter(RenewedHold):
         return self._zookeeper.free(self.path, self.session, timeout)
 
 
+class _Joining(NamedTuple):
+    """The creation of a waiter's node and a listing of its queue, which were sent together.
+
+    The listing needs no `sync`: a server runs a session's requests in order, so it lists all earlier waiters.
+    """
+
+    creation: IAsyncResult
+    listing: IAsyncResult
+
+    def get(self, timeout: float) -> _Node:
+        """Wait for both answers. If only the listing fails, the node is still returned."""
+        until = now() + timeout
+        path, stat = self.creation.get(timeout=timeout)
+        self.listing.wait(max(0.0, until - now()))
+        return path, stat, self.listing.value
+
+
+def _in_order(parent: str, nodes: list[str]) -> list[Entry]:
+    """Return the waiters among the nodes of a queue, in order."""
+    # Sort by sequence number, because the names begin with random ids.
+    numbered = sorted((int(node.rpartition(_MARK)[2]), node) for node in nodes if _MARK in node)
+    return [Entry(f"{parent}/{node}".encode(), b"", number, number, 1, 0) for number, node in numbered]
+
+
 class _Ticket(Ticket):
     """A claim to join a queue. The node's name begins with an id, so that a retry can find the node."""
 
@@ -80,28 +107,24 @@ class _Ticket(Ticket):
     def take(self, timeout: float) -> tuple[RenewedHold, list[Entry] | None]:
         core = self._zookeeper
         session = core.session(self.ttl)
-        path, stat = core.ask(lambda limit: self._create(session, limit), timeout)
+        path, stat, nodes = core.ask(lambda limit: self._create(session, limit), timeout)
         waiter = _Waiter(core, session, path, stat.czxid, self._asked)
         core.renewals.add(waiter)
         # Choose a new id. If this waiter is lost and the claim is retried, `_find` must not return the old node.
         self._begin()
-        return waiter, None
+        return waiter, None if nodes is None else _in_order(self._parent, nodes)
 
-    def _create(self, session: Session, limit: float) -> tuple[str, ZnodeStat]:
+    def _create(self, session: Session, limit: float) -> _Node:
         core, until = self._zookeeper, now() + limit
         # Creating a sequential node is not idempotent, so look for an earlier node first. A duplicate would block the
         # queue until the session ends.
         if self._is_unsure and (node := self._find(session, limit)) is not None:
-            return node
-        path = f"{self._parent}/{self._mine}"
-        named = {"ephemeral": True, "sequence": True, "include_data": True}
+            return *node, None
         while True:
             self._is_unsure, self._asked = True, now()
             left = max(0.0, until - now())
             try:
-                made: tuple[str, ZnodeStat] = core.send(
-                    lambda client: client.create_async(path, self.value, **named), left, session
-                )
+                made: _Node = core.send(self._join, left, session)
             except core.errors.NoNodeError:
                 # The queue does not exist yet, or a closing client has deleted it.
                 self._is_unsure = False
@@ -111,6 +134,11 @@ class _Ticket(Ticket):
                 raise
             else:
                 return made
+
+    def _join(self, client: KazooClient) -> _Joining:
+        path = f"{self._parent}/{self._mine}"
+        creation = client.create_async(path, self.value, ephemeral=True, sequence=True, include_data=True)
+        return _Joining(creation, client.get_children_async(self._parent))
 
     def _find(self, session: Session, timeout: float) -> tuple[str, ZnodeStat] | None:
         """Return the node that a request without an answer has created; None if there is none."""
@@ -156,12 +184,9 @@ class ZookeeperCore(ZookeeperKeys, Queues):
     def waiters(self, queue: bytes, timeout: float) -> list[Entry]:
         parent = queue.decode()
         try:
-            nodes = self.read(lambda client: client.get_children_async(parent), timeout)
+            return _in_order(parent, self.read(lambda client: client.get_children_async(parent), timeout))
         except self.errors.NoNodeError:
             return []
-        # Sort by sequence number, because the names begin with random ids.
-        numbered = sorted((int(node.rpartition(_MARK)[2]), node) for node in nodes if _MARK in node)
-        return [Entry(f"{parent}/{node}".encode(), b"", number, number, 1, 0) for number, node in numbered]
 
     def await_change(self, waiter: Entry, until: float, stop: threading.Event | None) -> None:
         path = waiter.key.decode()
