@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from database_servers import Postgres
 from programs import run_python
+from waiting import eventually
 
 import coterie
 import coterie.aio
@@ -146,6 +147,33 @@ def test_a_transaction_is_one_write_of_the_cluster(
     goes_on.set()
     assert after.revision - before.revision <= 21  # perhaps with the deletion of the first decision
     assert len(after) <= len(before) + 1
+
+
+def test_old_decisions_get_a_write_of_their_own_only_when_transactions_pause(
+    client: coterie.client.Client, databases: tuple[Postgres, Postgres], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The deleting thread meets this one at the start and at the end of each sleep.
+    meeting, of_other_tests = threading.Barrier(2, timeout=60), threading.enumerate()
+
+    def sleep(_seconds: float) -> None:
+        if threading.current_thread() not in of_other_tests:
+            with contextlib.suppress(threading.BrokenBarrierError):
+                meeting.wait()
+                meeting.wait()
+
+    monkeypatch.setattr("coterie._cluster.recipes.synchronous.databases.sleep", sleep)
+    with databases[0].connect() as one, databases[1].connect() as other:
+        move(client, one, other)
+        meeting.wait()
+        before = client.kv.range("coterie/transaction/")
+        for _ in range(5):
+            move(client, one, other)
+            meeting.wait()
+            meeting.wait()
+    after = client.kv.range("coterie/transaction/")
+    meeting.abort()
+    assert after.revision == before.revision + 5
+    eventually(lambda: client.kv.count("coterie/transaction/") == len(before))
 
 
 @contextlib.asynccontextmanager

@@ -47,6 +47,8 @@ class _Coordinator:
         # The names of finished transactions, whose stored decisions can be deleted.
         self._ended = deque[str]()
         self._deleting = threading.Lock()
+        # Whether a transaction has finished since `_delete` last checked.
+        self._is_busy = False
 
     def next_name(self) -> str:
         """Return a name for a new transaction."""
@@ -59,6 +61,7 @@ class _Coordinator:
         fails, the decision stays, which does no harm.
         """
         self._ended.append(name)
+        self._is_busy = True
         # The lock is only a flag that shows that `_delete` is running. `_delete` releases it.
         if self._deleting.acquire(blocking=False):
             try_spawn(self._delete, kv)
@@ -75,7 +78,12 @@ class _Coordinator:
             try:
                 if self._ended:
                     self.with_deletions(kv.transaction()).commit()
-                sleep(_DELETION_INTERVAL)
+                # While transactions keep finishing, the writes of their decisions delete the older ones.
+                while True:
+                    self._is_busy = False
+                    sleep(_DELETION_INTERVAL)
+                    if not self._is_busy:
+                        break
             finally:
                 self._deleting.release()
             # Check again after the release. If a name was added meanwhile, either this run or a new one handles it.
