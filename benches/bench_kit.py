@@ -18,7 +18,8 @@
 - mirror: looking up a key in a mirror, in a dict, and with a client of a Redis server.
 - transaction: an atomic change of two PostgreSQL databases, compared with two plain commits, with one client
   and with 16 threads. The driver's two-phase commit stores no decision, and so cannot recover. The `limit`
-  calls the driver for both databases in parallel, with one put between the phases. Needs psycopg and PostgreSQL.
+  sends each step to both databases at once through libpq, with one put between the phases. Coterie calls the
+  driver's blocking methods instead, which needs a second thread. Needs psycopg and PostgreSQL.
 
 The contestants take turns, and the figures are medians of the rounds. The CPU time per change is shown for this
 process and, on Linux, for the whole machine, which should therefore be idle.
@@ -34,6 +35,7 @@ import itertools
 import math
 import multiprocessing
 import os
+import select
 import shutil
 import subprocess
 import sys
@@ -53,7 +55,6 @@ from noop_tasks import nothing
 import coterie
 import coterie.aio
 from coterie._base.ports import free_ports
-from coterie._cluster.recipes.databases import Threads
 from coterie.tasks import Tasks
 
 Contest = dict[str, Callable[[], float]]
@@ -467,12 +468,8 @@ def transactions(seconds: float, rounds: int) -> None:
         connections = [[stack.enter_context(server.connect()) for server in servers] for _ in range(16)]
         works: dict[str, Work] = {
             "two plain commits": plain,
-            "the driver's two-phase commit": functools.partial(
-                bare, lambda calls: [call() for call in calls], bool
-            ),
-            "limit: two phases and a put": functools.partial(
-                bare, Threads().together, lambda: client.kv.put("key", "")
-            ),
+            "the driver's two-phase commit": two_phases,
+            "limit: two phases and a put": functools.partial(bare, client),
             "transaction": functools.partial(whole, client),
         }
         for workers in (1, 16):
@@ -494,17 +491,40 @@ def plain(worker: int, connections: list[Any]) -> None:
         connection.commit()
 
 
-def bare(
-    call_all: Callable[[list[Any]], object], decide: Callable[[], object], worker: int, connections: list[Any]
-) -> None:
-    """Change two databases with two-phase commit, and call `decide` between the phases."""
+def two_phases(worker: int, connections: list[Any]) -> None:
+    """Change two databases with the driver's two-phase commit."""
     for connection in connections:
         connection.tpc_begin(next(NAMES))
     for connection in connections:
         connection.execute(CHANGE, (worker,))
-    call_all([connection.tpc_prepare for connection in connections])
-    decide()
-    call_all([connection.tpc_commit for connection in connections])
+    for connection in connections:
+        connection.tpc_prepare()
+    for connection in connections:
+        connection.tpc_commit()
+
+
+def bare(client: Any, worker: int, connections: list[Any]) -> None:
+    """Change two databases with two-phase commit, and make one durable write between the phases."""
+    name = next(NAMES)
+    run_on_all(connections, "BEGIN")
+    for connection in connections:
+        connection.execute(CHANGE, (worker,))
+    run_on_all(connections, f"PREPARE TRANSACTION '{name}'")
+    client.kv.put("key", "")
+    run_on_all(connections, f"COMMIT PREPARED '{name}'")
+
+
+def run_on_all(connections: list[Any], statement: str) -> None:
+    """Send a statement to all databases through libpq, and then wait for their answers."""
+    for connection in connections:
+        connection.pgconn.send_query(statement.encode())
+    for libpq in (connection.pgconn for connection in connections):
+        while libpq.is_busy():
+            select.select([libpq.socket], [], [])
+            libpq.consume_input()
+        while (result := libpq.get_result()) is not None:
+            if result.error_message:
+                raise RuntimeError(result.error_message.decode())
 
 
 def whole(client: Any, worker: int, connections: list[Any]) -> None:
