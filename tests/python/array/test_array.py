@@ -312,6 +312,16 @@ def test_numpy_computes_operations_that_the_engine_lacks() -> None:
     assert records[::-1].compute()["b"].tolist() == [4.0, 2.0]
 
 
+@pytest.mark.parametrize("dtype", [">c16", ">f4", ">i4"])
+@pytest.mark.parametrize("name", ["var", "nanmean", "sum", "max", "argmin", "cumsum", "cumprod"])
+def test_reductions_return_the_native_byte_order(name, dtype):
+    a = np.arange(12).reshape(4, 3).astype(dtype)
+    reduce = getattr(np, name)
+    x = da.from_array(a, chunks=2)
+    for lazy, eager in ((x, a), (x[x[:, 0] != 3], a[a[:, 0] != 3])):
+        np.testing.assert_allclose(reduce(lazy, axis=0).compute(), reduce(eager, axis=0), 1e-6, strict=True)
+
+
 def test_results_share_no_memory_with_their_sources() -> None:
     a = np.arange(5.0)
     x = da.from_array(a)

@@ -64,6 +64,12 @@ def _options_of(core: _Core) -> frozenset[str]:
     return Options.__optional_keys__ & {*inspect.signature(core).parameters, "out", "split_every"}
 
 
+def _in_native_order(a: ArrayLike) -> Array:
+    """Return an array in this machine's byte order, which the results of NumPy's reductions have."""
+    x = asarray(a)
+    return x if x.dtype.isnative else x.astype(x.dtype.newbyteorder("="))
+
+
 def _reduce(
     function: _Function, core: _Core, a: ArrayLike, axis: Axes, keepdims: bool, options: Options, **own: Any
 ) -> Array:
@@ -85,7 +91,7 @@ def _reduce(
         if given.get("where") is True:
             del given["where"]
     out = given.pop("out", None)
-    x = asarray(a)
+    x = _in_native_order(a)
     if x.ndim == 0 and isinstance(axis, Integral) and axis in (0, -1) and function not in _STRICT:
         axis = None
     axes = axes_of(axis, x.ndim)
@@ -874,7 +880,7 @@ def _scan(
         raise ValueError(
             f"method must be 'sequential' or 'blelloch', not {method!r}; it does not change the result"
         )
-    result = _scanned(asarray(a), axis, dtype, function)
+    result = _scanned(_in_native_order(a), axis, dtype, function)
     return result if out is None else write(out, result, "unsafe")
 
 
