@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 
 import coterie.array as da
+from coterie.array._core.cluster import plan, running, steps as cluster_steps
 
 sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
 import array_operations
@@ -80,6 +81,10 @@ def test_no_public_operation_is_missing_from_the_programs() -> None:
 def test_a_planted_bug_is_found_and_its_program_has_only_the_steps_that_it_needs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    # A program may call `array_operations.cluster`, which changes these settings. Restore them after this test.
+    for owner, names in [(cluster_steps, "PIECE LEAST"), (plan, "FAN SMALL"), (running, "FEW")]:
+        for name in names.split():
+            monkeypatch.setattr(owner, name, getattr(owner, name))
     flip = da.flip
     monkeypatch.setattr(da, "flip", lambda x, axis=None: flip(x, axis) * 1.5)
     journal = os.open(os.devnull, os.O_WRONLY)
