@@ -55,6 +55,7 @@ from noop_tasks import nothing
 import coterie
 import coterie.aio
 from coterie._base.ports import free_ports
+from coterie._cluster.recipes.databases import Threads
 from coterie.tasks import Tasks
 
 Contest = dict[str, Callable[[], float]]
@@ -470,6 +471,7 @@ def transactions(seconds: float, rounds: int) -> None:
             "two plain commits": plain,
             "the driver's two-phase commit": two_phases,
             "limit: two phases and a put": functools.partial(bare, client),
+            "the same through the driver": functools.partial(through_driver, client, Threads()),
             "transaction": functools.partial(whole, client),
         }
         for workers in (1, 16):
@@ -512,6 +514,17 @@ def bare(client: Any, worker: int, connections: list[Any]) -> None:
     run_on_all(connections, f"PREPARE TRANSACTION '{name}'")
     client.kv.put("key", "")
     run_on_all(connections, f"COMMIT PREPARED '{name}'")
+
+
+def through_driver(client: Any, threads: Threads, worker: int, connections: list[Any]) -> None:
+    """Do the same as `bare` with the driver's blocking methods, which need a second thread to overlap."""
+    for connection in connections:
+        connection.tpc_begin(next(NAMES))
+    for connection in connections:
+        connection.execute(CHANGE, (worker,))
+    assert not any(threads.together([connection.tpc_prepare for connection in connections]))
+    client.kv.put("key", "")
+    assert not any(threads.together([connection.tpc_commit for connection in connections]))
 
 
 def run_on_all(connections: list[Any], statement: str) -> None:

@@ -22,11 +22,12 @@ import gc
 import importlib.util
 import json
 import marshal
+import mmap
 import os
-import pickle
 import resource
 import signal
 import statistics
+import struct
 import subprocess
 import sys
 import tempfile
@@ -418,7 +419,7 @@ def two_loops() -> float:
     return max(2 * 1_000_000 / timed(lambda: list(map(tasks.square, range(1_000_000)))) for _ in range(3))
 
 
-def bare_map(function: Callable[[Any], Any], make: Callable[[int], Any]) -> Callable[[], float]:
+def bare_map(make: Callable[[int], Any]) -> Callable[[], float]:
     """Return the rate of a map without any transport.
 
     The caller alone must create and free the results, here with `marshal`. Two CPUs share that work and the calls.
@@ -426,36 +427,67 @@ def bare_map(function: Callable[[Any], Any], make: Callable[[int], Any]) -> Call
 
     def run() -> float:
         items = [make(number) for number in range(1_000_000)]
-        encoded = marshal.dumps(list(map(function, items)), 2)
+        encoded = marshal.dumps(items, 2)
         results = min(timed(marshal.loads, encoded) for _ in range(3))
-        calls = min(timed(lambda: list(map(function, items))) for _ in range(3))
+        calls = min(timed(lambda: list(map(tasks.given, items))) for _ in range(3))
         return len(items) / max(results, (results + calls) / 2)
 
     return run
 
 
+def bare_ints() -> float:
+    """Return the rate of a map whose two processes write their results to shared memory, 4,096 numbers at a time.
+
+    Meanwhile the caller creates the results of the previous round. It frees them afterwards, as the caller of a map must.
+    No item is sent, claimed or awaited.
+    """
+    count, context = 1 << 20, get_context("fork")
+    shared, barrier = mmap.mmap(-1, 8 * count), context.Barrier(3)
+
+    def work(worker: int) -> None:
+        while True:
+            barrier.wait()
+            for first in range(4096 * worker, count, 2 * 4096):
+                struct.pack_into("4096q", shared, 8 * first, *map(tasks.square, range(first, first + 4096)))
+            barrier.wait()
+
+    def once() -> None:
+        barrier.wait()
+        results = memoryview(shared).cast("q").tolist()
+        barrier.wait()
+        del results
+
+    for worker in range(2):
+        context.Process(target=work, args=(worker,), daemon=True).start()
+    once()
+    return max(count / timed(once) for _ in range(3))
+
+
 def bare_start() -> None:
     """Import the pool's base class and the compiled module, fork three processes, get two results, and stop.
 
-    Two of the processes are workers. The third keeps the program's present state, from which later workers must start.
+    One process keeps the program's present state, from which later workers must start. The two workers are processes
+    of multiprocessing, because tasks use `current_process`, queues and finalizers.
     """
     importlib.import_module("multiprocessing.pool")
     importlib.import_module("coterie._coterie")
-    children = []
-    for _ in range(3):
-        there, back = os.pipe(), os.pipe()
-        if (child := os.fork()) == 0:
-            while task := pickle.loads(os.read(there[0], 4096)):
-                os.write(back[1], pickle.dumps(task[0](task[1])))
-            os._exit(0)
-        children.append((child, there[1], back[0]))
-    for item, (_, requests, _) in enumerate(children[:2]):
-        os.write(requests, pickle.dumps((tasks.square, item)))
-    assert [pickle.loads(os.read(replies, 4096)) for _, _, replies in children[:2]] == [0, 1]
-    for _, requests, _ in children:
-        os.write(requests, pickle.dumps(None))
-    for child, _, _ in children:
-        os.waitpid(child, 0)
+    (ended, end), (replies, reply) = os.pipe(), os.pipe()
+    if (template := os.fork()) == 0:
+        os.read(ended, 1)
+        os._exit(0)
+
+    def work(item: int) -> None:
+        os.write(reply, bytes([tasks.square(item)]))
+        os.read(ended, 1)
+
+    workers = [get_context("fork").Process(target=work, args=(item,)) for item in range(2)]
+    for worker in workers:
+        worker.start()
+    assert {os.read(replies, 1) for _ in workers} == {b"\0", b"\1"}
+    os.write(end, bytes(3))
+    for worker in workers:
+        worker.join()
+    os.waitpid(template, 0)
 
 
 def pair(number: int) -> tuple[int, str]:
@@ -500,9 +532,9 @@ def new_copy() -> float:
 
 LIMITS: dict[str, Callable[[], float]] = {
     "two serial loops": two_loops,
-    "a bare map of ints": bare_map(tasks.square, int),
-    "a bare map of tuples": bare_map(tasks.given, pair),
-    "a bare map of dicts": bare_map(tasks.given, mapping),
+    "a bare map of ints": bare_ints,
+    "a bare map of tuples": bare_map(pair),
+    "a bare map of dicts": bare_map(mapping),
     "a bare start": lambda: start_and_stop("coterie", 0),
     "a round trip": round_trip,
     "warm copy 1 MB": warm_copy(1),

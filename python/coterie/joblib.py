@@ -104,7 +104,7 @@ class _MappedFiles:
         self._copies = runtime_of(pool).copies
         # The large arrays that were already sent. They are not checked for changes again, because joblib's
         # own backends also assume that an array does not change during a joblib call.
-        self._sent: set[Key] = set()
+        self.sent: set[Key] = set()
         self._unlinked: dict[int, bool] = {}
         # Keep the shared copies of arrays even while the pool is idle. joblib submits only a few calls at a
         # time, so the pool may run out of work between two calls that use the same array.
@@ -156,9 +156,9 @@ class _MappedFiles:
     def dump(self, call: Callable[[], object]) -> tuple[bytes, list[pickle.PickleBuffer]]:
         """Return the pickle of a call, and separately the buffers of its in-memory arrays."""
         file, buffers = io.BytesIO(), list[pickle.PickleBuffer]()
-        with self._copies.unchanged(self._sent) as sent:
+        with self._copies.unchanged(self.sent) as sent:
             self._pickler(file, pickle.HIGHEST_PROTOCOL, buffer_callback=buffers.append).dump(call)
-        self._sent |= sent
+        self.sent |= sent
         return file.getvalue(), buffers
 
     def remove(self) -> None:
@@ -343,6 +343,8 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
     def start_call(self) -> None:
         """Begin a joblib call. Drop the cached pickles, because arguments may have changed since an earlier call."""
         self._sent_once = self._sent_once and _SentOnce()
+        if self._files is not None:
+            self._files.sent.clear()
 
     def retrieve_result_callback(self, out: tuple[object, BaseException | None]) -> Any:
         """Return the result of a call, or raise its exception."""

@@ -38,6 +38,7 @@ pub(super) use listen::PoolListener;
 pub(super) use map::PoolMap;
 pub(super) use offer::pool_snapshot;
 use pyo3::buffer::PyBuffer;
+use pyo3::exceptions::PyKeyboardInterrupt;
 use pyo3::gc::PyVisit;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyMemoryView};
@@ -461,7 +462,10 @@ impl PoolCore {
         };
         match encoded {
             Ok(_) => Ok(watch.uncounted(|| pool.offer(job, function, batch.take(), false, waits))),
-            Err(error) => self.offer_error(py, job, &error),
+            Err(error) => {
+                let index = self.offer_error(py, job, &error)?;
+                if error.is_instance_of::<PyKeyboardInterrupt>(py) { Err(error) } else { Ok(index) }
+            }
         }
     }
 
@@ -484,18 +488,19 @@ impl PoolCore {
     }
 
     /// Decodes the results in `run`, and calls `each(index, value, is_failure)` for each one. Stops early if `each`
-    /// returns false.
+    /// returns false. If Ctrl-C interrupts the decoding of a result, that item fails with the exception, which is
+    /// also returned.
     fn decode<'py>(
         &self,
         py: Python<'py>,
         run: ResultRun,
         mut each: impl FnMut(u64, Bound<'py, PyAny>, bool) -> PyResult<bool>,
-    ) -> PyResult<()> {
+    ) -> PyResult<Option<PyErr>> {
         let _watch = Spent::on(&self.decoding);
         let host = self.host.object.bind(py);
         let mut receiver = Receiver::new(host.getattr("loads")?, Some(&self.objects));
         receiver.extents = run.extents;
-        let mut bytes = &run.bytes[..];
+        let (mut bytes, mut interruption) = (&run.bytes[..], None);
         for index in run.first..run.first + run.count {
             // Most results of short tasks are numbers, which need no general decoding.
             if let Some((number, rest)) = Number::split(bytes) {
@@ -506,22 +511,26 @@ impl PoolCore {
             let (header, body, rest) = split(bytes).ok_or_else(|| internal("a result is not a message"))?;
             let number = |at| body.as_chunks().0.get(at).copied().map_or(0, i32::from_le_bytes);
             let (outcome, is_failure) = match header.kind {
-                BodyKind::Error => (host.call_method1("failed", (index, PyBytes::new(py, body)))?, true),
-                BodyKind::ObjectError => (self.objects.take(py, codec::word(body))?, true),
-                BodyKind::Died => (host.call_method1("died", (index, number(0), number(1)))?, true),
-                BodyKind::TimedOut => (host.call_method1("timed_out", (index, number(0)))?, true),
+                BodyKind::Error => (host.call_method1("failed", (index, PyBytes::new(py, body))), true),
+                BodyKind::ObjectError => (self.objects.take(py, codec::word(body)), true),
+                BodyKind::Died => (host.call_method1("died", (index, number(0), number(1))), true),
+                BodyKind::TimedOut => (host.call_method1("timed_out", (index, number(0))), true),
                 // If a result cannot be unpickled, only that item fails. The other items in `run` are unaffected.
                 kind => match receiver.decode(kind, body) {
-                    Ok(value) => (value, false),
-                    Err(error) => (host.call_method1("cannot_load", (index, error.value(py)))?, true),
+                    Ok(value) => (Ok(value), false),
+                    Err(error) if error.is_instance_of::<PyKeyboardInterrupt>(py) => (Err(error), true),
+                    Err(error) => (host.call_method1("cannot_load", (index, error.value(py))), true),
                 },
             };
+            let outcome =
+                outcome.unwrap_or_else(|error| interruption.insert(error).value(py).clone().into_any());
             if !each(index, outcome, is_failure)? {
-                return self.objects.discard(py, &handles(rest));
+                self.objects.discard(py, &handles(rest))?;
+                break;
             }
             bytes = rest;
         }
-        Ok(())
+        Ok(interruption)
     }
 }
 

@@ -593,9 +593,12 @@ impl ExtentKeeper {
         }
     }
 
-    /// Returns the size of the extent in bytes, or 0 if it is shared.
+    /// Returns the size of the extent in bytes.
     pub fn size(&self) -> usize {
-        if let Self::Own(extent) = self { extent.size() } else { 0 }
+        match self {
+            Self::Own(extent) => extent.size(),
+            Self::Shared(extent) => extent.arena.count(extent.head as usize) * GRANULE,
+        }
     }
 }
 

@@ -66,6 +66,8 @@ pub struct Backlog {
     /// How many single calls are being encoded. Each gets the next index when it enters the pool.
     entering: u64,
     waiting: u64,
+    /// How many offers of a map have had to wait.
+    parts: u64,
     /// Whether the host (the Python side) was told that there is room, and has not responded yet.
     is_called: bool,
 }
@@ -79,14 +81,16 @@ impl Backlog {
             self.entering += 1;
             return None;
         }
-        Some(self.wait(count))
+        self.waiting += 1;
+        // This call enters after the calls that are being encoded and those that are already waiting.
+        Some(count + self.entering + self.waiting - 1)
     }
 
-    /// Registers an offer that must wait. Returns its position in the order in which offers enter the pool.
-    pub fn wait(&mut self, count: u64) -> u64 {
+    /// Registers an offer of a map that must wait. Returns a position after those of all earlier offers.
+    pub fn wait(&mut self) -> u64 {
         self.waiting += 1;
-        // This offer enters after the calls that are being encoded and the offers that are already waiting.
-        count + self.entering + self.waiting - 1
+        self.parts += 1;
+        self.parts
     }
 
     /// Records that a single call has entered the pool. If `entering` is nonzero, the call must be one of
@@ -159,10 +163,18 @@ mod tests {
     }
 
     #[test]
+    fn an_offer_of_a_map_never_gets_the_position_of_one_that_still_waits() {
+        let mut backlog = Backlog::default();
+        let (first, second) = (backlog.wait(), backlog.wait());
+        backlog.served();
+        assert!(first < second && second < backlog.wait());
+    }
+
+    #[test]
     fn the_host_is_notified_once_until_it_responds() {
         let mut backlog = Backlog::default();
         assert!(!backlog.call());
-        backlog.wait(0);
+        backlog.wait();
         assert!(backlog.call() && !backlog.call());
         assert!(backlog.host_responded() && backlog.call());
         backlog.served();

@@ -26,6 +26,7 @@
 
 use std::io;
 use std::mem;
+use std::ops::Range;
 use std::os::fd::{AsFd, RawFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -290,8 +291,8 @@ impl WorkerLane {
     }
 
     /// Writes as many messages from `bytes` as fit contiguously. `starts` holds the offset of each message. Returns how
-    /// many were written and the ring position of the first. The worker can claim them only after [`WorkerLane::hand`].
-    pub fn write_run(&mut self, bytes: &[u8], starts: &[u32]) -> (usize, u64) {
+    /// many were written, if any, and the position of the first. They can be claimed only after [`WorkerLane::hand`].
+    pub fn write_run(&mut self, bytes: &[u8], starts: &[u32]) -> Option<(usize, u64)> {
         let head = self.head();
         let base = starts[0] as usize;
         let end = |count: usize| starts.get(count).map_or(bytes.len(), |&start| start as usize) - base;
@@ -302,21 +303,21 @@ impl WorkerLane {
         let mut at = self.task_tail;
         // If no message fits before the end of the ring, try padding to the end and wrapping around.
         if count == 0 {
-            let Some(start) = self.end.tasks.reserve(at, head, end(1)) else { return (0, at) };
-            (count, at) = (1, start);
+            (count, at) = (1, self.end.tasks.reserve(at, head, end(1))?);
         }
         let length = end(count);
         self.end.tasks.put(at, &bytes[base..base + length]);
         self.task_tail = at + length as u64;
-        (count, at)
+        Some((count, at))
     }
 
-    /// Writes one message if there is room for it, and returns its position. The worker reads it before the
-    /// next item.
-    pub fn write_message(&mut self, header: Header, body: &[u8]) -> Option<u64> {
-        let at = self.end.tasks.reserve(self.task_tail, self.head(), header.span())?;
+    /// Writes one message, and returns whether there was room for it. The worker reads it before the next item.
+    pub fn write_message(&mut self, header: Header, body: &[u8]) -> bool {
+        let Some(at) = self.end.tasks.reserve(self.task_tail, self.head(), header.span()) else {
+            return false;
+        };
         self.task_tail = self.end.tasks.put_message(at, header, body);
-        Some(at)
+        true
     }
 
     /// Writes as much of a large message as there is room for; returns whether all of it is written.
@@ -332,11 +333,6 @@ impl WorkerLane {
     /// Returns the position up to which the worker has read tasks.
     pub fn head(&self) -> u64 {
         self.end.words().worker.task_head.load(Ordering::Acquire)
-    }
-
-    /// Returns the ring of tasks, to inspect messages that were written.
-    pub fn tasks(&self) -> ByteRing {
-        self.end.tasks
     }
 
     /// Lets the worker claim the next `count` items, which are written already. The worker rings the bell
@@ -381,9 +377,14 @@ impl WorkerLane {
         self.claimed
     }
 
-    /// Returns whether there are unread results.
-    pub fn has_results(&self) -> bool {
-        self.end.words().worker.result_tail.load(Ordering::SeqCst) > self.reader.head
+    /// Returns the positions of the results that are published but not read.
+    pub fn unread(&self) -> Range<u64> {
+        self.reader.head..self.end.words().worker.result_tail.load(Ordering::SeqCst)
+    }
+
+    /// Returns whether some fragments of a result have been read, but not the last one.
+    pub fn is_inside_result(&self) -> bool {
+        self.reader.is_inside_message()
     }
 
     /// Reads one result, reassembled from its fragments.

@@ -53,6 +53,15 @@ impl FunctionTable {
         self.freed.as_mut().map_or_else(Vec::new, std::mem::take)
     }
 
+    /// Returns the size of a definition and its extents, in bytes, or 0 if items refer to it already.
+    pub fn unshared_size(&self, number: u32) -> usize {
+        let FunctionEntry { users: 1, definition: Some(body), kept, .. } = &self.entries[number as usize]
+        else {
+            return 0;
+        };
+        body.len() + kept.iter().map(ExtentKeeper::size).sum::<usize>()
+    }
+
     /// Adds a reference to the function.
     pub fn share(&mut self, number: u32) {
         self.entries[number as usize].users += 1;

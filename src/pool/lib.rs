@@ -63,7 +63,7 @@
 //!
 //! let memory = Arc::new(PoolMemory::private(1)?);
 //! let (mut pool, mut worker) = (WorkerLane::new(&memory, 0), WorkerChannel::new(memory, 0));
-//! pool.write_message(Header::new(BodyKind::Str, 0, 4), b"ping").expect("the ring has room");
+//! assert!(pool.write_message(Header::new(BodyKind::Str, 0, 4), b"ping"));
 //! pool.hand(1);
 //!
 //! assert_eq!(worker.claim(), NextTask::Item);

@@ -23,13 +23,14 @@ pub(super) struct WorkerLink {
     sending: VecDeque<(FragmentWriter, Arc<[u8]>)>,
 }
 
-/// A contiguous run of items: the sequence number of its first item, how many items it has, and its position in the
-/// ring.
-#[derive(Clone, Copy, Debug)]
+/// A run of items that were handed over together.
+#[derive(Debug)]
 struct ItemRunMark {
+    /// The sequence number of the first item.
     number: u64,
-    count: u64,
-    position: u64,
+    /// For each item, the position to which the ring is rewound to take it back. The ring cannot tell, because
+    /// the start of a run may be overwritten once the worker has read it.
+    positions: Vec<u64>,
 }
 
 impl WorkerLink {
@@ -37,6 +38,11 @@ impl WorkerLink {
     pub(super) fn new(memory: &Arc<PoolMemory>, worker: usize) -> Self {
         let lane = WorkerLane::new(memory, worker);
         Self { lane, known: KnownFunctions::default(), marks: VecDeque::new(), sending: VecDeque::new() }
+    }
+
+    /// Returns whether the worker is in the middle of reading a large item, or of writing a large result.
+    pub(super) fn is_transferring(&mut self) -> bool {
+        self.lane.is_inside_result() || !self.sending.is_empty() && self.lane.claimed() == self.lane.handed
     }
 
     /// Continues to write the messages that did not fit.
@@ -48,64 +54,52 @@ impl WorkerLink {
 
     /// Hands the worker up to `most` items of a batch, starting at `offset`. Returns the number handed over.
     /// A large item is handed over alone, and its fragments are written as soon as there is room.
+    ///
+    /// A function's definition is written and taken back together with its first item. The worker reads only
+    /// when it has claimed an item, so definitions without items could fill the ring for good.
     fn hand_run(&mut self, functions: &FunctionTable, batch: &ItemBatch, offset: usize, most: u64) -> u64 {
         let (bytes, starts) = batch.run(offset, most);
-        let definition = self.known.missing(functions, batch.function).cloned();
+        let definition = self.known.missing(functions, batch.function);
+        let mut positions = vec![self.lane.task_tail];
         // An item that needs fragments is always alone in its batch: see `PendingItems::push`.
         let is_large = starts.len() == 1 && bytes.len() - starts[0] as usize > HEADER + BODY_MAX;
-        if is_large || definition.as_ref().is_some_and(|definition| definition.len() > BODY_MAX) {
+        if is_large || definition.is_some_and(|definition| definition.len() > BODY_MAX) {
             let Some((header, body, _)) = split(&bytes[starts[0] as usize..]) else { return 0 };
-            // Record the item at the position where its function definition starts, so that taking the item
-            // back also removes the definition's fragments.
-            let position = self.lane.task_tail;
-            if let Some(definition) = definition {
-                self.known.record_sent(functions, batch.function, position, self.lane.head());
-                self.sending.push_back((FragmentWriter::new(BodyKind::Function, batch.function), definition));
-            }
-            self.sending.push_back((FragmentWriter::new(header.kind, header.function), body.into()));
-            // Hand the item over before it is written, so that the worker claims it and reads the fragments as they
-            // arrive. Otherwise the ring could fill up and never be read.
-            self.hand(1, position);
-            self.resume();
-            return 1;
+            let writer = |kind| FragmentWriter::new(kind, batch.function);
+            self.sending.extend(definition.map(|body| (writer(BodyKind::Function), Arc::clone(body))));
+            self.sending.push_back((writer(header.kind), body.into()));
+        } else {
+            let header = |body: &[u8]| Header::new(BodyKind::Function, batch.function, body.len());
+            let is_defined = definition.is_none_or(|body| self.lane.write_message(header(body), body));
+            let written = is_defined.then(|| self.lane.write_run(bytes, starts)).flatten();
+            let Some((count, at)) = written else {
+                self.lane.task_tail = positions[0];
+                return 0;
+            };
+            positions.extend(starts[1..count].iter().map(|start| at + u64::from(start - starts[0])));
         }
-        // A definition does not count as an item. The worker reads it when it claims the item that follows it.
-        if let Some(definition) = definition {
-            let header = Header::new(BodyKind::Function, batch.function, definition.len());
-            let Some(at) = self.lane.write_message(header, &definition) else { return 0 };
-            self.known.record_sent(functions, batch.function, at, self.lane.head());
+        if definition.is_some() {
+            self.known.record_sent(functions, batch.function, positions[0], self.lane.head());
         }
-        let (count, position) = self.lane.write_run(bytes, starts);
-        if count > 0 {
-            self.hand(count as u64, position);
+        let (count, claimed) = (positions.len() as u64, self.lane.claimed());
+        while self.marks.front().is_some_and(|mark| mark.number + mark.positions.len() as u64 <= claimed) {
+            self.marks.pop_front();
         }
-        count as u64
-    }
-
-    fn hand(&mut self, count: u64, position: u64) {
-        // Remove fully claimed runs from `marks`, because they cannot be taken back. Do this only
-        // occasionally, because reading the `claim` word slows the worker down.
-        if self.marks.len() > 64 {
-            let claimed = self.lane.claimed();
-            self.marks.retain(|mark| mark.number + mark.count > claimed);
-        }
-        self.marks.push_back(ItemRunMark { number: self.lane.handed, count, position });
+        self.marks.push_back(ItemRunMark { number: self.lane.handed, positions });
+        // Hand a large item over before it is written, so that the worker claims it and reads the fragments as they
+        // arrive. Otherwise the ring could fill up and never be read.
         self.lane.hand(count);
+        self.resume();
+        count
     }
 
     fn recall(&mut self, spare: impl Fn(u64) -> u64) -> u64 {
-        let (handed, mut back_to) = (self.lane.handed, 0);
-        let (marks, ring) = (&mut self.marks, self.lane.tasks());
+        let (handed, mut back_to, marks) = (self.lane.handed, 0, &mut self.marks);
         let count = self.lane.recall(spare, |count| {
             let first = handed - count;
-            while let Some(mark) = marks.back().filter(|mark| mark.number >= first) {
-                back_to = mark.position;
-                marks.pop_back();
-            }
-            // If the worker keeps the first part of this run, rewind the tail to the end of that part.
-            if let Some(mark) = marks.back_mut().filter(|mark| mark.number + mark.count > first) {
-                mark.count = first - mark.number;
-                back_to = ring.skip(mark.position, mark.count);
+            marks.retain(|mark| mark.number <= first);
+            if let Some(mark) = marks.back_mut() {
+                back_to = mark.positions.split_off((first - mark.number) as usize)[0];
             }
             back_to
         });
@@ -169,5 +163,83 @@ impl Lanes for RingLanes {
 
     fn retire(&mut self, worker: usize) {
         self.links[worker].lane.quit();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coterie_core::base::random::Random;
+
+    use super::*;
+    use crate::channel::{NextTask, WorkerChannel};
+    use crate::message::append;
+    use crate::ring::ReaderResult;
+    use crate::store::ItemOffer;
+
+    /// Returns the function and the body of the item that the worker claims next.
+    fn claim(link: &mut WorkerLink, worker: &mut WorkerChannel, defined: &mut Vec<u32>) -> (u32, Vec<u8>) {
+        assert_eq!(worker.claim(), NextTask::Item);
+        loop {
+            let message = match worker.read() {
+                ReaderResult::Message(header, body) => Some((header, body.to_vec())),
+                ReaderResult::Nothing => None,
+                ReaderResult::Corrupt => panic!("the ring is corrupt"),
+            };
+            worker.release();
+            link.resume();
+            match message {
+                Some((header, _)) if header.kind == BodyKind::Function => defined.push(header.function),
+                Some((header, body)) => return (header.function, body),
+                None => assert!(worker.has_more(), "the claimed item is missing"),
+            }
+        }
+    }
+
+    /// Hands over, claims and takes back items at random. Items and functions have at most `largest` bytes.
+    fn exchange(seed: u64, largest: usize) {
+        let (mut random, memory) = (Random::new(seed), Arc::new(PoolMemory::private(1).expect("memory")));
+        let (mut lanes, mut worker) = (RingLanes::new(&memory), WorkerChannel::new(memory, 0));
+        let (mut unclaimed, mut defined) = (VecDeque::new(), Vec::new());
+        let size = |random: &mut Random| random.below(largest as u64) as usize;
+        for job in 0..200 {
+            let function = lanes.functions.define(&vec![0; size(&mut random)], Vec::new()).expect("room");
+            let count = if largest > BODY_MAX { 1 } else { 1 + random.below((400_000 / largest) as u64) };
+            let bodies: Vec<_> = (0..count).map(|index| vec![index as u8; size(&mut random)]).collect();
+            let mut offer = ItemOffer::default();
+            for body in &bodies {
+                offer.starts.push(offer.bytes.len() as u32);
+                append(&mut offer.bytes, BodyKind::Bytes, function, body);
+            }
+            lanes.items.entry(job).or_default().push(function, offer);
+            let handed = lanes.hand(0, job, 0..count);
+            assert!(handed > 0 || !unclaimed.is_empty(), "an idle worker has room for an item");
+            unclaimed.extend(bodies.into_iter().take(handed as usize).map(|body| (function, body)));
+            let most = random.below(2 * unclaimed.len() as u64 + 1);
+            if random.below(2) == 0 {
+                let taken = lanes.recall(0, |spare| spare.min(most));
+                unclaimed.truncate(unclaimed.len() - taken as usize);
+            } else {
+                for item in unclaimed.drain(..unclaimed.len().min(most as usize / 2)) {
+                    assert!(claim(&mut lanes.links[0], &mut worker, &mut defined) == item, "another item");
+                    assert!(defined.contains(&item.0), "the function precedes its items");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_worker_reads_the_items_that_were_handed_over_and_not_taken_back() {
+        for seed in 0..10 {
+            exchange(seed, 2000);
+            exchange(seed, 20_000);
+        }
+    }
+
+    #[test]
+    fn functions_whose_items_were_taken_back_or_did_not_fit_do_not_fill_the_ring() {
+        for seed in 0..50 {
+            exchange(seed, BODY_MAX);
+            exchange(seed, 3 * BODY_MAX);
+        }
     }
 }

@@ -112,11 +112,6 @@ impl ByteRing {
         (header.span() <= self.until_end(at)).then(|| (header, self.bytes(body, body + header.length as u64)))
     }
 
-    /// Returns the position `count` messages after `from`. The messages must be contiguous.
-    pub fn skip(&self, from: u64, count: u64) -> u64 {
-        (0..count).fold(from, |at, _| at + self.message(at).map_or(0, |(header, _)| header.span() as u64))
-    }
-
     /// Returns the bytes of several contiguous messages.
     #[inline]
     pub fn bytes(&self, from: u64, to: u64) -> &[u8] {

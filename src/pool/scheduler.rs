@@ -4,8 +4,8 @@
 //! Items are assigned to workers in the order in which they were offered, whatever their job, as in multiprocessing.
 //!
 //! A job's items are handed to a worker in groups called *runs*, because one wake-up costs more than a
-//! hundred messages. A run takes about a millisecond. The last runs of a job are shorter, so that all workers
-//! finish together. If an item runs for longer than a millisecond, the items queued behind it are taken back
+//! hundred messages. A run takes about 2 ms. The last runs of a job are shorter, so that all workers
+//! finish together. If an item runs for longer than that, the items queued behind it are taken back
 //! and given to another worker. If a job keeps its chunks together, each chunk is handed over and taken back
 //! only as a whole.
 //!
@@ -31,7 +31,7 @@ pub type JobId = u64;
 
 /// The target duration of a run of items. Also the time that one item may run before the items queued behind
 /// it are taken back.
-pub const SLICE: Duration = Duration::from_millis(1);
+pub const SLICE: Duration = Duration::from_millis(2);
 /// The pool gives up if more than this many workers die within `DEATHS_SPAN` and no item finishes in between.
 const DEATHS_MAX: usize = 10;
 /// The period in which deaths of workers are counted.
@@ -224,6 +224,11 @@ impl Scheduler {
         self.workers[worker].claim(claims, now);
     }
 
+    /// Registers that the argument or the result of the worker's item is still being transferred.
+    pub fn transfers(&mut self, worker: usize, now: Instant) {
+        self.workers[worker].transferred = now;
+    }
+
     /// Returns the *piece* (a group of items handed over together) that the worker's next result belongs to.
     pub fn front(&self, worker: usize) -> Option<HandedItems> {
         self.workers[worker].pieces.front().copied()
@@ -377,8 +382,7 @@ impl Scheduler {
             if let Some(limit) = self.settings.task_timeout.filter(|_| worker.open() > 0) {
                 // A worker does not always notify the pool when it claims an item. So check again soon, to
                 // find out when the item started.
-                let end =
-                    if worker.is_running() { worker.since + limit } else { now + limit.min(SLICE * 10) };
+                let end = if worker.is_running() { worker.due(limit) } else { now + limit.min(SLICE * 5) };
                 deadline = deadline.min(end);
             }
         }
@@ -390,12 +394,11 @@ impl Scheduler {
         if state.stage != WorkerStage::Working || state.open() == 0 {
             return;
         }
-        let waited = now - state.since;
-        if state.is_running() && self.settings.task_timeout.is_some_and(|limit| waited >= limit) {
-            self.workers[worker].stage = WorkerStage::Overdue;
-            lanes.kill(worker);
+        if state.is_running() && self.settings.task_timeout.is_some_and(|limit| now >= state.due(limit)) {
+            self.kill_running(worker, lanes);
             return;
         }
+        let waited = now - state.since;
         // If a worker has items but does not claim any, its process may be suspended. Taking its items back
         // helps only if another worker is idle.
         let has_idle = || self.ready_workers().any(|worker| worker.open() == 0);
@@ -404,6 +407,22 @@ impl Scheduler {
         if loses_items {
             self.take_back(worker, lanes);
         }
+    }
+
+    /// Kills a worker for the item that it runs, unless it has begun another one meanwhile; returns whether it did.
+    /// Its other items are taken back first, so that none of them can begin before the signal arrives.
+    pub fn kill_running(&mut self, worker: usize, lanes: &mut impl Lanes) -> bool {
+        let queued = self.workers[worker].open() - 1;
+        if lanes.recall(worker, |unclaimed| if unclaimed == queued { queued } else { 0 }) != queued {
+            return false;
+        }
+        let state = &mut self.workers[worker];
+        state.stage = WorkerStage::Overdue;
+        for piece in state.rest.take().into_iter().chain(state.take_back(queued)) {
+            self.give_back(piece);
+        }
+        lanes.kill(worker);
+        true
     }
 
     /// Takes back the queued items of each worker that holds any items for which `matches` is true. A ring can

@@ -451,6 +451,9 @@ class Job:
             self._core.enter(_Chunk(self, first, function, items))
         return first
 
+    def has_room(self) -> bool:
+        return True
+
     def wanted_items(self, most: int) -> int:
         window = (2 * self._core.size + 2) * self.chunk
         return max(0, min(most, window) - (self._offered - self._fetched))

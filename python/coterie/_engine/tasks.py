@@ -74,8 +74,10 @@ def enter(versions: str, sent: modules.Modules | str | None, pickled: Parcel, *v
         return call(pickled, *values)
     except BaseException as error:  # noqa: BLE001 - a SystemExit would end Dask's worker
         # Wrap the exception, because Ray would change its class, and a scheduler may be unable to import the class.
-        carrier = RuntimeError(f"{type(error).__name__} in a task of coterie")
-        vars(carrier)["coterie_failure"] = Codec().failure(error)
+        failure = Codec().failure(error)
+        _, summary, _ = pickle.loads(failure)
+        carrier = RuntimeError(f"a task of coterie raised {summary:.1000}")
+        vars(carrier)["coterie_failure"] = failure
     raise carrier
 
 

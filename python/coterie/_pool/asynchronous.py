@@ -22,6 +22,7 @@ from coterie._pool.outcome import Outcome
 from coterie._pool.pool import runtime_for_call, runtime_of
 from coterie._pool.results import MapResult, typed_as
 from coterie._pool.runtime import Calls, Runtime
+from coterie.exceptions import StoppedError
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -149,33 +150,51 @@ class AsyncResults(AsyncIterator[R], Generic[R]):
 
     def __init__(self, feed: Feed, queue: _LoopQueue) -> None:
         self._results: IMapIterator[R] = IMapIterator(feed)
-        self._feed, self._loop_queue = feed, queue
+        self._feed, self._loop_queue, self._is_closed = feed, queue, False
+        # The job has a single listener, so only one task at a time waits for `_arrival`.
+        self._turn = asyncio.Lock()
+        self._arrival: _Future | None = None
         feed.top_up()
 
     async def __anext__(self) -> R:
         """Return the next result, or raise its exception."""
+        if not self._feed.ready:
+            try:
+                async with self._turn:
+                    await self._wait()
+            except asyncio.CancelledError:
+                self._cancel()
+                raise
+        return self._results.next()
+
+    async def _wait(self) -> None:
         feed = self._feed
         while not feed.ready:
             runtime = feed.runtime
             if runtime is None:
+                if feed.is_cancelled and not self._is_closed:
+                    raise StoppedError(
+                        "this map was canceled together with a task that waited for it; to wait with a timeout, use asyncio.wait"
+                    )
                 raise StopAsyncIteration
             # Listen before fetching, so that a result that arrives right after the fetch is not missed. The listener
             # must not refer to this iterator, or the pool would keep the iterator alive.
-            arrival = asyncio.get_running_loop().create_future()
+            arrival = self._arrival = asyncio.get_running_loop().create_future()
             runtime.listeners[feed.job.id] = self._loop_queue.waker(arrival)
             if feed.fetch_ready(runtime):
                 continue
             feed.grow_window()
-            try:
-                await arrival
-            except asyncio.CancelledError:
-                await self.aclose()
-                raise
-        return self._results.next()
+            await arrival
 
     async def aclose(self) -> None:
         """End the iterator, and cancel the items that no worker has started."""
+        self._is_closed = True
+        self._cancel()
+
+    def _cancel(self) -> None:
         self._feed.cancel()
+        if self._arrival is not None:
+            self._loop_queue.put(self._arrival, False, None)
 
 
 class Pool:

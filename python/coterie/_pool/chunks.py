@@ -43,6 +43,26 @@ class Chunk:
         return function(item) if self._style == ONE else function(*item)
 
 
+class State:
+    """The objects that a function holds, such as the object of a bound method."""
+
+    def __init__(self, function: Function, dumper: Dumper) -> None:
+        self._function, self._dumper = function, dumper
+
+    @functools.cached_property
+    def _parts(self) -> dict[int, object]:
+        is_stateless = is_constant(self._function, self._dumper.main)
+        return {} if is_stateless else self._dumper.contents(self._function)
+
+    def is_in(self, arguments: list[object]) -> bool:
+        """Return whether arguments refer to one of these objects, and so must be pickled together with the function."""
+        if all(map(_is_value, arguments)) or not self._parts:
+            return False
+        is_flat = all(map(_has_values, arguments))
+        parts = {id(each): each for each in arguments} if is_flat else self._dumper.contents(arguments)
+        return any(_must_be_shared(parts[address]) for address in parts.keys() & self._parts.keys())
+
+
 class Chunks:
     """How a map is divided into chunks. The pool's core calls `join` with the items of each chunk."""
 
@@ -51,12 +71,16 @@ class Chunks:
     ) -> None:
         self.size = size
         # Whether to call `join` for every chunk. If not, it is called only for chunks whose items need pickling.
-        self.is_always = not is_constant(function, host.dumps.main)
+        self.is_always = size > 1 and not is_constant(function, host.dumps.main)
         self._host, self._define, self._function, self._style = host, define, function, style
+        self._state = State(function, host.dumps)
 
     def join(self, items: list[object]) -> PoolFunction | None:
         """Return a function that takes an index into `items`; None if the items share nothing mutable."""
-        if not self.is_always and not _share_objects(items, self._host.dumps):
+        if self.size == 1:
+            if not self._state.is_in(items):
+                return None
+        elif not self.is_always and not _share_objects(items, self._host.dumps):
             return None
         try:
             with self._host.copies.only_for_chunks():
@@ -87,10 +111,10 @@ def is_constant(function: object, main: Main) -> bool:
 def _is_value(thing: object) -> bool:
     """Return whether an object is known to be immutable and to contain no other objects."""
     kind: Any = type(thing)
-    # A class that hashes by value promises to be immutable. Tuples and frozensets may still contain mutable objects.
-    is_compared_by_value = kind.__hash__ not in (None, object.__hash__) and kind not in (tuple, frozenset)
+    # A class that hashes by value promises to be immutable. Tuples and bound methods may still hold mutable objects.
+    is_compared_by_value = kind.__hash__ not in (None, object.__hash__) and kind not in _COMPOSITES
     return isinstance(thing, (type, ModuleType, enum.Enum)) or (
-        kind.__module__ in _VALUES and is_compared_by_value
+        str(kind.__module__).partition(".")[0] in _VALUES and is_compared_by_value
     )
 
 

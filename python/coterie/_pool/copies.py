@@ -3,8 +3,8 @@
 Each call sees the data through its own copy-on-write mapping. So calls do not see each other's changes, and a retry
 starts from unchanged arguments.
 
-A copy is kept until the pool has no unfinished calls. It is reused for a later call only if its bytes still match the
-buffer, because two different arrays may have had the same address.
+A copy is kept at most until the pool has no unfinished calls. It is reused for a later call only if its bytes still
+match the buffer, because two different arrays may have had the same address.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import os
 import pickle
 import sys
 import threading
+import weakref
 from collections.abc import Callable, Collection, Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
@@ -36,6 +37,8 @@ Take = Callable[[pickle.PickleBuffer], bool]
 _LARGE = 1 << 20
 # The number of bytes that are sampled from a buffer, to distinguish it from an earlier buffer at the same address.
 _SAMPLE = 1024
+# How many copies outlive their arrays. An object may create equal temporary arrays each time that it is pickled.
+_ORPHANS_MAX = 8
 # In a worker: the descriptor of the pool's shared memory.
 memory_file = -1
 
@@ -52,6 +55,8 @@ class SharedCopies:
         # The shared copy of each buffer. The value is None for a buffer that has been sent only once, because the
         # first call gets a private copy instead.
         self._arrays: dict[Key, memoryview | None] = {}
+        # For each copy, the array that owned the buffer when the two were last compared.
+        self._owners: dict[Key, weakref.ref[Array]] = {}
         # The last large pickle of a function, and its copy.
         self._function: tuple[bytes, memoryview] | None = None
         # The buffers that the previous chunk of a map used.
@@ -61,7 +66,7 @@ class SharedCopies:
 
     @contextlib.contextmanager
     def unchanged(self, known: Collection[Key] = ()) -> Iterator[set[Key]]:
-        """Inside the ``with`` block, compare each buffer with its copy only once, and skip those in `known`.
+        """Inside the ``with`` block, compare each array with its copy only once, and skip those in `known`.
 
         This is meant for the arguments of calls that are queued together, which the program must not change in the
         meantime. The context manager yields the set of buffers that are sent in the block.
@@ -100,7 +105,7 @@ class SharedCopies:
             return
         core = self._core()
         if at_once or core is None or core.statistics()["waiting"] == 0:
-            self._arrays, self._function = {}, None
+            self._arrays, self._owners, self._function = {}, {}, None
 
     def reduce_array(self, array: Array, *, at_once: bool = False) -> Reduced | None:
         """Reduce a NumPy array to a reference to its shared copy; return None if it is not shared.
@@ -118,12 +123,15 @@ class SharedCopies:
         if not array.flags.forc:
             sample += repr((array.shape, array.strides)).encode()
         key = (array.__array_interface__["data"][0], array.nbytes, sample)
+        owner, ndarray = array, sys.modules["numpy"].ndarray
+        while isinstance(owner.base, ndarray):
+            owner = owner.base
         # `ravel` copies an array that is not contiguous.
-        copy = self._copy(key, lambda: in_order.ravel().view("u1").data, at_once=at_once)
+        copy = self._copy(key, lambda: in_order.ravel().view("u1").data, owner, at_once=at_once)
         if copy is None:
             return None
         buffer = Call(map_privately, pickle.PickleBuffer(copy))
-        return sys.modules["numpy"].ndarray, (array.shape, array.dtype, buffer, 0, None, order)
+        return ndarray, (array.shape, array.dtype, buffer, 0, None, order)
 
     def share_view(self, view: memoryview, *, at_once: bool = False) -> memoryview:
         """Return the shared copy of a large read-only buffer, such as Arrow's. Return other buffers unchanged."""
@@ -133,9 +141,11 @@ class SharedCopies:
         if core is None or core.is_placed(view):
             return view
         key = (_address(view), view.nbytes, bytes(view[:: view.nbytes // _SAMPLE]))
-        return self._copy(key, lambda: view, at_once=at_once) or view
+        return self._copy(key, lambda: view, None, at_once=at_once) or view
 
-    def _copy(self, key: Key, read: Callable[[], memoryview], *, at_once: bool) -> memoryview | None:
+    def _copy(
+        self, key: Key, read: Callable[[], memoryview], owner: Array | None, *, at_once: bool
+    ) -> memoryview | None:
         """Return the shared copy of the bytes that `read` returns; None if they are not shared."""
         # When a buffer is first seen, only record its key. It is shared if it is sent again.
         if key not in self._arrays and not at_once:
@@ -143,24 +153,38 @@ class SharedCopies:
             return None
         copy, scope = self._arrays.get(key), self._scopes.get(threading.get_ident())
         is_known = scope is not None and (key in scope[0] or key in scope[1])
-        # The key holds only a sample of the bytes, so a copy is reused only after a full comparison.
-        if copy is None or not is_known:
+        # The key holds only a sample of the bytes, and a new array may have the address of a freed one. So a copy is
+        # reused only after a full comparison with the memory of this very owner.
+        compared = self._owners.get(key)
+        if copy is None or not is_known or owner is None or compared is None or compared() is not owner:
             view = read()
             if copy is None or not _is_same(view, copy):
+                self._drop_orphans()
                 copy = self._place(view)
             if copy is None:
                 return None
             self._arrays[key] = copy
+            if owner is None:
+                self._owners.pop(key, None)
+            else:
+                self._owners[key] = weakref.ref(owner)
         if scope is not None:
             scope[1].add(key)
         return copy
+
+    def _drop_orphans(self) -> None:
+        """Drop the copies of arrays that were freed, except for the latest ones."""
+        orphans = [key for key, owner in self._owners.copy().items() if owner() is None]
+        for key in orphans[:-_ORPHANS_MAX]:
+            self._owners.pop(key, None)
+            self._arrays.pop(key, None)
 
     def definition(self, body: bytes, views: list[memoryview]) -> tuple[bytes, list[memoryview]]:
         """Return a function's pickle and buffers. A large pickle is moved to shared memory as the first buffer.
 
         This lets calls of the same bound method share one copy, although its object is pickled again for each call.
         """
-        if len(body) < _LARGE:
+        if len(body) < PoolCore.threshold():
             return body, views
         if self._function is None or self._function[0] != body:
             copy = self._place(memoryview(body))

@@ -38,7 +38,7 @@ _STALL_TIMEOUT = 1.0
 # Containers whose iterators never block and run no user code, so that any thread may read many items at once.
 _CONTAINERS: tuple[Iterable[object], ...] = ([], (), range(0), set(), {}, {}.values(), {}.items(), "", b"")
 _PLAIN_ITERATORS = frozenset(type(iter(each)) for each in _CONTAINERS)
-_CONSTANTS = frozenset({int, float, bool, str, bytes, type(None)})
+_SCALARS = frozenset({int, float, bool, type(None)})
 _VIEWS: tuple[type, ...] = (type({}.keys()), type({}.values()), type({}.items()))
 _MUTABLE_CONTAINERS = frozenset({list, set, dict, deque, defaultdict, OrderedDict, *_VIEWS})
 
@@ -107,10 +107,12 @@ class Feed:
         self._window = self._window_min = (window or 2 * runtime.expected_size + 2) * chunksize
         self._window_max = max(self._window_min, 0 if window else _WINDOW_MAX)
         self.ready: deque[Any] = deque()
+        # The batches of results that have left the job, but have not reached `ready`.
+        self._fetched: list[Any] = []
         self.collected = self._offered = 0
         # `_begun` holds the results of unfinished chunks, by chunk index. `_count` is the total number of items, or
         # `sys.maxsize` until the input has ended.
-        self._begun: defaultdict[int, list[object]] = defaultdict(list)
+        self._begun: defaultdict[int, dict[int, object]] = defaultdict(dict)
         self._count = sys.maxsize
         # `is_sealed` says whether all input has been submitted. `error` is the exception that ended the input, if any.
         self.is_sealed = False
@@ -123,6 +125,8 @@ class Feed:
         # True asks the sender thread to submit the items in `_drawn`, and False stops that thread.
         self._sender_calls: queue.SimpleQueue[bool] = queue.SimpleQueue()
         self._has_sender = self._is_sender_called = False
+        # Whether the pool had no room for more items after the last submission.
+        self._is_full = False
         self.in_background = self.is_cancelled = self.is_abandoned = self.is_exhausted = False
         self._wanted, self._has_offered = threading.Event(), threading.Event()
         # Used by `_count_ahead`. `_depth` is the number of items that keeps the workers busy between two checks.
@@ -135,7 +139,11 @@ class Feed:
     def start(self) -> Feed:
         """Run the map to its end, whether or not its results are read."""
         self.in_background = True
-        self.top_up()
+        try:
+            self.top_up()
+        except BaseException:  # after Ctrl-C, nobody would submit the rest
+            self.end()
+            raise
         if not self.is_sealed:
             threading.Thread(target=self._run, name="coterie-imap", daemon=True).start()
         return self
@@ -179,6 +187,8 @@ class Feed:
             self.bar.to(self.collected)
         if has_new:
             self.top_up()
+        elif self.is_cancelled:
+            self.end()
         elif not self.ready:
             if is_alive and progress is not None and not is_over:
                 return False
@@ -193,36 +203,46 @@ class Feed:
 
     def collect(self) -> list[object]:
         """Move the results that have arrived to `ready`, and return them."""
-        values: list[Any]
+        values: list[Any] = []
+        finished: Iterable[int] = ()
+        fetch = self.job.outcomes if self._outcomes or self._chunksize > 1 else self.job.fetch
         with self._collecting:
+            # No bytecode runs between the fetch and the append, so Ctrl-C cannot come between them and lose results.
+            self._fetched.extend(map(operator.call, [fetch]))
             if self._outcomes:
                 from coterie._pool.outcome import Outcome  # noqa: PLC0415 - dataclasses load slowly
 
                 values = [
                     Outcome(index, error=value) if failed else Outcome(index, value)
-                    for index, failed, value in self.job.outcomes()
+                    for index, failed, value in itertools.chain(*self._fetched)
                 ]
             elif self._chunksize > 1:
-                values = self._fetch_chunks()
+                finished = self._finished_chunks()
+                values = [value for number in finished for value in self._begun[number].values()]
             else:
-                values, failures = self.job.fetch()
-                for position in failures:
-                    values[position] = _Raised(values[position])
-            if values and (runtime := self.runtime) is not None:
+                for batch, failures in self._fetched:
+                    values += batch
+                    for position in failures:
+                        values[position - len(batch)] = _Raised(batch[position])
+            runtime = self.runtime
+            if values and runtime is not None:
                 runtime.catch_up()
                 self.collected += len(values)
-                self.ready.extend(() if self.is_abandoned else values)
+            self._fetched = []
+            self.ready.extend(() if self.is_abandoned or runtime is None else values)
+            for number in finished:
+                del self._begun[number]
         return values
 
-    def _fetch_chunks(self) -> list[object]:
-        """Return the results of finished chunks. As in multiprocessing, a chunk's results are delivered together."""
-        values, size, begun = list[object](), self._chunksize, self._begun
-        for index, failed, value in self.job.outcomes():
-            chunk = begun[index // size]
-            chunk.append(_Raised(value) if failed else value)
+    def _finished_chunks(self) -> Iterable[int]:
+        """Add the fetched results to their chunks. As in multiprocessing, a chunk's results are delivered together."""
+        finished, size = dict[int, None](), self._chunksize
+        for index, failed, value in itertools.chain(*self._fetched):
+            chunk = self._begun[index // size]
+            chunk[index] = _Raised(value) if failed else value
             if len(chunk) == size or index - index % size + len(chunk) == self._count:
-                values += begun.pop(index // size)
-        return values
+                finished[index // size] = None
+        return finished
 
     def abandon(self) -> None:
         """Discard the results from now on. The items still run."""
@@ -234,10 +254,10 @@ class Feed:
 
     def cancel(self) -> None:
         """Cancel the items that no worker has started."""
-        with self.reading:
-            if self.runtime is not None:
-                self.is_cancelled = True
-                self.end()
+        if self.runtime is not None:
+            self.is_cancelled = True
+            self.end()  # a reader that waits for a result then releases the lock
+            with self.reading:
                 self.ready.clear()
 
     def end(self) -> None:
@@ -269,27 +289,36 @@ class Feed:
         size = self._chunksize
         count = -(-count // size) * size
         with self._drawing:
-            if count <= 0 or not self._has_input():
+            if count <= 0 or not self._has_input() or (not self._is_plain and self._check_full()):
                 return
-            before, items = self._offered, itertools.islice(self._input, count)
+            before, items, is_paused = self._offered, itertools.islice(self._input, count), False
             try:
                 if self._is_plain:
                     self._drawn.extend(items)
                 else:
-                    self._draw_singly(items)
+                    is_paused = self._draw_singly(items)
             except BaseException as error:
                 if not isinstance(error, Exception) and (self._is_plain or not self.in_background):
                     raise  # Ctrl-C in the reader's thread
                 self.error = error
             with self._offering:
-                is_last = self._offered + len(self._drawn) - before < count
+                is_last = not is_paused and self._offered + len(self._drawn) - before < count
                 self._offer(is_last or (self._is_plain and not operator.length_hint(self._input)))
 
-    def _draw_singly(self, items: Iterable[object]) -> None:
-        """Take items one at a time from an iterator that may block, or may reuse one object for successive items."""
+    def _check_full(self) -> bool:
+        """Return whether an iterator must not be advanced until some of this map's items have finished."""
+        can_wait = self._offered > self.collected and (self.in_background or not self.is_exhausted)
+        self._is_full = can_wait and not self.job.has_room()
+        return self._is_full
+
+    def _draw_singly(self, items: Iterable[object]) -> bool:
+        """Take items one at a time from an iterator that may block, or may reuse one object for successive items.
+
+        Returns whether it has stopped early, because the pool is full.
+        """
         drawn, size, may_change, has_threads = self._drawn, self._chunksize, False, self._has_threads
         for item in items:
-            if type(item) in _CONSTANTS or has_threads:
+            if type(item) in _SCALARS or has_threads:
                 drawn.append(item)
             # Copy an item only if the chunk size is 1. In a larger chunk, objects that items share must stay shared.
             elif (snapshot := pool_snapshot(item, size == 1)) is not None:
@@ -297,7 +326,7 @@ class Feed:
             else:
                 drawn.append(item)
                 may_change = True
-            if may_change:  # Pickle the chunk before the iterator advances.
+            if may_change:  # Pickle a mutable or large item's chunk before the iterator advances.
                 if not len(drawn) % size:
                     self._offer(False)
                     may_change = False
@@ -306,6 +335,9 @@ class Feed:
                 # the GIL as soon as the iterator blocks.
                 self._is_sender_called = True
                 self._call_sender()
+            if self._is_full and not len(drawn) % size:
+                return True
+        return False
 
     def _call_sender(self) -> None:
         if not self._has_sender:
@@ -331,8 +363,13 @@ class Feed:
                 self._count = self._offered + count
             # The core pickles an iterator's items immediately, but may pickle a list's items later.
             is_pickled_now = self.in_background and not self._is_plain
-            self.job.offer(function, iter(batch) if is_pickled_now else batch, is_last, self._chunks)
+            try:
+                self.job.offer(function, iter(batch) if is_pickled_now else batch, is_last, self._chunks)
+            except BaseException:  # after Ctrl-C, the rest of the batch is missing, so the map must not go on
+                self.is_cancelled = True
+                raise
             self.is_sealed, self._offered = is_last, self._offered + count
+            self._check_full()
         if is_last:
             self._sender_calls.put(False)
         if not self._has_offered.is_set():
@@ -437,7 +474,7 @@ class IMapIterator(multiprocessing.pool.IMapIterator, Generic[R]):  # type: igno
                         feed.runtime.interrupt(feed.job, None)
                     finally:
                         feed.cancel()
-                elif not feed.in_background:
+                elif feed.is_cancelled or not feed.in_background:
                     feed.cancel()
                 raise
             if feed.is_cancelled:

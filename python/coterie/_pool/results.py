@@ -181,6 +181,9 @@ wait_for = AsyncResult._get_or_interrupt  # noqa: SLF001 - the package's alias f
 class CallResult(AsyncResult[R]):
     """The result of a single call."""
 
+    # What `PoolJob.outcomes` has returned for this call.
+    _taken: list[list[tuple[int, bool, object]]] | None = None
+
     def start(
         self, func: Callable[..., R], args: Iterable[object], kwds: Mapping[str, object], waits: bool = False
     ) -> Self:
@@ -200,11 +203,14 @@ class CallResult(AsyncResult[R]):
         return self
 
     def _take(self, runtime: Runtime, end: float | None) -> tuple[bool, object] | None:
-        job = cast("PoolJob", self._job)
-        if not job.wait(seconds_until(end), self._index):
-            return None
-        index: Any = self._index
-        outcomes = job.outcomes(index) or runtime.take_saved(index)
+        job, index = cast("PoolJob", self._job), cast("int", self._index)
+        if not self._taken:
+            if not job.wait(seconds_until(end), index):
+                return None
+            # A Ctrl-C during the decoding is raised after this statement, so the outcome is not lost.
+            self._taken = []
+            self._taken.extend(map(job.outcomes, [index]))
+        outcomes = self._taken[0] or runtime.take_saved(index)
         runtime.unread.discard(index)
         # If the wait has ended without a result, none will come.
         return outcomes[0][1:] if outcomes else (True, runtime.termination_error())
@@ -277,6 +283,9 @@ class MapResult(AsyncResult[list[R]]):
         # Take results in any order, because each one has its own slot in the result list.
         self._job = job = runtime.core.open_map(self._chunksize, False, is_observed, is_together)
         items = items if isinstance(items, Sized) else list(items)
+        if chunks is not None and chunks.size == 1 and isinstance(items, (list, tuple)):
+            # The core takes an item that only the input refers to as unshared, but the function may hold the input.
+            items = list(items)
         self._is_list = isinstance(items, (list, tuple, range))
         self._bar = new_bar(runtime.progress, self._count, runtime.name)
         self._map = runtime.new_map(job, function, len(items), items if waits else None, chunks)

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, cast
 
 from coterie._coterie import PoolCore, PoolFunction, PoolJob, PoolMap
 from coterie._pool import cpus, forks, notebooks
-from coterie._pool.chunks import Chunks, is_constant
+from coterie._pool.chunks import Chunks, State, is_constant
 from coterie._pool.functions import CALL, ONE, CallStyle, Function, dump_by_name
 from coterie._pool.host import Host
 from coterie._pool.reach import is_importable
@@ -300,10 +300,10 @@ class Runtime:
         # If each chunk has one item, the function's state must not carry over from one item to the next.
         is_fresh = size <= 1 and not self.threads and not is_constant(func, self.host.starter.main)
         function = self._function(func, style, is_fresh=is_fresh, fails_once=fails_once)
-        if self.threads or size <= 1:
+        if self.threads or (size <= 1 and not is_fresh):
             return function, None
         define = functools.partial(self.core.define, fails_once=fails_once)
-        chunks = Chunks(self.host, define, func, style, size)
+        chunks = Chunks(self.host, define, func, style, max(size, 1))
         # The integers in a range share no objects, so a range needs `chunks` only if the function has state.
         return function, chunks if chunks.is_always or type(items) is not range else None
 
@@ -353,6 +353,9 @@ class Runtime:
         if self.threads:
             # Pass the function as an argument instead of caching it, so that nothing refers to it after the call.
             return self._cached_function(operator.call, CALL), ((func, *args), kwds)
+        is_named = self.cluster is not None or is_importable(func, self.host.starter.main)
+        if not is_named and State(func, self.host.dumps).is_in([*args, *kwds.values()]):
+            func, args, kwds = functools.partial(func, *args, **kwds), (), {}
         # Send a single positional argument by itself, which is cheaper than pickling `(args, kwds)`.
         style, item = (ONE, args[0]) if len(args) == 1 and not kwds else (CALL, (args, kwds))
         if self.options.seed is not None:

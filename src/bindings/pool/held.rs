@@ -98,13 +98,11 @@ impl PoolCore {
                 HeldOffer::Rest { function, mut source, sealed } => {
                     let mut offering = Offering::new(self, job, function.bind(py), false)?;
                     let is_over = offering.with_room(&mut source, true)?;
-                    // Call `served` before `finish`. `finish` runs the pool's `pump`, which would otherwise
-                    // still count this offer as waiting.
+                    // The offer counts as waiting until its last item has entered, so that no later one overtakes it.
+                    offering.finish(sealed && is_over);
                     if is_over {
                         pool.served(job);
-                    }
-                    offering.finish(sealed && is_over);
-                    if !is_over {
+                    } else {
                         self.held.put(py, job, position, HeldOffer::Rest { function, source, sealed })?;
                     }
                 }

@@ -115,6 +115,11 @@ impl PoolJob {
         Ok(index)
     }
 
+    /// Returns whether the encoded items that wait for workers leave room for more.
+    fn has_room(&self) -> PyResult<bool> {
+        Ok(self.core.get().ours()?.has_room(self.id))
+    }
+
     /// Returns how many more items should be read from the job's input.
     fn wanted_items(&self, py: Python<'_>, most: u64) -> PyResult<u64> {
         let core = self.core.get();

@@ -1,5 +1,6 @@
 //! The results of a map: a list that is filled as results arrive, in any order.
 
+use std::collections::VecDeque;
 use std::sync::Mutex;
 
 use coterie_core::base::time::Instant;
@@ -28,6 +29,8 @@ struct MapState {
     /// The list of results, which is created with empty slots. `filled` counts the results that have arrived.
     list: Py<PyList>,
     filled: usize,
+    /// Results that were fetched but not decoded yet. They are kept here because a signal handler may raise.
+    runs: VecDeque<ResultRun>,
     /// The first failure.
     failure: Option<Py<PyAny>>,
     /// Whether all results have arrived.
@@ -48,13 +51,14 @@ impl MapState {
         if self.filled > list.len() {
             return Err(errors::internal("more results than items"));
         }
-        core.decode(py, run, |index, value, is_failure| {
+        let interruption = core.decode(py, run, |index, value, is_failure| {
             if is_failure {
                 self.failure = Some(value.unbind());
                 return Ok(false);
             }
             list.set_item(index as usize, value).map(|()| true)
-        })
+        })?;
+        interruption.map_or(Ok(()), Err)
     }
 }
 
@@ -79,7 +83,9 @@ impl PoolMap {
         let pool = core.ours()?;
         let mut checked = system::now();
         loop {
+            let bell = pool.bell_count();
             let Some((runs, is_over, wanted)) = pool.turn(job) else { return Ok(true) };
+            state.runs.extend(runs);
             let mut is_hungry = false;
             if wanted > 0
                 && let Some((source, function)) = &mut state.source
@@ -93,7 +99,7 @@ impl PoolMap {
                 is_hungry = !is_sealed && pool.lacks_chunks(job);
             }
             // Results are decoded after new items are offered, so that the workers stay busy meanwhile.
-            for run in runs {
+            while let Some(run) = state.runs.pop_front() {
                 state.take(core, py, run)?;
             }
             if is_over {
@@ -110,7 +116,8 @@ impl PoolMap {
             if is_hungry {
                 continue; // one worker runs a whole chunk, so the other workers need more items
             }
-            match py.detach(|| pool.wait_results(job, None, deadline, check_signals))? {
+            let has_items = state.source.is_some();
+            match py.detach(|| pool.wait_batch(job, bell, has_items, deadline, check_signals))? {
                 WaitEnd::Over => {}
                 end => return Ok(!matches!(end, WaitEnd::TimedOut)),
             }
@@ -139,7 +146,8 @@ impl PoolMap {
         let list =
             unsafe { Bound::from_owned_ptr_or_err(job.py(), ffi::PyList_New(count as ffi::Py_ssize_t))? };
         let list = list.cast_into::<PyList>()?.unbind();
-        let state = MapState { source, list, filled: 0, failure: None, is_over: false };
+        let state =
+            MapState { source, list, filled: 0, runs: VecDeque::new(), failure: None, is_over: false };
         Ok(Self { job: job.clone().unbind(), state: Mutex::new(Some(state)) })
     }
 

@@ -2,16 +2,18 @@
 #![forbid(unsafe_code)]
 
 use coterie_macros::shielded;
+use coterie_pool::arena::THRESHOLD;
 use coterie_pool::channel::RING;
 use coterie_pool::message::{BodyKind, Number};
 use coterie_pool::scheduler::JobId;
 use coterie_pool::store::ItemOffer;
 use pyo3::PyTraverseError;
+use pyo3::exceptions::PyKeyboardInterrupt;
 use pyo3::gc::PyVisit;
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyDict, PyIterator, PyList, PyRange, PyRangeMethods, PyTuple};
 
-use super::codec::{self, Encoded, Sender};
+use super::codec::{self, Encoded, PlainObject, Sender};
 use super::stopwatch::Spent;
 use super::{PoolCore, PoolFunction};
 
@@ -190,16 +192,20 @@ impl Items {
     }
 }
 
-/// Returns a snapshot of an item that is safe to encode later, or None. A tuple of constants is its own
-/// snapshot; with `may_copy`, a list or dict of constants is copied.
+/// Returns a snapshot of a small item that is safe to encode later, or None. A constant or a tuple of constants is
+/// its own snapshot; with `may_copy`, a list or dict of constants is copied.
 #[shielded]
 #[pyfunction]
 pub(in super::super) fn pool_snapshot(
     item: Bound<'_, PyAny>,
     may_copy: bool,
 ) -> PyResult<Option<Bound<'_, PyAny>>> {
-    let is_constant =
-        |part: &Bound<'_, PyAny>| codec::plain(part).is_some() || part.is_exact_instance_of::<PyBool>();
+    let is_constant = |part: &Bound<'_, PyAny>| match codec::plain(part) {
+        Some(PlainObject::Number(_)) => true,
+        Some(PlainObject::Str(text)) => text.len() < THRESHOLD,
+        Some(PlainObject::Bytes(bytes)) => bytes.len() < THRESHOLD,
+        None => part.is_exact_instance_of::<PyBool>(),
+    };
     if let Ok(tuple) = item.cast_exact::<PyTuple>() {
         return Ok(tuple.iter_borrowed().all(|part| is_constant(&part)).then_some(item));
     }
@@ -212,7 +218,7 @@ pub(in super::super) fn pool_snapshot(
         let has_constants = copy.iter().all(|(key, part)| is_constant(&key) && is_constant(&part));
         return Ok(has_constants.then(|| copy.into_any()));
     }
-    Ok(None)
+    Ok(is_constant(&item).then_some(item))
 }
 
 /// Encodes the items of one job and offers them in batches.
@@ -351,6 +357,10 @@ impl<'a, 'py> Offering<'a, 'py> {
                 // The preceding items are submitted first, so that the error gets this item's index.
                 self.hand_out(false);
                 self.core.offer_error(self.py, self.job, &error)?;
+                // The caller of a blocking map must not have to wait for the other items to learn of Ctrl-C.
+                if self.waits && error.is_instance_of::<PyKeyboardInterrupt>(self.py) {
+                    return Err(error);
+                }
             }
         }
         Ok(true)

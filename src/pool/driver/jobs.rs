@@ -67,9 +67,14 @@ impl Pool {
         };
         let (first, count) = (items.count(), offer.starts.len() as u64);
         if count > 0 {
-            // Include the size of the arena extents in the load. The messages hold only short references to them.
-            let extents = offer.kept.iter().flat_map(|(_, kept)| kept).map(ExtentKeeper::size).sum::<usize>();
-            core.load.add(job, first, offer.bytes.len() + extents);
+            // Include the items' own arena extents in the load. The messages hold only short references to them.
+            let kept = offer.kept.iter().flat_map(|(_, kept)| kept);
+            let extents: usize =
+                kept.filter(|kept| matches!(kept, ExtentKeeper::Own(_))).map(ExtentKeeper::size).sum();
+            // A chunk whose items share objects is sent as a function, so a map's functions count too.
+            let is_map = core.jobs.get(&job).is_some_and(|state| !state.results.is_single());
+            let definition = if is_map { core.rings.functions.unshared_size(function) } else { 0 };
+            core.load.add(job, first, offer.bytes.len() + extents + definition);
             if !offer.kept.is_empty() {
                 self.arena_is_used();
             }
@@ -152,8 +157,7 @@ impl Pool {
     /// their position in the order in which offers enter the pool.
     pub fn wait_for_room(&self, job: JobId) -> Option<u64> {
         let mut core = self.lock();
-        let count = core.rings.items.get(&job)?.count();
-        let position = core.jobs.get_mut(&job).filter(|state| !state.sealed)?.backlog.wait(count);
+        let position = core.jobs.get_mut(&job).filter(|state| !state.sealed)?.backlog.wait();
         core.backlogged.insert(job);
         Some(position)
     }

@@ -59,7 +59,9 @@ impl LockedPool {
             return false;
         }
         let mut arrived = false;
-        while self.rings.links[worker].lane.has_results() && self.read(worker) {
+        // Read only what is there now. Following a busy worker result by result would slow both sides.
+        let unread = self.rings.links[worker].lane.unread();
+        while unread.contains(&self.rings.links[worker].lane.unread().start) && self.read(worker) {
             arrived = true;
         }
         if arrived {
@@ -72,6 +74,9 @@ impl LockedPool {
         self.scheduler.claimed(worker, link.lane.claimed(), now);
         if link.lane.is_ready() {
             self.scheduler.mark_ready(worker);
+        }
+        if link.is_transferring() {
+            self.scheduler.transfers(worker, now);
         }
         link.resume();
         arrived

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use coterie_core::base::time::Instant;
 
-use super::{LockedPool, Pool, PoolState, WaitEnd};
+use super::{JobState, LockedPool, Pool, PoolState, WaitEnd};
 use crate::channel::Spinner;
 use crate::scheduler::JobId;
 use crate::system::{self, Sleeper, WaitResult};
@@ -37,6 +37,30 @@ impl Pool {
         self.wait(|core| core.outcome(has_arrived(core)), deadline, check)
     }
 
+    /// Returns how often the bell has rung, modulo 2^32.
+    pub fn bell_count(&self) -> u32 {
+        self.memory.pool().bell.load(Ordering::SeqCst)
+    }
+
+    /// Like [`Pool::wait_results`] for any result, but lets the results accumulate until the bell's count
+    /// differs from `bell`. A worker rings when it needs more items or more room. If the caller `has_items` to
+    /// offer, the wait also ends when the offered ones have finished.
+    pub fn wait_batch<E>(
+        &self,
+        job: JobId,
+        bell: u32,
+        has_items: bool,
+        deadline: Instant,
+        check: fn() -> Result<(), E>,
+    ) -> Result<WaitEnd, E> {
+        let has_batch = |core: &LockedPool| {
+            let is_due = |state: &JobState| state.results.has(None) && self.bell_count() != bell;
+            let is_drained = has_items && core.scheduler.unfinished(job) == 0;
+            is_drained || core.is_over(job) || core.jobs.get(&job).is_some_and(is_due)
+        };
+        self.wait(|core| core.outcome(has_batch(core)), deadline, check)
+    }
+
     /// Waits until no worker is left.
     pub fn wait_stopped<E>(&self, deadline: Instant, check: fn() -> Result<(), E>) -> Result<WaitEnd, E> {
         self.wait(|core| (core.state == PoolState::Stopped).then_some(WaitEnd::Over), deadline, check)
@@ -47,7 +71,7 @@ impl Pool {
         loop {
             // Read `bell` before reading the results, as in `wait`. A result that arrives later changes
             // `bell`, which ends the sleep below.
-            let bell = self.memory.pool().bell.load(Ordering::SeqCst);
+            let bell = self.bell_count();
             let mut core = self.pumped();
             let notices = std::mem::take(&mut core.notices);
             // Deliver the last notices before exiting. They report the failure to any futures and callbacks
@@ -85,7 +109,7 @@ impl Pool {
             }
             // Read `bell` before reading the results. A result that arrives later changes `bell`, so the
             // sleep below ends at once.
-            let bell = self.memory.pool().bell.load(Ordering::SeqCst);
+            let bell = self.bell_count();
             let mut core = self.pumped();
             if let Some(end) = outcome(&core) {
                 break (Ok(end), core, bell);

@@ -37,14 +37,13 @@ impl Pool {
     /// Kills the workers that are still running `item`, or any item of the job if `item` is `None`. Returns
     /// how many were killed. The supervisor replaces them.
     pub fn kill_runners(&self, job: JobId, item: Option<u64>) -> usize {
-        let mut core = self.pumped();
+        let core = &mut *self.pumped();
         let mut runners = core.runners(job, item);
-        runners.retain(|&(worker, _)| core.is_process(worker));
-        for &(worker, _) in &runners {
-            // Give the item a timeout result even if nobody wants one, because a closing pool waits for all items.
-            core.scheduler.set_stage(worker, WorkerStage::Overdue);
-            core.kill(worker);
-        }
+        // The item gets a timeout result even if nobody wants one, because a closing pool waits for all items.
+        runners.retain(|&(worker, _)| {
+            core.is_process(worker) && core.scheduler.kill_running(worker, &mut core.rings)
+        });
+        self.pump(core);
         runners.len()
     }
 

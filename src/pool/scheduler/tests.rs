@@ -235,25 +235,25 @@ fn cancelling_a_job_drops_what_is_left_of_a_chunk() {
 }
 
 #[test]
-fn runs_of_short_items_last_about_a_millisecond() {
+fn runs_of_short_items_last_about_a_slice() {
     let mut pool = TestPool::new(settings(1));
     pool.submit(1, 100_000);
     pool.rings[0].room = 100_000;
     pool.run(0, Duration::from_micros(10));
     let length = pool.waiting(0).len();
-    assert!((50..=200).contains(&length), "{length} items of 10 µs");
+    assert!((100..=400).contains(&length), "{length} items of 10 µs");
 }
 
 #[test]
-fn no_item_waits_behind_one_that_runs_longer_than_a_millisecond() {
+fn no_item_waits_behind_one_that_runs_longer_than_a_slice() {
     let mut pool = TestPool::new(settings(2));
     pool.submit(1, 50);
     pool.claim(1);
     pool.run(0, Duration::from_micros(100));
     pool.claim(0);
     assert!(pool.waiting(0).len() > 1, "short items are handed over together");
-    assert!(pool.scheduler.deadline(pool.now) <= pool.now + MILLISECOND);
-    pool.pass(MILLISECOND);
+    assert!(pool.scheduler.deadline(pool.now) <= pool.now + SLICE);
+    pool.pass(SLICE);
     assert!(pool.waiting(0).is_empty());
     assert!(pool.waiting(1).is_empty(), "the other one runs as long, and gets nothing either");
     pool.finish(1);
@@ -262,12 +262,12 @@ fn no_item_waits_behind_one_that_runs_longer_than_a_millisecond() {
 }
 
 #[test]
-fn items_longer_than_a_millisecond_are_never_handed_over_ahead() {
+fn items_longer_than_a_slice_are_never_handed_over_ahead() {
     let mut pool = TestPool::new(settings(2));
     pool.submit(1, 50);
     for _ in 0..10 {
         for worker in 0..2 {
-            pool.run(worker, MILLISECOND * 2);
+            pool.run(worker, SLICE * 2);
             assert!(pool.waiting(worker).len() <= 1);
         }
     }
@@ -278,8 +278,8 @@ fn the_last_runs_are_shared_among_the_workers() {
     let mut pool = TestPool::new(settings(2));
     pool.submit(1, 41);
     pool.run(0, Duration::from_micros(1));
-    // 40 items are left, and the other worker has one of them. A thousand items would fit into one
-    // millisecond, but only a quarter of the remaining items is handed over.
+    // 40 items are left, and the other worker has one of them. Thousands of items would fit into one
+    // slice, but only a quarter of the remaining items is handed over.
     assert_eq!(pool.waiting(0).len(), 10);
 }
 
@@ -369,6 +369,23 @@ fn the_timeout_counts_from_the_start_of_an_item_and_kills_its_worker() {
 }
 
 #[test]
+fn only_the_item_that_ran_too_long_is_killed() {
+    let limit = 100 * MILLISECOND;
+    for has_moved_on in [false, true] {
+        let mut pool = TestPool::new(PoolSettings { task_timeout: Some(limit), ..settings(1) });
+        pool.scheduler.open(1, 4);
+        pool.scheduler.keep_together(1);
+        pool.scheduler.offer(1, 4);
+        pool.poll();
+        pool.claim(0);
+        pool.rings[0].queue.pop_front_if(|_| has_moved_on); // a claim that the scheduler has not seen yet
+        pool.pass(limit);
+        assert_eq!(pool.rings[0].killed, !has_moved_on);
+        assert_eq!(pool.waiting(0), if has_moved_on { &[2, 3][..] } else { &[] });
+    }
+}
+
+#[test]
 fn a_worker_retires_after_tasks_max_tasks() {
     let mut pool = TestPool::new(PoolSettings { tasks_max: Some(2), ..settings(1) });
     pool.submit_chunks(1, 20, 3);
@@ -418,7 +435,7 @@ fn items_begin_in_the_order_of_their_offers() {
         }
         for (count, item) in offered.into_iter().enumerate() {
             pool.claim(0);
-            pool.pass(if count % long_every == 0 { MILLISECOND * 2 } else { MILLISECOND / 100 });
+            pool.pass(if count % long_every == 0 { SLICE * 2 } else { SLICE / 100 });
             assert_eq!(pool.finish(0), item);
             pool.poll();
         }
@@ -443,7 +460,7 @@ fn short_chunks_are_handed_over_ahead_and_taken_back_whole() {
     pool.run(0, Duration::from_micros(10));
     assert!(pool.waiting(0).len() > 50);
     assert_eq!(pool.claim(0), Some(1));
-    pool.pass(MILLISECOND);
+    pool.pass(SLICE);
     assert_eq!(pool.waiting(0), [2, 3, 4]);
     assert_eq!(pool.scheduler.deadline(pool.now), Instant::NEVER, "nothing more can be taken back");
 }

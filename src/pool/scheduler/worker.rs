@@ -54,6 +54,8 @@ pub(super) struct PoolWorker {
     pub(super) finished: u64,
     /// When the worker began its current item, or when it was last given an item while idle.
     pub(super) since: Instant,
+    /// When the worker was last seen reading a large argument or writing a large result.
+    pub(super) transferred: Instant,
     /// The job of the last finished item, and how many items were finished since the last call of `measure`.
     unmeasured: Option<(JobId, u64)>,
     /// How many more tasks the worker may begin before it reaches `tasks_max`. `None` if there is no limit.
@@ -76,6 +78,11 @@ impl PoolWorker {
 
     pub(super) fn is_running(&self) -> bool {
         self.claims > self.finished
+    }
+
+    /// Returns when the running item exceeds `limit`. A transfer does not count, because it waits for the pool.
+    pub(super) fn due(&self, limit: Duration) -> Instant {
+        self.since.max(self.transferred) + limit
     }
 
     /// Returns how many of the `unclaimed` items another worker may run. If the worker has started a chunk

@@ -305,3 +305,42 @@ def test_the_pool_prints_itself() -> None:
             return repr(pool)
 
     assert run(main()) == "<coterie.aio.Pool state=RUN pool_size=2>"
+
+
+@pytest.mark.parametrize("method", ["imap", "imap_unordered"])
+def test_a_cancelled_iterator_does_not_look_complete(method):
+    async def main():
+        async with aio.Pool(1) as pool:
+            results = getattr(pool, method)(time.sleep, [60] * 3)
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(anext(results), 0.01)
+            with pytest.raises(StoppedError, match="canceled"):
+                await anext(results)
+            await results.aclose()
+            assert [result async for result in results] == []
+
+    run(main())
+
+
+def test_several_tasks_read_one_iterator():
+    async def read(results):
+        return [result async for result in results]
+
+    async def main():
+        async with aio.Pool(2) as pool:
+            results = pool.imap(lambda x: time.sleep(0.002) or x, range(20))
+            parts = await asyncio.gather(*(read(results) for _ in range(3)))
+            assert sorted(itertools.chain(*parts)) == list(range(20))
+            results = pool.imap(time.sleep, [600])
+            reader = asyncio.create_task(read(results))
+            await asyncio.sleep(0)
+            await results.aclose()
+            assert await reader == []
+            results = pool.imap(time.sleep, [600])
+            first, second = (asyncio.create_task(read(results)) for _ in range(2))
+            await asyncio.sleep(0)
+            second.cancel()
+            with pytest.raises(StoppedError):
+                await first
+
+    run(main())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import random
 import re
 import sys
 import time
@@ -169,3 +170,76 @@ def test_all_workers_have_something_to_do_when_items_are_large(
             workers = map_all(lambda _, path=path: keep_in_step(path), [TABLE] * 20)
             assert min(workers.count(worker) for worker in set(workers)) >= 5
             assert len(set(workers)) == 2
+
+
+def number_after(item):
+    time.sleep(item[1])
+    return item[0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
+def test_a_lazy_map_of_large_items_loses_none(seed):
+    chance = random.Random(seed)
+    blobs = [bytes(chance.randrange(2 << 20)) for _ in range(12)] + [b""] * 3
+    items = [(number, chance.choice([0, 0, 0, 0.001, 0.004]), chance.choice(blobs)) for number in range(300)]
+    with Pool(2, memory_limit=4 << 20) as pool:
+        assert list(pool.imap(number_after, items)) == list(range(300))
+
+
+METHODS = """
+import re, time
+from coterie import Pool
+
+class Model:
+    def __init__(self):
+        self.table = bytearray(400_000)
+
+    def run(self, number):
+        time.sleep(60)
+
+def used():
+    return sum(map(int, re.findall(r"Rss(?:Anon|Shmem):\\s+(\\d+)", open("/proc/self/status").read()))) >> 10
+
+model = Model()
+with Pool(2) as pool:
+    before = used()
+    results = {calls}
+    print(used() - before)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.parametrize(
+    "calls",
+    ["pool.map_async(model.run, range(2000), 2)", "[pool.apply_async(model.run, (n,)) for n in range(1000)]"],
+)
+def test_the_object_of_a_method_is_not_copied_for_all_waiting_calls(calls):
+    assert int(output_of("-c", METHODS.format(calls=calls))) < 100
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("function", "argument", "result"), [(bytes, SIZE, TABLE), (len, TABLE, SIZE)], ids=["out", "in"]
+)
+def test_a_transfer_that_waits_for_a_callback_does_not_count_toward_the_timeout(function, argument, result):
+    with Pool(2, task_timeout=1, memory_limit=0) as pool:
+        pending = []
+
+        def submit_and_block(_):
+            pending.append(pool.apply_async(function, (argument,)))
+            time.sleep(0.2)
+            pool.stats()  # the pool sees that the call has begun
+            time.sleep(1.2)
+
+        pool.apply_async(int, callback=submit_and_block).wait(TIMEOUT)
+        assert pending[0].get(TIMEOUT) == result
+
+
+@pytest.mark.slow
+def test_a_map_with_a_callback_goes_on_when_its_items_wait_for_room():
+    items = [bytes(500_000)] * 100
+    with Pool(2, memory_limit=2 << 20) as pool:
+        for _ in range(10):
+            assert pool.map_async(len, items, 1, callback=id).get(TIMEOUT) == [500_000] * 100

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import json
 import multiprocessing
+import operator
 import os
 import subprocess
 import sys
@@ -148,3 +149,38 @@ def test_an_unpicklable_item_fails_with_the_pickling_error(tmp_path: Any) -> Non
 
 if __name__ == "__main__":
     print_results_of_multiprocessing()
+
+
+class Graph:
+    def __init__(self):
+        self.degrees = {Ticker(): degree for degree in range(4)}
+        self.rows = [{"id": number} for number in range(4)]
+
+    def degree(self, node):
+        return self.degrees.get(node)
+
+    def holds(self, row):
+        return any(row is each for each in self.rows)
+
+
+class Ticker:
+    count = 0
+
+    def advance(self):
+        self.count += 1
+        return self.count
+
+
+def test_an_argument_that_the_function_holds_stays_the_same_object():
+    graph, wanted = Graph(), [0, 1, 2, 3]
+    nodes = list(graph.degrees)
+    with Pool(2) as pool:
+        assert pool.map(graph.degree, nodes) == pool.starmap(graph.degree, zip(nodes), 1) == wanted
+        assert list(pool.imap(graph.degree, (node for node in nodes))) == wanted
+        assert [pool.apply(graph.degree, (), {"node": node}) for node in nodes] == wanted
+        assert pool.map(graph.holds, graph.rows) == [True] * 4
+
+
+def test_bound_methods_in_a_chunk_share_their_object():
+    with Pool(2) as pool:
+        assert pool.map(operator.call, [Ticker().advance] * 8, 4) == [1, 2, 3, 4] * 2

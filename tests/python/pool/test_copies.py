@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import itertools
 import multiprocessing
 import sys
 from collections.abc import Callable
@@ -12,6 +13,7 @@ import numpy as np
 import pytest
 
 from coterie import Executor, Pool
+from coterie._pool.pool import runtime_of
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the pool's tests of processes run on Linux")
 
@@ -119,3 +121,32 @@ def test_an_executor_shares_arrays_too() -> None:
     with Executor(2) as executor:
         futures = [executor.submit(sum_and_spoil, array, number) for number in range(6)]
         assert [future.result(60) for future in futures] == [(1049.0, number) for number in range(6)]
+
+
+class Mask:
+    """Pickled as a temporary array, which differs from the others in a few elements."""
+
+    def __init__(self, ones):
+        self.ones = ones
+
+    def __reduce__(self):
+        array = np.zeros(MIB // 2)
+        array[1 : 1 + self.ones] = 1
+        return np.asarray, (array,)
+
+
+@pytest.mark.parametrize("chunksize", [None, 1])
+def test_an_array_at_the_address_of_a_freed_one_is_not_taken_for_it(chunksize):
+    with Pool(2) as pool:
+        assert pool.map(np.sum, [Mask(ones) for ones in range(20)], chunksize) == list(range(20))
+
+
+def test_the_copies_of_freed_arrays_do_not_pile_up():
+    with Pool(2) as pool:
+        frames = (np.full(MIB // 8, number) for number in range(60))
+        copies, most = runtime_of(pool).copies, 0
+        copies.keep(True)
+        for difference in pool.imap(lambda pair: pair[1][0] - pair[0][0], itertools.pairwise(frames)):
+            assert difference == 1
+            most = max(most, sum(copy is not None for copy in list(copies._arrays.values())))
+        assert 0 < most < 20

@@ -22,6 +22,7 @@ from waiting import TIMEOUT, eventually, wait_for_file
 
 import coterie
 from coterie import ConfigError, Executor, Pool
+from coterie._pool.functions import _find_errors
 
 
 def run(source: str, directory: Path) -> str:
@@ -116,6 +117,7 @@ def test_an_odd_exception_does_not_end_the_worker(
     kind: type[Exception], backend: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delitem(copyreg.dispatch_table, kind, raising=False)  # Dask may have let tblib take over
+    _find_errors.cache_clear()  # it notices only a change in the table's size
     errors: list[BaseException] = []
     with Pool(1, backend=backend) as pool:
         pool.apply_async(fail, (kind,), error_callback=errors.append).wait(TIMEOUT)

@@ -727,3 +727,14 @@ def test_each_thread_that_joins_the_listener_waits_for_it() -> None:
             may_leave.set()
         assert (first.result(), listener.join(TIMEOUT)) == (True, True)
     os.close(readable)
+
+
+@pytest.mark.slow
+def test_another_thread_kills_the_workers_of_a_waiting_map():
+    with Executor(2) as executor:
+        results = executor.map(time.sleep, [600] * 2, timeout=TIMEOUT)
+        watchdog = threading.Timer(0.2, executor.kill_workers)
+        watchdog.start()
+        with pytest.raises(CancelledError):
+            next(results)
+        watchdog.join()

@@ -182,3 +182,20 @@ if __name__ == "__main__":
 """
     ended = run_python("-c", program, timeout=60)
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, "[1, 1]\n", "")
+
+
+def test_similar_arrays_from_a_generator_are_told_apart():
+    def mask(ones):
+        array = np.zeros(1 << 19)
+        array[1 : 1 + ones] = 1
+        return array
+
+    assert joblib.Parallel()(joblib.delayed(np.sum)(mask(ones)) for ones in range(40)) == list(range(40))
+
+
+def test_an_array_may_change_between_the_calls_of_one_parallel():
+    array = np.zeros(1 << 19)
+    with joblib.Parallel() as parallel:
+        for step in range(1, 4):
+            array[step] = 1
+            assert parallel(joblib.delayed(np.sum)(array) for _ in range(2)) == [step, step]

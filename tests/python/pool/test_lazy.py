@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import queue
 import threading
+import time
 from collections import deque
 from collections.abc import Iterator
 from pathlib import Path
@@ -153,3 +154,27 @@ def test_an_executors_map_raises_the_error_of_its_input_at_once(buffersize: Any,
     with Executor(1) as executor, pytest.raises(KeyError, match="input"):
         executor.map(Path.touch, paths(), buffersize=buffersize)
     assert (tmp_path / "first").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "wrap", [bytes, bytearray, lambda data: (data,) * 6], ids=["bytes", "bytearray", "tuple"]
+)
+def test_large_items_after_many_small_ones_are_not_read_far_ahead(wrap):
+    drawn = []
+
+    def files():
+        yield from itertools.repeat(b"small", 20_000)
+        for number in range(300):
+            drawn.append(number)
+            yield wrap(bytes(1 << 20))
+
+    def measure(data):
+        if len(data) > 5:
+            time.sleep(0.2)
+        return len(data)
+
+    with Pool(2, memory_limit="8 MiB") as pool:
+        large = (length for length in pool.imap(measure, files()) if length > 5)
+        assert len(list(itertools.islice(large, 3))) == 3
+        assert len(drawn) < 100

@@ -588,6 +588,7 @@ def test_the_pool_prints_itself(processes: Pool) -> None:
     [
         range(0),
         range(5, -70_000, -3),
+        range(-(2**63), 2**63 - 1, 2**52),
         range(2**63 - 3, 2**63 + 3),
         range(-(2**70), -(2**70) + 4),
         tuple(range(10)),
