@@ -1,7 +1,8 @@
 """A bare loop for replicated writes: the work that three members cannot avoid, without Raft and without a store.
 
-Each of three processes receives a batch of values, appends it to a file, syncs the file, hashes one audit line for each
-value, and keeps the values in memory. The first process forwards the batch, and answers when all three have synced.
+Each of three processes receives a batch of keys and values, appends it to a log, and syncs the log. The first process
+forwards the batch, and answers when all three have synced. Then each process hashes an audit line for each key, enters
+the keys in an index, keeps the batch as history, and writes it to a snapshot, without which the log could not be cut.
 """
 
 from __future__ import annotations
@@ -9,11 +10,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import itertools
 import multiprocessing
 import os
 import time
-from collections import deque
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from multiprocessing.connection import Connection
 from pathlib import Path
 
@@ -24,10 +25,15 @@ VALUE = b"x" * 256
 AUDIT_LINE = bytes(3 * 64)
 
 
+def batch_of(keys: Collection[str]) -> bytes:
+    """Return a line of keys, followed by their values."""
+    return f"{' '.join(keys)}\n".encode() + VALUE * len(keys)
+
+
 def serve(file: Path, client: Connection, followers: list[Connection]) -> None:
     """Store batches until an empty one arrives."""
-    history = []
-    with file.open("wb", buffering=0) as log:
+    history, index, revisions = [], dict[bytes, int](), itertools.count()
+    with file.open("wb", buffering=0) as log, file.with_suffix(".snap").open("wb", buffering=0) as snapshot:
         while batch := client.recv_bytes():
             for follower in followers:
                 follower.send_bytes(batch)
@@ -36,9 +42,12 @@ def serve(file: Path, client: Connection, followers: list[Connection]) -> None:
             for follower in followers:
                 follower.recv_bytes()
             client.send_bytes(b"")
-            # Hash after the answer, so that the hashing overlaps with the client's work.
-            hashlib.sha256(AUDIT_LINE * (len(batch) // len(VALUE)))
+            # The rest follows the answer, so that it overlaps with the client's work.
+            keys = batch[: batch.index(b"\n")].split()
+            hashlib.sha256(AUDIT_LINE * len(keys))
+            index.update(zip(keys, revisions, strict=False))
             history.append(batch)
+            snapshot.write(batch)
     for follower in followers:
         follower.send_bytes(b"")
 
@@ -55,7 +64,7 @@ def three_processes(directory: Path) -> Iterator[Connection]:
     for process in processes:
         process.start()
     try:
-        client.send_bytes(VALUE)  # the answer shows that all processes have started
+        client.send_bytes(batch_of(["first"]))  # the answer shows that all processes have started
         client.recv_bytes()
         yield client
     finally:
@@ -66,11 +75,11 @@ def three_processes(directory: Path) -> Iterator[Connection]:
 
 def put_many(directory: Path, batch: int, seconds: float) -> dict[str, float]:
     """Write `batch` values with each call."""
-    took: list[float] = []
+    took, keys = list[float](), [f"key-{number}" for number in range(batch)]
     with three_processes(directory) as leader:
         begun = time.perf_counter()
         while (one := time.perf_counter()) < begun + seconds:
-            leader.send_bytes(VALUE * batch)
+            leader.send_bytes(batch_of(keys))
             leader.recv_bytes()
             took.append(time.perf_counter() - one)
         return summary(took, (time.perf_counter() - begun) / batch)
@@ -84,26 +93,29 @@ def keep(directory: Path, window: int, seconds: float) -> dict[str, float]:
 
 async def _keep(leader: Connection, window: int, seconds: float) -> dict[str, float]:
     loop, begun = asyncio.get_running_loop(), time.perf_counter()
-    waiting: deque[asyncio.Future[None]] = deque()
+    waiting: dict[str, asyncio.Future[None]] = {}
     took: list[float] = []
 
     def send() -> None:
-        leader.send_bytes(VALUE * len(waiting))
+        leader.send_bytes(batch_of(waiting))
 
     def answer() -> None:
         leader.recv_bytes()
-        while waiting:
-            waiting.popleft().set_result(None)
+        for future in waiting.values():
+            future.set_result(None)
+        waiting.clear()
 
-    async def work() -> None:
+    async def work(name: int) -> None:
+        number = 0
         while (one := time.perf_counter()) < begun + seconds:
             # All tasks wake in the same iteration of the event loop, so their writes form one batch.
             if not waiting:
                 loop.call_soon(send)
-            waiting.append(loop.create_future())
-            await waiting[-1]
+            future = waiting[f"key-{name}-{number % 100}"] = loop.create_future()
+            await future
             took.append(time.perf_counter() - one)
+            number += 1
 
     loop.add_reader(leader.fileno(), answer)
-    await asyncio.gather(*(work() for _ in range(window)))
+    await asyncio.gather(*(work(name) for name in range(window)))
     return summary(took, time.perf_counter() - begun)

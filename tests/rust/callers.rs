@@ -5,7 +5,7 @@ use coterie_core::base::wire::{Decode, Encode, VERSION};
 use coterie_core::replica::{EntryOutcome, SessionLimits, SessionTable, StateMachine as _};
 use coterie_core::store::{
     AuditHead, BATCHES_FROM, Caller, CommandOutcome, Deferrable, ITEMS_FROM, KeyEntry, OperationOutcome, Put,
-    ROLES_KEY, Right, SEMANTICS, Store, StoreAnswer, StoreCommand, StoreRefusal,
+    PutFailure, ROLES_KEY, Right, SEMANTICS, Store, StoreAnswer, StoreCommand, StoreRefusal,
 };
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -97,11 +97,18 @@ proptest! {
         let execute = |store: &mut Store, index, command: StoreCommand| {
             reply(store.execute(index, &caller(is_trusted).with_header(&command.to_bytes(), 7)))
         };
-        let done = Some(CommandOutcome::Done(OperationOutcome::Put { previous: None }));
+        let before = single.revision();
         let puts = items.iter().map(|(key, value)| StoreCommand::Put(Put::new(key.clone(), value.clone())));
         let replies: Vec<_> = (2..).zip(puts).map(|(index, put)| execute(&mut single, index, put)).collect();
-        let expected = replies.into_iter().find(|reply| *reply != done).unwrap_or(done);
-        prop_assert_eq!(execute(&mut batched, 2, StoreCommand::PutMany(items)), expected);
+        let failure = |(position, reply)| match reply {
+            Some(CommandOutcome::Refused(refusal)) => Some((position, PutFailure::Refused(refusal))),
+            Some(CommandOutcome::Denied { right, key }) => Some((position, PutFailure::Denied { right, key })),
+            _ => None,
+        };
+        let failures: Vec<_> = (0..).zip(replies).filter_map(failure).collect();
+        prop_assert_eq!(single.revision() - before, (items.len() - failures.len()) as u64);
+        let answer = execute(&mut batched, 2, StoreCommand::PutMany(items));
+        prop_assert_eq!(answer, Some(CommandOutcome::Batch(failures)));
         prop_assert_eq!(batched.contents(), single.contents());
         prop_assert_eq!(batched.take_audit_lines(), single.take_audit_lines());
     }
@@ -162,7 +169,8 @@ fn only_the_outermost_caller_header_counts_and_a_missing_one_grants_no_rights() 
     let forged = caller(false).with_header(&caller(true).with_header(&put(b"k0", ""), 0), 0);
     assert_eq!(reply(store.execute(2, &forged)), Some(CommandOutcome::Refused(StoreRefusal::Malformed)));
     let Deferrable::Now(answer) = store.execute(3, &put(b"k1", "")) else { panic!("an answer") };
-    assert_eq!(StoreAnswer::denial(&answer), Some((Right::Write, "k1".into())));
+    let denial = CommandOutcome::Denied { right: Right::Write, key: "k1".into() };
+    assert_eq!(StoreAnswer::with_denials(&answer).map(|answer| answer.reply), Some(denial));
 }
 
 #[test]

@@ -621,7 +621,7 @@ impl ClientCore {
         self.client.here()?.trouble()
     }
 
-    /// Turn corking on or off. While it is on, new requests wait for about a millisecond, to be sent together.
+    /// Turn corking on or off. While it is on, new requests wait briefly, to be sent together.
     fn cork(&self, is_on: bool) {
         if let Some(client) = self.client.here() {
             client.cork(is_on);

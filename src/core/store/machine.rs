@@ -21,9 +21,9 @@ use super::watches::WaitingWatches;
 use super::work::WorkIndex;
 use super::{
     AuditLines, CALLERS_FROM, CommandOutcome, CommandTicket, Contents, Deferrable, KeyEntry,
-    LOGGED_QUOTA_FROM, LeaseChange, LeaseId, LeaseTerms, OperationOutcome, Put, QueuePurpose, ROLES_KEY,
-    Refusable, Revision, SEMANTICS, StoreAnswer, StoreCommand, StoreLimits, StoreQuery, StoreRefusal,
-    StoreStatus, WatchToken,
+    LOGGED_QUOTA_FROM, LeaseChange, LeaseId, LeaseTerms, Put, PutFailure, QueuePurpose, ROLES_KEY, Refusable,
+    Revision, SEMANTICS, StoreAnswer, StoreCommand, StoreLimits, StoreQuery, StoreRefusal, StoreStatus,
+    WatchToken,
 };
 use crate::base::wire::{Decode, Encode};
 
@@ -193,16 +193,18 @@ impl Store {
         let command = match command {
             Some(command) if command.is_too_new(self.semantics()) => None,
             Some(StoreCommand::PutMany(items)) if too_large.is_none() => {
-                let mut reply = CommandOutcome::Done(OperationOutcome::Put { previous: None });
-                for (key, value) in items {
-                    let put = StoreCommand::Put(Put::new(key, value));
-                    if let Deferrable::Now(answer) = self.execute_as(caller, index, Some(put), None)
-                        && matches!(reply, CommandOutcome::Done(_))
-                    {
-                        reply = answer.reply;
-                    }
+                let mut failures = Vec::new();
+                for (position, (key, value)) in (0..).zip(items) {
+                    let put = Some(StoreCommand::Put(Put::new(key, value)));
+                    let Deferrable::Now(answer) = self.execute_as(caller, index, put, None) else { continue };
+                    let failure = match answer.reply {
+                        CommandOutcome::Refused(refusal) => PutFailure::Refused(refusal),
+                        CommandOutcome::Denied { right, key } => PutFailure::Denied { right, key },
+                        _ => continue,
+                    };
+                    failures.push((position, failure));
                 }
-                return Deferrable::Now(self.answer(Ok(reply)));
+                return Deferrable::Now(self.answer(Ok(CommandOutcome::Batch(failures))));
             }
             command => command,
         };

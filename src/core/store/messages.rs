@@ -386,9 +386,9 @@ pub enum StoreCommand {
         consumer: Bytes,
     },
     /// Executes a [`StoreCommand::Put`] for each key-value pair, in order. Each put has its own revision and
-    /// its own line in the audit trail. A refused put does not stop the others. Answered with the first
-    /// refusal or denial, or else with [`OperationOutcome::Put`]. Refused as malformed if the semantics
-    /// version is below [`BATCHES_FROM`](super::BATCHES_FROM).
+    /// its own line in the audit trail. A refused put does not stop the others. Answered with
+    /// [`CommandOutcome::Batch`]. Refused as malformed if the semantics version is below
+    /// [`BATCHES_FROM`](super::BATCHES_FROM).
     #[tag(17)]
     PutMany(Vec<(Bytes, Bytes)>),
 }
@@ -711,6 +711,29 @@ pub enum CommandOutcome {
     /// The result of a request for an item of a work queue.
     #[tag(18)]
     Offer(WorkOffer),
+    /// The puts of a batch that failed, each with its position. The others have consecutive revisions, the last of
+    /// which is the answer's.
+    #[tag(19)]
+    Batch(Vec<(u64, PutFailure)>),
+}
+
+/// Why a put of a batch has changed nothing.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+pub enum PutFailure {
+    /// As [`CommandOutcome::Refused`].
+    #[tag(1)]
+    Refused(StoreRefusal),
+    /// As [`CommandOutcome::Denied`].
+    #[tag(2)]
+    Denied {
+        /// The right that the caller lacks.
+        right: Right,
+        /// The key of the put.
+        key: Bytes,
+    },
+    /// The message for the caller, with which a member has replaced [`PutFailure::Denied`].
+    #[tag(3)]
+    Unauthorized(String),
 }
 
 /// Why the store refuses a command or a query. Nothing changed.
@@ -964,16 +987,12 @@ impl Put {
 }
 
 impl StoreAnswer {
-    /// If an encoded answer is [`CommandOutcome::Denied`], returns its `right` and `key` fields. Other
-    /// answers are not decoded.
+    /// Decodes an answer only if it may hold a denial: [`CommandOutcome::Denied`] or [`CommandOutcome::Batch`].
     #[inline]
-    pub fn denial(answer: &Bytes) -> Option<(Right, Bytes)> {
-        // The reply's tag comes right after the revision, and 17 is the tag of `Denied`.
-        answer.get(size_of::<Revision>()).filter(|tag| **tag == 17)?;
-        match Self::from_bytes(answer.clone(), super::VERSION).ok()?.reply {
-            CommandOutcome::Denied { right, key } => Some((right, key)),
-            _ => None,
-        }
+    pub fn with_denials(answer: &Bytes) -> Option<Self> {
+        // The reply's tag comes right after the revision.
+        answer.get(size_of::<Revision>()).filter(|tag| matches!(tag, 17 | 19))?;
+        Self::from_bytes(answer.clone(), super::VERSION).ok()
     }
 
     /// Returns the reason for the refusal, if the store refused the request.

@@ -99,9 +99,9 @@ pub use limits::StoreMutant;
 pub use machine::Store;
 pub use messages::{
     CommandOutcome, CommandTicket, Compare, ComparedValue, Comparison, Contents, EntryField, EventKind,
-    ItemRequest, KeyEntry, KeyEvent, KeyRange, OperationOutcome, Put, PutLease, QueuePurpose, RangeQuery,
-    ReadAt, Sort, SortDirection, StoreAnswer, StoreCommand, StoreOperation, StoreQuery, StoreRefusal,
-    StoreStatus, WatchQuery, WatchToken, WorkOffer, lock_key,
+    ItemRequest, KeyEntry, KeyEvent, KeyRange, OperationOutcome, Put, PutFailure, PutLease, QueuePurpose,
+    RangeQuery, ReadAt, Sort, SortDirection, StoreAnswer, StoreCommand, StoreOperation, StoreQuery,
+    StoreRefusal, StoreStatus, WatchQuery, WatchToken, WorkOffer, lock_key,
 };
 pub use places::place_key;
 pub use roles::{ROLES_KEY, Right};

@@ -10,9 +10,9 @@ use coterie_core::base::time::Instant;
 use coterie_core::base::wire::{Decode, Encode};
 use coterie_core::replica::asks::{self, MemberRequest, MemberResult, ReplicaError};
 use coterie_core::replica::{Consistency, SessionId, SessionStamp};
-use coterie_core::store::{self, RESTORED_BY, Revision, StoreAnswer, StoreCommand, StoreQuery};
+use coterie_core::store::{self, Put, RESTORED_BY, Revision, StoreAnswer, StoreCommand, StoreQuery};
 
-use super::batches::BatchSupport;
+use super::batches::{self, BatchSupport};
 use super::leases::LeaseRenewer;
 use super::stamps::Stamps;
 use super::transport::{MemberConnection, Transport};
@@ -73,9 +73,12 @@ pub(super) type CallHandler<T> = Box<dyn FnOnce(Result<T, ClientFailure>) + Send
 struct ClientSessions {
     /// The session in which commands are sent, if one is open.
     current: Option<Stamps>,
-    /// The commands that wait for a session. The queue is created when a session is requested, and is removed when all
-    /// its commands have been sent. While it exists, new commands join it.
+    /// The commands that have not been sent. The queue is created when a session is requested or a put is held back,
+    /// and is removed when all its commands have been sent. While it exists, new commands join it.
     queue: Option<CommandQueue>,
+    is_corked: bool,
+    /// Whether `queue` exists only because of corking. The thread that clears this flag sends the commands.
+    is_held: bool,
     /// Sessions that were replaced but still have unanswered commands.
     retired: BTreeMap<SessionId, Stamps>,
 }
@@ -84,23 +87,35 @@ impl ClientSessions {
     /// Retires the current session, if there is one. Returns the commands that have not been sent yet.
     fn retire(&mut self) -> CommandQueue {
         self.retired.extend(self.current.take().map(|stamps| (stamps.session, stamps)));
+        self.is_held = false;
         self.queue.take().unwrap_or_default()
     }
 }
 
-type CommandQueue = VecDeque<PendingCommand>;
+pub(super) type CommandQueue = VecDeque<PendingCommand>;
 
 /// A command that waits for its result.
-struct PendingCommand {
+pub(super) struct PendingCommand {
+    /// The encoded command. It is empty while `put` is set.
     command: Bytes,
-    deadline: Instant,
+    /// The key and value of a put that has not been sent, and may still become part of a batch.
+    pub(super) put: Option<(Bytes, Bytes)>,
+    pub(super) deadline: Instant,
     tries: u32,
     /// How many times the command was refused because a member was overloaded.
     refusals: u32,
     /// Whether the outcome of an earlier attempt is unknown. If so, that attempt may have applied the command, so an
     /// error from a later attempt does not prove that the command had no effect.
     uncertain: bool,
-    done: CallHandler<StoreAnswer>,
+    pub(super) done: CallHandler<StoreAnswer>,
+}
+
+impl PendingCommand {
+    pub(super) fn new(command: &StoreCommand, deadline: Instant, done: CallHandler<StoreAnswer>) -> Self {
+        let put = batches::item_of(command);
+        let command = if put.is_some() { Bytes::new() } else { command.to_bytes() };
+        Self { command, put, deadline, tries: 0, refusals: 0, uncertain: false, done }
+    }
 }
 
 /// The maximum gap in sequence numbers between a session's oldest unanswered command and its latest one. At
@@ -159,10 +174,13 @@ impl Client {
         self.inner.submit(timeout, ask, |inner, reply| done(reply.map_err(|error| inner.failure(error))));
     }
 
-    /// Turns corking on or off. While it is on, new requests are held back for up to about a millisecond.
-    /// Requests that are sent together share one message and one sync of the members' disks.
+    /// Turns corking on or off. While it is on, new requests are held back for a millisecond at most.
+    /// Requests that are sent together share one message and one sync of the members' disks, and consecutive puts
+    /// also share one entry of the log.
     pub fn cork(&self, is_on: bool) {
-        self.inner.transport.cork(is_on);
+        self.inner.release();
+        let is_corked = self.inner.transport.cork(is_on);
+        locked(&self.inner.sessions).is_corked = is_corked;
     }
 
     /// Polls `call` on this thread until it is ready or the deadline `until` passes. Returns whether it is ready.
@@ -174,6 +192,7 @@ impl Client {
     /// transport. `done` is called when that has finished, or after two seconds at most.
     pub fn close(&self, done: impl FnOnce() + Send + 'static) {
         let inner = &self.inner;
+        inner.release();
         if inner.closed.swap(true, Ordering::AcqRel) {
             return done();
         }
@@ -282,8 +301,7 @@ impl ClientInner {
         if self.is_closed() {
             return done(Err(self.stopped()));
         }
-        let (command, done) = (command.to_bytes(), Box::new(done));
-        self.send(PendingCommand { command, deadline, tries: 0, refusals: 0, uncertain: false, done });
+        self.send(PendingCommand::new(command, deadline, Box::new(done)));
     }
 
     pub(super) fn query(
@@ -340,8 +358,22 @@ impl ClientInner {
     fn send(self: &Arc<Self>, waiting: PendingCommand) {
         let mut sessions = locked(&self.sessions);
         match &mut *sessions {
-            // The command must not overtake the commands that wait for the session.
-            ClientSessions { queue: Some(queue), .. } => queue.push_back(waiting),
+            // The command must not overtake the queued commands. Only puts are held back, because other commands may be
+            // urgent, such as those that keep a lease.
+            ClientSessions { queue: Some(queue), .. } => {
+                let ends_hold = waiting.put.is_none();
+                queue.push_back(waiting);
+                drop(sessions);
+                if ends_hold {
+                    self.release();
+                }
+            }
+            ClientSessions { current: Some(_), is_corked: true, .. } if waiting.put.is_some() => {
+                (sessions.queue, sessions.is_held) = (Some(VecDeque::from([waiting])), true);
+                drop(sessions);
+                self.transport.note_hold();
+                self.test_batches_if_due();
+            }
             ClientSessions { current: Some(stamps), .. } if stamps.span() < SPAN_MAX => {
                 // The lock is released before the command is sent, because a transport may call back at once.
                 let stamp = stamps.next();
@@ -352,8 +384,16 @@ impl ClientInner {
         }
     }
 
-    /// Sends the commands that have waited for a session, in the order in which they were submitted.
+    /// Sends the commands that corking has held back.
+    pub(super) fn release(self: &Arc<Self>) {
+        if std::mem::take(&mut locked(&self.sessions).is_held) {
+            self.send_queued();
+        }
+    }
+
+    /// Sends the queued commands, in the order in which they were submitted.
     fn send_queued(self: &Arc<Self>) {
+        let bytes_max = locked(&self.batches).bytes_max;
         loop {
             // Lock again for each command, because sending may run a callback that changes the sessions.
             let mut sessions = locked(&self.sessions);
@@ -365,7 +405,7 @@ impl ClientInner {
                 return self.open_another(sessions, rest);
             }
             // Without a queue, other threads send commands directly, so remove the queue only when it is empty.
-            let Some(waiting) = queue.pop_front() else {
+            let Some(waiting) = batches::next_command(queue, bytes_max) else {
                 sessions.queue = None;
                 return;
             };
@@ -422,7 +462,10 @@ impl ClientInner {
         }
     }
 
-    fn send_stamped(self: &Arc<Self>, stamp: SessionStamp, waiting: PendingCommand) {
+    fn send_stamped(self: &Arc<Self>, stamp: SessionStamp, mut waiting: PendingCommand) {
+        if let Some((key, value)) = waiting.put.take() {
+            waiting.command = StoreCommand::Put(Put::new(key, value)).to_bytes();
+        }
         let ask = MemberRequest::Command { stamp: Some(stamp), command: waiting.command.clone() };
         let timeout = waiting.deadline - now();
         self.submit(timeout, ask, move |inner, reply| inner.handle_reply(stamp, waiting, reply));
@@ -544,8 +587,6 @@ fn backoff(refusals: u32) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::store::Put;
-
     use super::*;
     use crate::client::AnswerHandler;
 

@@ -136,9 +136,9 @@ impl Transport for ClientNetwork {
         }
     }
 
-    fn cork(&self, is_on: bool) {
+    fn cork(&self, is_on: bool) -> bool {
         if self.is_inherited() {
-            return;
+            return false;
         }
         let mut inbox = locked(&self.shared.inbox);
         inbox.is_corked = is_on;
@@ -146,6 +146,12 @@ impl Transport for ClientNetwork {
             drop(inbox);
             self.shared.wakeup.notify_one();
         }
+        is_on
+    }
+
+    fn note_hold(&self) {
+        locked(&self.shared.inbox).held_since.get_or_insert_with(now);
+        self.shared.wakeup.notify_one();
     }
 
     fn connection(&self) -> Option<MemberConnection> {

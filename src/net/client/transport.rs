@@ -52,8 +52,13 @@ pub trait Transport: Send + Sync {
     /// Ends a watch, if it still exists.
     fn unwatch(&self, _number: u64) {}
 
-    /// Turns corking on or off: see [`Client::cork`](super::Client::cork).
-    fn cork(&self, _is_on: bool) {}
+    /// Turns corking on or off: see [`Client::cork`](super::Client::cork). Returns whether it is on.
+    fn cork(&self, _is_on: bool) -> bool {
+        false
+    }
+
+    /// Notes that the client has begun to hold back puts. The transport makes it send them when the cork times out.
+    fn note_hold(&self) {}
 
     /// Answers a query immediately, on the caller's thread, if the answer is guaranteed to reflect all
     /// acknowledged writes.

@@ -89,6 +89,10 @@ impl NetworkTask {
 
     /// Moves the submitted requests from the inbox to `waiting`. Returns whether the client is still open.
     pub(super) fn take_asks(&mut self) -> bool {
+        let held_since = locked(&self.shared.inbox).held_since.take();
+        if let Some(client) = held_since.and_then(|_| self.shared.observer()) {
+            client.release();
+        }
         let mut inbox = locked(&self.shared.inbox);
         let (asks, closed) = (std::mem::take(&mut inbox.asks), inbox.closed);
         let unwatched = std::mem::take(&mut inbox.unwatched);

@@ -48,6 +48,8 @@ pub(super) struct RequestInbox {
     pub(super) unwatched: Vec<u64>,
     pub(super) closed: bool,
     pub(super) is_corked: bool,
+    /// When the client began to hold back puts, which are not in `asks` yet.
+    pub(super) held_since: Option<Instant>,
 }
 
 impl SharedConnection {
@@ -68,11 +70,11 @@ impl SharedConnection {
         }
     }
 
-    /// Returns the time until which corking holds back the requests in the inbox, or `None` if none is held back.
+    /// Returns the time until which corking holds back requests, or `None` if none is held back.
     pub(super) fn corked_until(&self) -> Option<Instant> {
         let inbox = locked(&self.inbox);
-        let oldest = inbox.asks.first().filter(|_| inbox.is_corked && !inbox.closed)?;
-        Some(oldest.asked + CORK_MAX).filter(|until| now() < *until)
+        let oldest = inbox.asks.first().map(|first| first.asked).into_iter().chain(inbox.held_since).min()?;
+        Some(oldest + CORK_MAX).filter(|until| inbox.is_corked && !inbox.closed && now() < *until)
     }
 
     /// Calls [`Sockets::choose`], and notifies the client (the observer) if the chosen sockets have changed.

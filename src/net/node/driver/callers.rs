@@ -5,10 +5,11 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use coterie_core::base::time::Instant;
+use coterie_core::base::wire::Encode;
 use coterie_core::raft::RaftSettings;
 use coterie_core::replica::asks::{MemberAnswer, MemberRequest, MemberResult, ReplicaError};
 use coterie_core::replica::{Consistency, HEADER_BYTES, ReplicaRequest};
-use coterie_core::store::{CALLERS_FROM, Caller, LeaseId, Right, StoreAnswer};
+use coterie_core::store::{CALLERS_FROM, Caller, CommandOutcome, LeaseId, PutFailure, Right, StoreAnswer};
 
 use super::Driver;
 use crate::node::clock;
@@ -83,25 +84,39 @@ impl Driver {
             Some(lease) => self.with_machine(|machine| machine.state().may_use_lease(caller, lease)),
             None => self.may_administer(caller),
         };
-        (!is_allowed).then(|| self.denial(caller, right, b""))
+        (!is_allowed).then(|| ReplicaError::Unauthorized(self.denial(caller, right, b"")))
     }
 
     pub(super) fn may_administer(&self, caller: &Caller) -> bool {
         self.with_machine(|machine| machine.state().may_administer(caller))
     }
 
-    /// Converts the store's answer to an error if the store has denied the request.
+    /// Replaces the denials in the store's answer with messages for the caller.
     #[inline]
-    pub(super) fn report_denial(&self, asker: &RequestSource, reply: MemberResult) -> MemberResult {
-        if let Ok(MemberAnswer::Result { result, .. } | MemberAnswer::Queried(result)) = &reply
-            && let Some((right, key)) = StoreAnswer::denial(result)
+    pub(super) fn report_denial(&self, asker: &RequestSource, mut reply: MemberResult) -> MemberResult {
+        if let Ok(MemberAnswer::Result { result, .. } | MemberAnswer::Queried(result)) = &mut reply
+            && let Some(mut answer) = StoreAnswer::with_denials(result)
         {
-            return Err(self.denial(self.caller_of(asker), right, &key));
+            let explain = |right, key: &[u8]| self.denial(self.caller_of(asker), right, key);
+            match &mut answer.reply {
+                CommandOutcome::Denied { right, key } => {
+                    return Err(ReplicaError::Unauthorized(explain(*right, key)));
+                }
+                CommandOutcome::Batch(failures) => {
+                    for (_, failure) in failures {
+                        if let PutFailure::Denied { right, key } = failure {
+                            *failure = PutFailure::Unauthorized(explain(*right, key));
+                        }
+                    }
+                }
+                _ => {}
+            }
+            *result = answer.to_bytes();
         }
         reply
     }
 
-    fn denial(&self, caller: &Caller, right: Right, key: &[u8]) -> ReplicaError {
+    fn denial(&self, caller: &Caller, right: Right, key: &[u8]) -> String {
         let key = String::from_utf8_lossy(&key[..key.len().min(SHOWN_MAX)]);
         let word = right.word();
         let grant = format!("an administrator can allow it with `coterie roles grant NAME --{word}");
@@ -114,7 +129,7 @@ impl Driver {
         };
         let text = format!("{} may not {what}", caller.described());
         self.network.log.once(LogLevel::Warning, format!("refused a request, because {text}"));
-        ReplicaError::Unauthorized(text)
+        text
     }
 
     /// Prefixes a command or a query with a header that names the caller.
