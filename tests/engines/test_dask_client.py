@@ -19,7 +19,8 @@ import joblib
 import numpy as np
 import pytest
 import xarray as xr
-from cluster_servers import traffic
+from cluster_servers import DaskServer, traffic
+from waiting import eventually
 
 import coterie
 import coterie.array as da
@@ -214,13 +215,89 @@ def test_tasks_take_their_resources(client, annotates: bool) -> None:
         assert slots.compute(engine=client, **{} if annotates else options) == [0]
 
 
-def test_a_persisted_shuffle_that_cannot_be_repeated_raises(client) -> None:
+def test_a_persisted_shuffle_that_cannot_be_repeated_raises() -> None:
     groups = bag.range(6000, npartitions=12).groupby(lambda _: random.randrange(500))
-    kept = groups.pluck(1).flatten().persist(engine=client)
-    os.kill(min(client.run(os.getpid).values()), signal.SIGKILL)
-    with contextlib.suppress(coterie.WorkerDiedError):  # unless that worker had none of it
-        assert sorted(kept.compute()) == [*range(6000)]
-    client.wait_for_workers(2)
+    with new_client() as client:  # so that no other test depends on the restart of the killed worker
+        kept = groups.pluck(1).flatten().persist(engine=client)
+        os.kill(min(client.run(os.getpid).values()), signal.SIGKILL)
+        with contextlib.suppress(coterie.WorkerDiedError):  # unless that worker had none of it
+            assert sorted(kept.compute()) == [*range(6000)]
+
+
+def test_a_lost_block_whose_input_has_failed_raises(client, tmp_path: Path) -> None:
+    def works_once(block):
+        (tmp_path / "ran").touch(exist_ok=False)
+        return block
+
+    def lose(key, dask_scheduler):  # as the scheduler does with the results of a worker that has died
+        dask_scheduler.transitions({key: "released"}, "lost")
+
+    source = da.zeros(2, chunks=2).map_blocks(works_once, meta=np.zeros(0))
+    for kept in da.persist(source + 1, source + 2, engine=client):
+        (future,) = distributed.futures_of(kept)
+        client.run_on_scheduler(lose, future.key)
+        eventually(lambda future=future: future.status != "finished")
+        # The second time, the input has failed already, and Dask neither runs the lost task nor reports an error.
+        assert "FileExistsError: [Errno 17] File exists" in str(future.exception(timeout=30))
+        with pytest.raises(FileExistsError):
+            kept.compute()
+
+
+@pytest.mark.parametrize("is_delayed", [False, True])
+def test_a_failed_computation_leaves_no_tasks_on_the_cluster(client, is_delayed: bool) -> None:
+    def tasks():
+        gc.collect()
+        return client.run_on_scheduler(lambda dask_scheduler: set(dask_scheduler.tasks))
+
+    class DivisionError(ZeroDivisionError):
+        def __init__(self, left, right):
+            super().__init__(f"division by zero: {left} / {right}")
+
+    def divide(left, right):
+        raise DivisionError(left, right)
+
+    def compute():
+        if is_delayed:
+            block = da.from_delayed(client.submit(divide, 1, 0), (2,), float)
+        else:
+            block = da.zeros(2).map_blocks(lambda _: 1 / 0, meta=np.zeros(0))
+        da.concatenate([on_workers()[0], block]).compute(engine=client)
+
+    before = tasks()
+    with pytest.raises(ZeroDivisionError, match="division by zero"):
+        compute()
+    eventually(lambda: tasks() <= before)
+
+
+def test_scattered_input_that_is_lost_during_a_computation_raises(client) -> None:
+    def lose_input(element):
+        distributed.get_client().run_on_scheduler(
+            lambda dask_scheduler: dask_scheduler.transitions({key: "forgotten"}, "lost")
+        )
+        return element
+
+    (scattered,) = client.scatter([[1]], hash=False)
+    key = scattered.key
+    with pytest.raises(coterie.UnavailableError, match="no longer has the input"):
+        bag.from_delayed([scattered]).map(lose_input).compute()
+
+
+def test_a_client_that_is_reconnecting_is_unavailable() -> None:
+    with DaskServer(0) as server, distributed.Client(server.address.replace("dask://", "tcp://")) as client:
+        server.stop()
+        eventually(lambda: client.status == "connecting")
+        with pytest.raises(coterie.UnavailableError, match="reconnect") as raised:
+            bag.range(2, npartitions=1).compute(engine=client)
+        assert isinstance(raised.value, coterie.ConfigError)  # as in 0.4.0
+        server.start(0)
+        eventually(lambda: client.status == "running")
+
+
+@pytest.mark.parametrize(("options", "tasks"), [({}, 12), ({"chunksize": 4}, 3)])
+def test_imap_sends_a_task_for_each_item_unless_it_has_a_chunksize(client, options, tasks: int) -> None:
+    with coterie.Pool(engine=client) as pool:
+        keys = pool.imap(lambda _: distributed.get_worker().get_current_task(), range(12), **options)
+        assert len(set(keys)) == tasks
 
 
 def test_joblib_sends_an_argument_once_and_outlasts_a_worker(client, tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ import time
 import uuid
 import warnings
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any, NamedTuple
 
@@ -27,6 +27,7 @@ import distributed
 from dask import config, task_spec
 from distributed import Client
 from distributed.deploy.subprocess import SubprocessWorker
+from tblib.pickling_support import pickle_exception
 
 from coterie._engine import dask_plugin, modules
 from coterie._engine.clusters import PERSIST_AGAIN, Cluster, kept, named
@@ -41,8 +42,6 @@ from coterie.exceptions import ConfigError, UnavailableError, WorkerDiedError
 _TIMEOUT = 20.0
 # Seconds that the workers of a new cluster on this machine may take to start.
 _STARTING = 60.0
-# Seconds between two checks for tasks that are stuck because a dependency has failed.
-_ERROR_INTERVAL = 2.0
 # A shared argument smaller than this many bytes is embedded in each task, so that the task need not wait for another
 # worker.
 _SMALL = 1 << 14
@@ -63,6 +62,10 @@ class _Started(NamedTuple):
     total: int
 
 
+class _ReconnectingError(UnavailableError, ConfigError):
+    """Dask's client is reconnecting. Programs that were written for 0.4.0 catch `ConfigError` for this."""
+
+
 def connect(engine: Any, processes: int | None) -> Cluster:
     """Return the cluster for a client, a cluster object or an address.
 
@@ -81,6 +84,8 @@ def connect(engine: Any, processes: int | None) -> Cluster:
             named.setdefault(("dask", None), cluster)
         return cluster
     is_client = isinstance(engine, Client)
+    if is_client and not engine.asynchronous and engine.status == "connecting":
+        raise _ReconnectingError("Dask's client has lost its scheduler: try again when it has reconnected")
     if is_client and (engine.asynchronous or engine.status != "running"):
         raise ConfigError(f"the client must be open, and not asynchronous: {engine!r}")
     address = getattr(engine, "scheduler_address", engine)
@@ -196,7 +201,7 @@ class DaskCluster(Cluster):
         # Maps each plugin's name to a pair: the connection over which it was last sent, and the version that
         # was sent. After a reconnect, the plugin is sent again, because the scheduler may have been replaced.
         self._sent: dict[str, tuple[object, object]] = {}
-        self._sending, self._errors_due = threading.Lock(), time.monotonic() + _ERROR_INTERVAL
+        self._sending = threading.Lock()
 
     @property
     def is_open(self) -> bool:
@@ -238,9 +243,10 @@ class DaskCluster(Cluster):
                     time.sleep(0.5)
             self._sent[name] = state
 
-    def _send_modules(self) -> str | None:
-        """Send the script's modules if they have changed, and return their digest."""
+    def _send_plugins(self) -> str | None:
+        """Send the scheduler's extension, and the script's modules if they have changed. Return the modules' digest."""
         self.require_open()
+        self._register(_Handlers.name, None, _Handlers)
         sent = modules.of_script()
         if sent is None:
             return None
@@ -250,7 +256,8 @@ class DaskCluster(Cluster):
 
     def start(self, sources: Sequence[Source]) -> list[Handle]:
         token, ids = uuid.uuid4().hex, itertools.count()
-        entry = operator.call, _ENTER, VERSIONS, self._send_modules()
+        with self._translating():
+            entry = operator.call, _ENTER, VERSIONS, self._send_plugins()
         graph, keys = _translated(sources, entry, lambda name, *_: (f"{name}-{token}", next(ids)), self._key)
         started = [key for key, one in zip(keys, sources, strict=True) if not isinstance(one, Handle)]
         futures = iter(self._get(graph, started, **task_options.get()) if started else ())
@@ -294,17 +301,13 @@ class DaskCluster(Cluster):
         if any(future.status != "finished" for future in futures):
             self.require_open()
             self._client.sync(_wait_briefly, futures)
-            if time.monotonic() > self._errors_due:
-                self._errors_due = time.monotonic() + _ERROR_INTERVAL
-                self._register(_Handlers.name, None, _Handlers)
-                self._client.sync(self._client.scheduler.coterie_pass_on_errors)
         for future in futures:
             if future.status in ("error", "cancelled"):
-                future.result()
+                with _raising_copies():
+                    future.result()
         return all(future.status == "finished" for future in futures)
 
     def _unfinished(self, graphs: list[_Started]) -> int | None:
-        self._register(_Handlers.name, None, _Handlers)
         names = [name for graph in graphs for name in graph.names]
         count: int | None = self._client.sync(self._client.scheduler.coterie_unfinished, names=names)
         return count
@@ -314,7 +317,8 @@ class DaskCluster(Cluster):
         self._client.cancel([future for future in futures if future.status in ("pending", "lost")])
 
     def _gather(self, references: list[object]) -> list[object]:
-        return list(self._client.gather(references))
+        with _raising_copies():
+            return list(self._client.gather(references))
 
     def prepare_calls(self) -> None:
         self._register(_Handlers.name, None, _Handlers)
@@ -331,8 +335,7 @@ class DaskCluster(Cluster):
         return 0
 
     def submit(self, task: Task, resources: Mapping[str, float]) -> Future[Any]:
-        digest = self._send_modules()
-        self._register(_Handlers.name, None, _Handlers)
+        digest = self._send_plugins()
         ((_, pickled, handles),) = calls([task])
         key = f"{task.name}-{uuid.uuid4().hex}"
         inputs = [task_spec.TaskRef(self.own(handle).key) for handle in handles]  # type: ignore[arg-type]
@@ -354,12 +357,12 @@ class DaskCluster(Cluster):
         if isinstance(error, distributed.KilledWorker):
             where = getattr(error.last_worker, "address", "a worker")
             return WorkerDiedError(f"{where} died while it ran {error.task}")
-        is_lost = getattr(error, "reason", None) in ("scheduler-connection-lost", "scheduler-restart")
+        reason = getattr(error, "reason", None)
+        is_lost = reason in ("scheduler-connection-lost", "scheduler-restart")
         if is_lost or not self.is_open or isinstance(error, distributed.comm.CommClosedError):
-            return UnavailableError(
-                f"the connection to the Dask scheduler was lost, or the scheduler was restarted: {error}. {PERSIST_AGAIN}"
-            )
-        if getattr(error, "reason", None) == "lost dependencies":
+            what = "the connection to the Dask scheduler was lost, or the scheduler was restarted"
+            return UnavailableError(f"{what}: {str(error).rstrip('.')}. {PERSIST_AGAIN}")
+        if reason in ("lost dependencies", "already forgotten"):
             return UnavailableError(f"the Dask cluster no longer has the input of a task. {PERSIST_AGAIN}")
         # Dask gives this message whenever a result is lost and recomputing one of its inputs fails.
         if str(error) == "Worker holding Actor was lost":
@@ -426,6 +429,24 @@ def standalone(tasks: Mapping[Any, Task]) -> dict[Hashable, object]:
     graph, keys = _translated(list(tasks.values()), (call,), new_key, lambda handle: handle.reference.key)
     aliases = {alias: task_spec.Alias(alias, key) for alias, key in zip(tasks, keys, strict=True)}
     return {**graph, **aliases}
+
+
+@contextlib.contextmanager
+def _raising_copies() -> Iterator[None]:
+    """Raise a copy of a future's exception.
+
+    Dask's client keeps the original until the future is dropped. If the original's traceback held the callers' frames,
+    their futures would never be dropped, and the workers would keep the data.
+    """
+    try:
+        yield
+    except Exception as error:  # noqa: BLE001 - whatever a task has raised
+        # Dask has sent the exception with this reducer. Unlike `copy.copy`, it works with any constructor.
+        create, args, *states = pickle_exception(error)
+        copy, error.__traceback__ = create(*args), None
+        for state in filter(None, states):
+            copy.__setstate__(state)
+        raise copy from error.__cause__
 
 
 async def _wait_briefly(futures: list[distributed.Future]) -> None:

@@ -6,15 +6,21 @@ import math
 import time
 
 from distributed import Scheduler, SchedulerPlugin
+from tornado.ioloop import PeriodicCallback
 
 # Seconds for which a pool's request for workers stays valid.
 _VALID = 3.0
+# Milliseconds between two checks for stuck tasks.
+_STUCK_INTERVAL = 2000
 
 
 class Handlers(SchedulerPlugin):  # type: ignore[misc] # Dask has no types here
-    """Adds request handlers to the scheduler, and lets it count the work that pools have not yet submitted."""
+    """Adds request handlers to the scheduler, and lets it count the work that pools have not yet submitted.
 
-    name, idempotent = "coterie-handlers-2", True
+    It also reports the tasks that can never run.
+    """
+
+    name, idempotent = "coterie-handlers-3", True
 
     def start(self, scheduler: Scheduler) -> None:  # type: ignore[override,unused-ignore]
         def run_once(key: str) -> None:
@@ -45,25 +51,37 @@ class Handlers(SchedulerPlugin):  # type: ignore[misc] # Dask has no types here
 
         scheduler.adaptive_target = scheduler.handlers["adaptive_target"] = adaptive_target  # type: ignore[method-assign,unused-ignore]
         scheduler.handlers.update(
-            coterie_run_once=run_once,
-            coterie_unfinished=unfinished,
-            coterie_ask_for=ask_for,
-            coterie_pass_on_errors=lambda: _pass_on_errors(scheduler),
+            coterie_run_once=run_once, coterie_unfinished=unfinished, coterie_ask_for=ask_for
         )
 
+        checked_at = 0
 
-def _pass_on_errors(scheduler: Scheduler) -> None:
-    """Fail the tasks that depend on a failed task.
+        def check() -> None:
+            nonlocal checked_at
+            if checked_at != scheduler.transition_counter:
+                checked_at = scheduler.transition_counter
+                _report_stuck_tasks(scheduler)
 
-    Dask may leave them waiting if that task failed after a worker's death.
+        scheduler.periodic_callbacks[self.name] = timer = PeriodicCallback(check, _STUCK_INTERVAL)
+        timer.start()
+
+
+def _report_stuck_tasks(scheduler: Scheduler) -> None:
+    """Send a failed task's exception to the clients that wait for a result that depends on that task.
+
+    After a worker's death, Dask may leave such results pending forever. Their states are not changed here, because Dask
+    would then run the failed task again.
     """
-    failed = [task for one in scheduler.erred_tasks if (task := scheduler.tasks.get(one.key))]
-    seen = set(failed)
-    for task in failed:
-        for other in list(task.dependents) if task.state == "erred" else ():
-            if other.state == "waiting":
-                other.exception_blame = task.exception_blame
-                scheduler.transitions({other.key: "erred"}, "coterie-dependency-erred")
-            if other not in seen:
-                seen.add(other)
-                failed.append(other)
+    if not any(group.states["erred"] for group in scheduler.task_groups.values()):
+        return
+    causes = {task: task for task in scheduler.tasks.values() if task.state == "erred" and task.exception}
+    affected = list(causes)
+    for task in affected:
+        cause = causes[task]
+        if task.state != "erred" and task.who_wants:
+            error = {"exception": cause.exception, "traceback": cause.traceback}
+            scheduler.report({"op": "task-erred", "key": task.key, **error}, task)
+        for dependent in task.dependents:
+            if dependent.state != "memory" and dependent not in causes:
+                causes[dependent] = cause
+                affected.append(dependent)
