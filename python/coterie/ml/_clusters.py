@@ -104,7 +104,8 @@ class KMeans(OnChunks, cluster.KMeans, blockwise=("predict", "transform")):  # t
             weights, sums = rows.total(_members, middle, centers)
             self._check_finite(sums, rows, "X", "sample_weight")
             # np.where() computes both sides, so the divisor must not be 0 even for an empty cluster.
-            new_centers = np.where(weights[:, None] > 0, sums / np.maximum(weights, 1e-300)[:, None], centers)
+            means = sums / np.maximum(weights, 1e-300)[:, None]
+            new_centers = np.where(weights[:, None] > 0, means, centers)
             moved = ((new_centers - centers) ** 2).sum()
             if not weights.all():
                 # As in scikit-learn, move an empty cluster's center to the row that is farthest from any center.

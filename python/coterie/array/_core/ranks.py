@@ -123,6 +123,7 @@ def count_near(piece: NDArray, bounds: Bounds) -> list[Near]:
     _, pairs = bounds
     ordered = np.sort(piece) if len(pairs) > _COMPARED else None
     near = []
+    below: Any  # a NumPy integer; NumPy's stubs take it for an array if the type of the bound is unknown
     for low, high in pairs:
         if ordered is None:
             is_above = piece >= low

@@ -108,8 +108,9 @@ def _numbered(labels: NDArray, expected: ArrayLike | None) -> tuple[NDArray, NDA
     # The groups keep the caller's order. If a label is not in `groups`, `searchsorted` finds a neighbouring
     # group, and the comparison below rejects it.
     order = np.argsort(groups)
-    positions = order[np.minimum(np.searchsorted(groups, labels, sorter=order), len(groups) - 1)]
-    codes[known] = np.where(groups[positions] == labels, positions, -1)
+    positions = order.take(np.searchsorted(groups, labels, sorter=order), mode="clip")
+    positions[groups[positions] != labels] = -1
+    codes[known] = positions
     return groups, codes
 
 

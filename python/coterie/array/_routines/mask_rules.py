@@ -149,26 +149,27 @@ def _range(_: object, _routine: object, x: Array, **kwargs: Any) -> Array:
 # For each min or max function, the sign of the infinity that replaces masked elements.
 _EXTREMES: dict[object, int] = {np.min: 1, np.max: -1, np.argmin: 1, np.argmax: -1}
 
-_FUNCTIONS: dict[Callable[..., object], tuple[object, ...]] = {
-    _moved: (
+# These are lists, because mypy takes minutes to compare the overloads of NumPy's functions in a tuple.
+_FUNCTIONS: dict[Callable[..., object], list[object]] = {
+    _moved: [
         np.broadcast_to, np.concatenate, np.diagonal, np.repeat, np.reshape, np.roll, np.squeeze, np.transpose,
-    ),
-    _composed: (
+    ],
+    _composed: [
         np.append, np.broadcast_arrays, np.compress, np.delete, np.diff, np.expand_dims, np.extract, np.flip,
         np.insert, np.meshgrid, np.moveaxis, np.outer, np.rollaxis, np.rot90, np.swapaxes, np.take, np.tile,
         np.trace, np.tril, np.triu, np.vdot,
-    ),
-    _like: (np.empty_like, np.full_like, np.ones_like, np.zeros_like),
-    _padded: (np.pad,),
-    _multiplied: (np.dot, np.matmul, np.tensordot),
-    _scanned: (np.cumprod, np.cumsum),
-    _reduced: (
+    ],
+    _like: [np.empty_like, np.full_like, np.ones_like, np.zeros_like],
+    _padded: [np.pad],
+    _multiplied: [np.dot, np.matmul, np.tensordot],
+    _scanned: [np.cumprod, np.cumsum],
+    _reduced: [
         np.all, np.any, np.argmax, np.argmin, np.max, np.mean, np.min, np.nanmean, np.nanprod, np.nanstd,
         np.nansum, np.nanvar, np.prod, np.std, np.sum, np.var,
-    ),
-    _range: (np.ptp,),
-    lambda _, __, *args: where(*args): (np.where,),
-    _elementwise: (np.ufunc,),
+    ],
+    _range: [np.ptp],
+    lambda _, __, *args: where(*args): [np.where],
+    _elementwise: [np.ufunc],
 }  # fmt: skip
 MASK_RULES.update({function: rule for rule, functions in _FUNCTIONS.items() for function in functions})
 

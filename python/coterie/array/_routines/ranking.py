@@ -136,7 +136,8 @@ def _neighbours(q: Any, method: str, count: int) -> tuple[NDArray, NDArray]:
         positions = (np.floor(positions) + np.ceil(positions)) / 2
     rounded = METHODS[method]
     before = (rounded or np.floor)(positions).astype(int)
-    return positions, np.stack([before, before if rounded else np.minimum(before + 1, count - 1)])
+    after: NDArray = before if rounded else np.minimum(before + 1, count - 1)
+    return positions, np.stack([before, after])
 
 
 def _wanted(q: Any, method: str, count: int) -> list[int]:
@@ -354,8 +355,7 @@ def first_indices(array: NDArray, values: NDArray, indices: NDArray) -> NDArray:
     """Lower each entry of `indices` to the index at which its value first occurs in `array`."""
     for start, piece in _pieces(array):
         distinct_values, first = np.unique(piece, return_index=True)
-        at = np.searchsorted(values, distinct_values)
-        indices[at] = np.minimum(indices[at], first + start)
+        np.minimum.at(indices, np.searchsorted(values, distinct_values), first + start)
     return indices
 
 
