@@ -342,6 +342,7 @@ def where(condition: ArrayLike, x: object = None, y: object = None) -> Any:
 
 @like(np.where, elementwise=True)
 def _either(condition: ArrayLike, x: object, y: object) -> Array:
+    np.where(True, *_stand_ins([x, y]))  # since NumPy 2.5, this rejects an integer that does not fit
     arrays, dtype = _of_one_type([x, y])
     mask = astype(asarray(condition), bool)
     shape = shape_of([mask, *arrays])
@@ -355,6 +356,11 @@ def _either(condition: ArrayLike, x: object, y: object) -> Array:
 # Replace the implementation that `_either` registered, because `np.where()` may also be called with only a condition,
 # or with masked arrays.
 IMPLEMENTATIONS[np.where] = where
+
+
+def _stand_ins(things: Iterable[object]) -> list[Any]:
+    """Return arguments for a trial call: a zero of the same dtype for each array, and Python numbers as they are."""
+    return [np.zeros((), one.dtype) if isinstance(one, Array) else one for one in _operands(things)]
 
 
 def _of_one_type(things: Iterable[object]) -> tuple[list[Array], DType]:
@@ -510,6 +516,8 @@ def choose(a: ArrayLike, choices: Iterable[object], mode: Any = "raise") -> Arra
     >>> da.choose(da.asarray([0, 1]), [da.asarray([5, 6]), da.asarray([7, 8])]).compute()
     array([5, 8])
     """
+    choices = _operands(choices)
+    np.choose(0, _stand_ins(choices))  # since NumPy 2.6, this rejects an integer that does not fit
     picked, dtype = _of_one_type(choices)
 
     def pick(indices: NDArray, *blocks: NDArray) -> NDArray:
@@ -530,13 +538,13 @@ def select(condlist: Sequence[ArrayLike], choicelist: Sequence[object], default:
         raise ValueError("list of cases must be same length as list of conditions")
     if not len(condlist):
         raise ValueError("select with an empty condition list is not possible")
-    chosen = default
+    (*choices, chosen), dtype = _of_one_type([*choicelist, default])
     # The first condition is applied last, so that it overrides the others.
-    for condition, choice in reversed(list(zip(condlist, choicelist, strict=True))):
+    for condition, choice in reversed(list(zip(condlist, choices, strict=True))):
         if asarray(condition).dtype != bool:
             raise TypeError("the conditions of select() must be boolean arrays")
         chosen = where(condition, choice, chosen)
-    return astype(asarray(chosen), _common_dtype(_operands([*choicelist, default])))
+    return astype(chosen, dtype)
 
 
 @like(np.piecewise)

@@ -639,6 +639,8 @@ def _index_of_extreme(
     name = "where_minimum" if function is np.argmin else "where_maximum"
     if x.dtype.kind in "biuf" and x.dtype.isnative and x.dtype != np.float16:
         return _fold(x, name, axes, keepdims, np.int64, function)
+    if skips_nan:
+        function = np.nanargmin if function is np.argmin else np.nanargmax
     # NumPy gets the whole array, because `_fold()` would reduce the chunks' results again, which is wrong for indices.
     find = functools.partial(function, axis=axes[0] if len(axes) == 1 else None, keepdims=keepdims)
     return calls.whole(find, name, [x], reduced_chunks(x, axes, keepdims), np.int64)
@@ -723,13 +725,17 @@ def average(
 # ── Ignoring nan ─────────────────────────────────────────────────────────────────────────────────────────────────────
 
 
+# The kinds of dtypes whose missing elements are skipped. NumPy skips NaT since 2.6.
+_WITH_NAN = "fcm" if np.lib.NumpyVersion(np.__version__) >= "2.6.0" else "fc"
+
+
 @functools.cache
 def _without_nan(core: _Core) -> _Core:
     """Return a reduction that excludes nan as it excludes the elements that `where` does not select."""
 
     @functools.wraps(core)
     def reduce(x: Array, *args: object, where: Array | None = None, **settings: object) -> Array:
-        if x.dtype.kind in "fc":
+        if x.dtype.kind in _WITH_NAN:
             numbers = ~elementwise.apply(np.isnan, x)
             where = numbers if where is None else where & numbers
         return core(x, *args, where=where, **settings)
