@@ -297,4 +297,8 @@ def where(condition: ArrayLike, x: object = None, y: object = None) -> Any:
     """
     if (x is None) != (y is None):
         raise ValueError("either both or neither of x and y should be given")
-    return nonzero(condition) if x is None else mask_rules.where(condition, x, y)
+    if x is None:
+        return nonzero(condition)
+    # Unlike in `np.where`, a Python number counts as an array of 64-bit elements.
+    x, y = (one if one is np.ma.masked else elementwise.asarray(one) for one in (x, y))
+    return mask_rules.where(condition, x, y)

@@ -3,6 +3,7 @@
 # ruff: noqa: N803, N806 - X is scikit-learn's name for the samples
 from __future__ import annotations
 
+import copy
 from typing import Any, NamedTuple, Self
 
 import numpy as np
@@ -71,7 +72,7 @@ class KMeans(OnChunks, cluster.KMeans, blockwise=("predict", "transform")):  # t
             if share < 1:
                 self._improve(rows, moments)
             # The labels are computed now, so that the model can be used and saved after the training file is closed.
-            labels = rows.each(self.predict)
+            labels = self._labels(rows, moments.mean.astype(self.cluster_centers_.dtype))
         self.labels_ = labels.rechunk((X.chunks[0],)) if isinstance(X, Array) else labels.compute()
         return self
 
@@ -87,6 +88,12 @@ class KMeans(OnChunks, cluster.KMeans, blockwise=("predict", "transform")):  # t
     def fit_transform(self, X: Any, y: Any = None, sample_weight: Any = None) -> Any:
         """Find the clusters, and return the distance of each row to each center."""
         return self.fit(X, y, sample_weight).transform(X)
+
+    def _labels(self, rows: Rows, mean: NDArray) -> Array:
+        """Return each row's cluster. As scikit-learn's `fit` does, subtract the mean first to preserve precision."""
+        centered = copy.copy(self)
+        centered.cluster_centers_ = self.cluster_centers_ - mean
+        return rows.each(lambda x: centered.predict(x - mean))
 
     def _improve(self, rows: Rows, moments: Moments) -> None:
         """Improve the centers in passes over all rows, until they hardly move."""

@@ -480,6 +480,12 @@ def test_dates_without_a_unit_get_the_one_that_numpy_finds(dates: Any) -> None:
     np.testing.assert_array_equal(actual.compute(), wanted, strict=True)
 
 
+def test_a_missing_string_comes_last_in_a_descending_sort() -> None:
+    x = da.from_array(np.array(["a", np.nan, "b"], np.dtypes.StringDType(na_object=np.nan)))
+    assert da.argsort(x, descending=True).compute().tolist() == [2, 0, 1]
+    assert da.sort(x, descending=True).compute()[:2].tolist() == ["b", "a"]
+
+
 def test_the_kind_of_sorting_the_triangle_and_the_old_mask_can_be_chosen() -> None:
     da.assert_eq(da.sort(B, kind="heapsort"), np.sort(B))
     da.assert_eq(da.argsort(B.ravel(), kind="stable", stable=False), np.argsort(B.ravel(), kind="stable"))

@@ -102,3 +102,11 @@ def test_invalid_grouped_reductions_are_refused() -> None:
         da.groupby_reduce(da.ma.masked_equal([1, 2], 1), [0, 0], "count")
     with pytest.raises(ValueError, match="masked"):
         da.groupby_reduce([1, 2], [0, 0], expected_groups=np.ma.masked_equal([0, 1], 1))
+
+
+@pytest.mark.parametrize(("of_labels", "of_groups"), [("i8", "u8"), ("u8", "i8")])
+def test_large_labels_find_their_groups_if_only_one_side_is_signed(of_labels, of_groups):
+    labels = np.array([2**62 + 1, 2**62 + 3, 2**62 + 2, -1]).astype(of_labels)
+    groups = np.array([2**62 + 3, 2**62 + 1, -1]).astype(of_groups)
+    sums, _ = da.groupby_reduce(da.asarray([1, 2, 4, 8]), labels, "sum", expected_groups=groups)
+    assert sums.compute().tolist() == [2, 1, 0]

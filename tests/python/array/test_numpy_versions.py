@@ -43,6 +43,12 @@ def test_functions_that_skip_nan_treat_nat_as_numpy_does(name, array):
         assert_as_in_numpy(f"np.nan{name}({array}{arguments})")
 
 
+def test_a_cumulative_sum_skips_nat_before_it_converts_time_spans():
+    spans = ARRAYS["spans"]
+    actual = da.nancumsum(da.from_array(spans, 2), dtype=np.int64).compute()
+    np.testing.assert_array_equal(actual[:2], np.nancumsum(spans).astype(np.int64)[:2])
+
+
 @pytest.mark.parametrize(
     "expression",
     [
@@ -60,3 +66,10 @@ def test_functions_that_skip_nan_treat_nat_as_numpy_does(name, array):
 )
 def test_a_python_number_is_converted_as_numpy_does(expression):
     assert_as_in_numpy(expression)
+
+
+@pytest.mark.parametrize("number", [-1, 300, 0.1])
+def test_the_masked_where_widens_the_dtype_for_a_python_number(number):
+    small = ARRAYS["small"]
+    actual = da.ma.where(small > 1, da.from_array(small, 2), number).compute()
+    np.testing.assert_array_equal(actual, np.ma.where(small > 1, small, number), strict=True)

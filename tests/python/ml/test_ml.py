@@ -184,6 +184,14 @@ def test_scikit_learn_accepts_the_class(model: Any) -> None:
 
 
 @pytest.mark.slow
+def test_k_means_labels_single_precision_rows_that_lie_far_from_zero() -> None:
+    random = np.random.default_rng(0)
+    labels = random.integers(3, size=600)
+    X = (random.normal(size=(600, 2)) + labels[:, None] * 50 + 1e6).astype(np.float32)
+    start = X[[labels.tolist().index(label) for label in range(3)]]
+    np.testing.assert_array_equal(ml.KMeans(3, init=start).fit(*chunked(X)).labels_, labels)
+
+
 def test_a_pipeline_learns_text_labels_of_the_rows_that_a_mask_selects() -> None:
     X, y = datasets.load_breast_cancer(return_X_y=True)
     names, chosen = np.array(["good", "bad"])[y], X[:, 0] > 12

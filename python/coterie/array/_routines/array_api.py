@@ -115,7 +115,7 @@ def _ordered(
         if not descending:
             return ordered
         ordered = np.flip(ordered, one)
-        if block.dtype.kind in "fcmM" and np.isnan(block).any():
+        if block.dtype.kind in "fcmMT" and np.isnan(block).any():
             values = np.take_along_axis(block, ordered, one) if as_indices else ordered
             # Move nan back to the end. Complex values with nan only in the imaginary part come before the other nans,
             # and nan + nanj comes last.

@@ -108,7 +108,9 @@ def _numbered(labels: NDArray, expected: ArrayLike | None) -> tuple[NDArray, NDA
     # The groups keep the caller's order. If a label is not in `groups`, `searchsorted` finds a neighbouring
     # group, and the comparison below rejects it.
     order = np.argsort(groups)
-    positions = order.take(np.searchsorted(groups, labels, sorter=order), mode="clip")
+    # NumPy would search for int64 among uint64 as floats, which cannot tell large integers apart.
+    keys = labels.astype(groups.dtype) if {labels.dtype.kind, groups.dtype.kind} == {"i", "u"} else labels
+    positions = order.take(np.searchsorted(groups, keys, sorter=order), mode="clip")
     positions[groups[positions] != labels] = -1
     codes[known] = positions
     return groups, codes

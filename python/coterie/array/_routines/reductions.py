@@ -901,7 +901,7 @@ def _scanned(x: Array, axis: int | None, dtype: DTypeLike | None, function: _Fun
         x, axis = x.ravel(), 0
     (axis,) = axes_of(axis, x.ndim)
     name, neutral = ("sum", 0) if function in (np.cumsum, np.nancumsum) else ("product", 1)
-    if function in (np.nancumsum, np.nancumprod) and x.dtype.kind in "fc":
+    if function in (np.nancumsum, np.nancumprod) and x.dtype.kind in _WITH_NAN:
         x = _filled(x, ~elementwise.apply(np.isnan, x), neutral)
     kind = sum_dtype(x.dtype, dtype)
     wide = {"f": np.dtype(float), "i": np.dtype(np.int64), "u": np.dtype(np.uint64)}.get(kind.kind, kind)
