@@ -68,11 +68,15 @@ class KMeans(OnChunks, cluster.KMeans, blockwise=("predict", "transform")):  # t
             sampled, moments = rows.total(_sample, share)
             sample, *weights = map(np.concatenate, sampled)
             super().fit(sample, None, *weights)
+            mean, variance = moments.mean, moments.squares / moments.weight
+            # Subtracting the mean from the rows preserves precision, but costs a copy of the rows. It is skipped if the
+            # mean is near 0, where it gains nothing.
+            middle = mean if (mean**2).sum() > 100 * variance.sum() else None
             # If `share` is 1 or more, the sample contained all rows, and scikit-learn's result is final.
             if share < 1:
-                self._improve(rows, moments)
+                self._improve(rows, middle, variance)
             # The labels are computed now, so that the model can be used and saved after the training file is closed.
-            labels = self._labels(rows, moments.mean.astype(self.cluster_centers_.dtype))
+            labels = rows.each(lambda x: self._labels(x, middle))
         self.labels_ = labels.rechunk((X.chunks[0],)) if isinstance(X, Array) else labels.compute()
         return self
 
@@ -82,28 +86,27 @@ class KMeans(OnChunks, cluster.KMeans, blockwise=("predict", "transform")):  # t
             return float(super().score(X, y, sample_weight))
         X, _, sample_weight = self._checked(X, None, sample_weight, reset=False)
         with self._rows(X, sample_weight, None) as rows:
-            middle = self.cluster_centers_.mean(axis=0)
+            # Unlike their mean, the median of the centers stays near the data if one center is an outlier.
+            middle = np.median(self.cluster_centers_, axis=0).astype(float)
             return -rows.total(_distance, middle, self.cluster_centers_ - middle).inertia
 
     def fit_transform(self, X: Any, y: Any = None, sample_weight: Any = None) -> Any:
         """Find the clusters, and return the distance of each row to each center."""
         return self.fit(X, y, sample_weight).transform(X)
 
-    def _labels(self, rows: Rows, mean: NDArray) -> Array:
-        """Return each row's cluster. As scikit-learn's `fit` does, subtract the mean first to preserve precision."""
-        centered = copy.copy(self)
-        centered.cluster_centers_ = self.cluster_centers_ - mean
-        return rows.each(lambda x: centered.predict(x - mean))
+    def _labels(self, x: Array, middle: NDArray | None) -> Any:
+        """Return each row's cluster. `predict` alone is imprecise for rows that are far from 0."""
+        model = copy.copy(self)
+        if middle is not None:
+            middle = middle.astype(self.cluster_centers_.dtype)
+            x, model.cluster_centers_ = x - middle, self.cluster_centers_ - middle
+        return KMeans.predict(model, x)
 
-    def _improve(self, rows: Rows, moments: Moments) -> None:
+    def _improve(self, rows: Rows, middle: NDArray | None, variance: NDArray) -> None:
         """Improve the centers in passes over all rows, until they hardly move."""
         is_given = not isinstance(self.init, str) and not callable(self.init)
-        mean, variance = moments.mean, moments.squares / moments.weight
         # As in scikit-learn, the tolerance is relative to the mean variance of the columns.
         least = self.tol * variance.mean()
-        # Subtracting the mean from the rows preserves precision, but costs a copy of the rows. It is skipped if the
-        # mean is near 0, where it gains nothing.
-        middle = mean if (mean**2).sum() > 100 * variance.sum() else None
         offset = 0 if middle is None else middle
         centers = np.array(self.init if is_given else self.cluster_centers_, np.float64) - offset
         for iteration in range(1, self.max_iter + 1):
@@ -169,9 +172,10 @@ def _distance(
     x: NDArray, weight: NDArray | None, _chance: object, middle: NDArray | None, centers: NDArray
 ) -> _Distances:
     x, distances = _compared(x, middle, centers)
-    nearest = distances.min(axis=0) + np.einsum("ij,ij->i", x, x)
-    # Rounding errors in |x|² - 2c·x + |c|² can make a squared distance slightly negative.
-    np.maximum(nearest, 0, out=nearest)
+    # Subtract the nearest center, because |x|² - 2c·x + |c|² is imprecise for a row that is far from `middle`.
+    differences = centers[distances.argmin(axis=0)]
+    differences -= x
+    nearest = np.einsum("ij,ij->i", differences, differences)
     worst = int(nearest.argmax())
     inertia = nearest.sum() if weight is None else nearest @ weight
     # Copy the row, because the block's memory may be borrowed, and the result must not refer to it.

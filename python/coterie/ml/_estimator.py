@@ -240,8 +240,9 @@ def _blockwise(method: _Method) -> _Method:
             return call(self, X[order], *args, **settings)[np.argsort(order)].rechunk({0: X.chunks[0]})
         frozen = self._frozen()
 
-        def block(rows: NDArray) -> Any:
-            return method(frozen, rows, *args, **settings)
+        def block(rows: NDArray) -> NDArray:
+            # After `set_output`, the method returns a data frame.
+            return np.asarray(method(frozen, rows, *args, **settings))
 
         # Try one row first, to learn the result's dtype and width, and to raise any input errors early.
         example = block(np.zeros((1, *X.shape[1:]), X.dtype))

@@ -192,6 +192,33 @@ def test_k_means_labels_single_precision_rows_that_lie_far_from_zero() -> None:
     np.testing.assert_array_equal(ml.KMeans(3, init=start).fit(*chunked(X)).labels_, labels)
 
 
+@pytest.mark.parametrize(("dtype", "outlier"), [(np.float32, 99_999), (np.float64, 999_999_999)])
+def test_one_distant_center_does_not_spoil_the_score_of_k_means(dtype: type, outlier: int) -> None:
+    X = datasets.make_blobs(600, 3, centers=4, random_state=0)[0].astype(dtype)
+    X[0] = outlier
+    model = ml.KMeans(5, random_state=0).fit(X)
+    squares = ((X[:, None].astype(float) - model.cluster_centers_) ** 2).sum(axis=2)
+    assert model.score(*chunked(X)) == pytest.approx(-squares.min(axis=1).sum())
+
+
+def test_the_labels_of_k_means_do_not_come_from_the_predict_of_a_subclass() -> None:
+    class Shifted(ml.KMeans):
+        def predict(self, x):
+            return super().predict(x) + 100
+
+    X, _ = datasets.make_blobs(100, centers=2, random_state=0)
+    assert np.unique(Shifted(2).fit(*chunked(X)).labels_).compute().tolist() == [0, 1]
+
+
+@pytest.mark.parametrize("model", [ml.KMeans(2), ml.PCA(2), ml.StandardScaler()])
+def test_transform_returns_a_data_frame_after_set_output(model) -> None:
+    X, _ = datasets.make_blobs(100, 3, random_state=0)
+    model = clone(model).set_output(transform="pandas").fit(*chunked(X))
+    actual, expected = model.transform(*chunked(X)), model.transform(X)
+    assert list(actual.columns) == list(expected.columns)
+    np.testing.assert_allclose(actual, expected)
+
+
 def test_a_pipeline_learns_text_labels_of_the_rows_that_a_mask_selects() -> None:
     X, y = datasets.load_breast_cancer(return_X_y=True)
     names, chosen = np.array(["good", "bad"])[y], X[:, 0] > 12
