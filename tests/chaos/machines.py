@@ -17,8 +17,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from ports import free_ports
+
 import coterie
-from coterie._base.ports import free_ports
 from coterie._cluster.operations.certificates import LOOPBACK, issue
 from coterie._coterie import named_secret
 from proxy import Proxy

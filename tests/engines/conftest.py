@@ -19,8 +19,8 @@ import redis
 import urllib3
 from kazoo.client import KazooClient
 from kazoo.handlers.threading import KazooTimeoutError
+from ports import free_ports
 
-from coterie._base.ports import free_ports
 from coterie._engine.engines import open_engine
 
 sys.path.insert(0, str(Path(__file__).parent))

@@ -15,8 +15,7 @@ from pathlib import Path
 from typing import Any, Self
 
 import pytest
-
-from coterie._base.ports import free_ports
+from ports import free_ports
 
 psycopg = pytest.importorskip("psycopg", reason="`make engines` installs it")
 PROGRAMS = Path(__file__).parents[2] / ".venv/engines"

@@ -17,10 +17,9 @@ from pathlib import Path
 from typing import Any
 
 import urllib3
+from ports import free_ports
 from waiting import TIMEOUT, eventually
 from websockets.sync.client import connect
-
-from coterie._base.ports import free_ports
 
 ROOT = Path(__file__).parents[2]
 

@@ -13,11 +13,11 @@ import urllib.request
 from pathlib import Path
 
 import pytest
+from ports import free_ports
 from waiting import TIMEOUT, eventually, is_running
 
 import coterie
 import coterie.aio
-from coterie._base.ports import free_ports
 
 SECRET = b"a secret of some length"
 

@@ -25,9 +25,9 @@ from typing import Any
 
 import h11
 import pytest
+from ports import free_ports
 from waiting import TIMEOUT, eventually
 
-from coterie._base.ports import free_ports
 from coterie.balance import Proxy
 
 UNPACKED = Path(__file__).parents[2] / ".venv/engines/unpacked"

@@ -10,8 +10,7 @@ from pathlib import Path
 from urllib.request import urlopen
 
 import pytest
-
-from coterie._base.ports import free_ports
+from ports import free_ports
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 

@@ -20,12 +20,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from ports import free_ports
 from programs import output_of
 from waiting import TIMEOUT, eventually, refusing_address
 
 import coterie
 from coterie.__main__ import main
-from coterie._base.ports import free_ports
 from coterie.balance import Healthy, LeastConnections, PeakEwma, Proxy, RoundRobin
 from coterie.exceptions import ConfigError
 

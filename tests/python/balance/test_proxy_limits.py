@@ -15,12 +15,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from ports import free_ports
 from waiting import TIMEOUT, eventually, refusing_address
 from wire import GET, OK, Wire, rest, until, wire_fixture  # noqa: F401 - a fixture
 
 import coterie
 from coterie.__main__ import main
-from coterie._base.ports import free_ports
 from coterie.balance import RoundRobin
 
 

@@ -18,12 +18,12 @@ from urllib.error import HTTPError
 from urllib.request import urlopen
 
 import pytest
+from ports import free_ports
 from waiting import TIMEOUT, eventually, refusing_address
 
 import coterie
 from coterie import ConfigError, Member, metrics
 from coterie.__main__ import main
-from coterie._base.ports import free_ports
 from coterie._cli import member as command
 from coterie._cluster.member import health
 from coterie._cluster.operations.certificates import issue

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import IO, Any, Self, TypeAlias, cast
 
 from coterie import exceptions
-from coterie._base.ports import free_ports
+from coterie._base.ports import free_ports, reserve
 from coterie._cluster.client.arguments import directory_path, seconds, whole_number
 from coterie._cluster.client.membership import MemberName
 from coterie._cluster.client.values import MemberInfo
@@ -112,12 +112,14 @@ class Cluster:
         self.secret = _stored_secret(self._directory)
         self._settings = settings
         self.names = tuple(f"n{number}" for number in range(members))
-        self._addresses = _stored_addresses(self._directory, self.names)
+        # Reserve the ports, or a cluster in another process might take that of a killed member.
+        ports = contextlib.ExitStack()
+        self._addresses = _stored_addresses(self._directory, self.names, ports)
         self._host: type[_Host] = _Child if processes else _Thread
         self._members: list[_Host | None] = [None] * members
         # A finalizer, so that the members also stop if the cluster is garbage collected or the program exits.
         self._end = weakref.finalize(
-            self, _end, self._members, self._directory, data_dir is None, os.getpid()
+            self, _end, self._members, ports, self._directory, data_dir is None, os.getpid()
         )
         try:
             for number in range(members):
@@ -462,7 +464,7 @@ def _stored_secret(directory: Path) -> bytes:
     return file.read_bytes()
 
 
-def _stored_addresses(directory: Path, names: tuple[str, ...]) -> list[str]:
+def _stored_addresses(directory: Path, names: tuple[str, ...], ports: contextlib.ExitStack) -> list[str]:
     """Return the members' addresses. A file keeps them, so that a restarted cluster has the same ports."""
     file = directory / "addresses.json"
     if file.exists():
@@ -471,14 +473,21 @@ def _stored_addresses(directory: Path, names: tuple[str, ...]) -> list[str]:
             raise ConfigError(
                 f"{directory} has a cluster of {len(known)} members; start it with members={len(known)}"
             )
+        for address in known.values():
+            # If the port is really in use, the member reports that when it starts.
+            with contextlib.suppress(OSError):
+                reserve(int(address.rpartition(":")[2]), ports)
         return list(known.values())
-    addresses = [f"127.0.0.1:{port}" for port in free_ports(len(names))]
+    addresses = [f"127.0.0.1:{port}" for port in free_ports(len(names), ports)]
     file.write_text(json.dumps(dict(zip(names, addresses, strict=True))))
     return addresses
 
 
-def _end(members: list[_Host | None], directory: Path, temporary: bool, owner: int) -> None:
-    """Close all members, and delete a temporary directory. A forked child process does nothing here."""
+def _end(
+    members: list[_Host | None], ports: contextlib.ExitStack, directory: Path, temporary: bool, owner: int
+) -> None:
+    """Close all members, and delete a temporary directory. A forked child process only releases its reservations."""
+    ports.close()
     if os.getpid() != owner:
         return
     for number, member in enumerate(members):

@@ -13,10 +13,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from ports import free_ports
 from waiting import TIMEOUT, eventually, refusing_address
 
 import coterie
-from coterie._base.ports import free_ports
 from coterie._cluster.member import reports
 
 # No lease of these tests expires.

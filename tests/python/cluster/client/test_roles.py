@@ -12,13 +12,13 @@ from typing import Any
 
 import pytest
 from log_entries import put_each
+from ports import free_ports
 from waiting import TIMEOUT, eventually
 
 import coterie
 import coterie.aio
 from coterie import _coterie
 from coterie.__main__ import main
-from coterie._base.ports import free_ports
 from coterie._cluster.client.rules import ROLES_KEY
 from coterie._cluster.connect.urls import open_core
 from coterie._cluster.operations.certificates import issue

@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from ports import free_ports
 from programs import run_python
 from waiting import TIMEOUT, eventually
 
 import coterie
 import coterie.aio
-from coterie._base.ports import free_ports
 
 SECRET = b"a secret of some length"
 

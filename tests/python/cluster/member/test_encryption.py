@@ -23,12 +23,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from ports import free_ports
 from waiting import TIMEOUT, eventually
 
 import coterie
 from coterie import AuthError, ConfigError, Member, _coterie
 from coterie.__main__ import main
-from coterie._base.ports import free_ports
 from coterie._cluster.member.member import runtime_of
 from coterie._cluster.operations.certificates import issue
 

@@ -20,13 +20,13 @@ from typing import Any
 
 import psutil
 import pytest
+from ports import free_ports
 from programs import output_of, run_python
 from waiting import TIMEOUT, eventually
 
 import coterie
 import coterie.aio
 from coterie import Cluster, ConfigError, Member, QuotaError, StoppedError, UnavailableError
-from coterie._base.ports import free_ports
 
 
 @pytest.fixture(params=[False, True], ids=["threads", "processes"])

@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from ports import free_ports
 from waiting import TIMEOUT, eventually
 
 from coterie import Member, QuotaError, StorageError
 from coterie.__main__ import main
-from coterie._base.ports import free_ports
 
 SECRET = b"s" * 32
 SMALL, LARGE = 50_000, 500_000

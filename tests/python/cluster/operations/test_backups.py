@@ -9,11 +9,11 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from ports import free_ports
 from waiting import TIMEOUT, eventually
 
 import coterie
 from coterie.__main__ import main
-from coterie._base.ports import free_ports
 from coterie._cluster.member.member import runtime_of
 
 SECRET = b"s" * 32

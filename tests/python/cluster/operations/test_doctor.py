@@ -20,12 +20,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from ports import free_ports
 from waiting import TIMEOUT, eventually, refusing_address
 
 import coterie
 from coterie import _coterie
 from coterie.__main__ import main
-from coterie._base.ports import free_ports
 from coterie._cluster.operations import certificates, examination
 
 # The chaos tests share the proxy and the small disk.

@@ -15,12 +15,12 @@ from decimal import Decimal
 from typing import Any
 
 import pytest
+from ports import free_ports
 from waiting import eventually
 
 import coterie
 import coterie.aio
 from coterie import _coterie
-from coterie._base.ports import free_ports
 from coterie.balance import Hashed, Healthy, RoundRobin
 from coterie.client import Client
 from coterie.ring import Anchor, BoundedLoad, ConsistentHash, Jump, Ketama, Maglev, Rendezvous
