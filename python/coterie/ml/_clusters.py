@@ -72,9 +72,11 @@ class KMeans(OnChunks, cluster.KMeans, blockwise=("predict", "transform")):  # t
             # Subtracting the mean from the rows preserves precision, but costs a copy of the rows. It is skipped if the
             # mean is near 0, where it gains nothing.
             middle = mean if (mean**2).sum() > 100 * variance.sum() else None
-            # If `share` is 1 or more, the sample contained all rows, and scikit-learn's result is final.
+            # If `share` is 1 or more, the sample contained all rows, and scikit-learn's centers are final.
             if share < 1:
                 self._improve(rows, middle, variance)
+            centers = self.cluster_centers_.astype(float) - (0 if middle is None else middle)
+            self.inertia_ = rows.total(_distance, middle, centers).inertia
             # The labels are computed now, so that the model can be used and saved after the training file is closed.
             labels = rows.each(lambda x: self._labels(x, middle))
         self.labels_ = labels.rechunk((X.chunks[0],)) if isinstance(X, Array) else labels.compute()
@@ -123,8 +125,6 @@ class KMeans(OnChunks, cluster.KMeans, blockwise=("predict", "transform")):  # t
             centers = new_centers
             if weights.all() and moved <= least:
                 break
-        # The centers have moved since the last pass, so computing the inertia takes one more pass.
-        self.inertia_ = rows.total(_distance, middle, centers).inertia
         self.cluster_centers_ = (centers + offset).astype(self.cluster_centers_.dtype)
 
 

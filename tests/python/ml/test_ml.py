@@ -201,6 +201,15 @@ def test_one_distant_center_does_not_spoil_the_score_of_k_means(dtype: type, out
     assert model.score(*chunked(X)) == pytest.approx(-squares.min(axis=1).sum())
 
 
+def test_the_inertia_of_k_means_is_exact_for_few_rows_that_lie_far_apart() -> None:
+    X = np.random.default_rng(0).normal(size=(3000, 2)).astype(np.float32)
+    X[:1500] += 1e5
+    X[:700] += 30
+    model = ml.KMeans(3, init=X[[0, 1000, 2000]]).fit(*chunked(X))
+    squares = ((X[:, None].astype(float) - model.cluster_centers_) ** 2).sum(axis=2)
+    assert model.inertia_ == pytest.approx(squares.min(axis=1).sum())
+
+
 def test_the_labels_of_k_means_do_not_come_from_the_predict_of_a_subclass() -> None:
     class Shifted(ml.KMeans):
         def predict(self, x):
