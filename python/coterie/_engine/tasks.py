@@ -13,8 +13,8 @@ from coterie._coterie import version
 from coterie._engine import modules
 from coterie._engine.scope import chosen
 from coterie._pool import limits
+from coterie._pool.failures import dump_failure, rebuild_error
 from coterie._pool.functions import Dumper
-from coterie._pool.worker import Codec, rebuild_error
 from coterie.exceptions import ConfigError
 
 #: A pickled object: the pickle, and its large out-of-band buffers.
@@ -74,7 +74,7 @@ def enter(versions: str, sent: modules.Modules | str | None, pickled: Parcel, *v
         return call(pickled, *values)
     except BaseException as error:  # noqa: BLE001 - a SystemExit would end Dask's worker
         # Wrap the exception, because Ray would change its class, and a scheduler may be unable to import the class.
-        failure = Codec().failure(error)
+        failure = dump_failure(error)
         _, summary, _ = pickle.loads(failure)
         carrier = RuntimeError(f"a task of coterie raised {summary:.1000}")
         vars(carrier)["coterie_failure"] = failure

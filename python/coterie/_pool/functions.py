@@ -14,7 +14,7 @@ import pickle
 import sys
 from collections.abc import Callable
 from multiprocessing.reduction import ForkingPickler
-from types import FunctionType, SimpleNamespace, WrapperDescriptorType
+from types import FunctionType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, Literal, cast
 
 from coterie._coterie import PoolCore
@@ -40,7 +40,6 @@ STAR: CallStyle = "star"
 CALL: CallStyle = "call"
 # How many bytes at the start of a pickle are searched for a reference to `__main__`.
 _SEARCHED_BYTES = 1 << 16
-_TBLIB = "tblib.pickling_support"
 
 
 def call_with(function: Function, style: CallStyle, item: Any) -> object:
@@ -83,38 +82,12 @@ def dump_by_name(thing: object, take: Take | None = None, reducers: Reducers | N
 
 def _extra_reducers(reducers: Reducers) -> Reducers:
     """Return `reducers` together with those of multiprocessing, and those for exceptions that tblib pickles."""
-    errors = _find_errors(len(copyreg.dispatch_table)) if "tblib" in sys.modules else {}
+    errors: Reducers = {}
+    if "tblib" in sys.modules:
+        from coterie._pool.failures import tblib_reducers  # noqa: PLC0415 - that module imports this one
+
+        errors = tblib_reducers()
     return {**errors, **reducers, **ForkingPickler._extra_reducers}  # type: ignore[attr-defined]  # noqa: SLF001 - no public way
-
-
-@functools.lru_cache(1)
-def _find_errors(_table_size: int) -> Reducers:
-    """Return a reducer for each exception class that tblib has registered. The argument is only the cache key."""
-    registered = copyreg.dispatch_table.items()
-    return {kind: _reduce_error for kind, reduce in registered if reduce.__module__ == _TBLIB}
-
-
-def _reduce_error(error: object) -> Reduced:
-    """Reduce an exception with its traceback, as tblib does, but also keep the attributes that are stored in C.
-
-    `dask.multiprocessing` makes tblib pickle all exceptions in the process, and tblib loses attributes such as
-    `SystemExit.code`.
-    """
-    reduce: Callable[[object], Any] = copyreg.dispatch_table[type(error)]
-    reduced: tuple[object, ...] = reduce(error)
-    if not isinstance(error, BaseException) or reduce.__module__ != _TBLIB:
-        return reduced
-    rebuild, values, *state = reduced
-    return _rebuild_error, (rebuild, values, error.args), *state
-
-
-def _rebuild_error(rebuild: Function, values: tuple[object, ...], arguments: tuple[object, ...]) -> object:
-    error = rebuild(*values)
-    own = (vars(kind).get("__init__") for kind in type(error).__mro__)
-    initialize = next(method for method in own if isinstance(method, WrapperDescriptorType))
-    with contextlib.suppress(Exception):  # the built-in base class may take other arguments
-        initialize(error, *arguments)
-    return error
 
 
 class LeftOut:

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Protocol
 
 from coterie._coterie import PoolCore
 from coterie._pool.copies import SharedCopies
+from coterie._pool.failures import rebuild_error
 from coterie._pool.functions import Dumper, Main, loads
 from coterie._pool.relay import Relay
 from coterie._pool.starters import Starter
 from coterie._pool.starters.templates import Template
-from coterie._pool.worker import rebuild_error
 from coterie.exceptions import TaskError, TaskTimeoutError, WorkerDiedError
 
 # The pools that have open file descriptors. A forked child must close the descriptors, or readers would not see

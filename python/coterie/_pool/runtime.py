@@ -20,13 +20,13 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, cast
 from coterie._coterie import PoolCore, PoolFunction, PoolJob, PoolMap
 from coterie._pool import cpus, forks, notebooks
 from coterie._pool.chunks import Chunks, State, is_constant
+from coterie._pool.failures import rebuild_error
 from coterie._pool.functions import CALL, ONE, CallStyle, Function, dump_by_name
 from coterie._pool.host import Host
 from coterie._pool.reach import is_importable
 from coterie._pool.relay import Relay
 from coterie._pool.starters import Starter
 from coterie._pool.starters.choice import choose_starter, chosen_method
-from coterie._pool.worker import rebuild_error
 from coterie.exceptions import ConfigError, StoppedError, TaskError, WorkerDiedError
 
 T = TypeVar("T")

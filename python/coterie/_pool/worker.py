@@ -2,23 +2,20 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
-import pickle
 import signal
 import sys
 import threading
 import traceback
 from collections.abc import Callable
 from multiprocessing import util
-from multiprocessing.pool import MaybeEncodingError, RemoteTraceback  # type: ignore[attr-defined]
 from types import FrameType, SimpleNamespace
 
 from coterie._coterie import PoolWorkerChannel, pool_follow
 from coterie._pool import copies, cpus, initialized, limits, notebooks
-from coterie._pool.functions import Dumper, Main, dump_by_name, dump_by_value, loads
+from coterie._pool.failures import dump_failure, unencodable
+from coterie._pool.functions import Dumper, Main, loads
 from coterie._pool.relay import Relay, WorkerRelay
-from coterie.exceptions import TaskError
 
 # How many seconds a worker waits for multiprocessing queues to flush after its initializer has failed.
 _TIMEOUT = 1.0
@@ -32,22 +29,11 @@ class Codec:
 
     def failure(self, error: BaseException) -> bytes:
         """Pickle an exception, the text of its traceback, and a summary in case it cannot be rebuilt."""
-        try:
-            text = "".join(traceback.format_exception(error))
-            summary = "".join(traceback.format_exception_only(error)).strip()
-        except BaseException:  # noqa: BLE001 - whatever a user's __getattr__ or __notes__ raises
-            summary = type(error).__name__
-            text = f"{''.join(traceback.format_tb(error.__traceback__))}{summary}\n"
-        try:
-            body = _dump_error(error)
-        except BaseException as why:  # noqa: BLE001 - whatever a user's __reduce__ raises
-            body = _dump_error(_unencodable(why, error))
-        # Put the text in triple quotes, as multiprocessing does for its `RemoteTraceback`.
-        return pickle.dumps((f'\n"""\n{text}"""', summary, body))
+        return dump_failure(error)
 
     def encoding_failure(self, why: BaseException, result: object) -> bytes:
         """Pickle the error of a result that cannot be pickled."""
-        return self.failure(_unencodable(why, result))
+        return self.failure(unencodable(why, result))
 
 
 class _WorkerCodec(Codec):
@@ -71,54 +57,6 @@ class _WorkerCodec(Codec):
             sys.stderr.flush()
         finally:
             os._exit(code or 0 if isinstance(code, int | None) else 1)
-
-
-def rebuild_error(failure: bytes, source: str, index: int | None = None) -> BaseException:
-    """Return the exception that `Codec.failure` has pickled, with the worker's traceback as its cause."""
-    # The exception is pickled separately inside `failure`, so the traceback text survives even if the exception cannot
-    # be rebuilt.
-    text, summary, body = loads(failure)
-    error: BaseException
-    try:
-        error = loads(body)
-        if not isinstance(error, BaseException):
-            raise TypeError(f"{error!r} is not an exception")  # noqa: TRY301 - the handler below reports it
-    except Exception as why:  # noqa: BLE001 - whatever a user's class raises
-        error = TaskError(
-            f"{source} raised an exception that cannot be rebuilt here ({why!r}): {summary}", index=index
-        )
-    object.__setattr__(error, "__cause__", RemoteTraceback(text))  # the exception's class may be frozen
-    return error
-
-
-def _dump_error(error: BaseException) -> bytes:
-    try:
-        return bytes(dump_by_name(error))
-    except Exception:
-        # Try pickling by value. If that fails too, keep the first error, which is more informative.
-        with contextlib.suppress(Exception):
-            return dump_by_value(error, Main(is_pool=True))
-        if error.__traceback__ is not None:
-            # If tblib is installed, the traceback is pickled too, and it may be too deep to pickle. Drop the
-            # traceback, because its text is sent anyway.
-            with contextlib.suppress(Exception):
-                error.__traceback__ = error.__cause__ = error.__context__ = None
-                return bytes(dump_by_name(error))
-        raise
-
-
-def _unencodable(why: BaseException, thing: object) -> BaseException:
-    try:
-        error: BaseException = MaybeEncodingError(why, thing)
-    except BaseException as unprinted:  # noqa: BLE001 - whatever a user's __repr__ raises
-        shown = f"<{type(thing).__name__} whose repr raises {type(unprinted).__name__}>"
-        error = MaybeEncodingError(why, shown)
-    error.__cause__ = why
-    # Attach `why` only if it survives pickling. Otherwise the pool could not unpickle the whole error.
-    with contextlib.suppress(Exception):
-        loads(_dump_error(why))
-        error.reason = why  # type: ignore[attr-defined]  # the executor raises pickle's own error instead
-    return error
 
 
 class WorkerSetup:

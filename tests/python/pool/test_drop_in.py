@@ -22,7 +22,7 @@ from waiting import TIMEOUT, eventually, wait_for_file
 
 import coterie
 from coterie import ConfigError, Executor, Pool
-from coterie._pool.functions import _find_errors
+from coterie._pool.failures import _find_errors
 
 
 def run(source: str, directory: Path) -> str:
