@@ -1,64 +1,84 @@
-"""Print the public names of the installed package as JSON, for the test that released names still exist.
+"""Print the public names of the installed package, for the test that released names still exist.
 
-Run it with each release: python scripts/public_names.py > tests/data/public-names-COMMIT.json
+Run it with each release: python scripts/public_names.py > tests/data/public-names-COMMIT.txt
+
+Each line is `module:name` or `module:Class.attribute`. The names of a function's parameters follow in parentheses, with
+`*` before those that need a keyword. `(...)` stands for a compiled method without a signature.
 """
 
 from __future__ import annotations
 
 import importlib
 import inspect
-import json
 import pkgutil
+from collections.abc import Iterator
 from typing import Any
 
 import coterie
 
+UNKNOWN = "(...)"
 
-def parameters(function: Any) -> dict[str, list[str]] | None:
-    """The names of the parameters that a call may give by position, and of those that need a keyword."""
+
+def parameters(function: Any) -> str:
+    """Return the names of a function's parameters, in parentheses."""
     try:
-        found = inspect.signature(function).parameters.values()
+        declared = inspect.signature(function).parameters.values()
     except (TypeError, ValueError):
-        return None  # a compiled function without a signature
-    positional = [one.name for one in found if one.kind in (one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD)]
-    keyword = [one.name for one in found if one.kind is one.KEYWORD_ONLY]
-    return {"keyword": keyword, "positional": [name for name in positional if name not in ("self", "cls")]}
+        return UNKNOWN
+    positional = [
+        one.name for one in declared if one.kind in (one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD)
+    ]
+    keyword = [one.name for one in declared if one.kind is one.KEYWORD_ONLY]
+    names = [name for name in positional if name not in ("self", "cls")]
+    if keyword:
+        names += ["*", *keyword]
+    return f"({', '.join(names)})"
 
 
-def described(thing: Any) -> dict[str, Any]:
-    """The fields and methods of a class, or the parameters of a function."""
-    if not inspect.isclass(thing):
-        return {"call": call} if callable(thing) and (call := parameters(thing)) else {}
-    fields, methods = set[str](), {}
-    if "__init__" in vars(thing) or "__new__" in vars(thing):
-        methods["__init__"] = parameters(thing)
-    for base in inspect.getmro(thing):
+def attributes(kind: type) -> list[str]:
+    """Return the fields of a class, and its methods with their parameters."""
+    fields = set[str]()
+    methods = dict[str, str]()
+    if "__init__" in vars(kind) or "__new__" in vars(kind):
+        methods["__init__"] = parameters(kind)
+    for base in inspect.getmro(kind):
         if base.__module__.split(".")[0] != "coterie":
             continue
         fields |= {name for name in vars(base).get("__annotations__", ()) if not name.startswith("_")}
         for name, member in vars(base).items():
             if name.startswith("_"):
                 continue
-            if callable(getattr(thing, name)) and not inspect.isclass(member):
+            if callable(getattr(kind, name)) and not inspect.isclass(member):
                 # The first parameter of a plain function is the object, whatever its name.
-                method = member.__get__(thing) if inspect.isfunction(member) else getattr(thing, name)
+                method = member.__get__(kind) if inspect.isfunction(member) else getattr(kind, name)
                 methods.setdefault(name, parameters(method))
             else:
                 fields.add(name)
-    return {"fields": sorted(fields), "methods": methods}
+    return [*fields, *(name + signature for name, signature in methods.items())]
+
+
+def lines(name: str, thing: Any) -> Iterator[str]:
+    """Yield the line of a public name, and those of its attributes if it is a class."""
+    if inspect.isclass(thing):
+        yield name
+        yield from (f"{name}.{attribute}" for attribute in attributes(thing))
+    elif callable(thing) and parameters(thing) != UNKNOWN:
+        yield name + parameters(thing)
+    else:
+        yield name
 
 
 def main() -> None:
     """Print the names of all public modules."""
-    modules = [module.name for module in pkgutil.walk_packages(coterie.__path__, "coterie.")]
-    names = {}
-    for module in ["coterie", *modules]:
-        if any(part.startswith("_") for part in module.split(".")):
+    paths = [module.name for module in pkgutil.walk_packages(coterie.__path__, "coterie.")]
+    listing = list[str]()
+    for path in ["coterie", *paths]:
+        if any(part.startswith("_") for part in path.split(".")):
             continue
-        found = importlib.import_module(module)
-        public = getattr(found, "__all__", [name for name in dir(found) if not name.startswith("_")])
-        names[module] = {name: described(getattr(found, name)) for name in public}
-    print(json.dumps(names, indent=1, sort_keys=True))
+        module = importlib.import_module(path)
+        for name in getattr(module, "__all__", [name for name in dir(module) if not name.startswith("_")]):
+            listing += lines(f"{path}:{name}", getattr(module, name))
+    print(*sorted(listing), sep="\n")
 
 
 if __name__ == "__main__":

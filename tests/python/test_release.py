@@ -3,47 +3,69 @@
 from __future__ import annotations
 
 import inspect
-import json
+import re
 from importlib import import_module
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import pytest
 
 import coterie.array as da
 
-# By release, module and name: the fields, the methods and their parameters. `scripts/public_names.py` writes them.
+
+class Name(NamedTuple):
+    """A line of a list of names, which `scripts/public_names.py` writes."""
+
+    module: str
+    name: str
+    #: A field or a method, if the name is that of a class.
+    attribute: str | None
+    #: The text between the parentheses.
+    parameters: str | None
+
+    @classmethod
+    def parse(cls, line: str) -> Name:
+        match = re.fullmatch(r"([\w.]+):(\w+)(?:\.(\w+))?(?:\((.*)\))?", line)
+        assert match, line
+        return cls(*match.groups())
+
+
 RELEASES = {
-    file.stem.removeprefix("public-names-"): json.loads(file.read_text())
-    for file in sorted((Path(__file__).parents[1] / "data").glob("public-names-*.json"))
+    file.stem.removeprefix("public-names-"): [Name.parse(line) for line in file.read_text().splitlines()]
+    for file in sorted((Path(__file__).parents[1] / "data").glob("public-names-*.txt"))
 }
 
 
 @pytest.mark.parametrize(
-    ("release", "module"), [(release, module) for release, names in RELEASES.items() for module in names]
+    ("release", "module"),
+    sorted({(release, name.module) for release in RELEASES for name in RELEASES[release]}),
 )
 def test_each_name_of_a_release_exists_and_accepts_the_same_arguments(release: str, module: str) -> None:
-    present, broken = import_module(module), list[str]()
-    for name, then in RELEASES[release][module].items():
-        thing = getattr(present, name, ...)
-        if thing is ...:
-            broken.append(f"{name} is gone")
-            continue
-        if "call" in then:
-            broken += missing(name, thing, then["call"])
-        fields = {*dir(thing), *declared(thing)}
-        broken += [f"{name}.{field} is gone" for field in then.get("fields", ()) if field not in fields]
-        for method, parameters in then.get("methods", {}).items():
-            attribute = getattr(thing, method, None)
-            if inspect.isfunction(inspect.getattr_static(thing, method, None)):
-                attribute = attribute.__get__(thing)  # its first parameter is the object, whatever its name
-            if attribute is None:
-                broken.append(f"{name}.{method} is gone")
-            # Only clients make objects that begin with a client's `core`; no program calls these methods.
-            elif parameters is not None and parameters["positional"][:1] != ["core"]:
-                broken += missing(f"{name}.{method}", attribute, parameters)
+    broken = [problem for name in RELEASES[release] if name.module == module for problem in problems(name)]
     assert not broken, "\n".join(broken)
+
+
+def problems(released: Name) -> list[str]:
+    """What would break a program that uses a released name."""
+    module, name, attribute, parameters = released
+    thing = getattr(import_module(module), name, ...)
+    if thing is ...:
+        return [f"{name} is gone"]
+    if attribute is None:
+        return [] if parameters is None else missing(name, thing, parameters)
+    title = f"{name}.{attribute}"
+    if parameters is None:
+        return [] if attribute in {*dir(thing), *declared(thing)} else [f"{title} is gone"]
+    method = getattr(thing, attribute, None)
+    if method is None:
+        return [f"{title} is gone"]
+    if inspect.isfunction(inspect.getattr_static(thing, attribute, None)):
+        method = method.__get__(thing)  # its first parameter is the object, whatever its name
+    # Only clients make objects that begin with a client's `core`; no program calls these methods.
+    if parameters.partition(",")[0] in ("...", "core"):
+        return []
+    return missing(title, method, parameters)
 
 
 def declared(thing: Any) -> set[str]:
@@ -52,8 +74,11 @@ def declared(thing: Any) -> set[str]:
     return {field for base in bases for field in vars(base).get("__annotations__", ())}
 
 
-def missing(name: str, function: Any, then: dict[str, list[str]]) -> list[str]:
-    """The differences that would break a call written for that release."""
+def missing(name: str, function: Any, then: str) -> list[str]:
+    """The differences that would break a call written for the parameters of a release."""
+    before_star, _, after_star = then.partition("*")
+    positional_then = re.findall(r"\w+", before_star)
+    keyword_then = re.findall(r"\w+", after_star)
     try:
         now = inspect.signature(function).parameters
     except (TypeError, ValueError):
@@ -66,20 +91,25 @@ def missing(name: str, function: Any, then: dict[str, list[str]]) -> list[str]:
     ]
     positional = [key for key in positional if key not in ("self", "cls")]
     # `*args` takes the arguments after the named ones.
-    wanted = then["positional"][: len(positional) if inspect.Parameter.VAR_POSITIONAL in kinds else None]
+    wanted = positional_then[: len(positional) if inspect.Parameter.VAR_POSITIONAL in kinds else None]
     broken = []
     if positional[: len(wanted)] != wanted:
-        broken.append(f"{name}({', '.join(positional)}) was {name}({', '.join(then['positional'])})")
+        broken.append(f"{name}({', '.join(positional)}) was {name}({', '.join(positional_then)})")
     if inspect.Parameter.VAR_KEYWORD not in kinds:
-        broken += [f"{name}(…, {key}=) is gone" for key in then["keyword"] if key not in now]
+        broken += [f"{name}(…, {key}=) is gone" for key in keyword_then if key not in now]
     # A function may have a second signature; the calls in `CALLS` try those.
     return missing(name, function._earlier, then) if broken and hasattr(function, "_earlier") else broken
 
 
 def test_the_guard_sees_names() -> None:
-    assert [sum(map(len, names.values())) > 150 for names in RELEASES.values()] == [True] * 4
-    assert missing("f", lambda a, *, b: (a, b), {"positional": ["b"], "keyword": ["c"]}) != []
-    assert missing("f", lambda a, *rest, **more: (a, rest, more), {"positional": ["b"], "keyword": []}) != []
+    assert [len(names) > 500 for names in RELEASES.values()] == [True] * 5
+    assert len(missing("f", lambda a, *, b: (a, b), "b, *, c")) == 2
+    assert missing("f", lambda a, *rest, **more: (a, rest, more), "b") != []
+
+
+@pytest.mark.parametrize("line", ["Pond", "Pool.size", "Pool.drain()", "Pool.map(items)", "connect(address)"])
+def test_the_guard_reports_each_kind_of_line(line: str) -> None:
+    assert problems(Name.parse(f"coterie:{line}"))
 
 
 X = da.from_array(np.arange(40.0).reshape(10, 4), chunks=(10, 2))
