@@ -9,6 +9,7 @@ It fails if the release has a public class that is neither pickled here nor list
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import collections
 import dataclasses
@@ -33,13 +34,14 @@ import numpy as np
 
 import coterie
 import coterie.array as da
-from coterie import bag, check, joblib, ml, raft, ring, sim, textbook
+from coterie import aio, bag, check, joblib, ml, raft, ring, sim, textbook
 from coterie.client import Client, Steps, WorkItem, reads
+from coterie.tasks import Postpone, Tasks
 
 CENTURY = 100 * 365 * 86_400
 # A shared object gets a snapshot after 256 calls, so this many leave a snapshot and some later calls.
 CALLS = 260
-SETTINGS: dict[str, Any] = {"segment_bytes": 1 << 16, "snapshot_entries": 700, "timeout": 60}
+SETTINGS: dict[str, Any] = {"segment_bytes": 1 << 16, "snapshot_entries": 900, "timeout": 60}
 
 
 class Bank:
@@ -159,6 +161,78 @@ def write_second_half(client: Client) -> WorkItem:
     return abandoned
 
 
+def add(first: int, second: int) -> int:
+    return first + second
+
+
+def divide(first: int, second: int) -> float:
+    return first / second
+
+
+def tidy() -> str:
+    return "tidy"
+
+
+def write_jobs(client: Client, home: str) -> None:
+    """Leave a job in each state, and a periodic task that has run in this period."""
+    tasks = Tasks(home, client, result_ttl=CENTURY / 2, tries=1)
+    adding = tasks.task(add)
+    dividing = tasks.task(divide)
+    jobs = {"done": adding.enqueue(2, 3), "failed": dividing.enqueue(1, 0), "canceled": adding.enqueue(0, 0)}
+    jobs["canceled"].cancel()
+    tasks.work(concurrency=1, burst=True)
+    jobs["waiting"] = adding.options(key="sum").enqueue(4, second=5)
+    assert [job.status() for job in jobs.values()] == list(jobs)
+    client.kv.put(f"new/{home}/job ids", json.dumps({status: job.id for status, job in jobs.items()}))
+    periodic = Tasks(f"{home} periodic", client)
+    periodic.task(tidy, every=CENTURY)
+    periodic.work(concurrency=1, burst=True)
+
+
+def write_queue(client: Client, home: str) -> None:
+    """Leave what the members record about a queue's items since format 6."""
+    mails = client.queue(f"{home} mails", tries=2)
+    mails.put("bounced")
+    mails.get().give_back(reason="busy")
+    mails.get().give_back(reason="no such user")
+    mails.put("postponed")
+    mails.get().postpone(CENTURY)
+    mails.put("tried once")
+    mails.get().give_back(reason="busy")
+    mails.put("waiting")
+
+
+async def put_together(url: str, secret: Path, home: str) -> None:
+    """Put from several tasks, whose requests share log entries in format 7."""
+    async with aio.connect(url, secret=secret, timeout=60) as client:
+
+        async def put_rounds(task: int) -> None:
+            for number in range(3):
+                await client.kv.put(f"new/{home}/task/{task}", str(number))
+
+        await asyncio.gather(*map(put_rounds, range(8)))
+
+
+def write_since_format_6(client: Client, url: str, secret: Path, home: str) -> None:
+    """Write the kinds of data that are new in 0.5.0, with `home` in their names.
+
+    It is called twice: early enough for a snapshot to contain the data, and so late that only the log does.
+    """
+    write_jobs(client, home)
+    write_queue(client, home)
+    client.kv.put(f"new/{home}/expiring", "for fifty years", ttl=CENTURY / 2)
+    client.kv.put_many({f"new/{home}/batch/{number:02}": str(number) for number in range(20)})
+    asyncio.run(put_together(url, secret, home))
+    cache = client.cached(f"{home} pages", ttl=CENTURY, budget="1 MiB", ignore=["session"])
+    cache(lambda path, session: ["recorded", path, session])("/cart", session=1)
+
+
+def write_brief_key(client: Client) -> None:
+    """Write a key that expires soon after the members start again. They must stop before it does."""
+    revision = client.kv.put("new/brief", "for three seconds", ttl=3)
+    client.kv.put("new/revision of brief", str(revision))
+
+
 def call_and_die(url: str, secret: Path) -> None:
     """Make a call that carries this program's fingerprint, and exit before a snapshot includes it."""
     account = coterie.connect(url, secret=secret).object("unsaved", Euros)
@@ -179,19 +253,30 @@ def wait_until(condition: Callable[[], object]) -> None:
         time.sleep(0.05)
 
 
+def check_snapshots(directory: Path, last_entry: int) -> None:
+    """Check that a member has a snapshot, and that none contains a log entry after `last_entry`."""
+    indexes = [int(file.name.split("-")[0], 16) for file in (directory / "snap").glob("*.snap")]
+    assert indexes, f"{directory} has no snapshot"
+    assert max(indexes) <= last_entry, (
+        f"change snapshot_entries: {directory} has a snapshot of {max(indexes)}"
+    )
+
+
 def record_cluster(root: Path) -> None:
     """Write the directories of three members, their audit files, backups and an archive."""
     # A member dials the addresses that it has stored before those in `peers`. Nothing can listen on port 0,
     # so the members of a test never reach another program.
     cluster = coterie.Cluster(3, root / "cluster", audit=root / "audit", advertise="127.0.0.1:0", **SETTINGS)
     with cluster, cluster.connect(timeout=60) as client:
-        secret = ["--secret-file", str(root / "cluster" / "secret")]
+        secret_file = root / "cluster" / "secret"
+        secret = ["--secret-file", str(secret_file)]
         (root / "ann.secret").write_text(command("roles", "secret", "ann", *secret))
         client.roles.grant("ann", read="plain/", write="plain/ann/", lock="ann/")
         client.roles.enable()
         write_first_half(client)
+        write_since_format_6(client, cluster.url, secret_file, "snapshot")
         caller = multiprocessing.get_context("spawn").Process(
-            target=call_and_die, args=(cluster.url, root / "cluster" / "secret")
+            target=call_and_die, args=(cluster.url, secret_file)
         )
         caller.start()
         caller.join()
@@ -203,6 +288,8 @@ def record_cluster(root: Path) -> None:
                 wait_until(lambda: client.kv.get("coterie/archive/place"))
                 client.roles.grant("root", administer=True)
                 _taken = write_second_half(client)
+                last_early_entry = client.status().last
+                write_since_format_6(client, cluster.url, secret_file, "log")
                 command("backup", cluster.url, root / "full.backup", *secret)
                 since = ["--since", root / "base.backup"]
                 command("backup", cluster.url, root / "differential.backup", *since, *secret)
@@ -217,10 +304,11 @@ def record_cluster(root: Path) -> None:
             client.queue("keyed"),
         )
         (root / "handles.pickle").write_bytes(pickle.dumps(handles, protocol=0))
+        write_brief_key(client)
         client.close()
         wait_until(lambda: len({cluster.member(name).status().applied for name in cluster.names}) == 1)
     for name in cluster.names:
-        assert any((root / "cluster" / name / "snap").iterdir()), f"{name} has no snapshot"
+        check_snapshots(root / "cluster" / name, last_early_entry)
     (root / "cluster" / "addresses.json").unlink()
 
 
@@ -233,6 +321,22 @@ def record_format_3(root: Path) -> None:
         with member.semaphore("seats", 2), member.rwlock("map").reading():
             pass  # only to log the commands that are new in format 3
         member.close()
+
+
+def record_format_6(root: Path) -> None:
+    """Write the directory of a single member in the format before batches."""
+    directory = root / "format-6"
+    cluster = coterie.Cluster(1, directory, format_version=6, advertise="127.0.0.1:0", **SETTINGS)
+    with cluster, cluster.connect(timeout=60) as client:
+        write_first_half(client)
+        write_since_format_6(client, cluster.url, directory / "secret", "snapshot")
+        _taken = write_second_half(client)
+        last_early_entry = client.status().last
+        write_since_format_6(client, cluster.url, directory / "secret", "log")
+        write_brief_key(client)
+        client.close()
+    check_snapshots(directory / "n0", last_early_entry)
+    (directory / "addresses.json").unlink()
 
 
 def pack(root: Path, file: Path) -> None:
@@ -250,7 +354,7 @@ def pack(root: Path, file: Path) -> None:
 #: Public classes without a pickle here, by module: they refuse to be pickled, are only bases of others, or
 #: need a cluster (see `record_cluster`).
 NOT_PICKLED = {
-    "coterie": "Cluster DatabaseTransaction Executor Fence Future Member Pool",
+    "coterie": "AsyncResult Cluster DatabaseTransaction Executor Fence Future Member Pool",
     "coterie.aio": "*",
     "coterie.balance": "Balancer Hashed Healthy Lease LeastConnections PeakEwma PowerOfTwoChoices Proxy Random "
     "RoundRobin Trusted WeightedRandom WeightedRoundRobin",
@@ -263,6 +367,7 @@ NOT_PICKLED = {
     "coterie.raft": "Node answers.Answer errors.Error events.Event messages.Message records.Record requests.Request",
     "coterie.ring": "Ring",
     "coterie.sim": "Outbox Random Shrunk World",
+    "coterie.tasks": "Job Task Tasks",
     "coterie.textbook": "DistributedSystem Ledger Node Paxos PaxosAcceptor Raft RaftFollower RaftLeader",
 }
 
@@ -304,11 +409,13 @@ VALUES = [
     f"coterie.client.Event('put', {_ENTRY}, None)",
     f"coterie.client.TransactionResult(True, [{_ENTRY}], 7)",
     "coterie.client.Leader(b'host', 4, b'key')",
+    "coterie.client.LockInfo(b'printer', 'lock', True, 4, 'host', 5, 1.5, b'key')",
     "coterie.client.MemberInfo(7, 'a', 'a.example:7433', 1, True)",
     "coterie.client.Rights((b'r',), (b'w',), (b'l',), False)",
     "coterie.client.Status(1, 2, 'a', 'leader', 3, 2, 4, 5, 6, 7, 8, 9, 10, 11, 12, False)",
     "coterie.Outcome(3, 'result')",
     "coterie.RecoveredPart('id', 1, 'committed')",
+    "coterie.balance.Route(['a.example:80'], check='/ping', check_status=204, check_failures=3)",
     f"coterie.balance.Stats({{'a': {_BACKEND}}}, False, 1)",
     f"coterie.balance.ProxyStats(1, 2, 3, 4, 5, 6, {{'a': {_BACKEND}}})",
     "coterie.array.stats.TestResult(1.5, 0.25)",
@@ -337,6 +444,8 @@ def public_classes() -> dict[type, list[str]]:
 
 def sample(kind: type, name: str) -> str | None:
     """Return an expression that sets all fields of an exception, or of a dataclass of a protocol."""
+    if kind is Postpone:
+        return f"{name}(30)"
     if issubclass(kind, Warning):
         return f"{name}('message')"
     if issubclass(kind, BaseException):
@@ -460,11 +569,13 @@ def main() -> None:
     for entry in ("Ann pays Bob 5", "Bob pays Cid 2", "Cid pays Zoë 1"):
         ledger.append(entry)
     ledger.save(target / "ledger.jsonl")
-    record_pickles(ledger, target / "pickles.json.xz")
     with tempfile.TemporaryDirectory() as root:
         record_cluster(Path(root))
         record_format_3(Path(root))
+        record_format_6(Path(root))
         pack(Path(root), target / "members.tar.xz")
+    # Last, because the workers of tasks cannot be forked once scikit-learn has started its threads.
+    record_pickles(ledger, target / "pickles.json.xz")
 
 
 if __name__ == "__main__":

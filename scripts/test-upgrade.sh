@@ -20,17 +20,18 @@ if [ "${RELEASES:-}" = next ]; then
     COTERIE_BUILD_BEFORE=$before exec "$cargo" test --quiet --locked --features "$features,raised-version" \
         --test member --test rust -- --include-ignored upgrade:: releases::
 fi
-for release in ${RELEASES:-24f4c13 47cbea8 924b318 8ebf0b9}; do
+for release in ${RELEASES:-e267bc4 8ebf0b9 924b318 47cbea8 24f4c13}; do
     git rev-parse --quiet --verify "$release^{commit}" > /dev/null ||
         { echo "this clone lacks the release $release. Type: git fetch --unshallow" >&2; exit 1; }
     # Each release has a target directory of its own, because cargo mistakes sources of the same name and
-    # version for each other. Members are fast enough without optimization, which halves the build time. Early
-    # releases lack the features of later ones, so only `member` is on.
+    # version for each other. Members are fast enough without optimization, which halves the build time.
     sources=target/tags/$release
     rm -rf "$sources"
     mkdir -p "$sources"
     git archive "$release" | tar -x -C "$sources"
-    before=$(CARGO_PROFILE_TEST_OPT_LEVEL=0 member_tests "$sources" "target/tags/target-$release" member \
+    # Before 0.5.0, members were an optional feature of a single crate.
+    member=$(sed -n 's/^\(member\) = .*/\1/p' "$sources/Cargo.toml")
+    before=$(CARGO_PROFILE_TEST_OPT_LEVEL=0 member_tests "$sources" "target/tags/target-$release" "$member" \
         --config 'profile.dev.package."*".opt-level=0')
     echo "from $release to this build"
     COTERIE_BUILD_BEFORE=$before "$cargo" test --quiet --locked --features "$features" --test member -- \

@@ -1,4 +1,4 @@
-"""The data that releases 0.3.0 and 0.4.0 have stored opens completely, and can still be used.
+"""The data that each release since 0.3.0 has stored opens completely, and can still be used.
 
 `scripts/record_release.py` has written the data with each release. It is never recorded again to make a test pass:
 users have such files. The expected values follow from what that script does, or are what the release has answered.
@@ -33,9 +33,9 @@ import coterie.array as da
 from coterie import check, sim, textbook
 from coterie._cluster.recipes.logs import CallLog
 from coterie.client import Rights, reads
+from coterie.tasks import Tasks
 
 CENTURY = 100 * 365 * 86_400
-# Seconds; only a test that fails waits so long.
 
 
 @dataclasses.dataclass
@@ -49,6 +49,9 @@ class Release:
     #: The same of the single member in format 3.
     format_3: tuple[int, int, int, int]
     audit_summary: str
+    pickled_values: int = 152
+    #: The same of the single member in format 6, which is recorded since 0.5.0.
+    format_6: tuple[int, int, int, int] | None = None
 
     def file(self, name: str) -> Path:
         return Path(__file__).parents[1] / "data" / f"release-{self.commit}" / name
@@ -70,6 +73,14 @@ RELEASES = [
         (5, 640, 642, 2042),
         (3, 676, 678, 2080),
         "line 2049 has the hash 0045df948546fa46d642647ae61ffd6f9c53eec01af44e7e6197c03d149b7d88",
+    ),
+    Release(
+        "e267bc4",
+        (5, 805, 807, 2209),
+        (3, 691, 693, 2094),
+        "line 2306 has the hash 3fa8d266da1c3b30b50470acd94d09d25dbb48cf93d8b04e5a7c72248966ba2d",
+        pickled_values=155,
+        format_6=(3, 688, 690, 2096),
     ),
 ]
 
@@ -138,18 +149,36 @@ class Opened:
 
     @property
     def numbers(self):
-        return self.release.format_3 if self.source == "format 3" else self.release.cluster
+        single = {"format 3": self.release.format_3, "format 6": self.release.format_6}
+        return single.get(self.source, self.release.cluster)
+
+    @property
+    def is_restored(self):
+        return self.source in BACKUPS
 
 
-@pytest.fixture(scope="module", params=["members", "format 3", "full backup", "differential", "archive"])
-def opened(request, release, tmp_path_factory):
+BACKUPS = ["full backup", "differential", "archive"]
+SOURCES = [(release, source) for release in RELEASES for source in ["members", "format 3", *BACKUPS]]
+SOURCES += [(release, "format 6") for release in RELEASES if release.format_6]
+
+
+def source_id(param) -> str:
+    release, source = param
+    return f"{release.commit}-{source}"
+
+
+@pytest.fixture(scope="module", params=SOURCES, ids=source_id)
+def opened(request, tmp_path_factory):
     """The same contents from each source. Each test changes only what no other test reads."""
+    release, source = request.param
     root = unpack(release, tmp_path_factory.mktemp("release"))
-    match request.param:
+    match source:
         case "members":
             start = started(3, root / "cluster", audit=root / "audit")
         case "format 3":
             start = started(1, root / "format-3")
+        case "format 6":
+            start = started(1, root / "format-6")
         case "full backup":
             start = started(1, restore(root, root / "full.backup"))
         case "differential":
@@ -157,7 +186,7 @@ def opened(request, release, tmp_path_factory):
         case _:
             start = started(1, restore(root, root / "archive"))
     with start as (cluster, client):
-        yield Opened(release, request.param, root, cluster, client)
+        yield Opened(release, source, root, cluster, client)
 
 
 # Members, backups and archives
@@ -174,7 +203,7 @@ def test_plain_keys_have_their_values(opened):
         b"plain/kept": b"green",
         b"plain/late": b"new",
     }
-    assert [key for key in kv if not key.startswith((b"plain/", b"coterie/"))] == [b"fence"]
+    assert [key for key in kv if not key.startswith((b"plain/", b"new/", b"coterie/"))] == [b"fence"]
 
 
 @pytest.mark.slow
@@ -246,7 +275,7 @@ def test_a_queue_has_its_items_in_order_with_their_tries_delays_and_failures(ope
     assert (jobs.qsize(), jobs.failures()) == (11, [b"failed 1", b"failed 2"])
     waiting = [(f"waiting {number}", 1) for number in range(1, 7)]
     # Since 0.4.0, a client that closes gives its item back and uses up no try. The backups were made before that.
-    was_given_back = opened.release.commit != "924b318" and opened.source in ("members", "format 3")
+    was_given_back = opened.release.commit != "924b318" and not opened.is_restored
     abandoned = ("abandoned", 1 if was_given_back else 2)
     assert take(10) == [("urgent", 1), abandoned, ("tried once", 2), *waiting, ("due", 1)]
     # The item that is left is due in a hundred years.
@@ -284,7 +313,7 @@ def test_a_fence_refuses_older_tokens_and_admits_new_ones(opened):
 @pytest.mark.slow
 def test_roles_are_in_force_for_a_recorded_secret(opened):
     roles = opened.client.roles
-    if opened.source == "format 3":
+    if opened.source in ("format 3", "format 6"):
         assert (roles.is_enabled(), roles.rights()) == (False, {})
         roles.grant("bob", read="")
         assert list(roles.rights()) == ["bob"]
@@ -366,7 +395,7 @@ def test_a_ledger_and_a_proof_are_verified(release, unpickled):
 def test_values_and_exceptions_equal_those_that_the_same_expression_makes_today(release, unpickled):
     for module in ("array.stats", "balance", "protocol", "raft", "ring"):
         import_module(f"coterie.{module}")
-    assert len(release.pickles["values"]) == 152
+    assert len(release.pickles["values"]) == release.pickled_values
     for expression in release.pickles["values"]:
         old, new = unpickled(expression, "values"), eval(expression)
         assert (type(old), repr(old)) == (type(new), repr(new)), expression
@@ -519,11 +548,11 @@ class Cents:
         self.cents += cents
 
 
-@pytest.fixture(scope="module")
-def latest(tmp_path_factory):
-    root = unpack(RELEASES[1], tmp_path_factory.mktemp("release"))
+@pytest.fixture(scope="module", params=RELEASES[1:], ids=lambda release: release.commit)
+def latest(request, tmp_path_factory):
+    root = unpack(request.param, tmp_path_factory.mktemp("release"))
     with started(3, root / "cluster") as (cluster, client):
-        yield Opened(RELEASES[1], "members", root, cluster, client)
+        yield Opened(request.param, "members", root, cluster, client)
 
 
 @pytest.mark.slow
@@ -548,6 +577,7 @@ def test_a_call_of_a_killed_process_that_no_snapshot_contains_can_be_replayed(la
         assert account.euros == 8
 
 
+@pytest.mark.slow
 def test_a_waiting_item_with_a_key_still_prevents_duplicates(latest):
     keyed, values = latest.client.queue("keyed"), []
     for user in ("bob", "cid"):
@@ -558,6 +588,7 @@ def test_a_waiting_item_with_a_key_still_prevents_duplicates(latest):
     assert values == [b"mail to ann", b"mail to bob", b"another mail to cid"]
 
 
+@pytest.mark.slow
 def test_a_pickled_client_and_its_recipes_connect_again(latest):
     recorded = (latest.root / "handles.pickle").read_bytes()
     moved, count = re.subn(rb"coterie://[\d.:,]+", latest.cluster.url.encode(), recorded)
@@ -568,6 +599,129 @@ def test_a_pickled_client_and_its_recipes_connect_again(latest):
         assert keyed.qsize() == latest.client.queue("keyed").qsize()
 
 
-def test_a_hasher_for_memcached_has_the_same_servers():
-    hasher = pickle.loads(base64.b64decode(RELEASES[1].pickles["objects"]["MemcacheHasher"]))
+@pytest.mark.parametrize("recorded", RELEASES[1:], ids=lambda release: release.commit)
+def test_a_hasher_for_memcached_has_the_same_servers(recorded):
+    hasher = pickle.loads(base64.b64decode(recorded.pickles["objects"]["MemcacheHasher"]))
     assert "".join(hasher.get_node(f"key {number}")[0] for number in range(20)) == "aababaababbbbbbaabba"
+
+
+# New in 0.5.0
+
+since_format_6 = pytest.mark.parametrize(
+    "opened",
+    [(release, source) for release, source in SOURCES if release.format_6 and source != "format 3"],
+    indirect=True,
+    ids=source_id,
+    scope="module",
+)
+# The same data was written twice: members read one copy from their snapshot, and the other from their log.
+in_snapshot_and_log = pytest.mark.parametrize("home", ["snapshot", "log"])
+
+
+@pytest.mark.slow
+@since_format_6
+@in_snapshot_and_log
+def test_batched_puts_have_their_values(opened, home):
+    kv = opened.client.kv
+    assert [int(entry.value) for entry in kv.range(f"new/{home}/batch/")] == list(range(20))
+    assert [(entry.value, entry.version) for entry in kv.range(f"new/{home}/task/")] == [(b"2", 3)] * 8
+
+
+@pytest.mark.slow
+@since_format_6
+@in_snapshot_and_log
+def test_a_key_keeps_its_time_to_live_until_it_is_written_again(opened, home):
+    kv = opened.client.kv
+    key = f"new/{home}/expiring"
+    if opened.is_restored:
+        assert key not in kv  # backups leave such keys out
+        return
+    assert kv[key] == b"for fifty years"
+    assert kv.entry(key).lease
+    kv.put(key, "forever")
+    assert not kv.entry(key).lease
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("members", "directory"), [(3, "cluster"), (1, "format-6")])
+def test_a_key_that_a_release_has_written_expires(members, directory, tmp_path):
+    with started(members, unpack(RELEASES[2], tmp_path) / directory) as (_, client):
+        revision = int(client.kv["new/revision of brief"])
+        assert client.kv.entry("new/brief", revision=revision).value == b"for three seconds"
+        eventually(lambda: "new/brief" not in client.kv, "the key stays")
+
+
+@pytest.mark.slow
+@since_format_6
+@in_snapshot_and_log
+def test_a_queue_has_the_reasons_of_its_failures_and_its_postponed_items(opened, home):
+    mails = opened.client.queue(f"{home} mails", tries=2)
+    assert mails.counts() == {"waiting": 3, "running": 0, "failed": 1}
+    assert mails.failure_reasons() == [(b"bounced", "no such user")]
+    for expected in [(b"tried once", 2), (b"waiting", 1)]:
+        with mails.get(timeout=TIMEOUT) as mail:
+            assert (mail.value, mail.tries) == expected
+    with pytest.raises(queue.Empty):
+        mails.get(timeout=0)
+    assert mails.counts() == {"waiting": 1, "running": 0, "failed": 1}
+
+
+WORKER = """
+import sys
+import coterie
+from coterie.tasks import Tasks
+
+url, secret, name, period = sys.argv[1:]
+with coterie.connect(url, secret=bytes.fromhex(secret), timeout=60) as client:
+    tasks = Tasks(name, client)
+    tasks.task(lambda first, second: first + second, name="add")
+    tasks.task(lambda: print("tidied"), name="tidy", every=float(period) or None)
+    tasks.work(concurrency=1, burst=True)
+"""
+
+
+def work(opened: Opened, name: str, period: float = 0) -> str:
+    """Run the jobs that are due in a worker, and return what they print."""
+    return output_of("-c", WORKER, opened.cluster.url, opened.cluster.secret.hex(), name, str(period))
+
+
+@pytest.mark.slow
+@since_format_6
+@in_snapshot_and_log
+def test_jobs_keep_their_states_and_results_and_a_waiting_job_runs(opened, home):
+    tasks = Tasks(home, opened.client, tries=1)
+    adding = tasks.task(lambda first, second: first + second, name="add")
+    jobs = {
+        status: tasks.job(id) for status, id in json.loads(opened.client.kv[f"new/{home}/job ids"]).items()
+    }
+    statuses = [jobs[status].status() for status in ("waiting", "failed", "done", "canceled")]
+    if opened.is_restored:  # results and cancellations expire, so backups leave them out
+        assert statuses == ["waiting", "failed", "unknown", "unknown"]
+    else:
+        assert statuses == ["waiting", "failed", "done", "canceled"]
+        assert jobs["done"].result(timeout=0) == 5
+    with pytest.raises(coterie.TaskError, match="ZeroDivisionError"):
+        jobs["failed"].result(timeout=0)
+    assert adding.options(key="sum").enqueue(0, 0).id == jobs["waiting"].id
+    work(opened, home)
+    assert jobs["waiting"].result(timeout=0) == 9
+
+
+@pytest.mark.slow
+@since_format_6
+@in_snapshot_and_log
+def test_a_periodic_task_runs_again_only_in_a_later_period(opened, home):
+    # The release has run the job of the century that began in 1970.
+    assert work(opened, f"{home} periodic", period=CENTURY) == ""
+    assert work(opened, f"{home} periodic", period=CENTURY / 2).split() == ["tidied"]
+
+
+@pytest.mark.slow
+@since_format_6
+@in_snapshot_and_log
+def test_a_cached_result_is_found_without_its_ignored_argument(opened, home):
+    cache = opened.client.cached(f"{home} pages", ttl=CENTURY, budget="1 MiB", ignore=["session"])
+    page = cache(lambda path, session: ["new", path, session])
+    assert page("/cart", session=2) == ["recorded", "/cart", 1]
+    page.invalidate("/cart", session=3)
+    assert page("/cart", session=4) == ["new", "/cart", 4]
