@@ -74,8 +74,8 @@ pub enum PoolNotice {
 /// Why a pool has failed.
 #[derive(Clone, Debug)]
 pub enum PoolFailure {
-    /// Workers keep dying, and no item finishes between the deaths. Holds the process id of the last worker
-    /// to die, and the signal that killed it (zero if there was no signal).
+    /// Workers keep dying while they start. Holds the process id of the last worker to die,
+    /// and the signal that killed it (zero if there was no signal).
     Hopeless(i32, i32),
     /// The initializer raised this exception (pickled).
     Initializer(Arc<[u8]>),

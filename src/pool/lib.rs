@@ -44,7 +44,7 @@
 //!
 //! // Worker 0 begins its item and dies. Its replacement retries the item.
 //! scheduler.claimed(0, 1, now);
-//! assert_eq!(scheduler.died(0, now), None);
+//! assert_eq!(scheduler.died(0), None);
 //! scheduler.start(0, now);
 //! scheduler.poll(now, &mut handed);
 //! assert_eq!(handed.0[2], (0, 0..1));

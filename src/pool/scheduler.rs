@@ -32,10 +32,8 @@ pub type JobId = u64;
 /// The target duration of a run of items. Also the time that one item may run before the items queued behind
 /// it are taken back.
 pub const SLICE: Duration = Duration::from_millis(2);
-/// The pool gives up if more than this many workers die within `DEATHS_SPAN` and no item finishes in between.
-const DEATHS_MAX: usize = 10;
-/// The period in which deaths of workers are counted.
-const DEATHS_SPAN: Duration = Duration::from_secs(10);
+/// How many workers in a row may die while starting. A larger pool may lose each of its workers once.
+const FAILED_STARTS_MAX: usize = 10;
 /// The maximum number of items in one run.
 const RUN_MAX: u64 = 1 << 15;
 
@@ -111,8 +109,8 @@ pub struct Scheduler {
     /// The turn and the job of the last offer. An offer to another job starts the next turn.
     last_offer: (u64, Option<JobId>),
     workers: Vec<PoolWorker>,
-    deaths: Vec<Instant>,
-    hopeless: bool,
+    /// How many workers in a row have died while starting, with no other worker able to run items.
+    failed_starts: usize,
 }
 
 impl Scheduler {
@@ -245,8 +243,6 @@ impl Scheduler {
     pub fn finished(&mut self, worker: usize, count: u64) {
         let worker = &mut self.workers[worker];
         let job = worker.finish(count);
-        // A finished item shows that the pool is not in a crash loop.
-        self.deaths.clear();
         if let Some(state) = job.and_then(|job| self.jobs.get_mut(&job)) {
             state.finished += count;
         }
@@ -262,8 +258,13 @@ impl Scheduler {
 
     /// Records that the worker has exited. Report its results before calling this. If the item that it was
     /// running will be retried, returns `None`. Otherwise counts that item as finished and returns its outcome.
-    pub fn died(&mut self, worker: usize, now: Instant) -> Option<ItemVerdict> {
+    pub fn died(&mut self, worker: usize) -> Option<ItemVerdict> {
         let mut gone = std::mem::take(&mut self.workers[worker]);
+        if gone.has_started() || self.workers.iter().any(PoolWorker::has_started) {
+            self.failed_starts = 0;
+        } else if gone.stage != WorkerStage::Retiring {
+            self.failed_starts += 1;
+        }
         #[cfg(feature = "mutants")]
         self.apply_mutant(&mut gone);
         let running = if gone.is_running() { gone.take_front(1) } else { None };
@@ -271,16 +272,11 @@ impl Scheduler {
         for piece in gone.rest.into_iter().chain(gone.pieces.drain(..).rev()) {
             self.give_back(piece);
         }
-        match gone.stage {
-            WorkerStage::Retiring => return None, // the worker was told to exit, so this is not a crash
-            WorkerStage::Overdue => {}
-            WorkerStage::Absent | WorkerStage::Working => {
-                self.deaths.push(now);
-                self.deaths.retain(|&death| now - death <= DEATHS_SPAN);
-                self.hopeless |= self.deaths.len() > DEATHS_MAX;
-            }
+        if gone.stage == WorkerStage::Retiring {
+            return None; // the worker was told to exit, so this is not a crash
         }
-        let (piece, is_timeout) = (running?, gone.stage == WorkerStage::Overdue);
+        let piece = running?;
+        let is_timeout = gone.stage == WorkerStage::Overdue;
         let job = self.jobs.get_mut(&piece.job)?;
         let tries = job.tries.remove(&piece.first).unwrap_or(0) + 1;
         // An item that ran too long is not retried, because a retry would take as long.
@@ -321,9 +317,9 @@ impl Scheduler {
         self.settings.mutant
     }
 
-    /// Returns whether the pool is in a crash loop: workers keep dying without finishing an item.
+    /// Returns whether the pool is in a crash loop: no worker runs, and new ones keep dying while they start.
     pub fn is_hopeless(&self) -> bool {
-        self.hopeless
+        self.failed_starts > FAILED_STARTS_MAX.max(self.workers.len())
     }
 
     /// Returns how many items of the job are not finished.

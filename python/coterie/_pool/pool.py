@@ -105,8 +105,8 @@ class Pool(multiprocessing.pool.Pool):
     definitions are sent by value. In a notebook, the first call after another cell has run gets fresh workers.
 
     When a worker dies, only the item that it ran is affected: the item is retried (`retries`) or fails with
-    `WorkerDiedError`, and a new worker replaces the dead one. The pool fails after more than ten deaths
-    within ten seconds during which no item was finished.
+    `WorkerDiedError`, and a new worker replaces the dead one. The pool fails only if its workers keep
+    dying while they start.
 
     The manual's page on pools describes shared memory, logging, Ctrl-C and clusters.
 

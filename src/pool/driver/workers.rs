@@ -221,7 +221,7 @@ impl LockedPool {
             }
         }
         let signal = status.filter(|&status| status < 0).map_or(0, |status| -status);
-        if let Some(ItemVerdict { job, index, is_timeout }) = self.scheduler.died(worker, now) {
+        if let Some(ItemVerdict { job, index, is_timeout }) = self.scheduler.died(worker) {
             let kind = if is_timeout { BodyKind::TimedOut } else { BodyKind::Died };
             self.deliver(job, single(index, kind, [process.id, signal].map(i32::to_le_bytes).as_flattened()));
         }

@@ -125,7 +125,7 @@ impl TestPool {
 
     fn die(&mut self, worker: usize) -> Option<ItemVerdict> {
         self.rings[worker] = FakeWorker::new();
-        self.scheduler.died(worker, self.now)
+        self.scheduler.died(worker)
     }
 
     fn restart(&mut self, worker: usize) {
@@ -331,24 +331,59 @@ fn an_item_is_retried_as_often_as_it_may_be() {
 }
 
 #[test]
-fn more_than_ten_deaths_in_ten_seconds_without_a_finished_item_are_hopeless() {
-    let deaths = |finish_after: Option<usize>, span: Duration| {
-        let mut pool = TestPool::new(PoolSettings { retries: 100, ..settings(2) });
-        pool.submit(1, 10);
-        for death in 0..11 {
-            if finish_after == Some(death) {
-                pool.run(1, MILLISECOND);
-            }
-            pool.claim(0);
-            pool.die(0);
-            pool.now = pool.now + span;
-            pool.restart(0);
-        }
-        pool.scheduler.is_hopeless()
-    };
-    assert!(deaths(None, MILLISECOND));
-    assert!(!deaths(Some(5), MILLISECOND));
-    assert!(!deaths(None, Duration::from_secs(2)));
+fn items_that_kill_their_workers_never_end_the_pool() {
+    let mut pool = TestPool::new(PoolSettings { retries: 2, ..settings(1) });
+    pool.submit(1, 20);
+    for _ in 0..60 {
+        assert!(pool.claim(0).is_some());
+        pool.die(0);
+        assert!(!pool.scheduler.is_hopeless());
+        pool.restart(0);
+    }
+    assert_eq!(pool.scheduler.unfinished(1), 0);
+}
+
+/// Lets `count` workers die in a slot before they are ready, and returns whether the pool gives up.
+fn fail_to_start(scheduler: &mut Scheduler, worker: usize, count: usize) -> bool {
+    for _ in 0..count {
+        scheduler.start(worker, Instant::ZERO);
+        scheduler.died(worker);
+    }
+    scheduler.is_hopeless()
+}
+
+#[test]
+fn more_than_ten_failed_starts_in_a_row_are_hopeless() {
+    let mut scheduler = Scheduler::new(settings(1));
+    assert!(!fail_to_start(&mut scheduler, 0, 10));
+    scheduler.start(0, Instant::ZERO);
+    scheduler.mark_ready(0);
+    scheduler.died(0);
+    assert!(!fail_to_start(&mut scheduler, 0, 10), "a worker has started in between");
+    assert!(fail_to_start(&mut scheduler, 0, 1));
+}
+
+#[test]
+fn a_pool_with_one_good_worker_is_not_hopeless() {
+    let mut pool = TestPool::new(settings(2));
+    assert!(!fail_to_start(&mut pool.scheduler, 0, 100));
+}
+
+#[test]
+fn a_large_pool_may_lose_each_starting_worker_once() {
+    let mut scheduler = Scheduler::new(settings(64));
+    assert!((0..64).all(|worker| !fail_to_start(&mut scheduler, worker, 1)));
+}
+
+#[test]
+fn workers_that_never_begin_their_items_are_hopeless() {
+    let mut pool = TestPool::new(settings(1));
+    pool.submit(1, 1);
+    for _ in 0..11 {
+        pool.die(0);
+        pool.restart(0);
+    }
+    assert!(pool.scheduler.is_hopeless());
 }
 
 #[test]

@@ -76,6 +76,11 @@ impl PoolWorker {
         self.handed - self.finished
     }
 
+    /// Returns whether the worker has begun an item, or is ready and has none to begin.
+    pub(super) fn has_started(&self) -> bool {
+        self.claims > 0 || self.is_ready && self.handed == 0
+    }
+
     pub(super) fn is_running(&self) -> bool {
         self.claims > self.finished
     }

@@ -59,7 +59,7 @@ class Killer:
             in_vain = 0 if finished > done else in_vain + 1
             done = finished
             if in_vain > 4:
-                continue  # workers may start slowly, and a pool gives up after ten deaths without progress
+                continue  # workers may start slowly, and a pool gives up if they keep dying while they start
             worker = self._chance.choice(self._pool._pool)
             if worker.is_alive():
                 worker.kill()
