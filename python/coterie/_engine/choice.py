@@ -9,6 +9,7 @@ from contextvars import ContextVar
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
+from coterie._base.contexts import contextmanager
 from coterie._engine.scope import chosen, default_client, is_client, task_options
 from coterie.exceptions import ConfigError
 
@@ -54,7 +55,7 @@ def opened(engine: object, processes: int | None = None) -> Engine:
     return result
 
 
-@contextlib.contextmanager
+@contextmanager
 def use_engine(engine: object) -> Iterator[None]:
     """Compute all arrays, bags and estimators inside a ``with`` block on a Dask or Ray cluster.
 
@@ -102,7 +103,7 @@ def scheduling(engine: object, settings: Mapping[str, object]) -> contextlib.Abs
     return _setting(task_options, {**task_options.get(), **options})
 
 
-@contextlib.contextmanager
+@contextmanager
 def _setting(variable: ContextVar[_T], value: _T) -> Iterator[None]:
     token = variable.set(value)
     try:

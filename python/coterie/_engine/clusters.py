@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import atexit
-import contextlib
 import os
 import threading
 import time
@@ -13,6 +12,7 @@ from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any
 
+from coterie._base.contexts import contextmanager
 from coterie._engine import tasks
 from coterie._engine.graph import Handle, Polled, Task
 from coterie._pool.progress import Watcher
@@ -86,7 +86,7 @@ class Cluster(Polled):
         with self._translating():
             return self._gather(references)
 
-    @contextlib.contextmanager
+    @contextmanager
     def _translating(self) -> Iterator[None]:
         try:
             yield

@@ -16,14 +16,16 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import CancelledError, _base
-from concurrent.futures.process import BrokenProcessPool, _RemoteTraceback
+from concurrent.futures.process import BrokenProcessPool, ProcessPoolExecutor, _RemoteTraceback
 from concurrent.futures.thread import BrokenThreadPool, ThreadPoolExecutor
 from multiprocessing import TimeoutError as PoolTimeoutError
 from multiprocessing.context import BaseContext
 from multiprocessing.pool import MaybeEncodingError, RemoteTraceback  # type: ignore[attr-defined]
+from types import SimpleNamespace
 from typing import Any, Literal, ParamSpec, TypeVar
 
 from coterie._pool import cpus, stats as statistics
+from coterie._pool.failures import set_cause
 from coterie._pool.functions import ONE, STAR, Function
 from coterie._pool.lazy import Feed, IMapIterator
 from coterie._pool.pool import Pool, runtime_for_call, runtime_of
@@ -230,6 +232,11 @@ class _ExecutorCalls(Calls[Future[Any]]):
         runtime.catch_up()
         runtime.copies.release()
 
+    def futures(self) -> dict[int, Future[Any]]:
+        """Return the futures of the unfinished calls, by the index of each call."""
+        with self._lock:
+            return {index: future for index, future in self._receivers.items() if not future.done()}
+
     def workers(self) -> list[Any]:
         """Return the pool's current workers."""
         return runtime_of(self.pool).starter.workers()
@@ -310,8 +317,18 @@ class _ExecutorPool(Pool):
     _is_executor = True
 
 
-class Executor(concurrent.futures.Executor):
-    """A `concurrent.futures.Executor` on a `Pool`: calls return futures.
+class _Computed:
+    """A read-only attribute that, unlike a property, a subclass can replace by assigning its own."""
+
+    def __init__(self, read: Callable[[Any], object]) -> None:
+        self._read = read
+
+    def __get__(self, executor: object, kind: type | None = None) -> Any:
+        return self if executor is None else self._read(executor)
+
+
+class Executor(ProcessPoolExecutor):
+    """A `concurrent.futures.ProcessPoolExecutor` on a `Pool`: calls return futures.
 
     Parameters
     ----------
@@ -341,7 +358,7 @@ class Executor(concurrent.futures.Executor):
     When a worker dies, only the future of the call that it ran fails, with an error that is both a
     `WorkerDiedError` and a `BrokenProcessPool`. The manual's page on pools lists the smaller differences.
 
-    With ``backend="thread"``, the executor is also a `ThreadPoolExecutor`, so you can pass it to
+    With ``backend="thread"``, the executor is a `ThreadPoolExecutor` instead, so you can pass it to
     ``loop.set_default_executor``.
 
     Examples
@@ -376,8 +393,9 @@ class Executor(concurrent.futures.Executor):
         keep_workers: bool = False,
     ) -> None:
         # Save the arguments for `_check`. If the executor is first used in a forked process, it is recreated there.
-        self._settings, self._is_used = dict(locals()), False
+        self._settings = dict(locals())
         del self._settings["self"]
+        self._is_used = False
         if isinstance(mp_context, str):
             thread_name_prefix = mp_context
             mp_context = None
@@ -404,6 +422,7 @@ class Executor(concurrent.futures.Executor):
         if thread_name_prefix:
             threads: Any = runtime_of(pool).starter
             threads.names = (f"{thread_name_prefix}_{number}" for number in itertools.count())
+            self._settings["thread_name_prefix"] = thread_name_prefix
         self._use(_ExecutorCalls(pool, None))
         self._max_workers = self._calls.runtime.processes
         self._mp_context = mp_context or multiprocessing
@@ -416,14 +435,20 @@ class Executor(concurrent.futures.Executor):
         self._finalizer.atexit = False
         self._calls = calls
 
-    @property
-    def _processes(self) -> dict[int, object]:
-        self._calls.runtime.begin()
-        return {worker.pid: worker for worker in self._calls.workers() if hasattr(worker, "pid")}
-
-    @property
-    def _broken(self) -> bool:
-        return self._calls.runtime.core.failure() is not None
+    # Libraries and recipes read these private attributes of the standard library's executors. The base class's
+    # `__init__` is never called, and all its public methods are replaced.
+    _executor_manager_thread: Any = None
+    _initializer: Any = _Computed(lambda self: self._settings["initializer"])
+    _initargs: Any = _Computed(lambda self: self._settings["initargs"])
+    _max_tasks_per_child: Any = _Computed(lambda self: self._settings["max_tasks_per_child"])
+    _thread_name_prefix: Any = _Computed(lambda self: self._settings["thread_name_prefix"])
+    _broken: Any = _Computed(lambda self: self._calls.runtime.core.failure() is not None)
+    _shutdown: Any = _Computed(lambda self: self._calls.closed is not None)
+    _shutdown_thread: Any = _shutdown
+    _processes: Any = _Computed(lambda self: _processes_of(self._calls))
+    _threads: Any = _Computed(lambda self: _threads_of(self._calls))
+    _pending_work_items: Any = _Computed(lambda self: _work_items_of(self._calls))
+    _work_queue: Any = _Computed(lambda self: _work_queue_of(self._calls))
 
     def submit(self, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Future[R]:
         """Call `fn(*args, **kwargs)` in a worker, and return a future for the result.
@@ -597,11 +622,39 @@ class Executor(concurrent.futures.Executor):
         return calls
 
 
+def _processes_of(calls: _ExecutorCalls) -> dict[int, object]:
+    calls.runtime.begin()
+    return {worker.pid: worker for worker in calls.workers() if hasattr(worker, "pid")}
+
+
+def _threads_of(calls: _ExecutorCalls) -> set[threading.Thread]:
+    return {worker for worker in calls.workers() if isinstance(worker, threading.Thread)}
+
+
+def _work_items_of(calls: _ExecutorCalls) -> dict[int, object]:
+    return {index: SimpleNamespace(future=future) for index, future in calls.futures().items()}
+
+
+def _work_queue_of(calls: _ExecutorCalls) -> object:
+    def qsize() -> int:
+        unfinished: int = calls.runtime.core.statistics()["waiting"]
+        jobs = [calls.job, *(feed.job for feed in calls.runtime.open_feeds())]
+        return max(0, unfinished - sum(len(job.runners(None)) for job in jobs))
+
+    return SimpleNamespace(qsize=qsize, empty=lambda: not qsize())
+
+
 @functools.cache
 def _with_threads(kind: type) -> type:
-    """Return a subclass that also inherits from `ThreadPoolExecutor`, only to pass `isinstance` checks."""
+    """Return a subclass that is a `ThreadPoolExecutor`, and no `ProcessPoolExecutor`, for `isinstance` checks."""
+
+    def mro(subclass: type) -> list[type]:
+        return [base for base in type.mro(subclass) if base is not ProcessPoolExecutor]
+
+    metaclass = type("_WithoutProcesses", (type(kind),), {"mro": mro})
     attributes = {"__module__": kind.__module__, "__doc__": kind.__doc__}
-    return type(kind.__name__, (kind, ThreadPoolExecutor), attributes)
+    subclass: type = metaclass(kind.__name__, (kind, ThreadPoolExecutor), attributes)
+    return subclass
 
 
 def _initialize(initializer: Callable[..., object], *arguments: object) -> None:
@@ -651,15 +704,16 @@ def _results_until(deadline: float | None, results: IMapIterator[R], feed: Feed)
 
 def _as_expected(error: BaseException) -> BaseException:
     """Return a pool's error as the type that `concurrent.futures` raises."""
-    if isinstance(error.__cause__, RemoteTraceback):
-        error.__cause__ = _RemoteTraceback(error.__cause__.tb)
+    if isinstance(remote := error.__cause__, RemoteTraceback):
+        renamed = _RemoteTraceback(remote.tb)
+        renamed.__cause__ = remote.__cause__
+        set_cause(error, renamed)
     if type(error) is WorkerDiedError:
         expected = BrokenWorkerError(str(error), pid=error.pid, signal=error.signal, index=error.index)
         expected.__cause__ = error.__cause__
         return expected
-    if type(error) is MaybeEncodingError and hasattr(error, "reason"):
-        reason: BaseException = error.reason
-        reason.__cause__ = error.__cause__
+    if type(error) is MaybeEncodingError and isinstance(reason := vars(error).get("reason"), BaseException):
+        set_cause(reason, error.__cause__)
         return reason
     return error
 

@@ -83,8 +83,7 @@ class ClusterRun(Run):
     def _fetched(self, handles: list[graph.Handle], count: int) -> Iterator[object]:
         """Yield results, fetching `count` at a time and then freeing them on the workers."""
         while handles:
-            with tasks.located():
-                self._engine.wait(handles[:count])
+            self._engine.wait(handles[:count])
             for pickled, report in self._engine.fetch(handles[:count]):
                 self._note(report)
                 yield pickle.loads(pickled)
@@ -142,9 +141,8 @@ class ClusterRun(Run):
         # Get a handle for each stream that is still needed. Otherwise a later graph would recompute the
         # stream, and get different elements if the user's functions draw random numbers.
         kept = {leaf: None for leaf in leaves(itertools.chain(*self._done.values())) if type(leaf) is Held}
-        with tasks.located():
-            handles = self._engine.start([*reports, *(held.source for held in kept), *sources])
-            self._engine.wait(handles if waits else handles[: len(reports)], self._progress)
+        handles = self._engine.start([*reports, *(held.source for held in kept), *sources])
+        self._engine.wait(handles if waits else handles[: len(reports)], self._progress)
         for held, handle in zip(kept, handles[len(reports) :], strict=False):
             held.source = handle
         for report in self._engine.fetch(handles[: len(reports)]):
@@ -344,8 +342,7 @@ def _result(expression: Expression, budget: int, inputs: list[object]) -> tuple[
 
 
 def _elements(expression: Expression, budget: int, inputs: list[object]) -> object:
-    with tasks.located():
-        return tasks.work(inputs, None, budget, expression)[0]
+    return tasks.work(inputs, None, budget, expression)[0]
 
 
 def _continued(function: each.Function, carry: Part, part: Part, is_later: bool) -> tuple[Part, Part]:

@@ -12,6 +12,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 from typing import IO, Any, NamedTuple
 
+from coterie._base.contexts import contextmanager
 from coterie._base.exports import import_on_use
 from coterie.bag._compression import decompressed, peeked
 from coterie.bag._storage import Options, opened
@@ -67,7 +68,7 @@ class Text(NamedTuple):
         encoding = self.encoding or "utf-8"
         return (self.delimiter or "\n").encode(encoding).removeprefix("".encode(encoding))
 
-    @contextlib.contextmanager
+    @contextmanager
     def open(self) -> Iterator[IO[bytes]]:
         """Open the whole file as decompressed bytes."""
         # When reading part of a file, keep the read-ahead small, because one request fetches the whole part anyway.

@@ -51,10 +51,9 @@ class Run:
         bound = tasks.replaced(bound, {id(leaf): Slot(index) for index, leaf in enumerate(shared)})
         path = None if self._file is None else self._file.path
         values = self._map(functools.partial(tasks.work, shared, path, self._budget), bound)
-        with tasks.located():
-            for value, skipped in values:
-                self._skipped |= skipped
-                yield value
+        for value, skipped in values:
+            self._skipped |= skipped
+            yield value
 
     def stored(self, expressions: Sequence[Expression]) -> Sequence[Stored | Held]:
         """Evaluate partitions, and store them."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import datetime as dt
 import io
 import itertools
@@ -12,6 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import IO, TYPE_CHECKING, Any
 from urllib.parse import unquote
 
+from coterie._base.contexts import contextmanager
 from coterie.bag._compression import decompressed
 from coterie.bag._storage import Options, opened
 from coterie.bag._writing import draft_of
@@ -136,7 +136,7 @@ def schemas(rows: Iterable[Row]) -> Iterator[Schema]:
         yield arrow().schema(types)
 
 
-@contextlib.contextmanager
+@contextmanager
 def _naming(column: str) -> Iterator[None]:
     try:
         yield

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack
 
+from coterie._base.contexts import contextmanager
 from coterie._base.sizes import parse_bytes
 from coterie._engine import choice
 from coterie.bag import _tasks as tasks
@@ -48,7 +48,7 @@ class Settings(TypedDict, total=False):
     resources: Mapping[str, float] | None
 
 
-@contextlib.contextmanager
+@contextmanager
 def running(expressions: Sequence[Expression], /, **settings: Unpack[Settings]) -> Iterator[Run]:
     """Provide workers for the computation of expressions."""
     from coterie._pool.lazy import Feed, IMapIterator  # noqa: PLC0415 - multiprocessing loads slowly
@@ -110,7 +110,7 @@ def home(expressions: Sequence[Expression]) -> Engine | None:
     return next(iter(engines), None)
 
 
-@contextlib.contextmanager
+@contextmanager
 def _workers(settings: Settings, persisted_on: Engine | None) -> Iterator[Engine | Pool | None]:
     """Provide a cluster, a pool on this machine, or None for the calling thread."""
     from coterie._pool.pool import Pool, UnseededPool  # noqa: PLC0415 - multiprocessing loads slowly

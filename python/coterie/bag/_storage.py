@@ -17,6 +17,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from typing import IO, TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import unquote
 
+from coterie._base.contexts import contextmanager
 from coterie.bag._compression import chunks_of, decompressed, stream_of, without_ending
 from coterie.bag._tasks import here
 from coterie.exceptions import ConfigError
@@ -141,7 +142,7 @@ def locate(path: str, options: Options) -> Location:
     return Location(system, inner, before, mark + archive)
 
 
-@contextlib.contextmanager
+@contextmanager
 def opened(path: str, options: Options, read_ahead: int = 1 << 23) -> Iterator[IO[bytes]]:
     """Open a file for reading bytes. It is not seekable if it is on a web server without range requests."""
     system, inner, *_ = locate(path, options)

@@ -24,6 +24,7 @@ from collections.abc import Callable, Collection, Container, Iterable, Iterator,
 from dataclasses import dataclass
 from typing import IO, Any, NamedTuple, NoReturn, TypeAlias, TypeVar
 
+from coterie._pool.failures import add_note
 from coterie._pool.functions import Main, dump_by_name, dump_by_value
 
 T = TypeVar("T")
@@ -160,20 +161,6 @@ def evaluate(expression: Expression) -> Any:
     )
 
 
-class Failure(Exception):  # noqa: N818 - it carries an error
-    """The exception of a user's function, and the line of the file that was read last.
-
-    A note alone would be lost: exceptions like `json.JSONDecodeError` are pickled without their notes.
-    """
-
-    def __init__(self, error: Exception, location: str) -> None:
-        super().__init__(error, location)
-        self.error, self.location = error, location
-
-    def __str__(self) -> str:
-        return f"{type(self.error).__name__}: {self.error}\n{self.location}"
-
-
 def work(
     shared: Sequence[object],
     path: str | None,
@@ -199,29 +186,12 @@ def work(
             if here.location is not None:
                 raised.add_note(here.location())
             raise raised from error
-        if here.location is None or not isinstance(error, Exception):
-            raise
-        raise Failure(error, here.location()) from error
+        if here.location is not None and isinstance(error, Exception):
+            add_note(error, here.location())
+        raise
     finally:
         state.clear()
         state.update(before)
-
-
-@contextlib.contextmanager
-def located() -> Iterator[None]:
-    """Raise the error that a `Failure` carries, with the line that was read last as a note."""
-    try:
-        yield
-    except Failure as failure:
-        error, context = failure.error, failure.error.__context__
-        error.add_note(failure.location)
-        # Hide the `Failure` from the user, but keep its cause, which holds the worker's traceback.
-        if failure.__cause__ is not error:
-            error.__cause__ = failure.__cause__
-        try:
-            raise error
-        finally:
-            error.__context__ = context
 
 
 def warn(message: str) -> None:

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
+from coterie._base.contexts import contextmanager
 from coterie._base.interrupts import Uninterrupted
 from coterie.bag._compression import compressing
 from coterie.bag._lazy import Item, compute
@@ -176,7 +177,7 @@ def _draft_directory(path: str) -> str:
     return "{}/.{}.unfinished".format(*posixpath.split(path))
 
 
-@contextlib.contextmanager
+@contextmanager
 def draft_of(path: str, options: Options) -> Iterator[tuple[IO[bytes], str]]:
     """Open a draft for writing, and yield the file and its path within its file system."""
     system, inner, *_ = locate(path, options)

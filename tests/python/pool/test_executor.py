@@ -18,7 +18,14 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator
-from concurrent.futures import BrokenExecutor, CancelledError, as_completed, wait
+from concurrent.futures import (
+    BrokenExecutor,
+    CancelledError,
+    ProcessPoolExecutor,
+    ThreadPoolExecutor,
+    as_completed,
+    wait,
+)
 from concurrent.futures.process import BrokenProcessPool
 from pathlib import Path
 from typing import Any
@@ -415,10 +422,9 @@ def test_an_initializer_that_raises_breaks_the_executor(
 
 
 @pytest.mark.slow
-def test_workers_that_only_die_break_the_executor() -> None:
-    with Executor(2, retries=1000) as executor:
-        futures = [executor.submit(os._exit, 1) for _ in range(4)]
-        assert all(isinstance(future.exception(TIMEOUT), BrokenProcessPool) for future in futures)
+def test_workers_that_die_while_starting_break_the_executor() -> None:
+    with Executor(2, initializer=signal.raise_signal, initargs=(int(signal.SIGKILL),)) as executor:
+        assert isinstance(executor.submit(abs, 1).exception(TIMEOUT), BrokenProcessPool)
         with pytest.raises(BrokenProcessPool, match="given up"):
             executor.submit(abs, 1)
 
@@ -738,3 +744,44 @@ def test_another_thread_kills_the_workers_of_a_waiting_map():
         with pytest.raises(CancelledError):
             next(results)
         watchdog.join()
+
+
+def test_an_executor_is_the_standard_executor_of_its_backend(executor: Executor) -> None:
+    has_threads = executor.submit(os.getpid).result(TIMEOUT) == os.getpid()
+    assert issubclass(Executor, ProcessPoolExecutor)
+    assert isinstance(executor, Executor)
+    assert isinstance(executor, ThreadPoolExecutor) == has_threads
+    assert isinstance(executor, ProcessPoolExecutor) != has_threads
+
+
+def test_no_public_method_is_left_to_the_standard_executors() -> None:
+    names = [*vars(ProcessPoolExecutor), *vars(ThreadPoolExecutor)]
+    public = {name for name in names if name[0].islower()} - {"prepare_context"}
+    assert public <= vars(Executor).keys()
+
+
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_libraries_find_the_attributes_that_they_read(backend: Any, tmp_path: Path) -> None:
+    with Executor(1, None, abs, (1,), backend=backend) as executor:
+        futures = [executor.submit(wait_for_file, tmp_path / "go") for _ in range(3)]
+        eventually(futures[0].running)
+        assert [item.future for item in executor._pending_work_items.values()] == futures
+        assert executor._work_queue.qsize() == 2
+        (worker,) = executor._threads if backend == "thread" else executor._processes.values()
+        assert worker.is_alive()
+        assert (executor._max_workers, executor._initializer, executor._initargs) == (1, abs, (1,))
+        assert not any((executor._broken, executor._shutdown, executor._shutdown_thread))
+        (tmp_path / "go").touch()
+    assert all((executor._shutdown, executor._shutdown_thread, executor._work_queue.empty()))
+    assert not executor._pending_work_items
+
+
+def test_a_subclass_may_use_those_names_for_itself() -> None:
+    class Own(Executor, contextlib.AbstractContextManager[Any]):
+        def __init__(self) -> None:
+            self._shutdown = "mine"
+            super().__init__(1, backend="thread")
+
+    with Own() as executor:
+        assert executor.submit(abs, -1).result(TIMEOUT) == 1
+    assert executor._shutdown == "mine"

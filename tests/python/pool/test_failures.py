@@ -73,7 +73,7 @@ def test_a_death_is_noticed_at_once(pool: Pool) -> None:
     for _ in range(12):
         with pytest.raises(WorkerDiedError):
             pool.apply(os._exit, (1,))
-        assert pool.apply(abs, (-1,)) == 1  # a pool whose workers only die gives up
+        assert pool.apply(abs, (-1,)) == 1
     assert time.monotonic() - began < 30, "a supervisor that only looked every 5 s would take a minute"
 
 
@@ -105,13 +105,22 @@ def test_an_idle_worker_that_is_killed_is_replaced(pool: Pool) -> None:
 
 
 @pytest.mark.slow
-def test_workers_that_only_die_make_the_pool_fail_loudly() -> None:
-    with Pool(2, retries=1000) as pool:
+def test_workers_that_die_while_starting_make_the_pool_fail_loudly() -> None:
+    with Pool(2, signal.raise_signal, (int(signal.SIGKILL),)) as pool:
         with pytest.raises(WorkerDiedError, match="given up") as caught:
-            pool.map(os._exit, [1] * 4)
-        assert caught.value.index is None
+            pool.map(abs, [1] * 4)
+        assert (caught.value.index, caught.value.signal) == (None, signal.SIGKILL)
         with pytest.raises(WorkerDiedError, match="given up"):
             pool.apply(abs, (1,))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("retries", [0, 2])
+def test_bad_items_in_a_row_cost_only_themselves(retries: int) -> None:
+    with Pool(2, retries=retries) as pool:
+        outcomes = list(pool.imap(lambda x: x if x >= 25 else os._exit(1), range(30), outcomes=True))
+    assert [type(outcome.error) for outcome in outcomes[:25]] == [WorkerDiedError] * 25
+    assert [outcome.value for outcome in outcomes[25:]] == list(range(25, 30))
 
 
 @pytest.mark.slow
@@ -352,10 +361,10 @@ def test_a_pickling_error_fails_only_its_item(pool: Pool) -> None:
     with pytest.raises(TaskError, match="item 2 cannot be unpickled") as caught:
         next(results)
     assert caught.value.index == 2
-    with pytest.raises(TaskError, match="NeedsTwoError") as caught:
+    with pytest.raises(NeedsTwoError) as raised:
         next(results)
-    assert isinstance(caught.value.__cause__, RemoteTraceback)
-    with pytest.raises(MaybeEncodingError):
+    assert isinstance(raised.value.__cause__, RemoteTraceback)
+    with pytest.raises(ValueError, match="with a lock"):
         next(results)
     with pytest.raises(RuntimeError, match="not me"):
         next(results)

@@ -11,6 +11,8 @@ from importlib import import_module
 from numbers import Integral
 from typing import Any
 
+from coterie._base.contexts import contextmanager
+
 # Dask stores an active callback as a tuple of five hooks, in this order.
 _START, _START_STATE, _PRETASK, _POSTTASK, _FINISH = range(5)
 
@@ -40,7 +42,7 @@ def _import_if_configured() -> None:
             import_module("dask")
 
 
-@contextlib.contextmanager
+@contextmanager
 def progress_bars() -> Iterator[Callable[[int, int | None], None] | None]:
     """Run Dask's active progress bars. Yield a function that takes the percentage done, or None if there is no bar."""
     callbacks = sys.modules.get("dask.callbacks")

@@ -13,6 +13,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+from coterie._base.contexts import contextmanager
 from coterie.array._core.stored import is_from, library_lock, protocols_of
 
 _LOCKS = (type(threading.Lock()), type(threading.RLock()))
@@ -45,7 +46,7 @@ def dumps(thing: object, reduced: Callable[[object], object] = lambda _: None) -
     return file.getvalue()
 
 
-@contextlib.contextmanager
+@contextmanager
 def closed_by(stack: contextlib.ExitStack) -> Iterator[None]:
     """Let `stack` close the netCDF files that are unpickled in this block.
 

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 
+from coterie._base.contexts import contextmanager
 from coterie.array._core.portable import Portable
 from coterie.array._core.stored import library_lock, lock_of, with_lock
 from coterie.array._core.types import DType, NDArray

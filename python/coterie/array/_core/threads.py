@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 import threading
 from collections.abc import Iterator
+
+from coterie._base.contexts import contextmanager
 
 
 class _Context(threading.local):
@@ -17,7 +18,7 @@ class _Context(threading.local):
 this_thread = _Context()
 
 
-@contextlib.contextmanager
+@contextmanager
 def inside(**changes: bool) -> Iterator[None]:
     """Set attributes of `this_thread` inside a ``with`` block."""
     before = {name: getattr(this_thread, name) for name in changes}
