@@ -170,6 +170,18 @@ def records(make: Callable[[int], Any]) -> Callable[[Contestant], float]:
     return lambda pool: rate(Prepared(pool, make), 1_000_000)
 
 
+def objects(name: str) -> Callable[[Contestant], float]:
+    """Return a workload that sends objects of one kind to the workers and back."""
+
+    def run(pool: Contestant) -> float:
+        make = importlib.import_module("pool_objects").OBJECTS[
+            name
+        ]  # not earlier: it would shorten a pool's import
+        return rate(Prepared(pool, make), 100_000)
+
+    return run
+
+
 class Prepared:
     """A map of items that are made once for each count."""
 
@@ -542,6 +554,7 @@ LIMITS: dict[str, Callable[[], float]] = {
     "new memory": new_copy,
 }
 
+OBJECTS = ("dataclasses", "named tuples", "array rows", "NumPy scalars", "paths", "nested records")
 POOLS = ("coterie", "multiprocessing", "loky", "ray")
 EXECUTORS = ("executor", "futures", "loky")
 THREADS = ("threads", "ThreadPoolExecutor")
@@ -551,6 +564,7 @@ WORK: dict[str, tuple[Callable[[Contestant], float] | None, str, bool, str | Non
     "map of small ints": (map_default, "/s", False, "a bare map of ints", POOLS),
     "map of small tuples": (records(pair), "/s", False, "a bare map of tuples", POOLS),
     "map of small dicts": (records(mapping), "/s", False, "a bare map of dicts", POOLS),
+    **{f"map of {name}": (objects(name), "/s", False, None, POOLS) for name in OBJECTS},
     "map of small ints, in threads": (map_default, "/s", False, None, THREADS),
     "map of small tuples, in threads": (records(pair), "/s", False, None, THREADS),
     "map of small dicts, in threads": (records(mapping), "/s", False, None, THREADS),

@@ -1,9 +1,10 @@
 """Runs the comparisons with other tools, and writes the tables of the docs and the README, and the README's chart.
 
-    python benches/publish.py [--resume]
+    python benches/publish.py [--resume] [TABLE…]
 
 Nothing is written unless all benchmarks succeed. Their measurements are kept in `target/figures`, and `--resume`
-continues an interrupted run. In a page, a table stands between `<!-- figures: NAME -->` and `<!-- end of figures -->`.
+continues an interrupted run. If tables are named, all other figures stay as they are.
+In a page, a table stands between `<!-- figures: NAME -->` and `<!-- end of figures -->`.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ TABLES = {
     "recipes": "bench_kit.py --only object,mirror,queue,task,transaction",
     "backends": "bench_engines.py",
     "pool": "bench_pool.py --quick --only 'map of;imap;apply;1 MB in and out;import,;Executor: submit'",
+    "programs": "bench_programs.py",
     "arrays": "bench_array.py --without-numpy --only 'sum of 10⁸' polynomial sin² 'x + x.T' histogram argmax"
     " percentile sort fft matmul qr svd",
     "small arrays": "bench_array.py --without-numpy --scale 0.16 --only 'x + x.T' fft svd",
@@ -53,7 +55,7 @@ HEADLINES = [
     ("8 clients contend for one lock", "members", "etcd", "one lock"),
     ("a job queue with 16 consumers", "recipes", "Redis stream", "16 consumers, jobs of 0 ms, one member"),
     ("background tasks that do nothing", "recipes", "RQ's Worker", ""),
-    ("map of small items", "pool", "multiprocessing", "map of"),
+    ("real programs on a pool", "programs", "multiprocessing", ""),
     ("starting a pool", "pool", "multiprocessing", "import,"),
     ("arrays in memory", "arrays", "dask.array", ""),
     ("xarray on Zarr files", "Zarr", "Dask with flox", ""),
@@ -141,18 +143,17 @@ def table(figures: Sequence[Figure]) -> str:
     return markdown([[cell for column, cell in enumerate(row) if not omitted.get(column)] for row in rows])
 
 
-def headlines(tables: Tables) -> list[Headline]:
-    """Return the rows of the README."""
-    return [
-        (
-            title,
-            peer,
-            geometric_mean(
-                each.speedup for each in tables[name] if each.peer == peer and part in each.workload
-            ),
-        )
-        for title, name, peer, part in HEADLINES
-    ]
+def headlines(tables: Tables, readme: str) -> list[Headline]:
+    """Return the rows of the README. A row whose table was not measured keeps the figure that it has in `readme`."""
+    published = dict(re.findall(r"(?m)^\| (.+?) \| .+? \| \**([\d.]+)\** \|$", readme))
+    rows = []
+    for title, name, peer, part in HEADLINES:
+        if name in tables:
+            figures = [each for each in tables[name] if each.peer == peer and part in each.workload]
+            rows.append((title, peer, geometric_mean(each.speedup for each in figures)))
+        else:
+            rows.append((title, peer, float(published[title])))
+    return rows
 
 
 def chart(rows: Sequence[Headline]) -> str:
@@ -189,18 +190,24 @@ def machine() -> str:
 def filled(page: str, contents: Mapping[str, str]) -> str:
     """Return a page with new text between its markers."""
     pattern = r"(?s)(<!-- figures: (.*?) -->\n).*?(<!-- end of figures -->)"
-    return re.sub(pattern, lambda match: f"{match[1]}\n{contents[match[2]]}\n\n{match[3]}", page)
+
+    def fill(match: re.Match[str]) -> str:
+        return f"{match[1]}\n{contents[match[2]]}\n\n{match[3]}" if match[2] in contents else match[0]
+
+    return re.sub(pattern, fill, page)
 
 
 def write(tables: Tables, root: Path) -> None:
     """Write the pages and the chart of the project in `root`."""
-    rows = headlines(tables)
+    rows = headlines(tables, (root / "README.md").read_text(encoding="utf-8"))
     summary = [
         ["Work", "Compared with", "Times as fast"],
         *([title, peer, speedup(ratio)] for title, peer, ratio in rows),
     ]
     contents = {name: table(figures) for name, figures in tables.items()}
-    contents |= {"headlines": markdown(summary), "machine": machine()}
+    contents["headlines"] = markdown(summary)
+    if tables.keys() == TABLES.keys():
+        contents["machine"] = machine()
     for page in (root / "README.md", root / "docs/benchmarks.md"):
         page.write_text(filled(page.read_text(encoding="utf-8"), contents), encoding="utf-8")
     (root / "docs/pictures/speed.svg").write_text(chart(rows), encoding="utf-8")
@@ -211,11 +218,15 @@ def main() -> None:
     parser.add_argument(
         "--resume", action="store_true", help="keep the tables that the last run has measured"
     )
+    parser.add_argument("tables", nargs="*", help=f"by default all: {', '.join(TABLES)}")
+    options = parser.parse_args()
+    if unknown := set(options.tables) - TABLES.keys():
+        parser.error(f"there is no table {min(unknown)!r}")
     directory = ROOT / "target/figures"
-    if not parser.parse_args().resume:
+    if not options.resume:
         shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir(parents=True, exist_ok=True)
-    write({name: measure(name, directory) for name in TABLES}, ROOT)
+    write({name: measure(name, directory) for name in options.tables or TABLES}, ROOT)
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyInt, PyIterator, PyList, PyString, PyTuple};
 use smallvec::{SmallVec, smallvec};
 
-use super::pool::nested;
+use super::pool::encoding::{Decoder, Encoder};
 
 /// Return the distinct words of the texts, joined by spaces, and their counts as 64-bit integers.
 ///
@@ -314,7 +314,8 @@ enum PackedValues<'py> {
 pub(super) fn bag_packed<'py>(pairs: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyDict>> {
     let py = pairs.py();
     let (by_key, mut groups) = (PyDict::new(py), Vec::new());
-    let (mut encoded, mut decoder) = (Vec::new(), nested::Decoder::default());
+    let mut encoder = Encoder::default();
+    let mut decoder = Decoder::default();
     for pair in pairs.try_iter()? {
         let (key, value) = unpacked(&pair?)?;
         // The keys are looked up in a dict, so that they are compared by Python's own rules.
@@ -326,12 +327,10 @@ pub(super) fn bag_packed<'py>(pairs: &Bound<'py, PyAny>) -> PyResult<Bound<'py, 
             groups.len() - 1
         };
         let values = &mut groups[index].1;
-        // Each value is encoded into a scratch buffer, because a failed encoding may leave partial output.
-        encoded.clear();
         match values {
             PackedValues::Objects(objects) => objects.append(value)?,
-            PackedValues::Encoded(bytes) if nested::encode_any(&value, &mut encoded) => {
-                bytes.extend_from_slice(&encoded);
+            PackedValues::Encoded(bytes) if encode_small(&mut encoder, &value)? => {
+                bytes.extend_from_slice(&encoder.bytes);
             }
             PackedValues::Encoded(bytes) => {
                 let objects = PyList::empty(py);
@@ -351,11 +350,20 @@ pub(super) fn bag_packed<'py>(pairs: &Bound<'py, PyAny>) -> PyResult<Bound<'py, 
     Ok(by_key)
 }
 
+/// Encodes a small value that shares no mutable object, and returns whether `value` is one. Pickle is better for the
+/// others, because it sends an object that several values refer to only once.
+#[inline]
+fn encode_small(encoder: &mut Encoder, value: &Bound<'_, PyAny>) -> PyResult<bool> {
+    const BYTES_MAX: usize = 1 << 12;
+    Ok(encoder.encode(value, false)? && !encoder.may_be_shared && encoder.bytes.len() <= BYTES_MAX)
+}
+
 /// Concatenate the values that several calls of `bag_packed` returned for one key into a list.
 #[shielded]
 #[pyfunction]
 pub(super) fn bag_unpacked<'py>(parts: &Bound<'py, PyList>) -> PyResult<Bound<'py, PyList>> {
-    let (values, mut decoder) = (PyList::empty(parts.py()), nested::Decoder::default());
+    let values = PyList::empty(parts.py());
+    let mut decoder = Decoder::default();
     for part in parts {
         match part.cast::<PyBytes>() {
             Ok(bytes) => decoder.decode_all(bytes.as_bytes(), &values)?,

@@ -59,8 +59,8 @@ mod _coterie {
     #[cfg(any(target_os = "linux", target_os = "macos"))]
     #[pymodule_export]
     use super::pool::{
-        PoolCore, PoolFunction, PoolJob, PoolListener, PoolMap, PoolWorkerChannel, pool_await_end,
-        pool_follow, pool_hold, pool_pin, pool_resume, pool_snapshot,
+        PoolCore, PoolEncoder, PoolFunction, PoolJob, PoolListener, PoolMap, PoolWorkerChannel,
+        pool_await_end, pool_decode, pool_follow, pool_hold, pool_pin, pool_resume,
     };
     #[pymodule_export]
     use super::routing::balance::{PyBalancer, PyLease, PyProxy};

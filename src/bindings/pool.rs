@@ -7,12 +7,13 @@
 mod call;
 mod codec;
 mod definition;
+pub(super) mod encoding;
 mod held;
 mod job;
 mod listen;
 mod map;
-pub(super) mod nested;
 mod offer;
+mod source;
 mod stopwatch;
 mod work;
 
@@ -32,17 +33,17 @@ use coterie_pool::scheduler::{JobId, PoolSettings};
 use coterie_pool::store::{ResultOrder, ResultRun};
 use coterie_pool::system;
 use definition::{CallStyle, DefinitionHeader};
+pub(super) use encoding::{PoolEncoder, pool_decode};
 use held::HeldOffers;
 pub(super) use job::{PoolFunction, PoolJob};
 pub(super) use listen::PoolListener;
 pub(super) use map::PoolMap;
-pub(super) use offer::pool_snapshot;
 use pyo3::buffer::PyBuffer;
 use pyo3::exceptions::PyKeyboardInterrupt;
 use pyo3::gc::PyVisit;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyMemoryView};
-use pyo3::{IntoPyObjectExt, PyTraverseError};
+use pyo3::{IntoPyObjectExt, PyTraverseError, intern};
 use stopwatch::Spent;
 pub(super) use work::{PoolWorkerChannel, pool_follow};
 
@@ -220,17 +221,17 @@ impl PoolCore {
 
     /// Registers a function that tasks call. `views` are the buffers, returned by `place`, that were left out of the
     /// function's pickle. The other arguments are fields of `DefinitionHeader`.
-    #[pyo3(signature = (style, function, views = Vec::new(), *, is_fresh = false, fails_once = false))]
+    #[pyo3(signature = (style, function, views = Vec::new(), *, calls = 0, fails_once = false))]
     fn define(
         &self,
         style: &str,
         function: &Bound<'_, PyAny>,
         views: Vec<PyBuffer<u8>>,
-        is_fresh: bool,
+        calls: u32,
         fails_once: bool,
     ) -> PyResult<PoolFunction> {
         let (py, pool, style) = (function.py(), self.ours()?, CallStyle::named(style)?);
-        let header = DefinitionHeader { style, is_parcel: !views.is_empty(), is_fresh, fails_once };
+        let header = DefinitionHeader { style, is_parcel: !views.is_empty(), calls, fails_once };
         let mut kept = Vec::new();
         let definition = if self.threads {
             // Drop the functions that are no longer used. The pool cannot drop them itself, because no Python
@@ -458,7 +459,7 @@ impl PoolCore {
         let encoded = if self.threads {
             batch.push_object(function, item, &self.objects)
         } else {
-            self.sender(py).and_then(|mut sender| batch.push(function, item, &mut sender))
+            self.sender(py).and_then(|mut sender| sender.pack(item, batch.appender(function)))
         };
         match encoded {
             Ok(_) => Ok(watch.uncounted(|| pool.offer(job, function, batch.take(), false, waits))),
@@ -476,8 +477,13 @@ impl PoolCore {
     }
 
     fn sender<'a, 'py>(&'a self, py: Python<'py>) -> PyResult<Sender<'a, 'py>> {
-        let dumps = self.host.object.bind(py).getattr("dumps")?;
+        let dumps = self.host.object.bind(py).getattr(intern!(py, "dumps"))?;
         Ok(Sender::new(dumps, self.pool.arena(), self.mode))
+    }
+
+    fn receiver<'a, 'py>(&'a self, py: Python<'py>) -> PyResult<Receiver<'a, 'py>> {
+        let loads = self.host.object.bind(py).getattr(intern!(py, "loads"))?;
+        Ok(Receiver::new(loads, Some(&self.objects)))
     }
 
     fn ours(&self) -> PyResult<&Arc<Pool>> {
@@ -492,13 +498,13 @@ impl PoolCore {
     /// also returned.
     fn decode<'py>(
         &self,
-        py: Python<'py>,
+        receiver: &mut Receiver<'_, 'py>,
         run: ResultRun,
         mut each: impl FnMut(u64, Bound<'py, PyAny>, bool) -> PyResult<bool>,
     ) -> PyResult<Option<PyErr>> {
         let _watch = Spent::on(&self.decoding);
+        let py = receiver.py();
         let host = self.host.object.bind(py);
-        let mut receiver = Receiver::new(host.getattr("loads")?, Some(&self.objects));
         receiver.extents = run.extents;
         let (mut bytes, mut interruption) = (&run.bytes[..], None);
         for index in run.first..run.first + run.count {

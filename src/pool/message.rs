@@ -48,8 +48,10 @@ pub enum BodyKind {
     TimedOut = 11,
     /// A message whose large parts are in the arena (`parcel.rs`).
     Parcel = 12,
-    /// A small tuple, list or dict of plain values, or a bool.
+    /// Built-in values and containers, in the encoding of the bindings.
     Nested = 13,
+    /// Like `Nested`, but with other objects, so that decoding it may run any code.
+    Reduced = 14,
     /// Not an item: defines the function that the header names.
     Function = 16,
     /// Not an item: reports that the worker cannot run tasks. The body is a pickled exception that says why.
@@ -73,6 +75,7 @@ impl BodyKind {
             11 => Self::TimedOut,
             12 => Self::Parcel,
             13 => Self::Nested,
+            14 => Self::Reduced,
             16 => Self::Function,
             17 => Self::Broken,
             _ => return None,

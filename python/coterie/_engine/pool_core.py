@@ -512,9 +512,8 @@ class Job:
             return [], errors[0]
         return [value for *_, value in sorted(outcomes, key=lambda outcome: outcome[0])], None
 
-    def fetch(self) -> tuple[list[object], list[int]]:
-        outcomes = self.outcomes()
-        return [value for *_, value in outcomes], [at for at, (_, failed, _) in enumerate(outcomes) if failed]
+    def fetch(self) -> list[tuple[int, list[object], list[int]]]:
+        return [(index, [value], [0] if failed else []) for index, failed, value in self.outcomes()]
 
     def forget(self, call: int) -> None:
         with self._core.changed:

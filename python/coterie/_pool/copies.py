@@ -179,22 +179,20 @@ class SharedCopies:
             self._owners.pop(key, None)
             self._arrays.pop(key, None)
 
-    def definition(self, body: bytes, views: list[memoryview]) -> tuple[bytes, list[memoryview]]:
-        """Return a function's pickle and buffers. A large pickle is moved to shared memory as the first buffer.
+    def of_function(self, body: bytes) -> memoryview | None:
+        """Return a shared copy of an encoded function, if it is large.
 
-        This lets calls of the same bound method share one copy, although its object is pickled again for each call.
+        This lets calls of the same bound method share one copy, although its object is encoded again for each call.
         """
         if len(body) < PoolCore.threshold():
-            return body, views
-        if self._function is None or self._function[0] != body:
+            return None
+        last = self._function
+        if last is None or last[0] != body:
             copy = self._place(memoryview(body))
             if copy is None:
-                return body, views
-            self._function = body, copy
-        parts = [self._function[1], *views]
-        # The callback returns False, so the buffers stay out of this small pickle and are sent by reference.
-        outer = Call(load, *map(pickle.PickleBuffer, parts))
-        return pickle.dumps(outer, pickle.HIGHEST_PROTOCOL, buffer_callback=lambda _: False), parts
+                return None
+            last = self._function = body, copy
+        return last[1]
 
     def _place(self, view: memoryview) -> memoryview | None:
         core = self._core()

@@ -14,12 +14,13 @@ import pickle
 import sys
 from collections.abc import Callable
 from multiprocessing.reduction import ForkingPickler
-from types import FunctionType, SimpleNamespace
+from types import BuiltinFunctionType, FunctionType, ModuleType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, Literal, cast
 
-from coterie._coterie import PoolCore
-from coterie._pool.copies import Reduced, Reducers, SharedCopies, Take
+from coterie._coterie import PoolCore, PoolEncoder, pool_decode
+from coterie._pool.copies import Call, Reduced, Reducers, SharedCopies, Take, load
 from coterie._pool.reach import Main as Main  # noqa: PLC0414 - exported, because each `Dumper` needs one
+from coterie._pool.reductions import Rules, is_value
 
 if TYPE_CHECKING:
     from coterie._pool.copies import Array
@@ -31,6 +32,8 @@ _THRESHOLD = PoolCore.threshold()
 _ViewTest = Callable[[memoryview], bool]
 # A user's function.
 Function = Callable[..., object]
+# The pickle of a function, and the shared buffers that it refers to.
+Definition = tuple[bytes, list[memoryview]]
 
 # How an item is passed to the function: as the only argument, as all positional arguments, or as a pair of
 # positional and keyword arguments.
@@ -40,6 +43,8 @@ STAR: CallStyle = "star"
 CALL: CallStyle = "call"
 # How many bytes at the start of a pickle are searched for a reference to `__main__`.
 _SEARCHED_BYTES = 1 << 16
+# A task cannot change these objects in a way that a later item of its chunk should see.
+_UNCHANGING = (FunctionType, BuiltinFunctionType, type, ModuleType, tuple, frozenset)
 
 
 def call_with(function: Function, style: CallStyle, item: Any) -> object:
@@ -129,8 +134,16 @@ class Dumper:
     def __init__(
         self, main: Main, is_shared: _ViewTest = lambda _: False, copies: SharedCopies | None = None
     ) -> None:
-        self.main, self._is_shared, self.copies = main, is_shared, copies
+        self.main = main
+        self._is_shared = is_shared
+        self.copies = copies
         self._reducers: Reducers = {memoryview: self._reduce_view}
+        by_value = functools.partial(dump_by_value, main=main)
+        #: The rules by which the core encodes items and results. It calls this object for those that need pickle.
+        self.rules = Rules(main, self._current_reducers, lambda buffer: self._share(buffer.raw()), by_value)
+        #: Rules for looking at the parts of an object. They put nothing into shared memory.
+        self.scanning_rules = Rules(main, self._scanning_reducers, pickle.PickleBuffer.raw, by_value)
+        self._function_rules = Rules(main, self._function_reducers, self._take_shared, by_value)
 
     def __call__(self, thing: object) -> Any:
         """Return the pickle of `thing`, or a pair of the pickle and its large buffers if it has any.
@@ -166,11 +179,29 @@ class Dumper:
     def _share(self, view: memoryview, *, at_once: bool = False) -> memoryview:
         return view if self.copies is None else self.copies.share_view(view, at_once=at_once)
 
-    def function(self, function: object) -> tuple[bytes, list[memoryview]]:
-        """Return the pickle of a function, and the shared buffers that it refers to."""
+    def _take_shared(self, buffer: pickle.PickleBuffer) -> memoryview | None:
+        view = self._share(buffer.raw(), at_once=True)
+        return view if self._is_shared(view) else None
+
+    def encode(self, function: object) -> Definition | None:
+        """Return the definition of a function for workers on this machine; None if it needs `function`."""
+        encoded = PoolEncoder(self._function_rules).encode(function)
+        if encoded is None:
+            return None
+        message, views = encoded
+        if self.copies is not None and (shared := self.copies.of_function(message)) is not None:
+            return dump_call(pool_decode, shared, *views)
+        return dump_call(pool_decode, message, *views)
+
+    def chunk(self, chunk: object) -> Definition:
+        """Return the definition of a function that holds the items of a chunk."""
+        with contextlib.nullcontext() if self.copies is None else self.copies.only_for_chunks():
+            return self.encode(chunk) or self.function(chunk)
+
+    def function(self, function: object) -> Definition:
+        """Pickle a function."""
         left_out = LeftOut(self._is_shared, functools.partial(self._share, at_once=True))
-        # A function is likely to be called repeatedly, so share its arrays the first time that it is sent.
-        reducers = self._with_array_reducer(functools.partial(self._reduce_array, at_once=True))
+        reducers = self._function_reducers()
         try:
             pickled = bytes(dump_by_name(function, left_out, reducers))
         except Exception:  # noqa: BLE001 - cloudpickle's error says what the function holds
@@ -184,8 +215,9 @@ class Dumper:
                 if isinstance(function, FunctionType):
                     self._name_variables(error, function)
                 raise
-        views = left_out.views
-        return (pickled, views) if self.copies is None else self.copies.definition(pickled, views)
+        if self.copies is not None and (shared := self.copies.of_function(pickled)) is not None:
+            return dump_call(load, shared, *left_out.views)
+        return pickled, left_out.views
 
     def _name_variables(self, error: Exception, function: FunctionType) -> None:
         """Add a note to an error for each variable of a function that cannot be pickled."""
@@ -201,8 +233,10 @@ class Dumper:
                     "initializer="
                 )
 
-    def contents(self, thing: object) -> dict[int, object]:
-        """Return the objects in the pickle of `thing` by their `id`, or an empty dict if it cannot be pickled."""
+    def parts(self, thing: object) -> dict[int, object]:
+        """Return the mutable objects in `thing` by their `id`, or an empty dict if it cannot be pickled."""
+        if (parts := PoolEncoder(self.scanning_rules).parts(thing)) is not None:
+            return parts
         # Only the pickler's memo is needed, so use a file that discards all bytes.
         file, take = cast("io.BytesIO", SimpleNamespace(write=len)), lambda _: False
         make: Callable[[], pickle.Pickler]
@@ -211,13 +245,21 @@ class Dumper:
                 pickler = make()
                 pickler.dump(thing)
                 # The memo holds each object that the pickler has seen and might have to refer to again.
-                return {address: part for address, (_, part) in pickler.memo.copy().items()}
+                memo = pickler.memo.copy()
+                return {address: part for address, (_, part) in memo.items() if _is_mutable(part)}
         return {}
 
     def parted(self, thing: object) -> tuple[memoryview, list[memoryview]]:
         """Return the pickle of `thing`, and all buffers that can be taken out of it."""
         left_out = LeftOut(lambda view: view.nbytes > 0)
         return dump_by_name(thing, left_out, self._with_array_reducer(_reduce_whole)), left_out.views
+
+    def _function_reducers(self) -> Reducers:
+        # A function is likely to be called repeatedly, so share its arrays the first time that it is sent.
+        return self._with_array_reducer(functools.partial(self._reduce_array, at_once=True))
+
+    def _scanning_reducers(self) -> Reducers:
+        return self._with_array_reducer(_reduce_to_objects)
 
     def _with_array_reducer(self, reduce: Callable[[Array], Reduced]) -> Reducers:
         return {**dict.fromkeys(self._current_reducers(), reduce), memoryview: self._reduce_view}
@@ -232,21 +274,21 @@ class Dumper:
         return self._reducers
 
     def _reduce_array(self, array: Array, *, at_once: bool = False) -> Reduced:
-        if array.dtype.kind in "mM":
+        dtype = array.dtype
+        flags = array.flags
+        # NumPy's own reducer takes three times as long for a small array. "CARRAY" means writable, in the order of C.
+        if flags.carray and 0 < array.nbytes < _THRESHOLD and not dtype.hasobject:
+            return type(array), (array.shape, dtype, bytearray(array.tobytes()))
+        if dtype.kind in "mM":
             return _reduce_dates(array)
-        is_fixed = not (array.flags.writeable or array.dtype.hasobject) and array.flags.forc
+        is_fixed = not (flags.writeable or dtype.hasobject) and flags.forc
         if is_fixed and self._is_shared(pickle.PickleBuffer(array).raw()):
             return array.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
         if self.copies is not None and (shared := self.copies.reduce_array(array, at_once=at_once)):
             return shared
         if not is_fixed:
             return array.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
-        # The array is read-only, but the receiver gets its own copy, which can be writable. A small array is pickled
-        # with protocol 4, which has no out-of-band buffers and so rebuilds it as writable. A large array is copied here
-        # first.
-        if array.nbytes < _THRESHOLD:
-            return array.__reduce_ex__(4)
-        return array.copy(order="A").__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+        return _reduce_writable(array)
 
     def _reduce_view(self, view: memoryview) -> Reduced:
         # Also accept a buffer from the shared memory of another pool, or of an earlier notebook cell's
@@ -255,6 +297,30 @@ class Dumper:
         if not view.c_contiguous or not (is_shared or self._is_shared(view)):
             raise TypeError("cannot pickle 'memoryview' object")
         return memoryview, (pickle.PickleBuffer(view),)
+
+
+def dump_call(function: Function, message: bytes | memoryview, *views: memoryview) -> Definition:
+    """Pickle the call that rebuilds a function from its message. Views stay out of the pickle, and are returned."""
+    arguments = (message, *views)
+    call = Call(function, *(each if type(each) is bytes else pickle.PickleBuffer(each) for each in arguments))
+    pickled = pickle.dumps(call, pickle.HIGHEST_PROTOCOL, buffer_callback=lambda _: False)
+    return pickled, [each for each in arguments if isinstance(each, memoryview)]
+
+
+def _is_mutable(thing: object) -> bool:
+    return not isinstance(thing, _UNCHANGING) and not is_value(type(thing))
+
+
+def _reduce_to_objects(array: Array) -> Reduced:
+    """Reduce a NumPy array to the Python objects that it holds, and leave out its other data."""
+    return array.__reduce__() if array.dtype.hasobject else (tuple, ())
+
+
+def _reduce_writable(array: Array) -> Reduced:
+    """Reduce a read-only array so that the receiver's copy is writable."""
+    if array.nbytes < _THRESHOLD:
+        return array.__reduce_ex__(4)  # this protocol has no out-of-band buffers, which stay read-only
+    return array.copy(order="A").__reduce_ex__(pickle.HIGHEST_PROTOCOL)
 
 
 def _reduce_whole(array: Array) -> Reduced:

@@ -15,8 +15,9 @@ from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Sized
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
-from coterie._coterie import PoolFunction, pool_snapshot
-from coterie._pool.functions import ONE, CallStyle, Function
+from coterie._coterie import PoolEncoder, PoolFunction
+from coterie._pool.chunks import is_constant
+from coterie._pool.functions import ONE, STAR, CallStyle, Dumper, Function, call_with
 from coterie._pool.progress import bar as new_bar
 from coterie._pool.results import CHUNK_MAX, seconds_until
 from coterie._pool.runtime import Runtime
@@ -95,6 +96,18 @@ class Feed:
         func, style, iterable = runtime.with_seeds(func, style, iterable)
         self._input = iter(iterable)
         self._is_plain = type(self._input) in _PLAIN_ITERATORS
+        self._is_local = runtime.cluster is None
+        self._rules = runtime.host.dumps.rules
+        if (
+            not self._is_plain
+            and self._is_local
+            and not runtime.threads
+            and _may_change(func, runtime.host.dumps)
+        ):
+            # The iterator may change the function's object, so each item takes the function along.
+            self._input = zip(itertools.repeat(func), itertools.repeat(style), self._input)
+            func = call_with
+            style = STAR
         self._function: PoolFunction | None
         self._function, self._chunks = runtime.define_map(func, style, iterable, chunksize, fails_once=False)
         self.job = runtime.core.open_map(chunksize, is_sorted, is_observed, True)
@@ -205,7 +218,7 @@ class Feed:
         """Move the results that have arrived to `ready`, and return them."""
         values: list[Any] = []
         finished: Iterable[int] = ()
-        fetch = self.job.outcomes if self._outcomes or self._chunksize > 1 else self.job.fetch
+        fetch = self.job.outcomes if self._outcomes else self.job.fetch
         with self._collecting:
             # No bytecode runs between the fetch and the append, so Ctrl-C cannot come between them and lose results.
             self._fetched.extend(map(operator.call, [fetch]))
@@ -218,12 +231,11 @@ class Feed:
                 ]
             elif self._chunksize > 1:
                 finished = self._finished_chunks()
-                values = [value for number in finished for value in self._begun[number].values()]
+                for number in finished:
+                    values += self._begun[number].values()
             else:
-                for batch, failures in self._fetched:
-                    values += batch
-                    for position in failures:
-                        values[position - len(batch)] = _Raised(batch[position])
+                for _, results, failures in itertools.chain(*self._fetched):
+                    values += _with_failures(results, failures)
             runtime = self.runtime
             if values and runtime is not None:
                 runtime.catch_up()
@@ -236,12 +248,16 @@ class Feed:
 
     def _finished_chunks(self) -> Iterable[int]:
         """Add the fetched results to their chunks. As in multiprocessing, a chunk's results are delivered together."""
-        finished, size = dict[int, None](), self._chunksize
-        for index, failed, value in itertools.chain(*self._fetched):
-            chunk = self._begun[index // size]
-            chunk[index] = _Raised(value) if failed else value
-            if len(chunk) == size or index - index % size + len(chunk) == self._count:
-                finished[index // size] = None
+        finished: dict[int, None] = {}
+        size = self._chunksize
+        for first, results, failures in itertools.chain(*self._fetched):
+            indexed = enumerate(_with_failures(results, failures), first)
+            for number in range(first // size, (first + len(results) - 1) // size + 1):
+                end = min((number + 1) * size, self._count)
+                chunk = self._begun[number]
+                chunk.update(itertools.islice(indexed, end - max(first, number * size)))
+                if len(chunk) == end - number * size:
+                    finished[number] = None
         return finished
 
     def abandon(self) -> None:
@@ -316,15 +332,17 @@ class Feed:
 
         Returns whether it has stopped early, because the pool is full.
         """
-        drawn, size, may_change, has_threads = self._drawn, self._chunksize, False, self._has_threads
+        drawn = self._drawn
+        size = self._chunksize
+        has_threads = self._has_threads
+        snapshot = PoolEncoder(self._rules).snapshot
+        # An item is encoded here only if it cannot share objects with its chunk or its function.
+        may_encode = self._chunks is None and self._is_local
+        may_change = False
         for item in items:
             if type(item) in _SCALARS or has_threads:
                 drawn.append(item)
-            # Copy an item only if the chunk size is 1. In a larger chunk, objects that items share must stay shared.
-            elif (snapshot := pool_snapshot(item, size == 1)) is not None:
-                drawn.append(snapshot)
-            else:
-                drawn.append(item)
+            elif not snapshot(item, drawn, may_encode):
                 may_change = True
             if may_change:  # Pickle a mutable or large item's chunk before the iterator advances.
                 if not len(drawn) % size:
@@ -414,6 +432,22 @@ class Feed:
         depth = 2 * self._depth if is_starved else self._depth * 3 // 4
         self._depth = max(min(depth, room, _WINDOW_MAX), self._window_min)
         return min(self._depth - unfinished, room)
+
+
+def _with_failures(results: list[Any], failures: list[int]) -> list[Any]:
+    """Return results in which the exceptions at the positions `failures` are marked."""
+    marked = results.copy() if failures else results
+    for position in failures:
+        marked[position] = _Raised(results[position])
+    return marked
+
+
+def _may_change(function: Function, dumper: Dumper) -> bool:
+    """Return whether a function has state that multiprocessing would pickle again for each chunk."""
+    return (
+        not is_constant(function, dumper.main)
+        and PoolEncoder(dumper.scanning_rules).parts(function) is not None
+    )
 
 
 def _size(value: Any, depth: int = 5) -> int:

@@ -283,9 +283,6 @@ class MapResult(AsyncResult[list[R]]):
         # Take results in any order, because each one has its own slot in the result list.
         self._job = job = runtime.core.open_map(self._chunksize, False, is_observed, is_together)
         items = items if isinstance(items, Sized) else list(items)
-        if chunks is not None and chunks.size == 1 and isinstance(items, (list, tuple)):
-            # The core takes an item that only the input refers to as unshared, but the function may hold the input.
-            items = list(items)
         self._is_list = isinstance(items, (list, tuple, range))
         self._bar = new_bar(runtime.progress, self._count, runtime.name)
         self._map = runtime.new_map(job, function, len(items), items if waits else None, chunks)

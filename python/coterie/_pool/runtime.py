@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, cast
 
 from coterie._coterie import PoolCore, PoolFunction, PoolJob, PoolMap
 from coterie._pool import cpus, forks, notebooks
-from coterie._pool.chunks import Chunks, State, is_constant
+from coterie._pool.chunks import Chunks, is_constant, shares_objects
 from coterie._pool.failures import rebuild_error
 from coterie._pool.functions import CALL, ONE, CallStyle, Function, dump_by_name
 from coterie._pool.host import Host
@@ -297,15 +297,18 @@ class Runtime:
         """Return the function for a map with chunk size `size`, and the map's `Chunks` if items may share objects."""
         if self.cluster is not None:
             return self._function(func, style), None
-        # If each chunk has one item, the function's state must not carry over from one item to the next.
-        is_fresh = size <= 1 and not self.threads and not is_constant(func, self.host.starter.main)
-        function = self._function(func, style, is_fresh=is_fresh, fails_once=fails_once)
-        if self.threads or (size <= 1 and not is_fresh):
-            return function, None
+        dumper = self.host.dumps
         define = functools.partial(self.core.define, fails_once=fails_once)
-        chunks = Chunks(self.host, define, func, style, max(size, 1))
-        # The integers in a range share no objects, so a range needs `chunks` only if the function has state.
-        return function, chunks if chunks.is_always or type(items) is not range else None
+        if not self.threads and not is_constant(func, dumper.main):
+            # The function's state must not carry over from one chunk to the next.
+            definition = dumper.encode(func) or dumper.function(func)
+            chunks = Chunks(dumper, define, func, style, max(size, 1), definition)
+            return define(style, *definition, calls=1), chunks
+        function = self._function(func, style, fails_once=fails_once)
+        # The integers in a range share no objects.
+        if self.threads or size <= 1 or type(items) is range:
+            return function, None
+        return function, Chunks(dumper, define, func, style, size, None)
 
     def _function(
         self, func: Function, style: CallStyle, *, is_fresh: bool = False, fails_once: bool = False
@@ -321,8 +324,8 @@ class Runtime:
         if self.threads:
             return core.define(style, func, fails_once=fails_once)
         if not is_importable(func, self.host.starter.main):
-            definition = self.host.dumps.function(func)
-            return core.define(style, *definition, is_fresh=is_fresh, fails_once=fails_once)
+            definition = self.host.dumps.encode(func) or self.host.dumps.function(func)
+            return core.define(style, *definition, calls=int(is_fresh), fails_once=fails_once)
         if fails_once:
             # Do not cache this definition. With `fails_once`, workers repeat its first failure for every
             # later item, so no other map may use it.
@@ -354,7 +357,7 @@ class Runtime:
             # Pass the function as an argument instead of caching it, so that nothing refers to it after the call.
             return self._cached_function(operator.call, CALL), ((func, *args), kwds)
         is_named = self.cluster is not None or is_importable(func, self.host.starter.main)
-        if not is_named and State(func, self.host.dumps).is_in([*args, *kwds.values()]):
+        if not is_named and shares_objects(func, [*args, *kwds.values()], self.host.dumps):
             func, args, kwds = functools.partial(func, *args, **kwds), (), {}
         # Send a single positional argument by itself, which is cheaper than pickling `(args, kwds)`.
         style, item = (ONE, args[0]) if len(args) == 1 and not kwds else (CALL, (args, kwds))

@@ -1,7 +1,6 @@
-//! Encodes Python objects as messages, and decodes them. Objects of exactly these types are sent by value:
-//! 64-bit int, float, str, bytes and `None`. So are small containers of such values (see `nested.rs`).
-//! Everything else, including subclasses, goes through pickle, which preserves the type. Large message bodies
-//! and pickle's out-of-band buffers are stored in the arena, the pool's shared memory.
+//! Turns Python objects into messages, and back. A 64-bit int, float, str, bytes or `None` is the body of its message.
+//! Other objects go through `encoding.rs`, or through pickle if that declines them. Large message bodies and
+//! out-of-band buffers are stored in the arena, the pool's shared memory.
 
 use std::collections::VecDeque;
 use std::ffi::c_int;
@@ -17,13 +16,13 @@ use coterie_pool::store::ItemOffer;
 use pyo3::PyTraverseError;
 use pyo3::buffer::PyBuffer;
 use pyo3::exceptions::PyValueError;
-use pyo3::ffi;
 use pyo3::gc::PyVisit;
 use pyo3::prelude::*;
 use pyo3::types::{IntoPyDict, PyByteArray, PyBytes, PyFloat, PyInt, PyMemoryView, PyString, PyTuple};
+use pyo3::{ffi, intern};
 
 use super::super::{errors, guard};
-use super::nested;
+use super::encoding::{Decoder, Encoder, PoolItem};
 
 /// A table of objects that this process's threads pass to each other by handle. A handle's lower half is a slot
 /// index. Its upper half counts how often that slot has been used, so a stale handle never refers to a later object.
@@ -148,7 +147,7 @@ pub(super) fn from_number(py: Python<'_>, number: Number) -> PyResult<Bound<'_, 
 pub(super) struct LentBytes(PyBuffer<u8>);
 
 impl LentBytes {
-    fn of(object: &Bound<'_, PyAny>) -> PyResult<Self> {
+    pub(super) fn of(object: &Bound<'_, PyAny>) -> PyResult<Self> {
         Self::new(PyBuffer::get(object)?)
     }
 
@@ -177,15 +176,32 @@ pub(super) struct Sender<'a, 'py> {
     mode: PartMode,
     /// Whether some data did not fit into the arena.
     pub(super) is_crowded: bool,
-    /// Whether to fail instead of pickling an object.
-    pub(super) refuses_pickle: bool,
-    /// The memory in which small containers are encoded, kept for reuse.
-    scratch: Vec<u8>,
+    /// The encoder of the current batch, once an object has needed it.
+    encoder: Option<Encoder>,
 }
 
 impl<'a, 'py> Sender<'a, 'py> {
     pub(super) fn new(dumps: Bound<'py, PyAny>, arena: Option<&'a Arc<Arena>>, mode: PartMode) -> Self {
-        Self { dumps, arena, mode, is_crowded: false, refuses_pickle: false, scratch: Vec::new() }
+        Self { dumps, arena, mode, is_crowded: false, encoder: None }
+    }
+
+    pub(super) fn py(&self) -> Python<'py> {
+        self.dumps.py()
+    }
+
+    #[inline]
+    pub(super) fn encoder(&mut self) -> PyResult<&mut Encoder> {
+        match &mut self.encoder {
+            Some(encoder) => Ok(encoder),
+            none => Ok(none.insert(Encoder::new(self.dumps.getattr(intern!(self.dumps.py(), "rules"))?))),
+        }
+    }
+
+    /// Ends the batch, so that the next one looks at its classes and functions again.
+    pub(super) fn end_batch(&mut self) {
+        if let Some(encoder) = &mut self.encoder {
+            encoder.end_batch(self.dumps.py());
+        }
     }
 
     /// Encodes the object as a message. Then calls `send` with the message's kind, its body, and the arena extents
@@ -204,14 +220,7 @@ impl<'a, 'py> Sender<'a, 'py> {
             }
             Some(PlainObject::Str(text)) => (BodyKind::Str, text.as_bytes()),
             Some(PlainObject::Bytes(bytes)) => (BodyKind::Bytes, bytes),
-            None => {
-                // Try the encoding for small containers first. Fall back to pickle if it does not support the object.
-                self.scratch.clear();
-                if nested::encode(object, &mut self.scratch) {
-                    return Ok(send(BodyKind::Nested, &self.scratch, Vec::new()));
-                }
-                return self.pickle(object, send);
-            }
+            None => return self.pack_object(object, send),
         };
         if body.len() < THRESHOLD {
             return Ok(send(kind, body, Vec::new()));
@@ -219,14 +228,60 @@ impl<'a, 'py> Sender<'a, 'py> {
         Ok(self.pack_body(kind, body, &[], send))
     }
 
+    fn pack_object<R>(
+        &mut self,
+        object: &Bound<'py, PyAny>,
+        send: impl FnOnce(BodyKind, &[u8], Vec<ExtentKeeper>) -> R,
+    ) -> PyResult<R> {
+        if let Ok(item) = object.cast_exact::<PoolItem>() {
+            let PoolItem { bytes, buffers, is_reduced } = item.get();
+            return self.pack_message(bytes, buffers, *is_reduced, send);
+        }
+        if self.encoder()?.encode(object, false)? {
+            self.pack_encoded(send)
+        } else {
+            self.pickle(object, send)
+        }
+    }
+
+    /// Like [`Sender::pack`], for the object that [`Sender::encoder`] has just encoded.
+    #[inline]
+    pub(super) fn pack_encoded<R>(
+        &mut self,
+        send: impl FnOnce(BodyKind, &[u8], Vec<ExtentKeeper>) -> R,
+    ) -> PyResult<R> {
+        let py = self.dumps.py();
+        let encoder = self.encoder()?;
+        if encoder.buffers.is_empty() && encoder.bytes.len() < THRESHOLD {
+            let sent = send(encoded_kind(encoder.is_reduced), &encoder.bytes, Vec::new());
+            encoder.clear(py);
+            return Ok(sent);
+        }
+        let bytes = mem::take(&mut encoder.bytes);
+        let buffers = mem::take(&mut encoder.buffers);
+        let is_reduced = encoder.is_reduced;
+        encoder.clear(py);
+        self.pack_message(&bytes, &buffers, is_reduced, send)
+    }
+
+    fn pack_message<R>(
+        &mut self,
+        bytes: &[u8],
+        buffers: &[Py<PyAny>],
+        is_reduced: bool,
+        send: impl FnOnce(BodyKind, &[u8], Vec<ExtentKeeper>) -> R,
+    ) -> PyResult<R> {
+        let py = self.dumps.py();
+        let buffers =
+            buffers.iter().map(|view| LentBytes::of(view.bind(py))).collect::<PyResult<Vec<_>>>()?;
+        Ok(self.pack_body(encoded_kind(is_reduced), bytes, &buffers, send))
+    }
+
     fn pickle<R>(
         &mut self,
         object: &Bound<'py, PyAny>,
         send: impl FnOnce(BodyKind, &[u8], Vec<ExtentKeeper>) -> R,
     ) -> PyResult<R> {
-        if self.refuses_pickle {
-            return Err(PyValueError::new_err("this object cannot be sent by its value"));
-        }
         let made = self.dumps.call1((object,))?;
         // `dumps` returns either the pickle alone (as bytes or another buffer), or a tuple of the pickle and its
         // out-of-band buffers.
@@ -288,6 +343,10 @@ impl<'a, 'py> Sender<'a, 'py> {
     }
 }
 
+fn encoded_kind(is_reduced: bool) -> BodyKind {
+    if is_reduced { BodyKind::Reduced } else { BodyKind::Nested }
+}
+
 /// Copies bytes into a new extent of the arena, if there is room.
 pub(super) fn place(py: Python<'_>, arena: &Arc<Arena>, bytes: &[u8]) -> Option<OwnedExtent> {
     let extent = arena.claim(bytes.len())?;
@@ -343,12 +402,16 @@ pub(super) struct Receiver<'a, 'py> {
     pub(super) arena: Option<&'a Arc<Arena>>,
     /// Used only in the pool's process: the extents of the pending results, in order. The pool already owns them.
     pub(super) extents: VecDeque<OwnedExtent>,
-    nested: nested::Decoder,
+    pub(super) decoder: Decoder,
 }
 
 impl<'a, 'py> Receiver<'a, 'py> {
     pub(super) fn new(loads: Bound<'py, PyAny>, objects: Option<&'a Objects>) -> Self {
-        Self { loads, objects, arena: None, extents: VecDeque::new(), nested: nested::Decoder::default() }
+        Self { loads, objects, arena: None, extents: VecDeque::new(), decoder: Decoder::default() }
+    }
+
+    pub(super) fn py(&self) -> Python<'py> {
+        self.loads.py()
     }
 
     /// Returns the object that a message holds.
@@ -361,7 +424,7 @@ impl<'a, 'py> Receiver<'a, 'py> {
             }
             (BodyKind::Str, _) => PyString::from_bytes(py, body).map(Bound::into_any),
             (BodyKind::Bytes, _) => Ok(PyBytes::new(py, body).into_any()),
-            (BodyKind::Nested, _) => self.nested.decode(py, body),
+            (BodyKind::Nested | BodyKind::Reduced, _) => self.decoder.decode(py, body, &[]),
             (BodyKind::Pickle, _) => self.loads.call1((PyBytes::new(py, body),)),
             (BodyKind::Parcel, _) => self.unpack(body),
             (BodyKind::Object, Some(objects)) => objects.take(py, word(body)),
@@ -379,6 +442,9 @@ impl<'a, 'py> Receiver<'a, 'py> {
         let body = self.lend(&parcel.body);
         let buffers: Vec<_> = parcel.buffers.iter().map(|part| self.lend(part)).collect();
         let (body, buffers) = (body?, buffers.into_iter().collect::<PyResult<Vec<_>>>()?);
+        if parcel.kind == BodyKind::Reduced {
+            return self.decoder.decode(py, LentBytes::of(&body)?.bytes(), &buffers);
+        }
         if parcel.kind != BodyKind::Pickle {
             return self.decode(parcel.kind, LentBytes::of(&body)?.bytes());
         }
@@ -427,26 +493,23 @@ pub(super) struct Encoded {
 }
 
 impl Encoded {
-    /// Appends one item. Returns true if the item is large, in which case the batch should end with it.
+    /// Returns a function for [`Sender::pack`] that appends one item. That function returns true if the item is large,
+    /// in which case the batch should end with it.
     #[inline]
-    pub(super) fn push<'py>(
+    pub(super) fn appender(
         &mut self,
         function: u32,
-        item: &Bound<'py, PyAny>,
-        sender: &mut Sender<'_, 'py>,
-    ) -> PyResult<bool> {
+    ) -> impl FnOnce(BodyKind, &[u8], Vec<ExtentKeeper>) -> bool {
         let ItemOffer { bytes, starts, kept } = &mut self.items;
-        let start = bytes.len();
-        let is_parcel = sender.pack(item, |kind, body, extents| {
+        move |kind, body, extents| {
+            let start = bytes.len();
             append(bytes, kind, function, body);
             if kind == BodyKind::Parcel {
                 kept.push((starts.len() as u32, extents));
             }
-            kind == BodyKind::Parcel
-        })?;
-        // The item's offset is recorded last, so that an item that cannot be encoded leaves the batch unchanged.
-        starts.push(start as u32);
-        Ok(is_parcel || bytes.len() - start > BODY_MAX)
+            starts.push(start as u32);
+            kind == BodyKind::Parcel || bytes.len() - start > BODY_MAX
+        }
     }
 
     /// Appends one item that is a number.

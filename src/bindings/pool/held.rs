@@ -9,7 +9,8 @@ use coterie_pool::scheduler::JobId;
 use pyo3::prelude::*;
 
 use super::super::guard;
-use super::offer::{ItemSource, Offering};
+use super::offer::Offering;
+use super::source::ItemSource;
 use super::{PoolCore, PoolFunction};
 
 /// Waiting offers (submitted work), in the order in which they will enter the pool. Single calls are sorted by index.
@@ -96,7 +97,8 @@ impl PoolCore {
                 }
                 HeldOffer::Withdrawn => _ = pool.offer_finished(job, None),
                 HeldOffer::Rest { function, mut source, sealed } => {
-                    let mut offering = Offering::new(self, job, function.bind(py), false)?;
+                    let mut sender = self.sender(py)?;
+                    let mut offering = Offering::new(self, &mut sender, job, function.get(), false);
                     let is_over = offering.with_room(&mut source, true)?;
                     // The offer counts as waiting until its last item has entered, so that no later one overtakes it.
                     offering.finish(sealed && is_over);

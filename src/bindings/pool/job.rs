@@ -15,7 +15,8 @@ use pyo3::types::PyList;
 
 use super::PoolCore;
 use super::held::HeldOffer;
-use super::offer::{ItemSource, Offering};
+use super::offer::Offering;
+use super::source::ItemSource;
 
 /// A function that tasks call. Workers keep it as long as this object or an unfinished item refers to it.
 #[pyclass(frozen, module = "coterie._coterie")]
@@ -81,7 +82,8 @@ impl PoolJob {
         // Consume an iterator right away. Iterating runs user code, and that must happen on the caller's thread.
         let may_wait = !core.threads && source.can_be_read_later();
         if !may_wait || pool.has_room(job) {
-            let mut offering = Offering::new(core, job, function, false)?;
+            let mut sender = core.sender(py)?;
+            let mut offering = Offering::new(core, &mut sender, job, function.get(), false);
             let is_over = offering.with_room(&mut source, may_wait)?;
             offering.finish(sealed && is_over);
             if is_over {
@@ -146,25 +148,33 @@ impl PoolJob {
         let (py, deadline) = (accept.py(), super::deadline(Some(timeout)));
         let Some(run) = py.detach(|| wait.result(deadline, super::check_signals))? else { return Ok(false) };
         let mut is_accepted = false;
-        self.core.get().decode(py, run, |_, value, is_failure| {
+        let core = self.core.get();
+        core.decode(&mut core.receiver(py)?, run, |_, value, is_failure| {
             is_accepted = !is_failure && accept.call1((value,))?.is_truthy()?;
             Ok(true)
         })?;
         Ok(is_accepted && wait.remove())
     }
 
-    /// Returns the results that may be fetched now, and the positions of those that are failures.
-    fn fetch<'py>(&self, py: Python<'py>) -> PyResult<(Bound<'py, PyList>, Vec<usize>)> {
-        let (core, list, mut failures) = (self.core.get(), PyList::empty(py), Vec::new());
+    /// Returns the results that may be fetched now, as runs of consecutive results. A run has the index of its first
+    /// item, its results, and the positions of those that are failures.
+    fn fetch<'py>(&self, py: Python<'py>) -> PyResult<Vec<(u64, Bound<'py, PyList>, Vec<usize>)>> {
+        let core = self.core.get();
+        let mut receiver = core.receiver(py)?;
+        let mut fetched = Vec::new();
         for run in core.ours()?.fetch(self.id, None) {
-            core.decode(py, run, |_, value, is_failure| {
+            let first = run.first;
+            let results = PyList::empty(py);
+            let mut failures = Vec::new();
+            core.decode(&mut receiver, run, |_, value, is_failure| {
                 if is_failure {
-                    failures.push(list.len());
+                    failures.push(results.len());
                 }
-                list.append(value).map(|()| true)
+                results.append(value).map(|()| true)
             })?;
+            fetched.push((first, results, failures));
         }
-        Ok((list, failures))
+        Ok(fetched)
     }
 
     /// Returns the index, failure flag and result of each item that is ready, or only of `call` if it is
@@ -175,9 +185,11 @@ impl PoolJob {
         py: Python<'py>,
         call: Option<u64>,
     ) -> PyResult<Vec<(u64, bool, Bound<'py, PyAny>)>> {
-        let (core, mut outcomes) = (self.core.get(), Vec::new());
+        let core = self.core.get();
+        let mut receiver = core.receiver(py)?;
+        let mut outcomes = Vec::new();
         for run in core.ours()?.fetch(self.id, call) {
-            core.decode(py, run, |index, value, is_failure| {
+            core.decode(&mut receiver, run, |index, value, is_failure| {
                 outcomes.push((index, is_failure, value));
                 Ok(true)
             })?;

@@ -17,7 +17,9 @@ use pyo3::prelude::*;
 use pyo3::types::PyList;
 
 use super::super::{errors, guard};
-use super::offer::{ItemSource, Offering};
+use super::codec::Receiver;
+use super::offer::Offering;
+use super::source::ItemSource;
 use super::{PoolCore, PoolFunction, PoolJob, check_signals};
 
 type MapValues<'py> = (Bound<'py, PyList>, Option<Bound<'py, PyAny>>);
@@ -39,7 +41,8 @@ struct MapState {
 
 impl MapState {
     /// Adds results to the list. After a failure, further results are dropped without being decoded.
-    fn take(&mut self, core: &PoolCore, py: Python<'_>, run: ResultRun) -> PyResult<()> {
+    fn take(&mut self, core: &PoolCore, receiver: &mut Receiver<'_, '_>, run: ResultRun) -> PyResult<()> {
+        let py = receiver.py();
         self.filled += run.count as usize;
         if self.failure.is_some() {
             return core.objects.discard(py, &handles(&run.bytes));
@@ -51,7 +54,7 @@ impl MapState {
         if self.filled > list.len() {
             return Err(errors::internal("more results than items"));
         }
-        let interruption = core.decode(py, run, |index, value, is_failure| {
+        let interruption = core.decode(receiver, run, |index, value, is_failure| {
             if is_failure {
                 self.failure = Some(value.unbind());
                 return Ok(false);
@@ -82,6 +85,8 @@ impl PoolMap {
         let (core, job) = (self.job.get().core.get(), self.job.get().id);
         let pool = core.ours()?;
         let mut checked = system::now();
+        let mut receiver = core.receiver(py)?;
+        let mut sender = core.sender(py)?;
         loop {
             let bell = pool.bell_count();
             let Some((runs, is_over, wanted)) = pool.turn(job) else { return Ok(true) };
@@ -90,7 +95,7 @@ impl PoolMap {
             if wanted > 0
                 && let Some((source, function)) = &mut state.source
             {
-                let mut offering = Offering::new(core, job, function.bind(py), true)?;
+                let mut offering = Offering::new(core, &mut sender, job, function.get(), true);
                 let is_sealed = offering.some(source, wanted)?;
                 offering.finish(is_sealed);
                 if is_sealed {
@@ -100,7 +105,7 @@ impl PoolMap {
             }
             // Results are decoded after new items are offered, so that the workers stay busy meanwhile.
             while let Some(run) = state.runs.pop_front() {
-                state.take(core, py, run)?;
+                state.take(core, &mut receiver, run)?;
             }
             if is_over {
                 state.is_over = true;

@@ -13,21 +13,22 @@ use coterie_pool::ring::{FragmentWriter, ReaderResult};
 use coterie_pool::system::{self, WaitResult};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
-use pyo3::types::{PyBytes, PyDict, PyTuple};
+use pyo3::types::PyBytes;
 
 use super::super::{errors, guard};
-use super::call;
 use super::codec::{self, Objects, Receiver, Sender};
-use super::definition::{CallStyle, DefinitionHeader};
+use super::definition::DefinitionHeader;
 use super::stopwatch::Stopwatch;
 
-/// The state of a function in a worker.
-enum WorkerFunction {
-    Unknown,
-    Unloaded(DefinitionHeader, Vec<u8>),
-    Loaded(CallStyle, Py<PyAny>),
-    /// The function cannot be loaded: each of its items fails with this exception.
-    Broken(Py<PyAny>),
+/// A function that the pool has sent to this worker.
+struct WorkerFunction {
+    header: DefinitionHeader,
+    /// The encoded function, as long as it may have to be loaded.
+    body: Vec<u8>,
+    /// The function, or the exception with which each of its items fails because it cannot be loaded.
+    loaded: Option<Result<Py<PyAny>, Py<PyAny>>>,
+    /// How often the function has been called since it was loaded, if `header.calls` limits that.
+    calls: u32,
 }
 
 /// A worker's end of its channel. Use `coterie.Pool`.
@@ -95,7 +96,6 @@ impl PoolWorkerChannel {
             receiver,
             sender: Sender::new(codec.getattr("dumps")?, self.arena.as_ref(), PartMode::Owned),
             functions: Vec::new(),
-            fails_once: Vec::new(),
             failure: None,
             watch: Stopwatch::new(),
         };
@@ -121,9 +121,7 @@ struct WorkerLoop<'a, 'py> {
     codec: Bound<'py, PyAny>,
     receiver: Receiver<'a, 'py>,
     sender: Sender<'a, 'py>,
-    functions: Vec<WorkerFunction>,
-    /// [`DefinitionHeader::fails_once`] for each function.
-    fails_once: Vec<bool>,
+    functions: Vec<Option<WorkerFunction>>,
     /// The number of the map function that failed most recently, and the encoded exception.
     failure: Option<(u32, Vec<u8>)>,
     watch: Stopwatch,
@@ -154,6 +152,8 @@ impl<'py> WorkerLoop<'_, 'py> {
                     self.watch.pause(|spent| channel.spend(spent));
                     // Mark the last item as finished, so that a late SIGINT for it does not kill the worker.
                     self.interrupted.store(channel.claims(), Ordering::Relaxed);
+                    self.sender.end_batch();
+                    self.receiver.decoder.end_batch();
                     wait(self.py, channel, WorkerChannel::has_next)?;
                     self.watch.resume();
                 }
@@ -172,13 +172,16 @@ impl<'py> WorkerLoop<'_, 'py> {
                     // The function number is being reused, so drop the previous function's cached failure.
                     self.failure.take_if(|(function, _)| *function == header.function);
                     if self.functions.len() <= number {
-                        self.functions.resize_with(number + 1, || WorkerFunction::Unknown);
-                        self.fails_once.resize(number + 1, false);
+                        self.functions.resize_with(number + 1, || None);
                     }
                     let (definition, body) = DefinitionHeader::split(body)?;
-                    self.fails_once[number] = definition.fails_once;
                     // The function is loaded on its first call, so that a loading error becomes that item's result.
-                    self.functions[number] = WorkerFunction::Unloaded(definition, body.to_vec());
+                    self.functions[number] = Some(WorkerFunction {
+                        header: definition,
+                        body: body.to_vec(),
+                        loaded: None,
+                        calls: 0,
+                    });
                     channel.release();
                 }
                 ReaderResult::Message(header, body) => {
@@ -199,53 +202,25 @@ impl<'py> WorkerLoop<'_, 'py> {
         }
     }
 
-    fn call(&mut self, number: usize, item: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
-        let Some(WorkerFunction::Unloaded(header, body)) = self.functions.get_mut(number) else {
-            return self.call_loaded(number, item);
-        };
-        let (header, body) = (*header, std::mem::take(body));
-        self.functions[number] = self.load(header, &body);
-        let result = self.call_loaded(number, item);
-        if header.is_fresh {
-            // This also drops the loaded function, with any state that the call changed.
-            self.functions[number] = WorkerFunction::Unloaded(header, body);
-        }
-        result
-    }
-
     #[inline(always)]
     #[expect(clippy::inline_always, reason = "a call for each item slows a map of numbers")]
-    fn call_loaded(&self, number: usize, item: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
-        match self.functions.get(number).unwrap_or(&WorkerFunction::Unknown) {
-            WorkerFunction::Loaded(CallStyle::One, function) => call::with_one(function.bind(self.py), item),
-            WorkerFunction::Loaded(CallStyle::Star, function) => {
-                let arguments = match item.cast::<PyTuple>() {
-                    Ok(tuple) => tuple.clone(),
-                    Err(_) => PyTuple::new(self.py, item.try_iter()?.collect::<PyResult<Vec<_>>>()?)?,
-                };
-                function.bind(self.py).call1(arguments)
-            }
-            WorkerFunction::Loaded(CallStyle::Call, function) => {
-                let (arguments, keywords): (Bound<'py, PyTuple>, Bound<'py, PyDict>) = item.extract()?;
-                function.bind(self.py).call(arguments, Some(&keywords))
-            }
-            WorkerFunction::Broken(error) => Err(PyErr::from_value(error.bind(self.py).clone())),
-            WorkerFunction::Unknown | WorkerFunction::Unloaded(..) => {
-                Err(errors::internal("a worker has not received the function of a task"))
-            }
-        }
-    }
-
-    fn load(&mut self, header: DefinitionHeader, body: &[u8]) -> WorkerFunction {
-        let loaded = match self.receiver.objects {
-            Some(objects) => objects.get(self.py, codec::word(body)),
-            None if header.is_parcel => self.receiver.decode(BodyKind::Parcel, body),
-            None => self.receiver.decode(BodyKind::Pickle, body),
+    fn call(&mut self, number: usize, item: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
+        let Some(Some(function)) = self.functions.get_mut(number) else {
+            return Err(errors::internal("a worker has not received the function of a task"));
         };
-        match loaded {
-            Ok(function) => WorkerFunction::Loaded(header.style, function.unbind()),
-            Err(error) => WorkerFunction::Broken(error.value(self.py).clone().into_any().unbind()),
+        if function.loaded.is_none() {
+            function.load(self.py, &mut self.receiver);
         }
+        let result = match &function.loaded {
+            Some(Ok(loaded)) => function.header.style.call(loaded.bind(self.py), item),
+            Some(Err(error)) => Err(PyErr::from_value(error.bind(self.py).clone())),
+            None => Err(errors::internal("a function was not loaded")),
+        };
+        if function.header.calls > 0 {
+            function.calls += 1;
+            function.loaded.take_if(|_| function.calls == function.header.calls);
+        }
+        result
     }
 
     fn answer(&mut self, channel: &mut WorkerChannel, result: &Bound<'py, PyAny>) -> PyResult<()> {
@@ -281,10 +256,26 @@ impl<'py> WorkerLoop<'_, 'py> {
         }
         let failure = self.codec.call_method1("failure", (value,))?;
         let failure = failure.cast::<PyBytes>()?.as_bytes();
-        if self.fails_once.get(function as usize).copied().unwrap_or_default() {
+        let definition = self.functions.get(function as usize).and_then(Option::as_ref);
+        if definition.is_some_and(|definition| definition.header.fails_once) {
             self.failure = Some((function, failure.to_vec()));
         }
         send(self.py, channel, BodyKind::Error, failure)
+    }
+}
+
+impl WorkerFunction {
+    fn load(&mut self, py: Python<'_>, receiver: &mut Receiver<'_, '_>) {
+        let loaded = match receiver.objects {
+            Some(objects) => objects.get(py, codec::word(&self.body)).map(Bound::unbind),
+            None if self.header.is_parcel => receiver.decode(BodyKind::Parcel, &self.body).map(Bound::unbind),
+            None => receiver.decode(BodyKind::Pickle, &self.body).map(Bound::unbind),
+        };
+        self.loaded = Some(loaded.map_err(|error| error.value(py).clone().into_any().unbind()));
+        self.calls = 0;
+        if self.header.calls == 0 {
+            self.body = Vec::new();
+        }
     }
 }
 

@@ -1,0 +1,146 @@
+"""The rules by which the compiled encoder sends objects that are not built in.
+
+The encoder follows pickle's protocol, but asks about each class and each constant only once in a batch. Whatever it
+cannot send, or whenever a rule raises an exception, is left to pickle: see `functions.Dumper`.
+"""
+
+from __future__ import annotations
+
+import copyreg
+import enum
+import operator
+import pickle
+import sys
+from collections.abc import Callable
+from multiprocessing.reduction import ForkingPickler
+from types import BuiltinFunctionType, FunctionType, MethodType
+from typing import Any, Literal
+
+from coterie._coterie import PoolCore
+from coterie._pool.copies import Reducers
+from coterie._pool.reach import Main
+
+# The modules that define immutable types which compare by value, such as `Path` and `Decimal`.
+_VALUES = frozenset(
+    {"builtins", "datetime", "decimal", "fractions", "ipaddress", "numpy", "pathlib", "re", "uuid"}
+)
+# These types compare by value, but may hold mutable objects.
+_HOLDERS = (BuiltinFunctionType, MethodType, tuple, frozenset)
+# A class that has one of these attributes takes part in its own pickling.
+_HOOKS = ("__getnewargs_ex__", "__setstate__", "__getattr__")
+_REDUCE = operator.methodcaller("__reduce__")
+_REDUCE_EX = operator.methodcaller("__reduce_ex__", pickle.HIGHEST_PROTOCOL)
+
+
+class Rule:
+    """How the instances of a class are sent.
+
+    ==========  ===============================================================================================
+    constant    An instance is pickled once per batch.
+    reduce      `function` returns what ``__reduce__`` returns.
+    arguments   The instance is created by ``__new__``, with the arguments that `function` returns, if any.
+    attributes  The same, and its ``__dict__`` is copied. These two are what ``object.__reduce_ex__`` asks for.
+    pickle      An item that holds an instance is left to pickle.
+    ==========  ===============================================================================================
+
+    An instance that is not mutable also becomes a constant when it occurs twice in a row.
+    """
+
+    def __init__(
+        self,
+        method: Literal["constant", "reduce", "arguments", "attributes", "pickle"],
+        function: Callable[[Any], object] | None = None,
+        *,
+        is_mutable: bool = True,
+    ) -> None:
+        self.method = method
+        self.function = function
+        self.is_mutable = is_mutable
+
+
+class Rules:
+    """The rules for the receiver that `main` describes.
+
+    `reducers` returns the pool's own reducers. `take` returns the view to send in place of a large buffer, or None to
+    copy it into the message. `by_value` pickles a constant that the receiver may be unable to import.
+    """
+
+    def __init__(
+        self,
+        main: Main,
+        reducers: Callable[[], Reducers],
+        take: Callable[[pickle.PickleBuffer], memoryview | None],
+        by_value: Callable[[object], bytes],
+    ) -> None:
+        self._main = main
+        self._reducers = reducers
+        self.take = take
+        self._by_value = by_value
+
+    def rule(self, thing: object) -> Rule:
+        """Return the rule for the class of an object."""
+        kind: Any = type(thing)
+        if kind is FunctionType or issubclass(kind, (type, enum.Enum)):
+            return Rule("constant")
+        if issubclass(kind, BaseException):
+            return Rule("pickle")
+        is_mutable = not is_value(kind)
+        if (reducer := self._reducer(kind)) is not None:
+            return Rule("reduce", reducer, is_mutable=is_mutable)
+        _REDUCE_EX(thing)  # This raises an error for a class that keeps state in C, as a lock does.
+        arguments = operator.methodcaller("__getnewargs__") if hasattr(kind, "__getnewargs__") else None
+        return Rule(
+            "attributes" if hasattr(thing, "__dict__") else "arguments", arguments, is_mutable=is_mutable
+        )
+
+    def _reducer(self, kind: Any) -> Callable[[Any], object] | None:
+        """Return the function that reduces an instance; None if the class has the default reduction."""
+        registered: Reducers = ForkingPickler._extra_reducers  # type: ignore[attr-defined]  # noqa: SLF001 - no public way
+        for table in (registered, self._reducers(), copyreg.dispatch_table):
+            if kind in table:
+                return table[kind]
+        if kind.__reduce_ex__ is not object.__reduce_ex__:
+            return _REDUCE_EX
+        if kind.__reduce__ is not object.__reduce__:
+            return _REDUCE
+        return None if _is_ordinary(kind) else _REDUCE_EX
+
+    def constant(self, thing: Any) -> bytes:
+        """Return the pickle of a class, a function or an immutable object."""
+        # A function that travels by value has state, which may be shared with the rest of its item.
+        may_have_state = callable(thing) and not isinstance(thing, (type, enum.Enum))
+        try:
+            pickled = pickle.dumps(thing, pickle.HIGHEST_PROTOCOL)
+        except Exception:
+            if may_have_state:
+                raise
+        else:
+            if self._main.is_pool or b"__main__" not in pickled:
+                return pickled
+            if isinstance(thing, (type, FunctionType)) and self._main.knows(thing):
+                return pickled
+        if may_have_state:
+            raise pickle.PicklingError("a function that travels by value is no constant")
+        pickled = self._by_value(thing)
+        if len(pickled) >= PoolCore.threshold():
+            raise pickle.PicklingError("a class that holds large data is no constant")
+        return pickled
+
+
+def is_value(kind: Any) -> bool:
+    """Return whether the instances of a class are known to be immutable, and to hold nothing that is not."""
+    # A class that hashes by value promises to be immutable. NumPy's records, of the class `void`, break that promise.
+    if str(kind.__module__).partition(".")[0] in _VALUES and kind.__hash__ not in (None, object.__hash__):
+        return kind not in _HOLDERS and kind.__name__ not in ("void", "record")
+    return issubclass(kind, getattr(sys.modules.get("datetime"), "tzinfo", ()))
+
+
+def _is_ordinary(kind: Any) -> bool:
+    """Return whether `object.__reduce_ex__` describes an instance by ``__getnewargs__`` and ``__dict__`` alone."""
+    return (
+        kind.__getstate__ is object.__getstate__
+        and type(kind.__getattribute__) is not FunctionType
+        and not issubclass(kind, (list, dict))
+        and not any(hasattr(kind, name) for name in _HOOKS)
+        and not copyreg._slotnames(kind)  # type: ignore[attr-defined]  # noqa: SLF001 - as in `object.__getstate__`
+    )
