@@ -15,6 +15,7 @@ from http.client import HTTPException, HTTPResponse
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
+from coterie._base import fork_safe
 from coterie._base.address import Address, wrong_address
 from coterie._cluster.backends.core import now
 from coterie._cluster.backends.keys import TooLargeError
@@ -145,10 +146,11 @@ class EtcdServer(Server):
         try:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             if where.scheme == "https":
-                return tls_context(self.files).wrap_socket(connection, server_hostname=where.hostname)
+                connection = tls_context(self.files).wrap_socket(connection, server_hostname=where.hostname)
         except BaseException:
             connection.close()
             raise
+        fork_safe.sockets.add(connection)
         return connection
 
     def _connection(self, member: str, limit: float) -> socket.socket:

@@ -12,6 +12,7 @@ from hashlib import sha1
 from typing import Any
 from urllib.parse import parse_qsl
 
+from coterie._base import fork_safe
 from coterie._base.address import Address, wrong_address
 from coterie._cluster.backends.core import now
 from coterie._cluster.backends.server import PAUSE, SILENT, NoAnswer, Server
@@ -88,6 +89,7 @@ class RedisServer(Server):
 
     def _greet(self, connection: Any) -> None:
         """Log in on a new connection, and check that the server can keep locks."""
+        fork_safe.sockets.add(connection._sock)  # noqa: SLF001 - redis-py has no public way
         connection.on_connect()
         connection.send_command("INFO")
         try:

@@ -13,6 +13,7 @@ from typing import Any
 from kazoo.client import KazooClient
 from kazoo.handlers.threading import SequentialThreadingHandler
 
+from coterie._base import fork_safe
 from coterie._cluster.backends.core import now
 from coterie._cluster.backends.tls import is_refusal
 
@@ -49,6 +50,7 @@ class _Handler(SequentialThreadingHandler):  # type: ignore[misc] # kazoo has no
         self._prepare()
         named["timeout"] = min(named.get("timeout") or self._limit, self._limit)
         self.connection = super().create_connection(*arguments, **named)
+        fork_safe.sockets.add(self.connection)
         return self.connection
 
     def select(self, *arguments: object, **named: object) -> object:
