@@ -12,16 +12,17 @@ Examples
 
 from __future__ import annotations
 
-import atexit
 import contextlib
+import functools
 import io
+import numbers
 import operator
 import os
 import pickle
 import threading
 import weakref
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import cloudpickle  # type: ignore[import-untyped]
 from joblib._memmapping_reducer import (  # type: ignore[import-untyped]
@@ -40,26 +41,18 @@ from joblib.parallel import (  # type: ignore[import-untyped]
 from coterie._engine import choice
 from coterie._pool import cpus
 from coterie._pool.by_value import cloudpickle_reducers
-from coterie._pool.copies import Call, Key, Reduced, Reducers, load, mapping_at
-from coterie._pool.functions import Dumper, Function, Main
-from coterie._pool.pool import Pool, UnseededPool, runtime_of
+from coterie._pool.copies import Call, Key, Reduced, Reducers, SharedCopies, load, mapping_at
+from coterie._pool.functions import Dumper, Main
+from coterie._pool.pool import Pool, runtime_of
 from coterie._pool.results import AsyncResult
-from coterie.exceptions import StoppedError
+from coterie._pool.reusable import Settings, Workers, idle
+from coterie.exceptions import ConfigError, StoppedError
 
 if TYPE_CHECKING:
     from coterie._engine.pool_core import Pickle
     from coterie._pool.copies import Array
 
 __all__ = ["CoterieBackend", "register"]
-
-
-class _Workers(NamedTuple):
-    """The settings of a pool. An idle pool is reused only if all of them match."""
-
-    size: int = 0
-    blas_threads: int | None = None
-    initializer: Function | None = None
-    initargs: tuple[object, ...] = ()
 
 
 def register(name: str = "coterie", *, make_default: bool = False) -> None:
@@ -88,30 +81,27 @@ _OF_CLUSTERS = ("engine", "resources", "retries")
 _RETRIES = 3
 # The maximum number of large arguments that are cached on a cluster for later calls.
 _KEPT = 16
+# Seconds after which idle workers exit, unless `idle_worker_timeout` is given. It is the same with loky.
+_IDLE_TIMEOUT = 300.0
 
 
 class _MappedFiles:
     """Decides which arrays workers map from files, and writes these files, as joblib's own backends do."""
 
-    def __init__(
-        self, max_nbytes: float | None, temp_folder: str | None, mmap_mode: str | None, pool: Pool
-    ) -> None:
-        self.settings = (max_nbytes, temp_folder, mmap_mode)
+    def __init__(self, max_nbytes: float | None, temp_folder: str | None, mmap_mode: str | None) -> None:
         # joblib passes these settings even if the user did not set them. So assume that the user wants
         # memory-mapped files only if a setting differs from its default.
-        wants_files = self.settings != (_MAX_NBYTES, None, "r")
+        wants_files = (max_nbytes, temp_folder, mmap_mode) != (_MAX_NBYTES, None, "r")
         self._largest = max_nbytes if wants_files and max_nbytes is not None else float("inf")
-        self._copies = runtime_of(pool).copies
+        self._copies = SharedCopies(lambda: None)  # until `use` is called
         # The large arrays that were already sent. They are not checked for changes again, because joblib's
         # own backends also assume that an array does not change during a joblib call.
         self.sent: set[Key] = set()
         self._unlinked: dict[int, bool] = {}
-        # Keep the shared copies of arrays even while the pool is idle. joblib submits only a few calls at a
-        # time, so the pool may run out of work between two calls that use the same array.
-        self._copies.keep(True)
-        self._directories = TemporaryResourcesManager(temp_folder)
+        # The manager starts a process that removes the files after a crash, so create it only for files.
+        self._directories = TemporaryResourcesManager(temp_folder) if wants_files else None
         reducers, _ = get_memmapping_reducers(
-            temp_folder_resolver=self._directories.resolve_temp_folder_name,
+            temp_folder_resolver=self._directories and self._directories.resolve_temp_folder_name,
             max_nbytes=max_nbytes if wants_files else None,
             mmap_mode=mmap_mode,
             unlink_on_gc_collect=False,
@@ -122,6 +112,14 @@ class _MappedFiles:
             dispatch_table: ClassVar[Reducers] = {**cloudpickle_reducers(), **table}
 
         self._pickler = Pickler
+
+    def use(self, pool: Pool) -> None:
+        """Begin a joblib call, whose arrays are sent through the shared memory of `pool`."""
+        self.sent.clear()
+        self._copies = runtime_of(pool).copies
+        # Keep the shared copies of arrays even while the pool is idle. joblib submits only a few calls at a
+        # time, so the pool may run out of work between two calls that use the same array.
+        self._copies.keep(True)
 
     def _choose(self, reduce: Callable[[Array], Reduced]) -> Callable[[Array], Reduced]:
         def chosen(array: Array) -> Reduced:
@@ -164,7 +162,8 @@ class _MappedFiles:
     def remove(self) -> None:
         """Remove the files, and release the shared memory. Processes that have mapped a file keep its contents."""
         self._copies.keep(False)
-        self._directories._clean_temporary_resources(allow_non_empty=True)  # noqa: SLF001 - as joblib's own backends do
+        if self._directories is not None:
+            self._directories._clean_temporary_resources(allow_non_empty=True)  # noqa: SLF001 - as joblib's own backends do
 
 
 def _reduce_view(array: Array, mapped: Any) -> Reduced:
@@ -233,8 +232,8 @@ class _SentOnce:
 class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
     """A joblib backend that runs calls in the worker processes of a :class:`coterie.Pool`.
 
-    The workers are reused by the next joblib call that has the same settings. Nested parallel calls run in
-    threads.
+    As with loky, the workers are new interpreters. The next joblib call that has the same settings reuses them, and
+    they exit after 300 idle seconds, or after ``idle_worker_timeout``. Nested parallel calls run in threads.
 
     Notes
     -----
@@ -256,7 +255,7 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
     supports_inner_max_num_threads = True
 
     _pool: Pool | None = None
-    _wanted = _Workers()
+    _workers: Workers | None = None
     _files: _MappedFiles | None = None
     _sent_once: _SentOnce | None = None
 
@@ -310,18 +309,24 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         initializer = initializer or self.backend_kwargs.get("initializer")
         initargs = initargs or self.backend_kwargs.get("initargs", ())
         threads = self.inner_max_num_threads
-        self._wanted = _Workers(asked if cluster else n_jobs, threads, initializer, initargs)
         if cluster:
             # If all CPUs were requested, the pool gets no fixed size, so that it grows with the cluster.
-            workers = None if asked in (None, -1) else n_jobs
+            size = None if asked in (None, -1) else n_jobs
             options = {"blas_threads": threads, "retries": _RETRIES} | cluster
-            self._pool, self._sent_once = Pool(workers, initializer, initargs, **options), _SentOnce()
+            self._connect = functools.partial(Pool, size, initializer, initargs, **options)
+            self._pool = self._connect()
+            self._sent_once = _SentOnce()
             core = runtime_of(self._pool).cluster
             self._engine = core and core.engine
-            n_jobs = self.effective_n_jobs(asked)
-        else:
-            self._pool = _idle.take(self._wanted)
-            self._files = _MappedFiles(max_nbytes, temp_folder, mmap_mode, self._pool)
+            return self.effective_n_jobs(asked)
+        # These are the variables that joblib sets in loky's workers.
+        environment = self._prepare_worker_env(n_jobs)
+        wanted = Settings(n_jobs, threads, initializer, initargs, environment, _idle_timeout(given))
+        self._files = _MappedFiles(max_nbytes, temp_folder, mmap_mode)
+        # All `Parallel` objects in a `parallel_config` block share this backend, and their calls may overlap.
+        if self._workers is not None:
+            idle.keep(self._workers)
+        self._workers = idle.take(wanted)
         return n_jobs
 
     def submit(
@@ -343,8 +348,14 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
     def start_call(self) -> None:
         """Begin a joblib call. Drop the cached pickles, because arguments may have changed since an earlier call."""
         self._sent_once = self._sent_once and _SentOnce()
-        if self._files is not None:
-            self._files.sent.clear()
+        if self._workers is not None and self._files is not None:
+            self._pool = self._workers.acquire()
+            self._files.use(self._pool)
+
+    def stop_call(self) -> None:
+        """End a joblib call. From now on its workers are idle, also inside ``with Parallel()``."""
+        if self._workers is not None:
+            self._workers.release()
 
     def retrieve_result_callback(self, out: tuple[object, BaseException | None]) -> Any:
         """Return the result of a call, or raise its exception."""
@@ -354,75 +365,42 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         return value
 
     def terminate(self) -> None:
-        """Finish a joblib call, and keep the workers for the next one."""
-        if self._pool is not None and runtime_of(self._pool).cluster is not None:
-            self._pool.terminate()
+        """Finish with these settings, and keep the workers for the next joblib call."""
+        if self._files is not None:
+            self._files.remove()
+        if self._workers is not None:
+            idle.keep(self._workers)
         elif self._pool is not None:
-            _idle.keep(_IdlePool(self._wanted, self._pool))
+            self._pool.terminate()
         self._pool = None
-        self._end_files()
+        self._workers = None
+        self._files = None
+        self._sent_once = None
         self.reset_batch_stats()
 
     def abort_everything(self, ensure_ready: bool = True) -> None:
         """Terminate the workers and all running calls."""
-        if self._pool is not None:
+        pool = self._pool
+        self._pool = None
+        if pool is not None:
             # Also kill the subprocesses that the calls have started, as loky does.
-            if (calls := runtime_of(self._pool).observed_calls) is not None:
+            if (calls := runtime_of(pool).observed_calls) is not None:
                 calls.job.kill_runners(None)
-            self._pool.terminate()
-            self._pool = None
-        settings = () if self._files is None else self._files.settings
-        self._end_files()
-        if ensure_ready:
-            n_jobs, _, initializer, initargs = self._wanted
-            self.configure(
-                n_jobs, self.parallel, None, None, initializer, initargs, *settings, **self._of_cluster
-            )
-
-    def _end_files(self) -> None:
-        self._sent_once = None
-        if self._files is not None:
-            self._files.remove()
-            self._files = None
+            pool.terminate()
+        if not ensure_ready:
+            self.terminate()
+        elif self._of_cluster:  # workers on this machine start again with the next call
+            self._pool = self._connect()
 
 
-class _IdlePool(NamedTuple):
-    settings: _Workers
-    pool: Pool
-
-
-class _Idle:
-    """Keeps the last pool for reuse, because its workers have already imported the modules that the calls need."""
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._kept: _IdlePool | None = None
-
-    def take(self, wanted: _Workers) -> Pool:
-        """Return the idle pool if it has these settings; otherwise end it and return a new pool."""
-        if (idle := self._swap(None)) is not None:
-            if idle.settings == wanted and runtime_of(idle.pool).is_alive():
-                return idle.pool
-            idle.pool.terminate()
-        size, blas_threads, initializer, initargs = wanted
-        # As with loky, the workers are reused across a notebook's cells. That is safe because joblib's calls send their
-        # functions by value.
-        return UnseededPool(size, initializer, initargs, blas_threads=blas_threads, keep_workers=True)
-
-    def keep(self, idle: _IdlePool | None) -> None:
-        """Keep `idle` for reuse (nothing if it is None), and terminate the pool that was kept before."""
-        if (before := self._swap(idle)) is not None:
-            before.pool.terminate()
-
-    def _swap(self, idle: _IdlePool | None) -> _IdlePool | None:
-        """Replace the idle pool. Return the previous pool, unless it was inherited from the parent process."""
-        with self._lock:
-            before, self._kept = self._kept, idle
-        return before if before is not None and runtime_of(before.pool).owner == os.getpid() else None
-
-
-_idle = _Idle()
-atexit.register(_idle.keep, None)
+def _idle_timeout(given: Mapping[str, Any]) -> float:
+    """Return the seconds after which idle workers exit."""
+    seconds = given.get("idle_worker_timeout")
+    if seconds is None:
+        return _IDLE_TIMEOUT
+    if not isinstance(seconds, numbers.Real) or not float(seconds) >= 0:
+        raise ConfigError(f"idle_worker_timeout must be 0 or more seconds, not {seconds!r}")
+    return min(float(seconds), threading.TIMEOUT_MAX)
 
 
 def __dir__() -> list[str]:

@@ -30,8 +30,8 @@ from typing import TYPE_CHECKING, Any
 import cloudpickle  # type: ignore[import-untyped,unused-ignore]
 
 from coterie._pool import reach
-from coterie._pool.copies import Call, Reduced, Reducers, Take, is_shared
-from coterie._pool.initialized import addresses, closure_of, record
+from coterie._pool.copies import Call, Reduced, Reducers, Take
+from coterie._pool.initialized import addresses, closure_of, record, sent_generator
 from coterie._pool.reach import Main, Namespace, contents, globals_of, inherited, is_of_main, module_name
 
 if TYPE_CHECKING:
@@ -54,6 +54,8 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,unused-ignore]
         # The functions reachable from this pickle. Those in `_sent` are sent by value, and those in `_known` by name.
         self._sent: set[FunctionType] = set()
         self._known: set[FunctionType] = set()
+        # The addresses of the shared arrays that these functions may write to, and that the worker does not have.
+        self._shared_arrays: set[int] = set()
         # Set the dispatch table before `super().__init__`, which is the only place where a pickler reads it.
         self.dispatch_table = {**cloudpickle_reducers(), **reducers, CodeType: _reduce_code}
         super().__init__(file, protocol=pickle.HIGHEST_PROTOCOL, buffer_callback=take)
@@ -64,12 +66,15 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,unused-ignore]
             if obj.__module__ == "__main__":
                 if self._main.knows(obj):
                     return NotImplemented if reach.has_its_name(obj) else (inherited, (obj.__qualname__,))
-            elif self._main.is_pool and not _is_stray(obj):
+            elif self._main.is_pool and not record().returns_by_value and not _is_stray(obj):
                 return NotImplemented
         elif type(obj) is reach.Cached and obj.__module__ == "__main__" and not self._main.knows(obj):
             return _cache, (obj.__wrapped__, obj.cache_parameters())
         elif id(obj) in self._main.inherited:
             return inherited, (self._main.inherited[id(obj)][0],)
+        elif id(obj) in self._shared_arrays:
+            # Make the copy read-only, because writes to it would be silently lost.
+            return _read_only, (obj.view(),)
         return _global_generator(obj) or self._with_state(obj, super().reducer_override(obj))
 
     def _with_state(self, thing: FunctionType | type, reduced: Reduced) -> Reduced:
@@ -108,10 +113,11 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,unused-ignore]
             elif id(value) in self._main.shared:
                 copies[name] = Call(inherited, self._main.shared[id(value)][0])
             elif any(type(value) is kind for kind in generators):
-                copies[name] = Call(_generator, id(value), pickle.dumps(value))
-            elif is_shared(value) and globals_of([function], "STORE_SUBSCR", "STORE_SLICE"):
-                # Make the copy read-only, because writes to it would be silently lost.
-                copies[name] = Call(_read_only, value)
+                copies[name] = sent_generator(value)
+            elif "numpy" in sys.modules and globals_of([function], "STORE_SUBSCR", "STORE_SLICE"):
+                from coterie._pool.fingerprints import Contents  # noqa: PLC0415 - most functions assign no items
+
+                self._shared_arrays |= Contents(value).shared_arrays
 
 
 def _cache(function: FunctionType, parameters: dict[str, Any]) -> object:
@@ -168,11 +174,6 @@ def _read_only(array: Array) -> Array:
     view = array.view()
     view.setflags(write=False)
     return view
-
-
-def _generator(address: int, pickled: bytes) -> object:
-    """Unpickle a random generator. A worker reuses the same object as long as the sender's generator is unchanged."""
-    return record().generator(address, pickled)
 
 
 def _make_function(

@@ -17,8 +17,10 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable
+import warnings
+from collections.abc import Callable, Container, Iterable
 from importlib import _bootstrap
+from stat import S_ISSOCK
 
 from coterie._pool.limits import OPENMP, mapped_code
 
@@ -41,6 +43,10 @@ _NAME_LENGTH = 15
 
 class StuckError(RuntimeError):
     """A forked worker waits for a lock that no thread will release."""
+
+
+class UnsafeForkError(RuntimeError):
+    """A pool that forks cannot fork new workers now. The argument is the obstacle."""
 
 
 class ImportStartedError(RuntimeError):
@@ -71,6 +77,51 @@ def warn(reason: str) -> None:
         "context=multiprocessing.get_context('fork').",
         reason,
     )
+
+
+def open_connections(ignored: Container[int]) -> list[str]:
+    """Return the servers to which this process has connections that forked workers would share."""
+    try:
+        descriptors = [int(name) for name in os.listdir("/proc/self/fd")]  # noqa: PTH208 - pathlib loads slowly
+    except OSError:  # not on Linux
+        return []
+    # Workers are meant to share the standard streams.
+    sockets = [each for each in descriptors if each > 2 and each not in ignored and _is_socket(each)]
+    if not sockets:
+        return []
+    from coterie._pool import connections  # noqa: PLC0415 - most programs have no socket
+
+    return connections.peers(sockets)
+
+
+def _is_socket(descriptor: int) -> bool:
+    try:
+        return S_ISSOCK(os.fstat(descriptor).st_mode)
+    except OSError:  # it has been closed
+        return False
+
+
+def warn_of_connections(servers: list[str]) -> None:
+    """Warn that workers share the connections to `servers`, if there are any."""
+    if servers:
+        warn_caller(
+            f"Forked workers inherit this process's open connections to {', '.join(servers)}. Tasks that use one can "
+            "receive each other's replies. Close the connections before the workers start, or choose 'forkserver' "
+            "with context= or multiprocessing.set_start_method. If no task uses them, choose 'fork'."
+        )
+
+
+def warn_caller(message: str) -> None:
+    """Issue a `RuntimeWarning` for the line of the program that has called Coterie."""
+    frame = sys._getframe()  # noqa: SLF001 - documented, despite its name
+    level = 1
+    while frame.f_back and str(frame.f_globals.get("__name__")).partition(".")[0] in (
+        "coterie",
+        "contextlib",
+    ):
+        frame = frame.f_back
+        level += 1
+    warnings.warn(message, RuntimeWarning, stacklevel=level)
 
 
 def is_single_threaded() -> bool:

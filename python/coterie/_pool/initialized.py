@@ -9,9 +9,17 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from types import BuiltinMethodType, CellType, FunctionType, MethodType, ModuleType
-from typing import NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
+from coterie._pool import notebooks
+from coterie._pool.copies import Call
 from coterie._pool.reach import Namespace, contents, globals_of, held, module_name, reached
+
+if TYPE_CHECKING:
+    from coterie._pool.generators import Draws
+
+# An initializer and its arguments.
+InitializerCall = tuple[Callable[..., object], tuple[object, ...]]
 
 # To detect the initializer's changes, plain data of up to this many bytes is compared before and after it
 # runs. Any other object that the initializer uses is assumed to have changed.
@@ -24,6 +32,8 @@ class Record:
 
     def __init__(self, *, is_worker: bool) -> None:
         self.is_worker = is_worker
+        # Whether results may contain the lambdas and local classes of any module, not only those of ``__main__``.
+        self.returns_by_value = False
         # Maps a module's name to a pair: the initializer's namespace for that module, and the names it has set there.
         self.namespaces: dict[str, tuple[Namespace, set[str]]] = {}
         # The closure variables that the initializer has set, keyed by the address of their cells in the pool's process.
@@ -31,6 +41,8 @@ class Record:
         # Unpickles a random generator. A worker reuses the same object as long as the sender's generator is unchanged.
         cache = functools.lru_cache(64 if is_worker else 0)
         self.generator = cache(lambda _address, data: pickle.loads(data))
+        # In a notebook's worker: the generators that tasks may draw from.
+        self.draws: Draws | None = None
 
 
 _of_process = Record(is_worker=False)
@@ -46,14 +58,15 @@ def record() -> Record:
     return of_task.get() or _of_process
 
 
-def initialize(initializer: Callable[..., object] | None, arguments: tuple[object, ...]) -> None:
-    """Make this process a worker, and call its initializer."""
+def initialize(load_call: Callable[[], InitializerCall | None], *, returns_by_value: bool) -> None:
+    """Make this process a worker, and call the initializer that `load_call` returns."""
     global _of_process  # noqa: PLW0603 - it describes the process
     # Start a new record. A worker of a nested pool would otherwise use the record that it inherited from its parent.
     _of_process = Record(is_worker=True)
+    _of_process.returns_by_value = returns_by_value
     of_task.set(None)
-    if initializer is not None:
-        call_initializer(_of_process, initializer, arguments, shares_main=True)
+    if (call := load_call()) is not None:
+        call_initializer(_of_process, *call, shares_main=True)
 
 
 def call_initializer(
@@ -84,6 +97,34 @@ def call_initializer(
             is_imported = shares_main or module != "__main__"
             target = _copy_to_imported_module(namespace, names) if is_imported else namespace
             record.namespaces[module] = target, names
+
+
+def watch_generators(draws: Draws) -> None:
+    """Let `draws` watch the generators that the initializer has left, and those that arrive with functions."""
+    from coterie._pool.fingerprints import Contents  # noqa: PLC0415 - only notebooks need it
+
+    _of_process.draws = draws
+    values = [
+        namespace.get(name) for namespace, names in _of_process.namespaces.values() for name in sorted(names)
+    ]
+    draws.watch_initialized(each for value in values for each in Contents(value).generators)
+
+
+def sent_generator(generator: object) -> Call:
+    """Return what to pickle for a random generator, so that it continues where the worker's last call left it."""
+    stream = None
+    if notebooks.cell() is not None and not record().is_worker:
+        from coterie._pool.generators import stream_of  # noqa: PLC0415 - only notebooks need it
+
+        stream = stream_of(generator)
+    return Call(_received_generator, id(generator), pickle.dumps(generator), stream)
+
+
+def _received_generator(address: int, pickled: bytes, stream: int | None) -> object:
+    generator = record().generator(address, pickled)
+    if stream is not None and (draws := record().draws) is not None:
+        draws.watch_received(generator, stream)
+    return generator
 
 
 def closure_of(function: FunctionType) -> Iterator[tuple[int, CellType]]:

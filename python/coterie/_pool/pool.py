@@ -10,7 +10,7 @@ from multiprocessing.context import BaseContext
 from multiprocessing.pool import CLOSE, INIT, RUN, TERMINATE
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
-from coterie._pool import options, progress as bars
+from coterie._pool import forks, options, progress as bars
 from coterie._pool.functions import ONE, STAR, loads
 from coterie._pool.results import AsyncResult, CallResult, MapResult, typed_as, wait_for
 from coterie._pool.runtime import Runtime
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from coterie._pool import stats as statistics
     from coterie._pool.lazy import IMapIterator
     from coterie._pool.outcome import Outcome
+    from coterie._pool.starters.interpreters import Interpreter
 
 
 T = TypeVar("T")
@@ -49,7 +50,8 @@ class Pool(multiprocessing.pool.Pool):
         How workers start. By default the method given to `multiprocessing.set_start_method`. If it was not
         called, or was called with Python's own default, workers are forked from this process. If this process
         has native threads that make a fork unsafe, the pool logs a warning and starts the workers from a fresh
-        interpreter. On macOS, where a fork is not safe, workers are spawned.
+        interpreter. On macOS, where a fork is not safe, workers are spawned. On Python 3.14 and later, a pool that
+        forks by default issues a `RuntimeWarning` if its workers inherit an open connection.
     backend : {"process", "thread"}
         Whether workers are processes, or threads of this process.
     retries : int, default 0
@@ -102,7 +104,8 @@ class Pool(multiprocessing.pool.Pool):
     Notes
     -----
     Workers are copies of your program, so the definitions that they inherited are sent by name. Only lambdas and newer
-    definitions are sent by value. In a notebook, the first call after another cell has run gets fresh workers.
+    definitions are sent by value. In a notebook, the first call after another cell has run gets fresh workers, and
+    later calls carry the globals that have changed since.
 
     When a worker dies, only the item that it ran is affected: the item is retried (`retries`) or fails with
     `WorkerDiedError`, and a new worker replaces the dead one. The pool fails only if its workers keep
@@ -122,8 +125,10 @@ class Pool(multiprocessing.pool.Pool):
 
     # True for an executor's pool: its workers start with the first call, and are named as in `concurrent.futures`.
     _is_executor = False
-    # Whether forked workers keep NumPy's random state if the program has seeded it, as in multiprocessing.
-    _inherits_seed = True
+    # False if the pool stands in for new interpreters, which inherit neither a random state nor connections.
+    _is_multiprocessing = True
+    # If it is set, workers start from such an interpreter, as loky's do, whatever multiprocessing's start method is.
+    _interpreter: Interpreter | None = None
     # This is a class attribute, so that `__del__` and `__repr__` work even if `__init__` has rejected its arguments.
     _state = INIT
 
@@ -150,7 +155,10 @@ class Pool(multiprocessing.pool.Pool):
     ) -> None:
         # `locals()` holds exactly the parameters, because no other variable has been assigned yet.
         checked = options.checked(
-            **locals(), is_executor=self._is_executor, inherits_seed=self._inherits_seed
+            **locals(),
+            is_executor=self._is_executor,
+            is_multiprocessing=self._is_multiprocessing,
+            interpreter=self._interpreter,
         )
         self._runtime = runtime = Runtime(self, checked)
         self._processes = self._max_workers = runtime.processes  # dask reads `_max_workers` of an executor
@@ -422,9 +430,13 @@ class Pool(multiprocessing.pool.Pool):
             return runtime
         with runtime.lock:
             # Check again, because another thread may have replaced the runtime in the meantime.
-            if self._runtime is runtime:
-                self._runtime = Runtime(self, runtime.options, previous=runtime)
-                runtime.retire(self._runtime)
+            if self._runtime is runtime and runtime.is_outdated():
+                try:
+                    self._runtime = Runtime(self, runtime.options, previous=runtime)
+                except forks.UnsafeForkError as obstacle:
+                    runtime.keep_workers(str(obstacle))
+                else:
+                    runtime.retire(self._runtime)
         return self._runtime
 
     def _check_running(self) -> Runtime:
@@ -448,4 +460,4 @@ runtime_for_call = Pool._runtime_for_call  # noqa: SLF001 - the package's alias 
 class UnseededPool(Pool):
     """A pool in which each worker gets different random numbers, as in the new interpreters of joblib and dask.bag."""
 
-    _inherits_seed = False
+    _is_multiprocessing = False

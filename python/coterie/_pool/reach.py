@@ -102,7 +102,7 @@ def defined_in(module: ModuleType) -> list[FunctionType]:
             return list(vars(value).values())
         if type(value) in (staticmethod, classmethod, property):
             return [value.fget if type(value) is property else value.__func__]
-        return _wrapped(value) if callable(value) else ()
+        return wrapped(value) if callable(value) else ()
 
     values = walk(vars(module).values(), members)
     return [each for each in values if type(each) is FunctionType and each.__globals__ is vars(module)]
@@ -116,7 +116,7 @@ def held(value: Any) -> Iterator[object]:
     elif kind in (MethodType, BuiltinMethodType):
         yield value.__self__
     elif kind is not FunctionType:
-        yield from _wrapped(value)
+        yield from wrapped(value)
     else:
         yield from (*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values())
         yield from map(contents, value.__closure__ or ())
@@ -142,11 +142,11 @@ def _parts(value: Any) -> Iterator[FunctionType]:
                 method = member.__func__ if type(member) in (classmethod, staticmethod) else member
                 if type(method) is FunctionType:
                     yield method
-    for wrapped in _wrapped(value):
-        yield from _parts(wrapped)
+    for inner in wrapped(value):
+        yield from _parts(inner)
 
 
-def _wrapped(value: object) -> Iterator[object]:
+def wrapped(value: object) -> Iterator[object]:
     """Yield the ``__wrapped__`` of an object, as set by `functools.wraps` and `functools.cache`, if it has one."""
     with contextlib.suppress(AttributeError, KeyError, TypeError):
         yield object.__getattribute__(value, "__dict__")["__wrapped__"]

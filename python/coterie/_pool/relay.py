@@ -33,7 +33,8 @@ _DATAGRAM_MAX = 1 << 16
 # The header of each part of a record: the worker's process id, the record's sequence number in that process, and
 # whether this is the last part.
 _PART = struct.Struct("=II?")
-_COUNT = struct.Struct("=q")
+# How many streams of random numbers a pool remembers. They must fit into one datagram.
+_STREAMS_MAX = 2000
 _numbers = itertools.count()
 # Socket type that preserves message boundaries. macOS has no SOCK_SEQPACKET, but its datagrams keep their
 # order between two sockets of one machine.
@@ -52,12 +53,19 @@ class Relay:
         self._ours.setblocking(False)
         if _KIND == socket.SOCK_DGRAM:
             # By default macOS accepts no datagram longer than two kilobytes.
-            self.theirs.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _DATAGRAM_MAX)
-            self._ours.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 * _DATAGRAM_MAX)
+            for each in (self._ours, self.theirs):
+                each.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _DATAGRAM_MAX)
+                each.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 * _DATAGRAM_MAX)
         # `forwards`: whether workers may forward text and log records. `is_used`: whether any is set up to do so.
-        self.forwards, self.is_used = forwards, False
+        self.forwards = forwards
+        self.is_used = False
         # Whether a worker has reported that user code replaced its SIGINT handler.
         self._ignores_ctrl_c = False
+        # The functions and classes of a spawned worker's ``__main__``, once a worker has reported them.
+        self.definitions: dict[str, tuple[int, ...]] | None = None
+        self.has_definitions = threading.Event()
+        # The streams that a notebook's workers have drawn from, as keys, the latest last: see `generators`.
+        self.streams: dict[int | bytes, None] = {}
         # Held by the thread that is handling records: either the listener, or a thread in `catch_up`.
         self._lock = threading.RLock()
         self._listener: PoolListener | None = None
@@ -66,20 +74,28 @@ class Relay:
         self.has_limit = False
         self._parts: dict[tuple[int, int], list[bytes]] = {}
 
+    def descriptors(self) -> tuple[int, int]:
+        """Return the descriptors of both sockets."""
+        return self._ours.fileno(), self.theirs.fileno()
+
     def listen(self) -> None:
         """Start the thread that receives records, if any will come."""
         if self.is_used:
             self._listener = PoolListener(self._ours.fileno(), self._receive)
 
-    def admit(self, count: int | None) -> None:
+    def admit(self, count: int | None, *, is_complete: bool = False) -> None:
         """Let only the first `count` workers begin, or all workers if `count` is None.
 
-        Workers learn the limit by peeking at the oldest message on the socket. See `WorkerRelay.prepare`.
+        They also learn `streams`, and whether all earlier workers have reported theirs. Workers peek at the oldest
+        message on the socket: see `WorkerRelay.wait_for_admission`.
         """
+        for stream in list(self.streams)[:-_STREAMS_MAX]:
+            self.streams.pop(stream, None)
+        admission = (sys.maxsize if count is None else count, list(self.streams), is_complete)
         with contextlib.suppress(OSError):  # the pool has ended
-            self._ours.send(_COUNT.pack(sys.maxsize if count is None else count))
+            self._ours.send(pickle.dumps(admission))
             if self.has_limit:
-                self.theirs.recv(_COUNT.size)
+                self.theirs.recv(_DATAGRAM_MAX)
         self.has_limit = True
 
     def ignores_ctrl_c(self) -> bool:
@@ -154,6 +170,12 @@ class Relay:
                 case "print", name, text if (stream := getattr(sys, name)) is not None:
                     stream.write(text)
                     stream.flush()
+                case "definitions", definitions:
+                    self.definitions = definitions
+                    self.has_definitions.set()
+                case "streams", streams:
+                    for each in streams:
+                        self.streams[each] = self.streams.pop(each, None)
                 case "sigint":
                     self._ignores_ctrl_c = True
                 case _:  # text for a stream that is None
@@ -193,8 +215,8 @@ class WorkerRelay:
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state, _socket=socket.socket(fileno=state["_socket"].detach()))
 
-    def prepare(self, worker: int) -> None:
-        """Set up the forwarding, then wait until the pool admits this worker."""
+    def prepare(self) -> None:
+        """Set up the forwarding, and report that this worker is ready."""
         # Use a timeout, so that if the pool's process stops reading, records are lost instead of tasks being blocked.
         self._socket.settimeout(_TIMEOUT)
         for name in self._streams:
@@ -210,14 +232,33 @@ class WorkerRelay:
             with contextlib.suppress(OSError):  # Another worker reported first, and the pipe has been closed.
                 os.write(self.report, READY)
             os.close(self.report)
-        while self._has_limit and worker >= _COUNT.unpack(self._socket.recv(_COUNT.size, socket.MSG_PEEK))[0]:
+
+    def wait_for_admission(self, worker: int) -> tuple[list[int | bytes], bool]:
+        """Wait until the pool admits this worker. Return the `streams` and the `is_complete` of `Relay.admit`."""
+        while self._has_limit:
+            count, streams, is_complete = pickle.loads(self._socket.recv(_DATAGRAM_MAX, socket.MSG_PEEK))
+            if worker < count:
+                return streams, is_complete
             time.sleep(0.005)
+        return [], True
+
+    def report_streams(self, streams: list[int | bytes]) -> None:
+        """Tell the pool the streams of random numbers that this worker has drawn from."""
+        if streams:
+            self._report(("streams", streams[-_STREAMS_MAX:]))
+
+    def report_definitions(self, definitions: dict[str, tuple[int, ...]]) -> None:
+        """Tell the pool which functions and classes this worker has imported from the script."""
+        _send_record(self._socket, ("definitions", definitions))
 
     def report_ctrl_c_ignored(self) -> None:
         """Tell the pool not to interrupt tasks."""
+        self._report("sigint")
+
+    def _report(self, message: object) -> None:
         # Do not wait for room. If the socket is full, earlier workers have filled it with the same report.
         with contextlib.suppress(OSError):
-            os.write(self._socket.fileno(), next(_parts(pickle.dumps("sigint"))))
+            os.write(self._socket.fileno(), next(_parts(pickle.dumps(message))))
 
 
 def _replace_stream(name: str, stream: _ForwardedStream) -> None:

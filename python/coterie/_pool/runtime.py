@@ -27,6 +27,8 @@ from coterie._pool.reach import is_importable
 from coterie._pool.relay import Relay
 from coterie._pool.starters import Starter
 from coterie._pool.starters.choice import choose_starter, chosen_method
+from coterie._pool.starters.templates import ForkedTemplate, ReserveTemplate
+from coterie._pool.worker import WorkerSetup
 from coterie.exceptions import ConfigError, StoppedError, TaskError, WorkerDiedError
 
 T = TypeVar("T")
@@ -43,6 +45,7 @@ class TerminatedError(StoppedError, multiprocessing.TimeoutError):
 
 
 if TYPE_CHECKING:
+    from coterie._pool.changes import Snapshot
 
     class ClusterCore(Protocol):
         """What the core for Dask and Ray provides in addition to the `PoolCore` and `Starter` interfaces."""
@@ -76,6 +79,9 @@ class Runtime:
         self.options, options.initargs = options, tuple(options.initargs)
         # The notebook cell in which the workers were started; None if the workers are never replaced.
         self.cell: object | None = None
+        # How many runtimes the pool has had before, and the notebook's variables when the workers were started.
+        self.generation: int = 0 if previous is None else previous.generation + 1
+        self._snapshot: Snapshot | None = None
         # The runtimes of earlier notebook cells that are still finishing their calls.
         replaced = () if previous is None else (*previous.earlier, previous)
         self.earlier: list[Runtime] = [each for each in replaced if not each.core.is_stopped()]
@@ -125,7 +131,7 @@ class Runtime:
         self.calls = self.core.open_calls(False)
         self.observed_calls: Calls[Any] | None = None
         is_late = options.is_executor and previous is None
-        host.starter = remote or self._new_starter(is_late=is_late)
+        host.starter = remote or self._new_starter(previous, is_late=is_late)
         self._is_terminated = False
         # This finalizer works as in multiprocessing, and has the same priority. It runs once: on `terminate`, when the
         # pool is garbage collected, or at exit. Its arguments must not refer to the pool or its runtime.
@@ -139,24 +145,46 @@ class Runtime:
         """The object that starts the workers."""
         return self.host.starter
 
-    def _new_starter(self, *, is_late: bool) -> Starter:
+    def _new_starter(self, previous: Runtime | None, *, is_late: bool) -> Starter:
         options = self.options
         if self.threads:
             from coterie._pool.starters.threads import Threads  # noqa: PLC0415 - processes start sooner without it
 
             return Threads(self.core, options)
         relay = self.relay = self.host.relay = Relay(forwards=options.logs)
-        if self.earlier:
+        if previous is not None and previous.relay is not None:
+            relay.streams = previous.relay.streams
             relay.admit(0)
-        files = [tuple(self.core.files(worker)) for worker in range(self.processes)]
-        self._choose = functools.partial(choose_starter, options, files, relay)
         if not is_late:
-            return self._choose()
+            try:
+                return self._choose(None if previous is None else previous.starter.way)
+            except BaseException:
+                relay.leave()
+                raise
         # An executor starts its workers on the first call, because web applications create the executor
         # before they define their functions. By then, native threads may make forking unsafe. So fork a
         # template process now, and keep it in reserve to fork the workers from.
         needs_reserve = chosen_method(options.context) is None and forks.is_single_threaded()
         return self._choose(is_reserve=True) if needs_reserve else Starter()
+
+    def _choose(self, way: str | None = None, *, is_reserve: bool = False) -> Starter:
+        """Return a starter of worker processes. In a notebook, first record the state that they start from."""
+        options = self.options
+        relay = cast("Relay", self.relay)
+        files = [tuple(self.core.files(worker)) for worker in range(self.processes)]
+        setup = WorkerSetup(options, files, relay)
+        # The pools of joblib and of bags get all their globals with each call, or last for only one call.
+        if not options.is_multiprocessing or notebooks.cell() is None:
+            return choose_starter(options, setup, relay, way, is_reserve=is_reserve)
+        from coterie._pool import changes, generators  # noqa: PLC0415 - only notebooks need them
+
+        snapshot = changes.Snapshot()
+        if not options.keep_workers:
+            setup.draws = generators.Draws(snapshot.generators(), self.generation)
+        starter = choose_starter(options, setup, relay, way, is_reserve=is_reserve)
+        snapshot.describe_workers(starter.main, is_forked=isinstance(starter, ForkedTemplate))
+        self._snapshot = snapshot
+        return starter
 
     def begin(self) -> None:
         """Start the workers, unless they have been started."""
@@ -169,6 +197,8 @@ class Runtime:
                     host.starter.stop()
                     host.starter = Starter()  # a placeholder, in case `_choose` fails
                     host.starter = self._choose()
+                elif isinstance(host.starter, ReserveTemplate):
+                    forks.warn_of_connections(host.starter.servers)
                 self._start_workers()
 
     def _start_workers(self) -> None:
@@ -201,6 +231,15 @@ class Runtime:
         # workers would inherit the callback thread's signal mask. That thread is recognized by its blocked signals.
         return signal.SIGINT not in signal.pthread_sigmask(signal.SIG_BLOCK, [])
 
+    def keep_workers(self, obstacle: str) -> None:
+        """Let the running cell use these workers, because `obstacle` prevents a fork of new ones."""
+        forks.warn_caller(
+            f"The pool keeps the workers of an earlier cell, because this process now has {obstacle}. They see your "
+            "current functions and globals, but not reloaded modules, library settings or a new working directory. "
+            "Create a new pool for those, or pass keep_workers=True to do without them."
+        )
+        self.cell = notebooks.cell()
+
     def retire(self, successor: Runtime) -> None:
         """Finish all calls in the background, while `successor` takes the new ones."""
         arguments = (successor.earlier, successor.relay)
@@ -209,18 +248,24 @@ class Runtime:
     def _retire(self, earlier: list[Runtime], relay: Relay) -> None:
         """Finish all calls. Each time a worker of the `earlier` runtimes becomes idle, let one new worker begin."""
         self.core.close()
-        admitted, deadline = 0, time.monotonic() + _GRACE
+        admitted = 0
+        deadline = time.monotonic() + _GRACE
+        is_finished = False
         # Do not wait for a lazy map that still has input, because it may never end.
         while all(feed.is_sealed for each in earlier for feed in each.open_feeds()):
             busy = sum(each.core.statistics()["waiting"] for each in earlier if each.is_alive())
             # Give idle workers a moment to exit, because the new workers' initializer may need their resources, such as
             # a port or a GPU.
             if not busy and (self.core.is_stopped() or time.monotonic() > deadline):
+                is_finished = True
                 break
             if busy and self.processes - busy > admitted:
                 relay.admit(admitted := self.processes - busy)
             time.sleep(0.02 if busy else 0.002)
-        relay.admit(None)
+        # The old workers have reported which random generators they have drawn from.
+        for each in earlier:
+            cast("Relay", each.relay).catch_up(always=True)
+        relay.admit(None, is_complete=is_finished)
         self.earlier = []
         self.release()
 
@@ -295,6 +340,8 @@ class Runtime:
         self, func: Function, style: CallStyle, items: object, size: int, *, fails_once: bool
     ) -> tuple[PoolFunction, Chunks | None]:
         """Return the function for a map with chunk size `size`, and the map's `Chunks` if items may share objects."""
+        if self._snapshot is not None:
+            func = self._snapshot.for_map(func, items)
         if self.cluster is not None:
             return self._function(func, style), None
         dumper = self.host.dumps
@@ -353,6 +400,8 @@ class Runtime:
     ) -> tuple[PoolFunction, object]:
         """Return a single call's function, and the call's item."""
         args, kwds = tuple(args), dict(kwds)
+        if self._snapshot is not None:
+            func = self._snapshot.for_call(func, (*args, *kwds.values()))
         if self.threads:
             # Pass the function as an argument instead of caching it, so that nothing refers to it after the call.
             return self._cached_function(operator.call, CALL), ((func, *args), kwds)

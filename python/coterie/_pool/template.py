@@ -178,11 +178,17 @@ def until_exit() -> Iterator[None]:
 
 def main(channel: int, data: int) -> None:
     """Run a template in a new interpreter, which reads its plan from the pipe `data`."""
-    from multiprocessing import spawn  # noqa: PLC0415 - a forked template does not need it
+    from multiprocessing import resource_tracker, spawn  # noqa: PLC0415 - a forked template does not need them
 
     with open(data, "rb") as pipe:
         # Two pickles: the first sets `sys.path`, which unpickling the plan may need.
-        spawn.prepare(pickle.load(pipe))
+        preparation, tracker, environment, modules = pickle.load(pipe)
+        spawn.prepare(preparation)
         plan = pickle.load(pipe)
+    resource_tracker._resource_tracker._fd = tracker  # type: ignore[attr-defined]  # noqa: SLF001 - as in multiprocessing's `spawn`
+    os.environ.update(environment)
+    plan.setup.apply()  # numeric libraries read their thread limits when they are imported
     with until_exit():
+        for module in modules:
+            __import__(module)
         serve(socket.socket(fileno=channel), plan)

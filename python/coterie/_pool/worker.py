@@ -10,12 +10,16 @@ import traceback
 from collections.abc import Callable
 from multiprocessing import util
 from types import FrameType, SimpleNamespace
+from typing import TYPE_CHECKING
 
 from coterie._coterie import PoolWorkerChannel, pool_follow
 from coterie._pool import copies, cpus, initialized, limits, notebooks
 from coterie._pool.failures import dump_failure, unencodable
 from coterie._pool.functions import Dumper, Main, loads
 from coterie._pool.relay import Relay, WorkerRelay
+
+if TYPE_CHECKING:
+    from coterie._pool.generators import Draws
 
 # How many seconds a worker waits for multiprocessing queues to flush after its initializer has failed.
 _TIMEOUT = 1.0
@@ -63,11 +67,21 @@ class WorkerSetup:
     """Everything that a pool's worker processes start with. They inherit this object, or receive it as a pickle."""
 
     def __init__(self, options: SimpleNamespace, files: list[tuple[int, ...]], relay: Relay) -> None:
-        workers, threads = len(files), options.blas_threads
+        workers = len(files)
+        threads = options.blas_threads
         # For each worker, the descriptors of the pool's shared memory.
-        self.files, self.relay = files, WorkerRelay(relay)
-        self.initializer, self.initargs = options.initializer, options.initargs
-        self.inherits_seed = options.inherits_seed
+        self.files = files
+        self.relay = WorkerRelay(relay)
+        self.initializer = options.initializer
+        self.initargs = options.initargs
+        # The pickle of both, in place of them, in a fresh template. Each worker unpickles it for itself, because the
+        # initializer's module may open a connection when it is imported.
+        self.pickled_call: bytes | None = None
+        self.inherits_seed = options.is_multiprocessing
+        # Set in a notebook whose pool replaces its workers.
+        self.draws: Draws | None = None
+        # As in loky, tasks can return all that cloudpickle can pickle.
+        self.returns_by_value = options.interpreter is not None
         # How deeply pools are nested: 1 in the main program's pool, 2 in a pool that one of its workers creates.
         self.depth = cpus.depth + 1
         # How many workers share the CPUs.
@@ -89,6 +103,19 @@ class WorkerSetup:
         """Return the state for a worker that is not forked. The program's signal handlers are replaced with None."""
         return vars(self) | {name: None for name in ("sigterm", "sigint") if callable(getattr(self, name))}
 
+    def initializer_call(self) -> initialized.InitializerCall | None:
+        """Return the initializer and its arguments; None if there is no initializer."""
+        if self.pickled_call is not None:
+            self.initializer, self.initargs = loads(self.pickled_call)
+            self.pickled_call = None
+        return None if self.initializer is None else (self.initializer, self.initargs)
+
+    def without_initializer(self) -> WorkerSetup:
+        """Return a copy that holds none of the program's objects, and so can be pickled by name."""
+        setup = object.__new__(WorkerSetup)
+        vars(setup).update(vars(self), initializer=None, initargs=())
+        return setup
+
     def apply(self) -> None:
         """Apply the depth, the share of CPUs and the thread limit to this process."""
         cpus.depth, cpus.sharers = self.depth, self.sharers
@@ -106,7 +133,7 @@ def work(setup: WorkerSetup, worker: int, sentinel: int, is_forked: bool) -> Non
         limits.limit_openblas(setup.threads)
     channel = PoolWorkerChannel(list(setup.files[worker]), len(setup.files), worker)
     copies.memory_file = setup.files[worker][0]
-    if channel.is_superfluous() and setup.initializer is None:
+    if channel.is_superfluous() and setup.initializer is None and setup.pickled_call is None:
         return  # the pool was closed before this worker started, and there is no initializer to run
     limits.limit_others(setup.threads)
     # A native thread ends this process when the pool's process dies, even while a task holds the GIL.
@@ -117,8 +144,7 @@ def work(setup: WorkerSetup, worker: int, sentinel: int, is_forked: bool) -> Non
     _forget_executors()
     codec = _WorkerCodec()
     try:
-        setup.relay.prepare(worker)
-        initialized.initialize(setup.initializer, setup.initargs)
+        _initialize(setup, worker)
     except BaseException as error:  # noqa: BLE001 - it is raised in the threads that wait for a result
         failure = codec.failure(error)
         # Flush first, because the pool may kill this worker as soon as it learns of the failure.
@@ -128,7 +154,20 @@ def work(setup: WorkerSetup, worker: int, sentinel: int, is_forked: bool) -> Non
     if signal.getsignal(signal.SIGINT) is not interrupted:
         setup.relay.report_ctrl_c_ignored()
     channel.run(codec)
+    if setup.draws is not None:
+        setup.relay.report_streams(setup.draws.streams())
     _end_executors()
+
+
+def _initialize(setup: WorkerSetup, worker: int) -> None:
+    """Wait until the pool admits this worker, and run the initializer."""
+    setup.relay.prepare()
+    streams, is_complete = setup.relay.wait_for_admission(worker)
+    if setup.draws is not None:
+        setup.draws.begin(worker, streams, is_complete=is_complete)
+    initialized.initialize(setup.initializer_call, returns_by_value=setup.returns_by_value)
+    if setup.draws is not None:
+        initialized.watch_generators(setup.draws)
 
 
 def _handle_signals(channel: PoolWorkerChannel, setup: WorkerSetup) -> object:

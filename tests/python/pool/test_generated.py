@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import random
 import sys
+import textwrap
 from pathlib import Path
 
 import pytest
@@ -23,28 +24,38 @@ ThreadPool, ThreadExecutor = (functools.partial(kind, backend="thread") for kind
 """
 THEIRS = """
 import multiprocessing
-multiprocessing.set_start_method("fork")
 from multiprocessing import Pool
 from multiprocessing.pool import ThreadPool
 from concurrent.futures import ProcessPoolExecutor as Executor, ThreadPoolExecutor as ThreadExecutor
 """
 COMMON = """
 import atexit, contextlib, itertools, logging, multiprocessing.util, os, queue, threading, time
-fork = multiprocessing.get_context("fork")
-rows, barrier, main = fork.Queue(), fork.Barrier(2), os.getpid()
+import functools
 received, called, later = [], [], []
 
 def note(text):
     with open("notes", "a") as file:
         file.write(text + "\\n")
 
-def begin(configures_logging, says_goodbye):
+def begin(configures_logging, says_goodbye, *shared):
+    global rows, barrier, main
+    rows, barrier, main = shared
     if configures_logging:
         logging.basicConfig(filename="worker.log", level=logging.INFO)
     if says_goodbye and os.getpid() != main:
         multiprocessing.util.Finalize(None, note, ("finalizer",), exitpriority=1)
         atexit.register(note, "atexit")
 
+def counted(function):
+    @functools.wraps(function)
+    def wrapper(item):
+        with counting:
+            return function(item)
+    return wrapper
+
+counting = threading.Lock()
+
+@counted
 def task(item):
     rows.put(item)
     logging.getLogger("task").info({"item": item})
@@ -77,16 +88,20 @@ def until(condition):
 class Program:
     """A program that uses one pool or executor with two workers, and has only one right result."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, method: str) -> None:
         self.random = chance = random.Random(seed)
         self.items = self.callbacks = 0
         kind = ["Pool", "ThreadPool", "Pool", "Executor", "Pool", "ThreadExecutor"][seed % 6]
         is_pool = kind.endswith("Pool")
         end = chance.choice(["join", "terminate", "with"]) if is_pool else "shutdown"
-        logs = chance.choice(["nowhere", "program", "initializer"])
+        # Our spawned workers forward records to the program's handlers, which the standard library's do not.
+        logs = chance.choice(["nowhere", "program" if method == "fork" else "nowhere", "initializer"])
         # A stuck process is killed, and timing then decides which workers run their exit handlers.
-        options = f"initializer=begin, initargs=({logs == 'initializer'}, {end in ('join', 'shutdown')})"
+        options = (
+            f"initializer=begin, initargs=({logs == 'initializer'}, {end in ('join', 'shutdown')}, *shared)"
+        )
         self.lines = [
+            "shared = rows, barrier, main = context.Queue(), context.Barrier(2), os.getpid()",
             "logging.basicConfig(filename='program.log')" if logs == "program" else "",
             f"pool = {kind}(2, {options})",
             # Both workers exist from here on, also in executors that start them on demand.
@@ -167,8 +182,22 @@ def run(directory: Path, source: str) -> dict[str, list[str]]:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="the programs need a fork")
+@pytest.mark.parametrize("method", ["fork", "spawn"])
 @pytest.mark.parametrize("seed", range(SEEDS))
-def test_a_program_behaves_as_with_the_standard_library(seed: int, tmp_path: Path) -> None:
-    source = COMMON + "\n".join(Program(seed).lines) + "\n"
-    assert run(tmp_path / "ours", OURS + source) == run(tmp_path / "theirs", THEIRS + source), tmp_path
+def test_a_program_behaves_as_with_the_standard_library(seed: int, method: str, tmp_path: Path) -> None:
+    if method == "fork" and sys.platform != "linux":
+        pytest.skip("only Linux forks by default")
+    choice = f"multiprocessing.set_start_method({method!r})"
+
+    def source(pools: str, first_line: str) -> str:
+        lines = [
+            first_line,
+            f"context = multiprocessing.get_context({method!r})",
+            *Program(seed, method).lines,
+        ]
+        return f"{pools}{COMMON}if __name__ == '__main__':\n" + textwrap.indent(
+            "\n".join(lines) + "\n", "    "
+        )
+
+    ours = run(tmp_path / "ours", source(OURS, "" if method == "fork" else choice))
+    assert ours == run(tmp_path / "theirs", source(THEIRS, choice)), tmp_path

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import socket
 import sys
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -11,11 +13,12 @@ from typing import Any
 import joblib
 import numpy as np
 import pytest
-from programs import run_python
+from programs import output_of, run_python
 from sklearn.datasets import make_classification
 from sklearn.ensemble import RandomForestClassifier
 from sklearn.linear_model import LogisticRegression
 from sklearn.model_selection import GridSearchCV, cross_val_score
+from waiting import eventually, state_of
 
 import coterie
 import coterie.joblib
@@ -199,3 +202,115 @@ def test_an_array_may_change_between_the_calls_of_one_parallel():
         for step in range(1, 4):
             array[step] = 1
             assert parallel(joblib.delayed(np.sum)(array) for _ in range(2)) == [step, step]
+
+
+def call(function, *arguments, **settings):
+    """Return the result of one call in a worker."""
+    return joblib.Parallel(**settings)([joblib.delayed(function)(*arguments)])[0]
+
+
+@pytest.mark.slow
+def test_workers_hold_none_of_the_programs_files_sockets_or_state(tmp_path, monkeypatch):
+    def look():
+        links = {os.path.realpath(path).rpartition("/")[2] for path in Path("/proc/self/fd").iterdir()}
+        return links, hasattr(os, "setting")
+
+    monkeypatch.setattr(os, "setting", True, raising=False)
+    with (tmp_path / "held").open("w"), socket.create_server(("127.0.0.1", 0)) as server:
+        links, has_setting = call(look, n_jobs=3)
+        assert not links & {"held", f"socket:[{os.fstat(server.fileno()).st_ino}]"}
+    assert not has_setting
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("platform", ["linux", "darwin"])
+def test_each_worker_imports_the_initializers_module_but_not_the_script(platform, tmp_path):
+    (tmp_path / "shop.py").write_text("import os\nopener = os.getpid()\ndef begin(): pass\n")
+    (tmp_path / "program.py").write_text(f"""
+import multiprocessing, os, sys, joblib, shop
+sys.platform = {platform!r}
+import coterie.joblib
+multiprocessing.set_start_method("spawn")
+coterie.joblib.register()
+print("imported")
+with joblib.parallel_config("coterie", n_jobs=2, initializer=shop.begin):
+    print(*joblib.Parallel()(joblib.delayed(lambda: shop.opener == os.getpid())() for _ in range(2)))
+""")
+    # The variable keeps the pool from asking macOS's linker for the loaded libraries.
+    assert output_of(tmp_path / "program.py", env={"OMP_NUM_THREADS": "1"}) == "imported\nTrue True\n"
+
+
+@pytest.mark.slow
+def test_shared_memory_that_a_task_has_opened_outlives_its_worker():
+    program = """
+import joblib, coterie.joblib
+from multiprocessing.shared_memory import SharedMemory
+coterie.joblib.register(make_default=True)
+joblib.Parallel(2)([joblib.delayed(abs)(1)])
+memory = SharedMemory(create=True, size=1)
+for size in (2, 3):
+    joblib.Parallel(size)([joblib.delayed(lambda name: SharedMemory(name).close())(memory.name)])
+memory.close()
+memory.unlink()
+"""
+    done = run_python("-c", program)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
+@pytest.mark.slow
+def test_idle_workers_exit_and_start_again_when_needed():
+    with joblib.parallel_config("coterie", n_jobs=2, idle_worker_timeout=0.1), joblib.Parallel() as parallel:
+        for _ in range(2):
+            # The call outlasts the timeout, which must count only idle time.
+            [worker] = parallel([joblib.delayed(lambda: threading.Event().wait(0.3) or os.getpid())()])
+            eventually(lambda pid=worker: not state_of(pid))
+
+
+def test_a_wrong_idle_timeout_is_refused():
+    with joblib.parallel_config("coterie", n_jobs=2, idle_worker_timeout="soon"):  # noqa: SIM117 - two steps
+        with pytest.raises(coterie.ConfigError, match="idle_worker_timeout"):
+            call(abs, 1)
+
+
+@pytest.mark.slow
+def test_calls_that_overlap_all_reuse_their_workers():
+    def templates():
+        with joblib.Parallel(2, "coterie") as first, joblib.Parallel(2, "coterie") as second:
+            return {parallel([joblib.delayed(os.getppid)()])[0] for parallel in (first, second)}
+
+    assert templates() == templates()
+
+
+@pytest.mark.slow
+def test_a_call_with_other_settings_lets_an_unfinished_generator_finish(tmp_path):
+    def wait():
+        while not (tmp_path / "go").exists():
+            threading.Event().wait(0.01)
+        return "done"
+
+    unfinished = joblib.Parallel(return_as="generator")([joblib.delayed(wait)()])
+    call((tmp_path / "go").touch, n_jobs=3)
+    assert list(unfinished) == ["done"]
+
+
+@pytest.mark.slow
+def test_tasks_return_and_raise_whatever_cloudpickle_can_pickle(tmp_path):
+    (tmp_path / "factory.py").write_text("""
+def make(factor):
+    class Scaler:
+        def scale(self, x): return x * factor
+    return lambda x: x + factor, Scaler()
+def fail():
+    class Refused(Exception): pass
+    raise Refused("no")
+""")
+    program = """
+import joblib, coterie.joblib, factory
+coterie.joblib.register(make_default=True)
+[(add, scaler)] = joblib.Parallel(2)([joblib.delayed(factory.make)(3)])
+try:
+    joblib.Parallel(2)([joblib.delayed(factory.fail)()])
+except Exception as error:
+    print(add(1), scaler.scale(2), repr(error))
+"""
+    assert output_of("-c", program, cwd=tmp_path) == "4 6 Refused('no')\n"

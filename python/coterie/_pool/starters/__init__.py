@@ -3,7 +3,7 @@
 - `templates.ForkedTemplate`: workers are forked from a template process, which was itself forked from this process
   when the pool was made, so they see all objects as they were then. `forks` says when that is possible.
 - `interpreters.FreshTemplate`: workers are forked from a template that is a new interpreter and inherits no objects.
-- `interpreters.ByContext`: multiprocessing starts the workers (spawn, forkserver).
+- `interpreters.ByContext`: multiprocessing starts the workers (spawn, forkserver). `imported` says what they have.
 - `threads.Threads`: workers are threads of this process.
 """
 
@@ -15,6 +15,10 @@ from typing import Any
 from coterie._base import fork_hooks  # noqa: F401 - the hooks are needed wherever a pool or its worker runs
 from coterie._pool.reach import Main
 
+# The ways to start workers besides multiprocessing's methods: a fork only while it is safe, and a fresh template.
+CHECKED_FORK = "checked fork"
+FRESH = "fresh"
+
 
 class Starter:
     """Starts and ends the workers of a pool. The base class is a placeholder until a start method is chosen."""
@@ -22,6 +26,8 @@ class Starter:
     main = Main()
     # Whether the initial workers are launched right away, before `start` is called for them.
     starts_early = False
+    # How worker processes start: one of multiprocessing's methods, `CHECKED_FORK` or `FRESH`.
+    way: str | None = None
 
     def __init__(self) -> None:
         self._lock = threading.RLock()

@@ -3,35 +3,57 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import functools
-import linecache
 import os
 import pickle
 import signal
 import socket
 import sys
-from collections.abc import Callable
-from multiprocessing import popen_spawn_posix, process as processes, reduction, spawn, util
+from collections.abc import Callable, Mapping
+from multiprocessing import (
+    connection,
+    popen_spawn_posix,
+    process as processes,
+    reduction,
+    resource_tracker,
+    spawn,
+    util,
+)
 from multiprocessing.context import set_spawning_popen
-from types import FunctionType
 from typing import Any
 
 from coterie._pool import notebooks
 from coterie._pool.functions import dump_by_value, loads
-from coterie._pool.reach import Main, has_its_name
-from coterie._pool.starters import Starter
+from coterie._pool.relay import Relay
+from coterie._pool.starters import FRESH, Starter, imported
+from coterie._pool.starters.imported import Definitions, ImportedMain, Origin
 from coterie._pool.starters.templates import Template
 from coterie._pool.template import Plan
 from coterie._pool.worker import WorkerSetup, work
+
+# A pickle, and the definitions that a worker needs to unpickle it.
+_Candidate = tuple[Definitions, bytes]
+# Seconds between two checks whether the workers have died while they imported the script.
+_INTERVAL = 0.05
 
 
 class ByContext(Starter):
     """Workers are processes that multiprocessing starts."""
 
-    def __init__(self, context: Any, setup: WorkerSetup, kind: str) -> None:
+    def __init__(self, context: Any, setup: WorkerSetup, kind: str, relay: Relay) -> None:
         super().__init__()
-        self.main = Main() if notebooks.is_marimo() else ImportedMain()
-        self._context, self.setup, self._kind = context, setup, kind
+        self._relay = relay
+        self._imports_script = not notebooks.is_marimo() and imported.is_script_importable()
+        if self._imports_script:
+            relay.is_used = True
+            self.main = ImportedMain(self._workers_have)
+        # The first process in each worker's place. One of them reports what it has imported, unless all of them die.
+        self._first: dict[int, processes.BaseProcess] = {}
+        self.way = context.get_start_method()
+        self.setup = setup
+        self._context = context
+        self._kind = kind
         # Save this thread's signal mask for the workers to inherit. Blocking an empty set changes nothing.
         self._mask = signal.pthread_sigmask(signal.SIG_BLOCK, [])
         self._pipe = list(os.pipe())
@@ -47,7 +69,7 @@ class ByContext(Starter):
             # Hide `__main__.__file__` if that file does not exist, because a child would fail to import it.
             # This happens when the program is read from standard input.
             main = vars(sys.modules["__main__"])
-            if main.get("__file__") is not None and not _has_main_file():
+            if main.get("__file__") is not None and not imported.has_main_file():
                 undo.callback(main.update, __file__=main.pop("__file__"))
             # multiprocessing forbids a daemonic process to have children, because they would outlive a killed parent.
             # Workers exit with their parent, so it is safe to lift that ban.
@@ -66,7 +88,46 @@ class ByContext(Starter):
                 )
                 raise
             self._workers[worker] = process
+            self._first.setdefault(worker, process)
             return int(process.pid)
+
+    def is_asking(self) -> bool:
+        """Return whether a new worker must report the definitions that it has imported."""
+        return self._imports_script and self._relay.definitions is None
+
+    def _workers_have(self, name: str, origin: Origin) -> bool:
+        """Return whether the workers have a definition. If necessary, wait until one has imported the script."""
+        if self._relay.definitions is None and imported.is_unconditional(name, origin):
+            return True
+        while (definitions := self._relay.definitions) is None:
+            sentinels = [each.sentinel for each in list(self._first.values())]
+            have_died = len(connection.wait(sentinels, 0)) == len(sentinels)
+            if not self._relay.has_definitions.wait(_INTERVAL) and have_died:
+                return True  # the call fails with the reason why workers cannot start
+        return definitions.get(name) == origin
+
+    def initializer_pickles(self) -> list[_Candidate]:
+        """Return pickles of the initializer and its arguments. A worker uses the first whose definitions it has.
+
+        No worker can be asked yet, so the first pickle assumes that it has all of them, and the second that it has few.
+        """
+        if (call := self.setup.initializer_call()) is None:
+            return []
+        if not self.is_asking():
+            return [({}, dump_by_value(call, self.main))]
+        needed: Definitions = {}
+
+        def assume(name: str, origin: Origin) -> bool:
+            if not imported.is_unconditional(name, origin):
+                needed[name] = origin
+            return True
+
+        pickles = [(needed, dump_by_value(call, ImportedMain(assume)))]
+        if needed:
+            # A function that uses a lock cannot be sent by value, but the worker may well have it.
+            with contextlib.suppress(Exception):
+                pickles.append(({}, dump_by_value(call, ImportedMain(imported.is_unconditional))))
+        return pickles
 
     def reap(self, worker: int) -> int | None:
         with self._lock:
@@ -88,43 +149,38 @@ class _Work:
     """A worker's target. It is pickled while the worker starts, which is the only time descriptors can be passed."""
 
     def __init__(self, starter: ByContext, worker: int) -> None:
-        self._starter, self._worker = starter, worker
+        self._starter = starter
+        self._worker = worker
 
     def __reduce__(self) -> tuple[object, ...]:
-        starter, worker = self._starter, self._worker
-        passed = [reduction.DupFd(each) for each in (starter.sentinel, *starter.setup.files[worker])]
-        # Pickle the initializer and its arguments by value if a new interpreter could not import them.
-        return _received, (passed, worker, dump_by_value(starter.setup, starter.main))
+        starter = self._starter
+        passed = [reduction.DupFd(each) for each in (starter.sentinel, *starter.setup.files[self._worker])]
+        setup = starter.setup.without_initializer()
+        return _received, (passed, self._worker, setup, starter.is_asking(), starter.initializer_pickles())
 
 
-def _received(passed: list[Any], worker: int, pickled_setup: bytes) -> Callable[[], None]:
+def _received(
+    passed: list[Any], worker: int, setup: WorkerSetup, is_asked: bool, pickles: list[_Candidate]
+) -> Callable[[], None]:
+    """Return the main function of a worker that has just imported the script."""
     sentinel, *files = (each.detach() for each in passed)
-    setup: WorkerSetup = loads(pickled_setup)
     setup.files[worker] = tuple(files)  # the descriptors may have other numbers in this process
+    definitions = imported.definitions()
+    if is_asked:
+        setup.relay.report_definitions(definitions)
+    if pickles:
+        usable = (data for needed, data in pickles if needed.items() <= definitions.items())
+        # If no pickle is usable, the first one fails with the name that is missing.
+        setup.initializer, setup.initargs = loads(next(usable, pickles[0][1]))
     return functools.partial(work, setup, worker, sentinel, False)
 
 
-class ImportedMain(Main):
-    """For workers that import the script again, without the part under its ``if __name__ == "__main__":``."""
+class Interpreter:
+    """What a fresh template does before it forks workers: it sets environment variables, then imports modules."""
 
-    def knows(self, thing: FunctionType | type) -> bool:
-        main = vars(sys.modules["__main__"])
-        # multiprocessing never imports the `__main__.py` of a directory or package in a child, because the whole file
-        # would run.
-        name = getattr(main.get("__spec__"), "name", "")
-        if name.rpartition(".")[2] == "__main__" or not _has_main_file() or not has_its_name(thing):
-            return False
-        code = getattr(thing, "__code__", None)
-        if code is None or "." in thing.__qualname__:
-            return True
-        # An indented definition may be under the `__main__` guard, which workers do not run.
-        return not linecache.getline(code.co_filename, code.co_firstlineno, main)[:1].isspace()
-
-
-def _has_main_file() -> bool:
-    """Return whether ``__main__`` is a module or an existing script, which a child can find."""
-    main = vars(sys.modules["__main__"])
-    return main.get("__spec__") is not None or os.path.exists(main.get("__file__") or "")  # noqa: PTH110 - pathlib loads slowly
+    def __init__(self, environment: Mapping[str, str] | None = None, modules: tuple[str, ...] = ()) -> None:
+        self.environment = dict(environment or {})
+        self.modules = modules
 
 
 class FreshTemplate(Template):
@@ -133,24 +189,16 @@ class FreshTemplate(Template):
     # multiprocessing's reducers call this class to get a picklable form of a file descriptor.
     DupFd = popen_spawn_posix._DupFd  # noqa: SLF001 - as in multiprocessing's own starter
 
-    def __init__(self, plan: Plan) -> None:
+    way = FRESH
+
+    def __init__(self, plan: Plan, interpreter: Interpreter) -> None:
         plan.setup.relay.replaces_fork = True
+        self._interpreter = interpreter
         self._lent: list[int] = []
         super().__init__(plan)
 
     def _create_process(self, theirs: socket.socket) -> None:
-        preparation = spawn.get_preparation_data("template")
-        # The template must not run the user's script again: definitions of ``__main__`` are sent by value.
-        for key in ("init_main_from_name", "init_main_from_path"):
-            preparation.pop(key, None)
-        preparation["start_method"] = "fork"
-        # multiprocessing pickles its locks, queues and descriptors only while it believes that a child is being
-        # spawned.
-        set_spawning_popen(self)  # type: ignore[arg-type]
-        try:
-            sent = pickle.dumps(preparation) + dump_by_value(self._plan, self.main)
-        finally:
-            set_spawning_popen(None)
+        sent = self._pickles()
         data, pipe = os.pipe()
         command = os.fsencode(spawn.get_executable())
         flags: list[str] = util._args_from_interpreter_flags()  # type: ignore[attr-defined]  # noqa: SLF001 - as in multiprocessing's `spawn`
@@ -169,6 +217,30 @@ class FreshTemplate(Template):
         # Write the plan only after the process has started, because the plan may be larger than the pipe's buffer.
         with open(pipe, "wb") as out:  # noqa: PTH123 - a descriptor
             out.write(sent)
+
+    def _pickles(self) -> bytes:
+        """Return what `template.main` reads."""
+        preparation = spawn.get_preparation_data("template")
+        # The template must not run the user's script again: definitions of ``__main__`` are sent by value.
+        for key in ("init_main_from_name", "init_main_from_path"):
+            preparation.pop(key, None)
+        preparation["start_method"] = "fork"
+        # Share the resource tracker. The template's own would remove the shared memory that tasks have opened.
+        tracker = resource_tracker.getfd()
+        assert tracker is not None  # noqa: S101 - `getfd` starts the tracker
+        self._lent = [tracker]
+        plan = copy.copy(self._plan)
+        # multiprocessing pickles its locks, queues and descriptors only while it believes that a child is being
+        # spawned.
+        set_spawning_popen(self)  # type: ignore[arg-type]
+        try:
+            plan.setup = self._plan.setup.without_initializer()
+            if (call := self._plan.setup.initializer_call()) is not None:
+                plan.setup.pickled_call = dump_by_value(call, self.main)
+            surroundings = (preparation, tracker, self._interpreter.environment, self._interpreter.modules)
+            return pickle.dumps(surroundings) + pickle.dumps(plan)
+        finally:
+            set_spawning_popen(None)
 
     def duplicate_for_child(self, descriptor: int) -> int:
         """Have the child inherit a descriptor under the same number; multiprocessing's reducers call this."""

@@ -17,7 +17,7 @@ from coterie._coterie import pool_await_end
 from coterie._pool import forks, reach, template
 from coterie._pool.copies import is_shared
 from coterie._pool.relay import READY
-from coterie._pool.starters import Starter
+from coterie._pool.starters import CHECKED_FORK, Starter
 from coterie._pool.template import LEAVE, REAP, REPLY, REQUEST, START, UNKNOWN, Plan
 
 # A child sends this instead of `READY` if it was forked while another thread was importing a module. That
@@ -260,7 +260,9 @@ class ForkedTemplate(Template):
 
     def __init__(self, plan: Plan, *, is_checked: bool = False, starts_early: bool = True) -> None:
         self.main = InheritedMain(plan.setup.initializer)
-        reports, relay = -1, plan.setup.relay
+        self.way = CHECKED_FORK if is_checked else "fork"
+        relay = plan.setup.relay
+        reports = -1
         if is_checked and forks.has_python_threads():
             reports, relay.report = os.pipe()
         super().__init__(plan, starts_early=starts_early)
@@ -317,3 +319,13 @@ class ForkedTemplate(Template):
                 with contextlib.suppress(OSError):
                     os.kill(worker, signal.SIGKILL)
         self.leave()
+
+
+class ReserveTemplate(ForkedTemplate):
+    """A template that starts no workers yet. It is used if forking has become unsafe by the time they are needed."""
+
+    def __init__(self, plan: Plan, servers: list[str]) -> None:
+        super().__init__(plan, starts_early=False)
+        self.way = CHECKED_FORK
+        # The servers to which the template has inherited connections.
+        self.servers = servers

@@ -1,0 +1,242 @@
+"""In a notebook, a call carries the globals that its function uses and that have changed since the workers started.
+
+The worker swaps them in while it runs an item of that call. So the function still runs by name, with the locks,
+connections and caches that the worker has, and calls that were made with different values can overlap.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import pickle
+import sys
+from collections.abc import Iterable, Iterator
+from importlib import import_module
+from types import CodeType, FunctionType, ModuleType
+from typing import Any, NamedTuple
+
+from coterie._pool import forks, generators, reach
+from coterie._pool.fingerprints import ATOMS, Contents, Fingerprint, is_own
+from coterie._pool.functions import Function, dump_by_value
+from coterie._pool.initialized import record, sent_generator
+
+_MISSING = object()
+_serial_numbers = itertools.count()
+
+
+class _Variable(NamedTuple):
+    """A global of a module, or an attribute of a class."""
+
+    module: str
+    # The class's qualified name; empty for a global.
+    owner: str
+    name: str
+
+    def __str__(self) -> str:
+        return ".".join(filter(None, self)).removeprefix("__main__.")
+
+
+# A variable's three parts, a serial number for its value, and the value's pickle. A plain tuple lets the pool see that
+# the function has no state, so that it can spread the items of a chunk.
+_Change = tuple[str, str, str, int, bytes]
+
+
+class Snapshot:
+    """The variables of a notebook, and of its own modules and classes, when a pool's workers started."""
+
+    def __init__(self) -> None:
+        self._main = reach.Main()
+        self._is_forked = True
+        self._fingerprints: dict[_Variable, Fingerprint] = {}
+        # The last change of each variable, which is None if the value cannot be sent.
+        self._sent: dict[_Variable, tuple[Fingerprint, _Change | None]] = {}
+        # The functions, classes and modules that the workers have.
+        self._inherited = {id(each): each for each in reach.walk([sys.modules["__main__"]], self._record)}
+
+    def describe_workers(self, main: reach.Main, *, is_forked: bool) -> None:
+        """Note how the workers have started.
+
+        Unless they are forked, they have none of the variables. Functions then bring their own globals, so that only
+        the plain settings of modules remain to be sent.
+        """
+        self._main = main
+        self._is_forked = is_forked
+
+    def generators(self) -> list[object]:
+        """Return the random generators that the variables held."""
+        return [
+            each for fingerprint in self._fingerprints.values() for each in fingerprint.contents.generators
+        ]
+
+    def _record(self, owner: object) -> Iterator[object]:
+        """Take the fingerprints of a module's or a class's variables, and yield the code that they refer to."""
+        if isinstance(owner, FunctionType):
+            yield from Contents(list(reach.held(owner))).code
+            if (module := sys.modules.get(reach.module_name(owner.__globals__))) is not None:
+                yield module
+        elif isinstance(owner, (type, ModuleType)):
+            for variable, value in _variables(owner, list(vars(owner))):
+                fingerprint = self._fingerprints[variable] = Fingerprint(value)
+                yield from fingerprint.contents.code
+            if isinstance(owner, type):
+                yield from _methods(owner)
+
+    def for_call(self, function: Function, arguments: Iterable[object]) -> Function:
+        """Return a function for a single call that sees the current values of the variables that `function` uses."""
+        return self._with_changes(function, arguments, is_map=False)
+
+    def for_map(self, function: Function, items: object) -> Function:
+        """Return such a function for a map. The first item stands for all, if it can be read without consuming it."""
+        first = items[0] if isinstance(items, (list, tuple)) and items else None
+        return self._with_changes(function, first if type(first) is tuple else [first], is_map=True)
+
+    def _with_changes(self, function: Function, arguments: Iterable[Any], *, is_map: bool) -> Function:
+        # An argument may be a function, or have methods, that use variables too.
+        roots = [
+            function,
+            *(each if callable(each) else type(each) for each in arguments if type(each) not in ATOMS),
+        ]
+        changed: dict[_Variable, object] = {}
+        parts = functools.partial(self._compare, changed, is_map=is_map)
+        reached = list(reach.walk(_code_in(roots), parts))
+        if not changed:
+            return function
+        # Variables that tasks assign are the worker's own state.
+        for each in reached:
+            if isinstance(each, FunctionType):
+                for name in reach.names_in(each.__code__, "STORE_GLOBAL"):
+                    changed.pop(_Variable(reach.module_name(each.__globals__), "", name), None)
+        changes = (self._change(variable, value, is_map=is_map) for variable, value in changed.items())
+        sent = tuple(filter(None, changes))
+        return functools.partial(_call_with_changes, sent, function) if sent else function
+
+    def _compare(self, changed: dict[_Variable, object], code: object, *, is_map: bool) -> Iterator[object]:
+        """Add to `changed` the variables of a function or class that must be sent. Yield the code that it refers to."""
+        if isinstance(code, FunctionType):
+            yield from _code_in(reach.held(code))
+        elif isinstance(code, type):
+            yield from _methods(code)
+        is_inherited = self._is_forked and id(code) in self._inherited
+        for variable, value in _used_by(code):
+            fingerprint = self._fingerprints.get(variable)
+            if fingerprint is not None and fingerprint.matches(value, is_thorough=is_map):
+                yield from fingerprint.contents.code
+                if self._is_forked:
+                    continue
+            else:
+                yield from _code_in([value])
+            # A function that is sent by value brings the globals of ``__main__``, but not those of other modules.
+            if (is_inherited or variable.module != "__main__") and self._can_replace(variable, value):
+                changed[variable] = value
+
+    def _can_replace(self, variable: _Variable, value: object) -> bool:
+        """Return whether a variable that the workers may lack, or have with another value, is sent to them."""
+        if not self._is_forked:
+            return type(value) in ATOMS
+        # Of a module that the snapshot lacks, it is not known what has changed.
+        return id(sys.modules.get(variable.module)) in self._inherited
+
+    def _change(self, variable: _Variable, value: object, *, is_map: bool) -> _Change | None:
+        """Pickle a variable's new value; warn and return None if that is impossible."""
+        if variable in self._sent and self._sent[variable][0].matches(value, is_thorough=is_map):
+            return self._sent[variable][1]
+        fingerprint = Fingerprint(value)
+        change = None
+        reason = "a copy would lose what tasks write to its file or shared memory"
+        if not (fingerprint.contents.shared_arrays or fingerprint.contents.has_file):
+            try:
+                sent = sent_generator(value) if generators.is_generator(value) else value
+                change = (*variable, next(_serial_numbers), dump_by_value(sent, self._main))
+            except Exception as error:  # noqa: BLE001 - whatever a user's class raises
+                reason = str(error)
+        if change is None:
+            forks.warn_caller(
+                f"Tasks do not see the new value of {str(variable)!r}: it has changed since the workers started, and "
+                f"cannot be sent to them ({reason}). Set it before the workers start, or create it in the function."
+            )
+        # A newer function is pickled together with its globals, which may change too.
+        if change is None or all(id(each) in self._inherited for each in fingerprint.contents.code):
+            self._sent[variable] = fingerprint, change
+        return change
+
+
+def _code_in(values: Iterable[object]) -> Iterator[object]:
+    """Yield the program's own functions, classes and modules that values refer to."""
+    for value in values:
+        kind = type(value)
+        if kind is FunctionType and is_own(value):  # type: ignore[arg-type]  # `kind` is its type
+            yield value
+        elif kind not in ATOMS:
+            yield from Contents(value).code
+
+
+def _used_by(code: object) -> Iterator[tuple[_Variable, object]]:
+    """Yield the variables that a function reads, or the attributes of a class, with their values."""
+    if isinstance(code, type):
+        yield from _variables(code, list(vars(code)))
+    elif isinstance(code, FunctionType):
+        module = reach.module_name(code.__globals__)
+        for name in reach.names_in(code.__code__, "LOAD_GLOBAL") & code.__globals__.keys():
+            value = code.__globals__[name]
+            if not name.startswith("__"):
+                yield _Variable(module, "", name), value
+            if issubclass(type(value), ModuleType) and is_own(value):
+                yield from _variables(value, _attribute_names(code.__code__))
+
+
+@functools.lru_cache(1024)
+def _attribute_names(code: CodeType) -> frozenset[str]:
+    return reach.names_in(code, "LOAD_ATTR") | reach.names_in(code, "LOAD_METHOD")
+
+
+def _variables(owner: type | ModuleType, names: Iterable[str]) -> Iterator[tuple[_Variable, object]]:
+    """Yield those of the `names` that are variables of a module or of a class that has a name, with their values."""
+    if isinstance(owner, ModuleType):
+        variable = functools.partial(_Variable, reach.module_name(vars(owner)), "")
+    elif reach.has_its_name(owner):
+        variable = functools.partial(_Variable, owner.__module__, owner.__qualname__)
+        # `abc` and `enum` keep caches in private attributes.
+        names = [name for name in names if not name.startswith("_")]
+    else:
+        return
+    for name in names:
+        if not name.startswith("__") and (value := vars(owner).get(name, _MISSING)) is not _MISSING:
+            yield variable(name), value
+
+
+def _methods(kind: type) -> Iterator[object]:
+    """Yield the functions of a class, and its own base classes."""
+    for member in list(vars(kind).values()):
+        function: Any = member.fget if type(member) is property else member
+        function = function.__func__ if type(function) in (classmethod, staticmethod) else function
+        if type(function) is FunctionType and is_own(function):
+            yield function
+    yield from filter(is_own, kind.__bases__)
+
+
+# In a worker: the serial number and the value of the last change of each variable.
+_received: dict[tuple[str, str, str], tuple[int, object]] = {}
+
+
+def _call_with_changes(
+    changes: tuple[_Change, ...], function: Function, /, *args: object, **kwargs: object
+) -> object:
+    """Call a function in a worker, while the variables have their changed values."""
+    replaced = []
+    try:
+        for module, path, name, serial_number, pickled in changes:
+            _, initialized = record().namespaces.get(module, ({}, set()))
+            if (path or name) in initialized:
+                continue  # the worker keeps what its initializer has set
+            if _received.get((module, path, name), (None,))[0] != serial_number:
+                _received[module, path, name] = serial_number, pickle.loads(pickled)
+            owner = reach.attribute(import_module(module), path.split(".") if path else [])
+            replaced.append((owner, name, vars(owner).get(name, _MISSING)))
+            setattr(owner, name, _received[module, path, name][1])
+        return function(*args, **kwargs)
+    finally:
+        for owner, name, value in replaced:
+            if value is _MISSING:
+                delattr(owner, name)
+            else:
+                setattr(owner, name, value)

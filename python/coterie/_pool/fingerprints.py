@@ -1,0 +1,209 @@
+"""Notices whether a value has changed, without copying it and without running any of its code."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import io
+import os
+import pickle
+import sys
+import weakref
+from collections import deque
+from collections.abc import Callable
+from types import FunctionType, MethodType, ModuleType
+from typing import Any
+
+from coterie._pool import generators, reach
+from coterie._pool.copies import Reduced, is_shared
+
+#: The types whose values never change.
+ATOMS = frozenset({bool, bytes, complex, float, int, str, type(None)})
+# A fingerprint covers this many bytes of plain data and this many other objects. The rest is not compared.
+_BYTES_MAX = 1 << 16
+_OBJECTS_MAX = 1000
+# Of a larger array, about this many evenly spaced elements are compared.
+_SAMPLE = 2048
+# A single call does not compare the contents of a value with more objects than this, which takes longer than the call.
+_OBJECTS_OF_SMALL = 50
+# The standard library's classes whose attributes are data. Its other objects, such as locks and loggers, are opaque.
+_RECORDS = ("types.SimpleNamespace", "argparse.Namespace")
+_STANDARD_LIBRARY = os.__file__.rpartition("/")[0] + "/"
+
+
+class Fingerprint:
+    """The identity and the contents of a value at one time."""
+
+    def __init__(self, value: object) -> None:
+        self._value = _reference(value)
+        self._kind = type(value)
+        self.contents = contents = Contents(value)
+        # While these objects live, no other object can have one of their addresses.
+        self._identified = [_reference(each) for each in contents.identified]
+        contents.identified.clear()
+
+    def matches(self, value: object, *, is_thorough: bool) -> bool:
+        """Return whether `value` is unchanged. Unless `is_thorough`, a large value is compared only by its length."""
+        earlier = self._value()
+        if type(value) is not self._kind:
+            return False
+        if self._kind in ATOMS:
+            return earlier is value or earlier == value
+        if earlier is not value or self.contents.length != _length(value):
+            return False
+        if self.contents.is_large and not is_thorough:
+            return True
+        return (
+            all(each() is not None for each in self._identified)
+            and Contents(value).data == self.contents.data
+        )
+
+
+def _reference(value: object) -> Callable[[], object]:
+    """Return a weak reference if possible. A strong one would keep a file open, or a large array in memory."""
+    try:
+        return weakref.ref(value)
+    except TypeError:
+        return lambda: value
+
+
+class Contents:
+    """What a value consists of."""
+
+    def __init__(self, value: object) -> None:
+        self.data = bytearray()
+        self.length = _length(value)
+        self.is_large = False
+        #: The program's own functions, classes and modules that the value refers to.
+        self.code: list[Any] = []
+        self.generators: list[object] = []
+        #: The addresses of arrays whose memory is shared between processes. Writes to a copy of one would be lost.
+        self.shared_arrays: set[int] = set()
+        #: Whether it has a text file, which cloudpickle would turn into a copy in memory.
+        self.has_file = False
+        #: The objects for which `data` has only an address.
+        self.identified: list[object] = []
+        self._count = 0
+        if type(value) in ATOMS:
+            return
+        try:
+            _Walker(self).dump(value)
+        except Exception:  # noqa: BLE001 - the value is too long or too deep, or another thread is changing it
+            self.is_large = True
+        self.is_large |= self._count > _OBJECTS_OF_SMALL
+
+    def write(self, data: bytes) -> None:
+        """Take the next bytes from the pickler."""
+        self.data += memoryview(data)[:_BYTES_MAX]
+        if len(self.data) >= _BYTES_MAX:
+            raise OverflowError
+
+    def state_of(self, thing: Any) -> object:
+        """Return what is compared of an object that is not plain data."""
+        self._count += 1
+        kind = type(thing)
+        if self._count > _OBJECTS_MAX:
+            return None
+        if issubclass(kind, (FunctionType, type, ModuleType)):
+            if is_own(thing):
+                self.code.append(thing)
+            return self._address(thing), *(reach.wrapped(thing) if kind is FunctionType else ())
+        if issubclass(kind, (functools.partial, MethodType, reach.Cached)):
+            return *reach.held(thing), getattr(thing, "__func__", None)
+        if issubclass(kind, getattr(sys.modules.get("numpy"), "ndarray", ())):
+            return self._elements(thing)
+        if generators.is_generator(thing):
+            self.generators.append(thing)
+            return self._address(thing)
+        self.has_file |= kind is io.TextIOWrapper
+        return kind, _items(thing), _attributes(thing) or self._address(thing)
+
+    def _address(self, thing: object) -> int:
+        self.identified.append(thing)
+        return id(thing)
+
+    def _elements(self, array: Any) -> object:
+        if is_shared(array):
+            self.shared_arrays.add(id(array))
+            return self._address(array)
+        plain = sys.modules["numpy"].asarray(array)
+        # An odd step does not keep to one column of a table whose width is a power of two.
+        sample = plain.flat[:: plain.size // _SAMPLE | 1]
+        return plain.shape, hash(sample.tobytes())
+
+
+class _Walker(pickle.Pickler):
+    """Pickles plain data, which is fast, and asks `Contents.state_of` about all other objects."""
+
+    def __init__(self, contents: Contents) -> None:
+        super().__init__(contents, 5)
+        self._state_of = contents.state_of
+
+    def reducer_override(self, thing: Any) -> Reduced:
+        if thing is object:
+            return NotImplemented  # type: ignore[no-any-return]
+        # The state is pickled after the object, so objects may refer to each other.
+        return object, (), [self._state_of(thing)]
+
+
+def is_own(thing: FunctionType | type | ModuleType) -> bool:
+    """Return whether a function, class or module is part of the program, and not of an installed library."""
+    if isinstance(thing, ModuleType):
+        return _is_own_module(object.__getattribute__(thing, "__dict__"))
+    if isinstance(thing, FunctionType):
+        return _is_own_module(thing.__globals__)
+    module = sys.modules.get(thing.__module__)
+    return module is not None and is_own(module)
+
+
+def _is_own_module(namespace: reach.Namespace) -> bool:
+    name = reach.module_name(namespace)
+    path = namespace.get("__file__")
+    if name == "__main__" or not isinstance(path, str):
+        return name == "__main__"
+    return (
+        name.partition(".")[0] != "coterie"
+        and "-packages/" not in path
+        and not path.startswith(_STANDARD_LIBRARY)
+    )
+
+
+def _length(value: Any) -> int | None:
+    return len(value) if type(value) in (dict, list, set) else None
+
+
+def _items(thing: Any) -> object:
+    """Return the items of a subclass of a built-in container, such as a `defaultdict`."""
+    if issubclass(type(thing), dict):
+        return dict.copy(thing) if dict.__len__(thing) < _BYTES_MAX else dict.__len__(thing)
+    base: Any
+    for base in (list, tuple, set, deque):
+        if issubclass(type(thing), base):
+            return list(base.__iter__(thing)) if base.__len__(thing) < _BYTES_MAX else base.__len__(thing)
+    return None
+
+
+def _attributes(thing: object) -> object:
+    """Return the attributes that make up an object's value. A library's private attributes are often only caches."""
+    kind = type(thing)
+    package = str(kind.__module__).partition(".")[0]
+    is_record = f"{package}.{kind.__name__}" in _RECORDS
+    if package == "coterie" or (package in sys.stdlib_module_names and not is_record):
+        return None
+    attributes: dict[str, Any] = {}
+    for base in kind.__mro__:
+        for name in vars(base).get("__slots__", ()):
+            with contextlib.suppress(AttributeError, TypeError):
+                attributes[name] = object.__getattribute__(thing, name)
+    with contextlib.suppress(AttributeError):
+        attributes |= object.__getattribute__(thing, "__dict__")
+    if package == "pandas" and "_mgr" in attributes:
+        # pandas has no public way to reach its arrays without copying them. Without this one, only rebinding is noticed.
+        blocks = getattr(attributes["_mgr"], "blocks", ())
+        return [block.values for block in blocks]
+    if is_record or is_own(kind):
+        return attributes
+    # Generators are kept, because SciPy's distributions hold theirs in a private attribute.
+    return {
+        name: each for name, each in attributes.items() if name[:1] != "_" or generators.is_generator(each)
+    }

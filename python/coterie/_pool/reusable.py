@@ -1,0 +1,147 @@
+"""Workers for joblib that behave like loky's: new interpreters that later calls reuse, and that exit when idle."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import sys
+import threading
+import time
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from coterie._pool.functions import Function
+from coterie._pool.pool import Pool, UnseededPool, runtime_of
+from coterie._pool.starters.interpreters import Interpreter
+
+# Every worker needs these modules, so the template imports them once. On macOS it must not, because they load Apple's
+# libraries, which do not survive a fork.
+_MODULES = ("joblib", "coterie._pool.by_value") if sys.platform == "linux" else ()
+
+
+class Settings(NamedTuple):
+    """The settings of workers. Idle workers are reused only if all of them match."""
+
+    size: int
+    blas_threads: int | None
+    initializer: Function | None
+    initargs: tuple[object, ...]
+    environment: Mapping[str, str]
+    idle_timeout: float
+
+
+class _FreshPool(UnseededPool):
+    """A pool whose workers have nothing of this process: no files, no sockets and no state."""
+
+    def __init__(self, settings: Settings) -> None:
+        self._interpreter = Interpreter(settings.environment, _MODULES)
+        # A notebook's cells can share the workers, because joblib's calls send their functions by value.
+        super().__init__(
+            settings.size,
+            settings.initializer,
+            settings.initargs,
+            blas_threads=settings.blas_threads,
+            keep_workers=True,
+        )
+
+
+class Workers:
+    """A pool that starts when it is needed, and ends when it has been idle for too long."""
+
+    def __init__(self, settings: Settings) -> None:
+        self.settings = settings
+        self._lock = threading.Lock()
+        self._pool: Pool | None = None
+        # Set when `_pool` is ended, which also ends the thread that watches it.
+        self._ended = threading.Event()
+        # None while the pool is in use.
+        self._idle_since: float | None = None
+
+    def acquire(self) -> Pool:
+        """Return the running pool, which stays until `release` is called."""
+        with self._lock:
+            self._idle_since = None
+            if self._pool is None or not runtime_of(self._pool).is_alive():
+                self._end()
+                self._pool = _FreshPool(self.settings)
+                self._ended = threading.Event()
+                threading.Thread(
+                    target=self._watch, args=(self._ended,), name="coterie-idle", daemon=True
+                ).start()
+            return self._pool
+
+    def release(self) -> None:
+        """Begin the pool's idle time."""
+        self._idle_since = time.monotonic()
+        if self._pool is not None and not runtime_of(self._pool).is_alive():
+            self.end()
+
+    def is_busy(self) -> bool:
+        """Return whether tasks are unfinished. Calls that share one backend can still have some after `release`."""
+        pool = self._pool
+        return (
+            pool is not None
+            and runtime_of(pool).is_alive()
+            and runtime_of(pool).core.statistics()["waiting"] > 0
+        )
+
+    def end(self) -> None:
+        """End the pool now."""
+        with self._lock:
+            self._end()
+
+    def _end(self) -> None:
+        self._ended.set()
+        if self._pool is not None:
+            self._pool.terminate()
+            self._pool = None
+
+    def _watch(self, ended: threading.Event) -> None:
+        # Calls do not wake this thread. It sleeps until the earliest time at which the timeout can expire.
+        timeout = self.settings.idle_timeout
+        remaining = timeout
+        while not ended.wait(max(remaining, 0.05)):
+            with self._lock:
+                since = None if self.is_busy() else self._idle_since
+                remaining = timeout if since is None else since + timeout - time.monotonic()
+                if since is not None and remaining <= 0 and not ended.is_set():
+                    self._end()
+
+
+class _Idle:
+    """The workers that no joblib call uses. There are several if calls have overlapped."""
+
+    def __init__(self) -> None:
+        self.forget()
+
+    def forget(self) -> None:
+        """Start without workers, as a forked child must."""
+        self._lock = threading.Lock()
+        self._kept: list[Workers] = []
+
+    def take(self, wanted: Settings) -> Workers:
+        """Return workers that have these settings, and end the idle ones that have others."""
+        with self._lock:
+            matching = [each for each in self._kept if each.settings == wanted]
+            unwanted = [each for each in self._kept if each not in matching and not each.is_busy()]
+            taken = matching[-1] if matching else Workers(wanted)
+            self._kept = [each for each in self._kept if each is not taken and each not in unwanted]
+        for workers in unwanted:
+            workers.end()
+        return taken
+
+    def keep(self, workers: Workers) -> None:
+        """Keep workers for a later call."""
+        workers.release()
+        with self._lock:
+            self._kept.append(workers)
+
+    def end(self) -> None:
+        """End all idle workers."""
+        while self._kept:
+            self._kept.pop().end()
+
+
+idle = _Idle()
+atexit.register(idle.end)
+os.register_at_fork(after_in_child=idle.forget)

@@ -1,0 +1,214 @@
+"""A notebook's pool sees what a cell changes, does not repeat random numbers, and keeps its way of starting."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+from programs import run_python
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="workers must be forked")]
+
+SHELL = """
+import sys
+from IPython.core.interactiveshell import InteractiveShell
+from traitlets.config import Config
+shell = InteractiveShell.instance(config=Config(HistoryManager={"enabled": False}))
+for cell in sys.argv[1:]:
+    shell.run_cell(cell).raise_error()
+"""
+IMPORTS = """
+import dataclasses, multiprocessing, os, random, string, threading, types
+import coterie, numpy as np, settings
+from coterie._pool import forks
+spawn = multiprocessing.get_context("spawn")
+"""
+OBSTACLE = "forks.obstacle = lambda: 'a planted obstacle'"
+
+
+def run_cells(directory: Path, *cells: str) -> str:
+    """Run cells in IPython, and return the warnings."""
+    (directory / "settings.py").write_text("rate = 0\ndef scaled(x): return x * rate\n")
+    done = run_python("-c", SHELL, IMPORTS, *cells, "pool.terminate()", cwd=directory)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stderr
+
+
+# For each kind of variable: its definition, an expression that reads it, and a statement that sets it to `value`.
+SWEEPS = [
+    ("rate = 0", "rate", "rate = value"),
+    ("", "unheard_of", "unheard_of = value"),
+    ("params = {'rate': 0}", "params['rate']", "params['rate'] = np.float64(value)"),
+    ("rates = [0] * 50_000", "rates[0]", "rates[0] = value"),
+    ("weights = np.zeros(1 << 18)", "weights[5]", "weights[:] = value"),
+    ("table = np.zeros(3)", "table[1]", "table = np.full(3, value)"),
+    ("args = types.SimpleNamespace(rate=0)", "args.rate", "args.rate = value"),
+    ("class Model: rate = 0", "Model.rate", "Model.rate = value"),
+    (
+        "@dataclasses.dataclass(slots=True)\nclass Job: rate: int\njob = Job(0)",
+        "job.rate",
+        "job.rate = value",
+    ),
+    ("", "settings.rate", "settings.rate = value"),
+    ("from settings import scaled", "scaled(1)", "settings.rate = value"),
+    ("inner = 0\nclass Reader:\n  def read(self): return inner", "Reader().read()", "inner = value"),
+    ("def helper(): return 0", "helper()", "helper = lambda: value"),
+    ("import pandas\nframe = pandas.DataFrame({'a': [0]})", "frame.a[0]", "frame['a'] = value"),
+]
+
+
+@pytest.mark.parametrize("options", ["", "keep_workers=True"])
+def test_tasks_see_each_value_of_a_sweep(options: str, tmp_path: Path) -> None:
+    cells = [f"lock = types.SimpleNamespace(lock=threading.Lock())\npool = coterie.Pool(2, {options})"]
+    for definition, read, write in SWEEPS:
+        # With kept workers the function is newer than they are, so it cannot use their lock.
+        cells.append(
+            f"{definition}\ndef score(x): return x * {read}{'' if options else ' + lock.lock.locked()'}"
+        )
+        cells.append(f"""
+results = []
+for value in (1, 2, 3):
+    {write}
+    results.append(pool.map_async(score, [10] * 3))
+results = [each.get() for each in results]
+assert results == [[10] * 3, [20] * 3, [30] * 3], ({write!r}, results)
+""")
+    assert run_cells(tmp_path, *cells) == ""
+
+
+def test_every_kind_of_call_sees_a_sweep_and_tasks_keep_their_state(tmp_path: Path) -> None:
+    definitions = """
+loads = 0
+def score(x):
+    global loads
+    loads += 1
+    return x * rate, loads
+def run(function): return function(1)
+pool, executor = coterie.Pool(1), coterie.Executor(1)
+"""
+    sweep = """
+for rate in (1, 2, 3):
+    loads = -1 if rate > 1 else 0
+    results = [pool.apply(score, (1,)), next(pool.imap(score, [1])), pool.apply(run, (score,)), *pool.map(run, [score])]
+    assert results == [(rate, 4 * rate - 3 + call) for call in range(4)], results
+    assert executor.submit(score, 1).result() == (rate, rate)
+"""
+    assert run_cells(tmp_path, definitions, sweep, sweep) == ""
+
+
+def test_a_change_that_cannot_be_sent_warns(tmp_path: Path) -> None:
+    definitions = "def name(): return log.name\npool = coterie.Pool(1)"
+    sweep = "for path in 'ab':\n  with open(path, 'a+') as log: pool.apply(name)"
+    assert "RuntimeWarning: Tasks do not see the new value of 'log'" in run_cells(
+        tmp_path, definitions, sweep
+    )
+
+
+def test_spawned_workers_see_a_modules_settings_and_lose_no_write(tmp_path: Path) -> None:
+    cell = """
+settings.rate = 100
+bands = {"red": np.memmap("red", "i8", "w+", shape=1)}
+def fill(): bands["red"][0] = 7
+pool = coterie.Pool(1, context=spawn)
+assert pool.apply(lambda: settings.rate) == pool.apply(settings.scaled, (1,)) == 100
+assert "read-only" in str(pool.submit(fill).exception())
+"""
+    assert run_cells(tmp_path, cell) == ""
+
+
+# For each kind of generator: how it is seeded, and how a number is drawn.
+GENERATORS = [
+    ("rng = np.random.default_rng(1)", "rng.random()"),
+    ("np.random.seed(1)", "np.random.normal()"),
+    ("legacy = np.random.RandomState(); legacy.seed(1)", "legacy.rand()"),
+    ("plain.seed(1)", "plain.random()"),
+    ("simulation = types.SimpleNamespace(rng=np.random.default_rng(1))", "simulation.rng.random()"),
+]
+
+
+@pytest.mark.parametrize(("seed", "draw"), GENERATORS)
+def test_cells_draw_new_numbers_until_the_generator_is_seeded_again(
+    seed: str, draw: str, tmp_path: Path
+) -> None:
+    sample = "drawn = pool.map(draw, range(5))\n"
+    is_new = f"{sample}assert samples.isdisjoint(drawn); samples.update(drawn)"
+    warnings = run_cells(
+        tmp_path,
+        f"plain = random.Random()\ndef draw(_): return {draw}\n{seed}\nfirst = [draw(0) for _ in range(5)]",
+        f"{seed}\npool = coterie.Pool(1)",
+        # Workers that draw nothing use up nothing.
+        "pool.map(abs, [1])",
+        f"{sample}assert drawn == first; samples = set(drawn)",
+        is_new,
+        "pool.map(abs, [1])",
+        is_new,
+        # The pool has not changed the notebook's own numbers.
+        "assert draw(0) == first[0]",
+        is_new,
+        *[f"{seed}\n{sample}assert drawn == first"] * 2,
+    )
+    assert warnings == ""
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "initializer=np.random.seed, initargs=(1,)",
+        "initializer=create",
+        "initializer=random.seed, initargs=(1,)",
+        "context=spawn",
+    ],
+)
+def test_cells_draw_new_numbers_with_a_seeding_initializer_or_spawned_workers(
+    options: str, tmp_path: Path
+) -> None:
+    definitions = f"""
+rng, samples = np.random.default_rng(1), []
+def create():
+    global rng
+    rng = np.random.default_rng(2)
+def draw(_): return rng.random(), np.random.rand(), random.random()
+pool = coterie.Pool(1, {options})
+"""
+    check = "assert len({number for row in samples for number in row}) == 3 * 3 * 5"
+    assert run_cells(tmp_path, definitions, *["samples += pool.map(draw, range(5))"] * 3, check) == ""
+
+
+def test_a_cell_draws_other_numbers_than_a_call_that_is_still_running(tmp_path: Path) -> None:
+    definitions = """
+rng, go = np.random.default_rng(1), multiprocessing.Event()
+def draw(waits): return (not waits or go.wait()) and rng.random()
+pool = coterie.Pool(2)
+"""
+    check = "second = pool.apply(draw, (False,)); go.set(); assert first.get() != second"
+    assert run_cells(tmp_path, definitions, "first = pool.apply_async(draw, (True,))", check) == ""
+
+
+def test_a_pool_that_can_no_longer_fork_keeps_its_workers_and_warns(tmp_path: Path) -> None:
+    definitions = """
+string.setting, rate = "inherited", 1
+bands = {"red": np.memmap("red", "i8", "w+", shape=1)}
+def fill():
+    bands["red"][0] = rate
+    return string.setting, os.getpid()
+pool = coterie.Pool(1)
+"""
+    again = "rate = 2\nassert pool.apply(fill) == pool.apply(fill) == first and bands['red'][0] == 2"
+    warnings = run_cells(tmp_path, definitions, "first = pool.apply(fill)", OBSTACLE, again)
+    assert warnings.count("RuntimeWarning: The pool keeps the workers of an earlier cell") == 1
+    assert "a planted obstacle" in warnings
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "is_forked"),
+    [
+        (OBSTACLE, "forks.obstacle = lambda: None", False),
+        ("", "multiprocessing.set_start_method('spawn', force=True)", True),
+    ],
+)
+def test_fresh_workers_start_as_the_first_ones_did(
+    before: str, after: str, is_forked: bool, tmp_path: Path
+) -> None:
+    look = f"assert pool.apply(lambda: hasattr(string, 'setting')) is {is_forked}"
+    run_cells(tmp_path, before, "string.setting = 1; pool = coterie.Pool(1)", look, after, look)
