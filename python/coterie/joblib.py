@@ -327,7 +327,16 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         if self._workers is not None:
             idle.keep(self._workers)
         self._workers = idle.take(wanted)
+        self._start()
         return n_jobs
+
+    def _start(self) -> None:
+        """Start the workers, unless they are running. They count as idle until a call begins."""
+        if self._workers is None:
+            self._pool = self._connect()
+        else:
+            self._pool = self._workers.acquire()
+            self._workers.release()
 
     def submit(
         self, func: Callable[[], object], callback: Callable[[Any], None] | None = None
@@ -387,10 +396,10 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             if (calls := runtime_of(pool).observed_calls) is not None:
                 calls.job.kill_runners(None)
             pool.terminate()
-        if not ensure_ready:
+        if ensure_ready and pool is not None:
+            self._start()
+        else:
             self.terminate()
-        elif self._of_cluster:  # workers on this machine start again with the next call
-            self._pool = self._connect()
 
 
 def _idle_timeout(given: Mapping[str, Any]) -> float:

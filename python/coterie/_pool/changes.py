@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import os
 import pickle
 import sys
 from collections.abc import Iterable, Iterator
@@ -47,6 +48,9 @@ class Snapshot:
     def __init__(self) -> None:
         self._main = reach.Main()
         self._is_forked = True
+        self._environment = dict(os.environ)
+        # Comparing the private dict behind `os.environ` is many times faster than comparing the mapping.
+        self._environment_data = dict(vars(os.environ).get("_data", {}))
         self._fingerprints: dict[_Variable, Fingerprint] = {}
         # The last change of each variable, which is None if the value cannot be sent.
         self._sent: dict[_Variable, tuple[Fingerprint, _Change | None]] = {}
@@ -99,6 +103,8 @@ class Snapshot:
         changed: dict[_Variable, object] = {}
         parts = functools.partial(self._compare, changed, is_map=is_map)
         reached = list(reach.walk(_code_in(roots), parts))
+        if vars(os.environ).get("_data") != self._environment_data:
+            self._warn_of_environment(reached)
         if not changed:
             return function
         # Variables that tasks assign are the worker's own state.
@@ -128,6 +134,22 @@ class Snapshot:
             # A function that is sent by value brings the globals of ``__main__``, but not those of other modules.
             if (is_inherited or variable.module != "__main__") and self._can_replace(variable, value):
                 changed[variable] = value
+
+    def _warn_of_environment(self, reached: list[object]) -> None:
+        """Warn if one of the functions names an environment variable that has changed."""
+        constants = (
+            text for each in reached if isinstance(each, FunctionType) for text in each.__code__.co_consts
+        )
+        for name in constants:
+            if (
+                isinstance(name, str)
+                and name.isidentifier()
+                and os.environ.get(name) != self._environment.get(name)
+            ):
+                forks.warn_caller(
+                    f"Tasks do not see the new value of the environment variable {name}: it has changed since the "
+                    "workers started. Pass the value as an argument."
+                )
 
     def _can_replace(self, variable: _Variable, value: object) -> bool:
         """Return whether a variable that the workers may lack, or have with another value, is sent to them."""

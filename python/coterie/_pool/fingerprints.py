@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import functools
 import io
+import itertools
+import math
 import os
 import pickle
 import sys
@@ -22,11 +24,12 @@ ATOMS = frozenset({bool, bytes, complex, float, int, str, type(None)})
 # A fingerprint covers this many bytes of plain data and this many other objects. The rest is not compared.
 _BYTES_MAX = 1 << 16
 _OBJECTS_MAX = 1000
-# Of a larger array, about this many evenly spaced elements are compared.
-_SAMPLE = 2048
+# An array that has more than `_BYTES_MAX` bytes is compared by about this many evenly spaced elements.
+_SAMPLE = 128
 # A single call does not compare the contents of a value with more objects than this, which takes longer than the call.
 _OBJECTS_OF_SMALL = 50
-# The standard library's classes whose attributes are data. Its other objects, such as locks and loggers, are opaque.
+# The standard library's classes that hold the program's values: as items or arguments, and as attributes.
+_HOLDERS = (bytearray, deque, dict, frozenset, list, set, tuple, functools.partial, MethodType, reach.Cached)
 _RECORDS = ("types.SimpleNamespace", "argparse.Namespace")
 _STANDARD_LIBRARY = os.__file__.rpartition("/")[0] + "/"
 
@@ -51,7 +54,7 @@ class Fingerprint:
             return earlier is value or earlier == value
         if earlier is not value or self.contents.length != _length(value):
             return False
-        if self.contents.is_large and not is_thorough:
+        if self.contents.is_opaque or (self.contents.is_large and not is_thorough):
             return True
         return (
             all(each() is not None for each in self._identified)
@@ -83,6 +86,8 @@ class Contents:
         self.has_file = False
         #: The objects for which `data` has only an address.
         self.identified: list[object] = []
+        #: Whether the value has nothing to compare but its identity.
+        self.is_opaque = issubclass(type(value), (FunctionType, type, ModuleType)) or _is_opaque(type(value))
         self._count = 0
         if type(value) in ATOMS:
             return
@@ -127,9 +132,12 @@ class Contents:
             self.shared_arrays.add(id(array))
             return self._address(array)
         plain = sys.modules["numpy"].asarray(array)
-        # An odd step does not keep to one column of a table whose width is a power of two.
-        sample = plain.flat[:: plain.size // _SAMPLE | 1]
-        return plain.shape, hash(sample.tobytes())
+        if plain.nbytes <= _BYTES_MAX:
+            return plain.shape, hash(plain.tobytes())
+        # A step that is coprime to the size does not keep to some of a table's columns.
+        steps = itertools.count(plain.size // _SAMPLE + 1)
+        step = next(each for each in steps if math.gcd(each, plain.size) == 1)
+        return plain.shape, hash(plain.flat[::step].tobytes())
 
 
 class _Walker(pickle.Pickler):
@@ -168,6 +176,21 @@ def _is_own_module(namespace: reach.Namespace) -> bool:
     )
 
 
+def _is_opaque(kind: type) -> bool:
+    return _is_internal(kind) and not issubclass(kind, _HOLDERS)
+
+
+def _is_internal(kind: type) -> bool:
+    """Return whether the attributes of a class's objects are machinery, like those of locks and loggers."""
+    package = _package(kind)
+    is_record = f"{package}.{kind.__name__}" in _RECORDS
+    return package == "coterie" or (package in sys.stdlib_module_names and not is_record)
+
+
+def _package(kind: type) -> str:
+    return str(kind.__module__).partition(".")[0]
+
+
 def _length(value: Any) -> int | None:
     return len(value) if type(value) in (dict, list, set) else None
 
@@ -186,9 +209,8 @@ def _items(thing: Any) -> object:
 def _attributes(thing: object) -> object:
     """Return the attributes that make up an object's value. A library's private attributes are often only caches."""
     kind = type(thing)
-    package = str(kind.__module__).partition(".")[0]
-    is_record = f"{package}.{kind.__name__}" in _RECORDS
-    if package == "coterie" or (package in sys.stdlib_module_names and not is_record):
+    package = _package(kind)
+    if _is_internal(kind):
         return None
     attributes: dict[str, Any] = {}
     for base in kind.__mro__:
@@ -201,7 +223,7 @@ def _attributes(thing: object) -> object:
         # pandas has no public way to reach its arrays without copying them. Without this one, only rebinding is noticed.
         blocks = getattr(attributes["_mgr"], "blocks", ())
         return [block.values for block in blocks]
-    if is_record or is_own(kind):
+    if package in sys.stdlib_module_names or is_own(kind):
         return attributes
     # Generators are kept, because SciPy's distributions hold theirs in a private attribute.
     return {

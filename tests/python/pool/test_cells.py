@@ -105,6 +105,12 @@ def test_a_change_that_cannot_be_sent_warns(tmp_path: Path) -> None:
     )
 
 
+def test_a_sweep_of_an_environment_variable_warns(tmp_path: Path) -> None:
+    definitions = "def rate(): return os.environ['RATE']\npool = coterie.Pool(1)"
+    sweep = "for os.environ['RATE'] in '12': pool.apply(rate)"
+    assert "the new value of the environment variable RATE" in run_cells(tmp_path, definitions, sweep)
+
+
 def test_spawned_workers_see_a_modules_settings_and_lose_no_write(tmp_path: Path) -> None:
     cell = """
 settings.rate = 100
