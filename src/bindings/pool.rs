@@ -6,6 +6,7 @@
 
 mod call;
 mod codec;
+mod collector;
 mod definition;
 pub(super) mod encoding;
 mod held;
@@ -21,6 +22,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
 use codec::{Encoded, LentBytes, Objects, PoolBuffer, Receiver, Sender};
+use collector::CollectorPause;
 use coterie_core::base::time::Instant;
 use coterie_macros::shielded;
 use coterie_pool::arena::{ExtentKeeper, THRESHOLD, pin_arenas};
@@ -408,8 +410,9 @@ pub(super) fn pool_hold(py: Python<'_>, timeout: f64) -> PyResult<bool> {
 #[shielded]
 #[pyfunction]
 #[pyo3(signature = (child = false))]
-pub(super) fn pool_resume(child: bool) {
+pub(super) fn pool_resume(py: Python<'_>, child: bool) {
     if child {
+        collector::resume(py);
         gate::renew();
     }
     gate::release();
@@ -504,6 +507,7 @@ impl PoolCore {
     ) -> PyResult<Option<PyErr>> {
         let _watch = Spent::on(&self.decoding);
         let py = receiver.py();
+        let _pause = CollectorPause::begin(py, &run.bytes);
         let host = self.host.object.bind(py);
         receiver.extents = run.extents;
         let (mut bytes, mut interruption) = (&run.bytes[..], None);

@@ -16,8 +16,10 @@ _gc_was_enabled: list[bool] = []
 def _before_fork() -> None:
     # Disable the garbage collector, because it might collect an old pool whose finalizer waits for the threads that are
     # paused here.
-    _gc_was_enabled.append(gc.isenabled())
-    gc.disable()
+    is_enabled = gc.isenabled()
+    _gc_was_enabled.append(is_enabled)
+    if is_enabled:  # Otherwise another thread may have paused it, and be about to enable it.
+        gc.disable()
     pool_hold(_TIMEOUT)
     # Pin the shared memory only after `pool_hold`, when the pools' threads can no longer create new views of it.
     pool_pin()

@@ -14,6 +14,7 @@ use pyo3::types::{
 };
 
 use super::super::super::errors;
+use super::super::collector::CollectorPause;
 use super::index::hash;
 use super::{
     BIG_INT, BUFFER, BYTEARRAY, BYTES, CACHED_MAX, CALL, CONSTANT, DICT, FALSE, FLOAT, FROZENSET,
@@ -63,6 +64,7 @@ impl Decoder {
         bytes: &[u8],
         buffers: &[Bound<'py, PyAny>],
     ) -> PyResult<Bound<'py, PyAny>> {
+        let _pause = CollectorPause::begin(py, bytes);
         Reader { py, bytes, buffers, decoder: self }.next()
     }
 

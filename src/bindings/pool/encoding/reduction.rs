@@ -33,18 +33,25 @@ pub(super) struct Reductions {
 }
 
 /// The fields of a `coterie._pool.reductions.Rule`.
-#[derive(FromPyObject)]
 struct ClassRule {
-    #[pyo3(from_py_with = Method::of)]
     method: Method,
     function: Option<Py<PyAny>>,
     is_mutable: bool,
     /// The latest instance, if the class is immutable.
-    #[pyo3(default)]
     latest: Option<Py<PyAny>>,
 }
 
 impl ClassRule {
+    fn of(rule: &Bound<'_, PyAny>) -> PyResult<Self> {
+        let py = rule.py();
+        Ok(Self {
+            method: Method::of(&rule.getattr(intern!(py, "method"))?)?,
+            function: rule.getattr(intern!(py, "function"))?.extract()?,
+            is_mutable: rule.getattr(intern!(py, "is_mutable"))?.extract()?,
+            latest: None,
+        })
+    }
+
     /// Returns how an instance is sent, and the function to call with it.
     fn choose<'py>(&mut self, object: &Bound<'py, PyAny>) -> (Method, Option<Bound<'py, PyAny>>) {
         // An immutable object that is repeated, such as a dtype or a time zone, is likely to occur in every item.
@@ -106,7 +113,7 @@ impl Reductions {
             return Ok(&mut self.class_rules[position]);
         }
         let py = object.py();
-        let rule = self.rules.bind(py).call_method1(intern!(py, "rule"), (object,))?.extract()?;
+        let rule = ClassRule::of(&self.rules.bind(py).call_method1(intern!(py, "rule"), (object,))?)?;
         if self.classes.len() == CACHED_MAX {
             self.forget_classes(py);
         }
