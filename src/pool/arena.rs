@@ -29,12 +29,19 @@
 //!   these operations are sequentially consistent, so the last user always sees that no other user is left.
 //! - An extent is *pinned* if an object still referred to it when this process forked. The child can see
 //!   these extents, so they are never reused.
+//!
+//! The pool maps all granules. A worker maps only those that it uses (`windows.rs`).
+
+mod windows;
 
 use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
 use std::sync::{Arc, Mutex, Weak};
 
+use self::windows::{Window, Windows};
 use super::channel::PoolMemory;
 use super::locked;
 use super::system::{self, HUGE_PAGE};
@@ -99,7 +106,10 @@ pub struct Arena {
     /// The arena's metadata: [`Arena::lowest`], [`Arena::counter`], a state word for each granule, and each
     /// worker's in-use bits.
     index: NonNull<[AtomicU64]>,
-    base: NonNull<u8>,
+    /// The offset of the first granule in the memory file.
+    start: usize,
+    /// The mapped parts of the file. Used only in workers.
+    windows: Windows,
     granules: usize,
     workers: usize,
     party: ArenaParty,
@@ -117,6 +127,8 @@ pub struct Arena {
 struct ExtentViews {
     count: u32,
     pinned: bool,
+    /// In a worker, the window through which all these objects see the extent.
+    window: Option<Arc<Window>>,
 }
 
 // SAFETY: the `memory` field keeps the pointers valid. The granule words and in-use bits are atomic, and only
@@ -140,7 +152,7 @@ pub fn pin_arenas() {
     for arena in locked(&ARENAS).iter().filter_map(Weak::upgrade).filter(|arena| arena.is_ours()) {
         // If `keep_for_children` fails, the child will lack these pages. Ignore the error: there is no way to
         // report it to the child, and the child may never read the pages.
-        arena.pin(|bytes, length| drop(arena.memory.mapping.keep_for_children(bytes, length)));
+        arena.pin(|bytes, offsets| drop(arena.memory.mapping.keep_for_children(bytes, offsets)));
     }
 }
 
@@ -151,11 +163,11 @@ impl Arena {
         if granules == 0 {
             return None;
         }
-        let start = PoolMemory::arena_start(workers);
-        let index = memory.mapping.at(start + granules * GRANULE);
+        let index = memory.mapping.at(PoolMemory::index_start(workers));
         let arena = Arc::new(Self {
             index: NonNull::slice_from_raw_parts(index.cast(), index_words(granules, workers)),
-            base: memory.mapping.at(start),
+            start: PoolMemory::arena_start(workers, granules),
+            windows: Windows::default(),
             granules,
             workers,
             party,
@@ -202,9 +214,59 @@ impl Arena {
         (&self.index()[2 + self.granules + offset], 1 << (granule % 64))
     }
 
-    fn at(&self, granule: usize) -> NonNull<u8> {
+    /// Returns the offset of a granule in the memory file.
+    fn offset(&self, granule: usize) -> usize {
         assert!(granule <= self.granules);
-        self.base.map_addr(|base| base.saturating_add(granule * GRANULE))
+        self.start + granule * GRANULE
+    }
+
+    /// Returns the offsets of an extent in the memory file.
+    fn offsets(&self, head: usize) -> Range<usize> {
+        self.offset(head)..self.offset(head + self.count(head))
+    }
+
+    /// Returns the address of a granule in the pool's process.
+    fn at(&self, granule: usize) -> NonNull<u8> {
+        self.memory.mapping.at(self.offset(granule))
+    }
+
+    /// Returns the address of an extent that an object in this process refers to. A worker maps it on the first call.
+    fn address(&self, head: u32) -> io::Result<NonNull<u8>> {
+        if self.party == ArenaParty::Pool {
+            return Ok(self.at(head as usize));
+        }
+        let mut counts = locked(&self.view_counts);
+        let views = counts.get_mut(&head).expect("only an extent that is viewed has an address");
+        let window = match views.window.take() {
+            Some(window) => window,
+            None => self.windows.get(&self.memory.mapping, self.offsets(head as usize))?,
+        };
+        Ok(views.window.insert(window).at(self.offset(head as usize)))
+    }
+
+    /// Calls `visit` for consecutive pieces of the `length` bytes at `offset` in the file, with each piece's address
+    /// and its range within those bytes. So a worker can copy more bytes than it could map at once.
+    fn visit_pieces(
+        &self,
+        offset: usize,
+        length: usize,
+        mut visit: impl FnMut(NonNull<u8>, Range<usize>),
+    ) -> io::Result<()> {
+        if self.party == ArenaParty::Pool {
+            visit(self.memory.mapping.at(offset), 0..length);
+            return Ok(());
+        }
+        let alignment = windows::alignment();
+        let mut start = offset;
+        while start < offset + length {
+            let end = (start + 1).next_multiple_of(alignment).min(offset + length);
+            let window = self.windows.get(&self.memory.mapping, start..end)?;
+            visit(window.at(start), start - offset..end - offset);
+            drop(window);
+            self.windows.trim();
+            start = end;
+        }
+        Ok(())
     }
 
     /// Returns whether this process opened the arena. A forked child does not inherit the arena's index. It
@@ -328,18 +390,19 @@ impl Arena {
     }
 
     /// Copies bytes from an extent that the pool owns. Returns false if the pool freed it before the copy finished.
-    pub fn copy(&self, location: &ArenaLocation, into: &mut [u8]) -> bool {
+    pub fn copy(&self, location: &ArenaLocation, into: &mut [u8]) -> io::Result<bool> {
         if !self.is_live(location) || into.len() != location.length {
-            return false;
+            return Ok(false);
         }
-        // SAFETY: the range is inside the extent. If its next owner is writing there already, the copy is
-        // torn, and the check below rejects it.
-        unsafe {
-            let from = self.at(location.head as usize).add(location.offset);
-            ptr::copy_nonoverlapping(from.as_ptr(), into.as_mut_ptr(), location.length);
-        }
+        let offset = self.offset(location.head as usize) + location.offset;
+        self.visit_pieces(offset, into.len(), |from, piece| {
+            let piece = &mut into[piece];
+            // SAFETY: the piece is mapped and inside the extent. If its next owner is writing there already, the
+            // copy is torn, and the check below rejects it.
+            unsafe { ptr::copy_nonoverlapping(from.as_ptr(), piece.as_mut_ptr(), piece.len()) };
+        })?;
         fence(Ordering::Acquire); // the copy is over before the extent is checked again
-        self.is_live(location)
+        Ok(self.is_live(location))
     }
 
     /// Returns whether the extent at `location` is still allocated, and its owner has not begun to free it.
@@ -431,15 +494,15 @@ impl Arena {
         let Some(views) = counts.get_mut(&head) else { return (true, false) };
         views.count -= 1;
         let (is_last, pinned) = (views.count == 0, views.pinned);
-        if is_last {
-            counts.remove(&head);
+        if is_last && counts.remove(&head).and_then(|views| views.window).is_some() {
+            self.windows.trim();
         }
         (is_last, pinned)
     }
 
     /// Prepares for a fork. Pins every extent that an object in this process refers to, so that the extent is
-    /// never reused. Calls `keep` with the address and length of each newly pinned extent.
-    fn pin(&self, mut keep: impl FnMut(NonNull<u8>, usize)) {
+    /// never reused. Calls `keep` with the address and the file offsets of each newly pinned extent.
+    fn pin(&self, mut keep: impl FnMut(NonNull<u8>, Range<usize>)) {
         let mut counts = locked(&self.view_counts);
         for (&head, views) in counts.iter_mut().filter(|(_, views)| !views.pinned) {
             views.pinned = true;
@@ -447,13 +510,21 @@ impl Arena {
             let pin = |seen| Some(seen & !OWNER | PINNED);
             let _ = self.word(head as usize).fetch_update(Ordering::SeqCst, Ordering::SeqCst, pin);
             // The pinned extent has no owner, so neither `drop` nor `sweep` will free it.
-            keep(self.at(head as usize), self.count(head as usize) * GRANULE);
+            let offsets = self.offsets(head as usize);
+            match &views.window {
+                Some(window) => keep(window.at(offsets.start), offsets),
+                None if self.party == ArenaParty::Pool => keep(self.at(head as usize), offsets),
+                None => {} // no object can see the bytes
+            }
         }
     }
 
     /// Returns the shared extent that contains these bytes, if any, and their location within it.
     pub fn find_shared(&self, bytes: *const u8, length: usize) -> Option<(Arc<SharedExtent>, ArenaLocation)> {
-        let offset = bytes.addr().checked_sub(self.base.as_ptr().addr())?;
+        if self.party != ArenaParty::Pool {
+            return None;
+        }
+        let offset = bytes.addr().checked_sub(self.at(0).as_ptr().addr())?;
         if offset.checked_add(length)? > self.capacity() {
             return None;
         }
@@ -505,19 +576,17 @@ impl OwnedExtent {
         ArenaLocation { head: self.head, generation: self.generation, offset: 0, length }
     }
 
-    /// Returns the address of the first byte.
-    pub fn base(&self) -> NonNull<u8> {
-        self.arena.at(self.head as usize)
-    }
-
-    /// Copies bytes to the beginning of the extent.
+    /// Copies bytes to the beginning of the extent. Fails if a worker cannot map it.
     ///
     /// # Panics
     /// If there are more bytes than the extent holds.
-    pub fn fill(&self, bytes: &[u8]) {
+    pub fn fill(&self, bytes: &[u8]) -> io::Result<()> {
         assert!(bytes.len() <= self.size());
-        // SAFETY: this party owns the extent, and no other party reads it yet.
-        unsafe { ptr::copy_nonoverlapping(bytes.as_ptr(), self.base().as_ptr(), bytes.len()) };
+        self.arena.visit_pieces(self.arena.offset(self.head as usize), bytes.len(), |into, piece| {
+            let piece = &bytes[piece];
+            // SAFETY: the piece is mapped. This party owns the extent, and no other party reads it yet.
+            unsafe { ptr::copy_nonoverlapping(piece.as_ptr(), into.as_ptr(), piece.len()) };
+        })
     }
 
     /// Gives up the extent without freeing it, because a message refers to it. The reader of the message takes
@@ -578,11 +647,22 @@ pub enum ExtentKeeper {
 }
 
 impl ExtentKeeper {
-    /// Returns the address of the extent's first byte.
-    pub fn base(&self) -> NonNull<u8> {
+    /// Returns the address of the first byte of an extent that is viewed or shared. Fails if a worker cannot map it.
+    pub fn base(&self) -> io::Result<NonNull<u8>> {
+        let (arena, head) = self.arena_and_head();
+        arena.address(head)
+    }
+
+    /// In a worker, returns the offset of the extent in the memory file.
+    pub fn file_offset(&self) -> Option<usize> {
+        let (arena, head) = self.arena_and_head();
+        (arena.party != ArenaParty::Pool).then(|| arena.offset(head as usize))
+    }
+
+    fn arena_and_head(&self) -> (&Arena, u32) {
         match self {
-            Self::Own(extent) => extent.base(),
-            Self::Shared(extent) => extent.arena.at(extent.head as usize),
+            Self::Own(extent) => (&extent.arena, extent.head),
+            Self::Shared(extent) => (&extent.arena, extent.head),
         }
     }
 
@@ -595,10 +675,8 @@ impl ExtentKeeper {
 
     /// Returns the size of the extent in bytes.
     pub fn size(&self) -> usize {
-        match self {
-            Self::Own(extent) => extent.size(),
-            Self::Shared(extent) => extent.arena.count(extent.head as usize) * GRANULE,
-        }
+        let (arena, head) = self.arena_and_head();
+        arena.count(head as usize) * GRANULE
     }
 }
 

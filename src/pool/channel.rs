@@ -119,7 +119,7 @@ impl PoolMemory {
     /// Creates the memory for process workers, with at most `arena` bytes for large buffers.
     pub fn shared(workers: usize, arena: usize) -> io::Result<Self> {
         let granules = arena / GRANULE;
-        let mapping = Mapping::shared(Self::bytes(workers, granules), Self::arena_start(workers))?;
+        let mapping = Mapping::shared(Self::bytes(workers, granules), Self::arena_start(workers, granules))?;
         let memory = Self { mapping, sleepers: Sleepers::new(workers)?, workers, granules };
         // Workers learn the arena's size from this word: they need it before they can map the memory.
         memory.pool().arena.store((granules * GRANULE) as u64, Ordering::Release);
@@ -137,7 +137,9 @@ impl PoolMemory {
         let (&file, others) = files.split_first().ok_or(io::ErrorKind::InvalidInput)?;
         let file = system::duplicate(file)?;
         let granules = system::read_word(file.as_fd(), mem::offset_of!(PoolWords, arena))? as usize / GRANULE;
-        let mapping = Mapping::open(file, Self::bytes(workers, granules), Self::arena_start(workers))?;
+        // The arena maps its granules when it needs them.
+        let mapping =
+            Mapping::open(file, Self::bytes(workers, granules), Self::index_end(workers, granules))?;
         Ok(Self { mapping, sleepers: Sleepers::open(others, worker)?, workers, granules })
     }
 
@@ -208,17 +210,26 @@ impl PoolMemory {
         PAGE + worker * STRIDE
     }
 
-    /// Returns the offset of the arena's granules, which begin at a huge-page boundary.
-    pub(super) const fn arena_start(workers: usize) -> usize {
-        (PAGE + workers * STRIDE).next_multiple_of(HUGE_PAGE)
+    /// Returns the offset of the arena's index, which follows the workers' rings.
+    pub(super) const fn index_start(workers: usize) -> usize {
+        PAGE + workers * STRIDE
     }
 
-    /// Returns the total size of the memory, including the arena's index, which is stored after the granules.
+    const fn index_end(workers: usize, granules: usize) -> usize {
+        Self::index_start(workers) + 8 * index_words(granules, workers)
+    }
+
+    /// Returns the offset of the arena's granules, which begin at a huge-page boundary.
+    pub(super) const fn arena_start(workers: usize, granules: usize) -> usize {
+        Self::index_end(workers, granules).next_multiple_of(HUGE_PAGE)
+    }
+
+    /// Returns the total size of the memory.
     const fn bytes(workers: usize, granules: usize) -> usize {
         if granules == 0 {
-            return PAGE + workers * STRIDE;
+            return Self::index_end(workers, 0);
         }
-        Self::arena_start(workers) + granules * GRANULE + 8 * index_words(granules, workers)
+        Self::arena_start(workers, granules) + granules * GRANULE
     }
 }
 

@@ -10,16 +10,18 @@
 
 use std::io;
 use std::num::NonZeroU32;
+use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::ptr::{self, NonNull};
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use coterie_core::base::time::Instant;
+use rustix::fs::{Stat, fstat};
 use rustix::io::Errno;
 use rustix::mm::{self, MapFlags, ProtFlags};
 pub use rustix::process::Signal;
-use rustix::process::{self, Pid};
+use rustix::process::{self, Pid, Resource};
 use rustix::time::{ClockId, clock_gettime};
 
 #[cfg(target_os = "macos")]
@@ -105,9 +107,42 @@ pub enum WaitResult {
 pub struct Mapping {
     base: NonNull<u8>,
     length: usize,
-    file: Option<OwnedFd>,
+    file: Option<MemoryFile>,
     /// The process that mapped the memory. `None` if forked children inherit the mapping.
     owner: Option<i32>,
+}
+
+/// The file behind shared memory.
+#[derive(Debug)]
+struct MemoryFile {
+    descriptor: OwnedFd,
+    size: usize,
+    /// What `fstat` first said about the descriptor. A task may close it, and its number then names another file.
+    status: Stat,
+}
+
+impl MemoryFile {
+    fn new(descriptor: OwnedFd, size: usize) -> io::Result<Self> {
+        let status = fstat(&descriptor)?;
+        // Some systems round the file's size up to whole pages.
+        if !(size..size + HUGE_PAGE).contains(&usize::try_from(status.st_size).unwrap_or(0)) {
+            return Err(not_the_pools_memory());
+        }
+        Ok(Self { descriptor, size, status })
+    }
+
+    /// Returns the descriptor, if it still names this file.
+    fn checked(&self) -> io::Result<BorrowedFd<'_>> {
+        let identity = |status: &Stat| (status.st_dev, status.st_ino, status.st_size);
+        if identity(&fstat(&self.descriptor)?) != identity(&self.status) {
+            return Err(not_the_pools_memory());
+        }
+        Ok(self.descriptor.as_fd())
+    }
+}
+
+fn not_the_pools_memory() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, "this is not the pool's memory")
 }
 
 // SAFETY: the memory stays mapped as long as this value lives, whichever thread holds it. The channels define
@@ -124,46 +159,54 @@ impl Mapping {
     pub fn shared(length: usize, buffers: usize) -> io::Result<Self> {
         let file = native::memory_file()?;
         rustix::fs::ftruncate(&file, length as u64)?;
-        Self::of(Some(file), length, buffers)
-    }
-
-    /// Returns new, zeroed memory for threads of this process alone.
-    pub fn private(length: usize) -> io::Result<Self> {
-        Self::of(None, length, length)
-    }
-
-    /// Opens the memory behind a descriptor that came from [`Mapping::shared`] in another process.
-    pub fn open(file: OwnedFd, length: usize, buffers: usize) -> io::Result<Self> {
-        // Some systems round the file's size up to whole pages.
-        let size = usize::try_from(rustix::fs::fstat(&file)?.st_size).unwrap_or(0);
-        if !(length..length + HUGE_PAGE).contains(&size) {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "this is not the pool's memory"));
-        }
-        Self::of(Some(file), length, buffers)
-    }
-
-    /// Maps the first `length` bytes of a file, for this process and its forked children.
-    pub fn inheritable(file: BorrowedFd<'_>, length: usize) -> io::Result<Self> {
-        Ok(Self { base: map_anywhere(length, Some(file))?, length, file: None, owner: None })
-    }
-
-    fn of(file: Option<OwnedFd>, length: usize, buffers: usize) -> io::Result<Self> {
-        let base = native::map(length, file.as_ref().map(AsFd::as_fd))?;
-        // Create the `Mapping` before the next call, so that the memory is unmapped if the call fails.
-        let mapping = Self { base, length, file, owner: Some(process_id()) };
-        native::leave_out_of_children(base, length)?;
+        let mapping = Self::open(file, length, length)?;
         if buffers < length {
             native::expect_buffers(mapping.at(buffers), length - buffers);
         }
         Ok(mapping)
     }
 
-    /// Prepares the `length` bytes at `memory` for a fork. The child will see these pages as they are now.
-    /// From now on, each process sees only its own writes. The pages must not be reused for anything else.
-    pub fn keep_for_children(&self, memory: NonNull<u8>, length: usize) -> io::Result<()> {
-        let offset = memory.as_ptr().addr() - self.base.as_ptr().addr();
+    /// Returns new, zeroed memory for threads of this process alone.
+    pub fn private(length: usize) -> io::Result<Self> {
+        Self::of(None, 0..length)
+    }
+
+    /// Maps the first `length` bytes of the memory that [`Mapping::shared`] has created with `size` bytes.
+    pub fn open(file: OwnedFd, size: usize, length: usize) -> io::Result<Self> {
+        let file = MemoryFile::new(file, size)?;
+        let mut mapping = Self::of(Some(file.descriptor.as_fd()), 0..length)?;
+        mapping.file = Some(file);
+        Ok(mapping)
+    }
+
+    /// Maps a range of the same file, for large buffers. The range must begin at a page boundary.
+    pub fn part(&self, offsets: Range<usize>) -> io::Result<Self> {
+        let file = self.file.as_ref().ok_or_else(not_the_pools_memory)?;
+        let part = Self::of(Some(file.checked()?), offsets)?;
+        native::expect_buffers(part.base, part.length);
+        Ok(part)
+    }
+
+    /// Maps the first `length` bytes of a file, for this process and its forked children.
+    pub fn inheritable(file: BorrowedFd<'_>, length: usize) -> io::Result<Self> {
+        Ok(Self { base: map_anywhere(length, Some(file), 0)?, length, file: None, owner: None })
+    }
+
+    fn of(file: Option<BorrowedFd<'_>>, offsets: Range<usize>) -> io::Result<Self> {
+        let length = offsets.len();
+        let base = native::map(length, file, offsets.start as u64)?;
+        // Create the `Mapping` before the next call, so that the memory is unmapped if the call fails.
+        let mapping = Self { base, length, file: None, owner: Some(process_id()) };
+        native::leave_out_of_children(base, length)?;
+        Ok(mapping)
+    }
+
+    /// Prepares for a fork the bytes at `offsets` in the file, which are mapped at `memory`. The child will see these
+    /// pages as they are now. From now on, each process sees only its own writes. The pages must not be reused for
+    /// anything else.
+    pub fn keep_for_children(&self, memory: NonNull<u8>, offsets: Range<usize>) -> io::Result<()> {
         let Some(file) = &self.file else { return Ok(()) };
-        native::keep_for_children(memory, length, file.as_fd(), offset)
+        native::keep_for_children(memory, offsets.len(), file.checked()?, offsets.start)
     }
 
     /// Returns whether the memory is mapped in this process. A forked child keeps only inheritable mappings.
@@ -186,7 +229,12 @@ impl Mapping {
 
     /// Returns the descriptor by which another process opens the memory; private memory has none.
     pub fn file(&self) -> Option<RawFd> {
-        self.file.as_ref().map(AsRawFd::as_raw_fd)
+        self.file.as_ref().map(|file| file.descriptor.as_raw_fd())
+    }
+
+    /// Returns the size of the file, which may exceed the mapping's. Private memory has no file.
+    pub fn file_size(&self) -> usize {
+        self.file.as_ref().map_or(0, |file| file.size)
     }
 }
 
@@ -200,12 +248,13 @@ impl Drop for Mapping {
     }
 }
 
-/// Maps `file` as shared memory. If `file` is `None`, maps private memory instead. The system chooses the address.
-fn map_anywhere(length: usize, file: Option<BorrowedFd<'_>>) -> io::Result<NonNull<u8>> {
+/// Maps `file` from `offset` on as shared memory. If `file` is `None`, maps private memory instead. The system chooses
+/// the address.
+fn map_anywhere(length: usize, file: Option<BorrowedFd<'_>>, offset: u64) -> io::Result<NonNull<u8>> {
     // SAFETY: the system chooses an address that is not in use.
     non_null(unsafe {
         match file {
-            Some(file) => mm::mmap(ptr::null_mut(), length, READ_WRITE, MapFlags::SHARED, file, 0),
+            Some(file) => mm::mmap(ptr::null_mut(), length, READ_WRITE, MapFlags::SHARED, file, offset),
             None => mm::mmap_anonymous(ptr::null_mut(), length, READ_WRITE, MapFlags::PRIVATE),
         }
     }?)
@@ -220,6 +269,11 @@ fn physical_memory() -> u64 {
     // SAFETY: a plain system call.
     let pages = unsafe { libc::sysconf(libc::_SC_PHYS_PAGES) };
     u64::try_from(pages).unwrap_or(0) * rustix::param::page_size() as u64
+}
+
+/// Returns how many bytes of address space this process may use, if there is a limit.
+pub fn address_space_limit() -> Option<usize> {
+    process::getrlimit(Resource::As).current.and_then(|limit| usize::try_from(limit).ok())
 }
 
 /// Returns the current time on the monotonic clock, which all deadlines use.

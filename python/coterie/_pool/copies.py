@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import contextlib
 import mmap
-import os
 import pickle
 import sys
 import threading
@@ -247,28 +246,15 @@ class _PrivateMapping(mmap.mmap):
 
 def map_privately(shared: memoryview) -> mmap.mmap | bytearray:
     """Return a writable buffer with the bytes of shared memory; a page is copied when it is first written to."""
+    offset = getattr(memoryview(shared).obj, "file_offset", None)
+    if offset is None or sys.platform != "linux":
+        return bytearray(shared)
     try:
-        offset = _offset(_address(shared))
         mapping = _PrivateMapping(memory_file, len(shared), flags=mmap.MAP_PRIVATE, offset=offset)
-    except (OSError, ValueError):  # not on Linux, or pages are larger than the pool's units of memory
+    except (OSError, ValueError):  # pages are larger than the pool's units of memory
         return bytearray(shared)
     mapping.shared = shared
     return mapping
-
-
-# The address range at which the pool's shared memory is mapped, and the file offset at which that range starts.
-_mapped = (range(0), 0)
-
-
-def _offset(address: int) -> int:
-    """Return the offset of an address in the file that is mapped there."""
-    global _mapped  # noqa: PLW0603 - a cache; a worker has only one such mapping
-    if address not in _mapped[0]:
-        region = mapping_at(address)
-        if region.inode != os.fstat(memory_file).st_ino:
-            raise OSError("the pool's shared memory is not mapped here")
-        _mapped = region.addresses, region.offset
-    return address - _mapped[0].start + _mapped[1]
 
 
 class Region(NamedTuple):

@@ -350,12 +350,9 @@ fn encoded_kind(is_reduced: bool) -> BodyKind {
 /// Copies bytes into a new extent of the arena, if there is room.
 pub(super) fn place(py: Python<'_>, arena: &Arc<Arena>, bytes: &[u8]) -> Option<OwnedExtent> {
     let extent = arena.claim(bytes.len())?;
-    if bytes.len() < DETACHED_COPY_MIN {
-        extent.fill(bytes);
-    } else {
-        py.detach(|| extent.fill(bytes));
-    }
-    Some(extent)
+    let filled =
+        if bytes.len() < DETACHED_COPY_MIN { extent.fill(bytes) } else { py.detach(|| extent.fill(bytes)) };
+    filled.ok().map(|()| extent)
 }
 
 /// When copying at least this many bytes, the thread detaches, so that other threads can use the interpreter.
@@ -379,12 +376,18 @@ impl PoolBuffer {
 #[shielded]
 #[pymethods]
 impl PoolBuffer {
+    /// In a worker, the offset of the bytes in the pool's memory file. Otherwise `None`.
+    #[getter]
+    fn file_offset(&self) -> Option<usize> {
+        self.held.file_offset().map(|start| start + self.offset)
+    }
+
     /// # Safety
     /// Only Python calls this, with a view to fill in.
     unsafe fn __getbuffer__(slf: &Bound<'_, Self>, view: *mut ffi::Py_buffer, flags: c_int) -> PyResult<()> {
         let this = slf.get();
         let read_only = c_int::from(!matches!(this.held, ExtentKeeper::Own(_)));
-        let start = this.held.base().as_ptr().wrapping_add(this.offset).cast();
+        let start = this.held.base()?.as_ptr().wrapping_add(this.offset).cast();
         let length = this.length as ffi::Py_ssize_t;
         // SAFETY: the bytes are inside the extent; this was checked when ownership of the extent was taken. The view
         // keeps this object alive, and this object keeps the bytes in place.
@@ -468,7 +471,7 @@ impl<'a, 'py> Receiver<'a, 'py> {
             (PartMode::Owned, Some(arena)) => arena.adopt(location, ArenaParty::Pool).map(own),
             (PartMode::Shared, Some(arena)) => arena.view_shared(location).map(ExtentKeeper::Shared),
             (PartMode::Kept, Some(arena)) => {
-                let copy = |into: &mut [u8]| arena.copy(location, into).then_some(()).ok_or_else(gone);
+                let copy = |into: &mut [u8]| arena.copy(location, into)?.then_some(()).ok_or_else(gone);
                 return PyByteArray::new_with(py, location.length, copy).map(Bound::into_any);
             }
             (_, None) => None,

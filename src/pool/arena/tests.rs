@@ -16,9 +16,14 @@ fn parties(granules: usize, workers: usize) -> Vec<Arc<Arena>> {
     parties.map(|party| Arena::open(&memory, party).expect("an arena")).collect()
 }
 
+/// Returns the address of an extent in the pool's mapping, which all parties of a test can use.
+fn base(extent: &OwnedExtent) -> NonNull<u8> {
+    extent.arena.at(extent.head as usize)
+}
+
 fn bytes(extent: &OwnedExtent, length: usize) -> &[u8] {
     // SAFETY: the caller owns the extent, which has at least `length` bytes.
-    unsafe { std::slice::from_raw_parts(extent.base().as_ptr(), length) }
+    unsafe { std::slice::from_raw_parts(base(extent).as_ptr(), length) }
 }
 
 /// Returns the offsets that a test checks: one in each granule, plus the last byte. This is enough to detect
@@ -43,7 +48,7 @@ fn extents_are_contiguous_and_do_not_overlap() {
 fn an_argument_is_freed_when_the_worker_drops_its_view() {
     let arenas = parties(GRANULES, 1);
     let extent = arenas[0].claim(5).expect("room");
-    extent.fill(b"hello");
+    extent.fill(b"hello").expect("it is mapped");
     let location = extent.location(5);
     let viewed = arenas[1].adopt(&location, ArenaParty::Pool).expect("it is the pool's").into_viewed();
     drop(extent);
@@ -63,8 +68,8 @@ fn an_extent_that_no_worker_adopted_is_freed_by_the_pool() {
     let later = arenas[0].claim(5).expect("room");
     assert_eq!(later.head, location.head);
     assert!(arenas[1].adopt(&location, ArenaParty::Pool).is_none(), "the later extent has a new generation");
-    assert!(!arenas[1].copy(&location, &mut [0; 5]));
-    assert!(arenas[1].copy(&later.location(5), &mut [0; 5]));
+    assert!(!arenas[1].copy(&location, &mut [0; 5]).expect("it is mapped"));
+    assert!(arenas[1].copy(&later.location(5), &mut [0; 5]).expect("it is mapped"));
 }
 
 #[test]
@@ -97,7 +102,7 @@ fn a_location_that_reaches_past_its_extent_is_refused() {
 fn a_shared_extent_is_freed_with_its_last_view() {
     let arenas = parties(GRANULES, 2);
     let extent = arenas[0].claim(9).expect("room");
-    let start = extent.base();
+    let start = base(&extent);
     let shared = extent.share();
     let (handle, location) = arenas[0].find_shared(start.as_ptr().wrapping_add(2), 3).expect("it is shared");
     assert_eq!((location.offset, location.length), (2, 3));
@@ -130,15 +135,15 @@ fn only_free_memory_is_given_back() {
     let arenas = parties(GRANULES, 1);
     let extents = [(); 3].map(|()| arenas[0].claim(2 * GRANULE).expect("room"));
     for extent in &extents {
-        extent.fill(&vec![7; 2 * GRANULE]);
+        extent.fill(&vec![7; 2 * GRANULE]).expect("it is mapped");
     }
     let [first, second, third] = extents;
-    let bytes_of_second = second.base();
+    let bytes_of_second = base(&second);
     drop(second);
     arenas[0].trim();
     assert!(bytes(&first, 2 * GRANULE).iter().chain(bytes(&third, 2 * GRANULE)).all(|&byte| byte == 7));
     let again = arenas[1].claim(2 * GRANULE).expect("room");
-    assert_eq!(again.base(), bytes_of_second, "what was given back can be taken");
+    assert_eq!(base(&again), bytes_of_second, "what was given back can be taken");
     #[cfg(target_os = "linux")] // other systems may keep the contents of released memory for a while
     assert!(bytes(&again, 2 * GRANULE).iter().all(|&byte| byte == 0));
     arenas[0].retire();
@@ -151,13 +156,29 @@ fn an_extent_that_was_in_use_at_a_fork_is_never_reused() {
     let arenas = parties(GRANULES, 1);
     let argument = arenas[0].claim(5).expect("room");
     let viewed = arenas[1].adopt(&argument.location(5), ArenaParty::Pool).expect("there").into_viewed();
+    let viewed = ExtentKeeper::Own(viewed);
+    let address = viewed.base().expect("it is mapped");
     let mut kept = Vec::new();
-    arenas[1].pin(|start, length| kept.push((start, length)));
+    arenas[1].pin(|start, offsets| kept.push((start, offsets.len())));
     arenas[1].pin(|_, _| panic!("once is enough"));
-    assert_eq!(kept, [(viewed.base(), GRANULE)]);
+    assert_eq!(kept, [(address, GRANULE)]);
     drop(viewed);
     arenas[0].sweep(0);
     assert_eq!(arenas[0].used(), GRANULE);
+}
+
+#[test]
+fn a_buffer_may_span_several_windows() {
+    let length = windows::alignment() + 3 * GRANULE + 5;
+    let arenas = parties(length.div_ceil(GRANULE), 2);
+    let mut written = vec![0; length];
+    samples(length).for_each(|at| written[at] = (at / GRANULE % 251) as u8 + 1);
+    let extent = arenas[1].claim(length).expect("room");
+    extent.fill(&written).expect("it is mapped");
+    assert!(bytes(&extent, length) == written);
+    let mut copied = vec![0; length];
+    assert!(arenas[2].copy(&extent.location(length), &mut copied).expect("it is mapped"));
+    assert!(copied == written);
 }
 
 proptest! {
@@ -176,7 +197,7 @@ proptest! {
                 0..5 => {
                     let length = 1 + random.below(6 * GRANULE as u64) as usize;
                     let Some(extent) = arenas[party].claim(length) else { continue };
-                    extent.fill(&vec![mark; length]);
+                    extent.fill(&vec![mark; length]).expect("it is mapped");
                     held[party].push((extent, length, mark));
                 }
                 5..7 if !held[party].is_empty() => {
@@ -222,7 +243,7 @@ fn concurrent_allocations_never_overlap() {
                     if let Some(extent) = arena.claim(length) {
                         for at in samples(length) {
                             // SAFETY: inside the extent.
-                            unsafe { extent.base().add(at).write(party as u8) };
+                            unsafe { base(&extent).add(at).write(party as u8) };
                         }
                         held.push((extent, length));
                     }

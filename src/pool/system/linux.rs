@@ -26,7 +26,7 @@ pub(super) fn memory_file() -> io::Result<OwnedFd> {
     Ok(memfd_create(c"coterie-pool", MemfdFlags::CLOEXEC)?)
 }
 
-pub(super) fn map(length: usize, file: Option<BorrowedFd<'_>>) -> io::Result<NonNull<u8>> {
+pub(super) fn map(length: usize, file: Option<BorrowedFd<'_>>, offset: u64) -> io::Result<NonNull<u8>> {
     // Reserve extra address space, map the memory at a huge-page boundary within it, and release the rest.
     let whole = length.next_multiple_of(page_size());
     let (reserved, flags) = (whole + HUGE_PAGE, MapFlags::PRIVATE | MapFlags::NORESERVE);
@@ -37,7 +37,9 @@ pub(super) fn map(length: usize, file: Option<BorrowedFd<'_>>) -> io::Result<Non
     non_null(unsafe {
         let base = start.byte_add(skipped);
         match file {
-            Some(file) => mm::mmap(base, length, READ_WRITE, MapFlags::SHARED | MapFlags::FIXED, file, 0),
+            Some(file) => {
+                mm::mmap(base, length, READ_WRITE, MapFlags::SHARED | MapFlags::FIXED, file, offset)
+            }
             None => mm::mmap_anonymous(base, length, READ_WRITE, MapFlags::PRIVATE | MapFlags::FIXED),
         }
         .inspect_err(|_| _ = mm::munmap(start, reserved))?;

@@ -58,10 +58,12 @@ fn memory_is_shared_by_its_descriptor_and_has_its_length() {
     fill(&ours, 16..19, 5);
     assert_eq!(read_word(file().as_fd(), 16).ok(), Some(u64::from_ne_bytes([5, 5, 5, 0, 0, 0, 0, 0])));
     assert_eq!(read_word(file().as_fd(), 24).ok(), Some(0), "what nobody wrote is zero");
-    let theirs = Mapping::open(file(), length, buffers).expect("the same memory");
+    let theirs = Mapping::open(file(), length, length).expect("the same memory");
     assert_ne!(theirs.at(0), ours.at(0));
     fill(&theirs, length - 1..length, 7);
     assert_eq!((read(&theirs, 16), read(&ours, length - 1)), (5, 7));
+    let part = theirs.part(buffers..length).expect("a part of it");
+    assert_eq!(read(&part, 99), 7);
     let wrong = Mapping::open(file(), length + HUGE_PAGE, buffers).map(|memory| memory.length);
     assert_eq!(wrong.map_err(|error| error.kind()), Err(io::ErrorKind::InvalidInput));
     drop(ours);
@@ -93,7 +95,7 @@ fn a_forked_child_has_only_a_copy_of_the_kept_pages() {
     let (lost, kept) = (0, 2 * HUGE_PAGE);
     fill(&memory, lost..lost + 1, 1);
     fill(&memory, kept..kept + 1, 2);
-    memory.keep_for_children(memory.at(kept), HUGE_PAGE).expect("kept");
+    memory.keep_for_children(memory.at(kept), kept..kept + HUGE_PAGE).expect("kept");
     assert_eq!((read(&memory, lost), read(&memory, kept)), (1, 2));
     assert!([-libc::SIGSEGV, -libc::SIGBUS].contains(&in_child(|| read(&memory, lost).into())));
     let status = in_child(|| bytes(&memory)[kept].swap(9, Ordering::SeqCst).into());

@@ -5,6 +5,7 @@ import multiprocessing
 import os
 import pickle
 import resource
+import sys
 import time
 from pathlib import Path
 from typing import Any
@@ -382,3 +383,53 @@ def test_an_idle_pool_gives_its_memory_back() -> None:
 def shared_memory() -> int:
     fields = dict(line.split(":", 1) for line in Path("/proc/self/status").read_text().splitlines())
     return int(fields["RssShmem"].split()[0]) * KIB
+
+
+LIMITED = """
+import os, resource, sys
+import coterie
+MIB = 1 << 20
+def mapped(): return int(open("/proc/self/statm").read().split()[0]) * resource.getpagesize()
+def limit(): resource.setrlimit(resource.RLIMIT_AS, (LIMIT, LIMIT))
+def work(data):
+    limit()
+    assert len(bytearray(100 * MIB))
+    return data + b"!"
+LIMIT = mapped() + 700 * MIB
+with coterie.Pool(1, limit if sys.argv[1] == "initializer" else None, retries=int(sys.argv[2]), memory_limit="8 GiB") as pool:
+    # These buffers stay in shared memory, so that later buffers are far from its start.
+    shared = [pool.share(bytes(200 * MIB)) for _ in range(4)]
+    for size in 1, 100_000, 100 * MIB, 3 * MIB, 100 * MIB:
+        data = os.urandom(size)
+        assert pool.apply(work, (data,)) == data + b"!"
+    assert [pool.apply(len, (each,)) for each in shared] == [200 * MIB] * 4
+    try:
+        pool.apply(len, (pool.share(bytes(800 * MIB)),))
+    except MemoryError as error:
+        print(error)
+    assert pool.stats().deaths == 0
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems do not enforce the limit")
+@pytest.mark.parametrize(("where", "retries"), [("initializer", "0"), ("task", "1")])
+def test_a_worker_may_limit_its_address_space(where: str, retries: str) -> None:
+    ended = run_python("-c", LIMITED, where, retries)
+    assert ended.returncode == 0, ended.stderr
+    assert "raise the worker's RLIMIT_AS" in ended.stdout
+
+
+def mapped_shared_memory() -> int:
+    lines = (line for line in Path("/proc/self/maps").read_text().splitlines() if "coterie-" in line)
+    spans = (line.split()[0].split("-") for line in lines if line.endswith("(deleted)"))
+    return sum(int(end, 16) - int(start, 16) for start, end in spans)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
+def test_a_worker_maps_only_the_shared_memory_that_it_uses() -> None:
+    with Pool(1, memory_limit="8 GiB") as pool:
+        before = pool.apply(mapped_shared_memory)
+        assert pool.apply(add_one, (filled(1),))[0] == 2
+        assert 0 < pool.apply(mapped_shared_memory) - before <= 32 * MIB
+    assert before < mapped_shared_memory() - 4000 * MIB
