@@ -20,7 +20,7 @@ use pyo3::exceptions::PyMemoryError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyTuple};
 
-use super::errors;
+use super::{errors, interpreter};
 
 /// An expression over a whole array. Use `coterie.array.Array`.
 #[pyclass(frozen, from_py_object, module = "coterie._coterie")]
@@ -43,7 +43,7 @@ impl Owner {
 impl Drop for Owner {
     fn drop(&mut self) {
         // The interpreter may already be gone at process exit. In that case, leak the reference.
-        Python::try_attach(|_| drop(self.0.take()));
+        interpreter::try_attach(|_| drop(self.0.take()));
         std::mem::forget(self.0.take());
     }
 }
@@ -310,18 +310,19 @@ struct PyFunction(Owner);
 
 impl BlockFunction for PyFunction {
     fn call(&self, block: &[usize], region: &Bounds, inputs: Vec<Block>) -> Result<Block, FunctionFailure> {
-        let expression = Python::attach(|py| -> PyResult<Expression> {
+        let expression = interpreter::try_attach(|py| -> PyResult<Expression> {
             let region = PyTuple::new(py, region.iter().map(|range| (range.start, range.end)))?;
             let inputs: Vec<ArrayBlock> = inputs.into_iter().map(ArrayBlock).collect();
             let result = self.0.bind(py).call1((PyTuple::new(py, block)?, region, inputs))?;
             Ok(result.extract().or_else(|_| ArrayNode::memory(&result))?.0)
-        })?;
+        });
+        let expression = expression.ok_or("the interpreter has ended")??;
         // Compute the returned expression while detached from the interpreter, so that other functions can run.
         Ok(coterie_array::compute_block(expression)?)
     }
 
     fn traced(&self, block: &[usize], region: &Bounds, inputs: &[Region]) -> Option<TracedBlock> {
-        let traced = Python::attach(|py| -> PyResult<_> {
+        let traced = interpreter::try_attach(|py| -> PyResult<_> {
             let shape = |region: &Bounds| PyTuple::new(py, region.iter().map(Range::len));
             let shapes: Vec<_> = inputs.iter().map(|region| shape(region)).collect::<PyResult<_>>()?;
             let arguments = (PyTuple::new(py, block)?, shape(region)?, shapes);
@@ -330,7 +331,7 @@ impl BlockFunction for PyFunction {
             Ok(traced.map(|(node, inputs)| (node.0, expressions(inputs))))
         });
         // If tracing fails, the function is called normally, and that call reports any error to the user.
-        traced.unwrap_or_default()
+        traced?.unwrap_or_default()
     }
 }
 
@@ -339,7 +340,7 @@ fn observer(progress: Option<Py<PyAny>>) -> impl Fn(f64) -> Result<(), FunctionF
     let reported = Mutex::new(Instant::now());
     move |share| {
         // During a computation, this thread is detached from the interpreter. This is its only chance to handle Ctrl-C.
-        Python::attach(|py| {
+        interpreter::attach(|py| {
             py.check_signals()?;
             let Some(progress) = &progress else { return Ok(()) };
             let mut reported = reported.lock().unwrap_or_else(PoisonError::into_inner);
@@ -382,9 +383,12 @@ pub(super) fn array_compute(
     let roots = expressions(nodes);
     let watch = observer(progress);
     let settings = SolveSettings { threads, remote_threads, limit, spills_results, watch: &watch };
-    let blocks = py.detach(|| coterie_array::compute(&roots, settings));
+    let blocks = py.detach(|| {
+        coterie_array::compute(&roots, settings).inspect_err(|_| interpreter::park_if_left_behind())
+    });
     if blocks.is_err() {
-        // Functions may still be running on other threads. The interpreter must not exit before they finish.
+        // Functions may still be running on other threads. The exit waits, so that they leave no half-written
+        // files.
         static REGISTERED: AtomicBool = AtomicBool::new(false);
         if !REGISTERED.swap(true, Ordering::Relaxed) {
             let wait = wrap_pyfunction!(array_wait, py)?;

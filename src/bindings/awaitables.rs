@@ -8,7 +8,6 @@ use std::any::Any;
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::{Pin, pin};
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::thread;
 use std::time::Duration;
 
@@ -20,51 +19,31 @@ use pyo3_async_runtimes::TaskLocals;
 use pyo3_async_runtimes::generic::{self, ContextExt, JoinError, Runtime};
 use tokio::sync::oneshot;
 
+use super::interpreter::{self, ThreadCount};
+
 /// Call ``function`` in a new thread, and return a future of the running event loop for its result.
 #[shielded]
 #[pyfunction]
 pub(super) fn awaitable_call(py: Python<'_>, function: Py<PyAny>) -> PyResult<Bound<'_, PyAny>> {
     generic::future_into_py::<Threads, _, _>(py, async move {
-        Python::attach(move |py| function.into_bound(py).call0().map(Bound::unbind))
+        interpreter::attach(move |py| function.into_bound(py).call0().map(Bound::unbind))
     })
 }
 
-/// Wait until all threads of ``awaitable_call`` have ended. The interpreter must not shut down before then.
+/// Wait until all threads of ``awaitable_call`` have ended. At exit, members and proxies are closed only after that.
 #[shielded]
 #[pyfunction]
 #[expect(clippy::disallowed_methods, reason = "only the end of a program waits here")]
 pub(super) fn awaitable_join(py: Python<'_>) -> PyResult<()> {
-    while Running::count(RUNNING.load(SeqCst)) > 0 {
+    while RUNNING.get() > 0 {
         py.detach(|| thread::sleep(Duration::from_millis(1)));
         py.check_signals()?;
     }
     Ok(())
 }
 
-/// A process id (upper 32 bits), and the number of that process's running threads (lower 32 bits). The id
-/// lets a forked child ignore its parent's threads.
-static RUNNING: AtomicU64 = AtomicU64::new(0);
-
-/// A guard that counts a thread in [`RUNNING`] until the guard is dropped.
-struct Running;
-
-impl Running {
-    fn new() -> Self {
-        let process = u64::from(std::process::id()) << 32;
-        let _ = RUNNING.fetch_update(SeqCst, SeqCst, |word| Some(process | (Self::count(word) + 1)));
-        Self
-    }
-
-    fn count(word: u64) -> u64 {
-        if word >> 32 == u64::from(std::process::id()) { word & u64::from(u32::MAX) } else { 0 }
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = RUNNING.fetch_update(SeqCst, SeqCst, |word| (Self::count(word) > 0).then(|| word - 1));
-    }
-}
+/// The threads of awaitables.
+static RUNNING: ThreadCount = ThreadCount::new();
 
 thread_local! {
     /// Whether this is the thread of an awaitable.
@@ -85,8 +64,10 @@ impl Runtime for Threads {
         if RUNS_TASK.get() {
             run();
         } else {
-            let running = Running::new();
+            let running = RUNNING.enter();
             thread::spawn(move || {
+                // pyo3-async-runtimes attaches by itself, to complete the future.
+                interpreter::protect_thread();
                 RUNS_TASK.set(true);
                 run();
                 drop(running);

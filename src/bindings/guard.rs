@@ -10,7 +10,7 @@ use coterie_net::descriptors::forks;
 use pyo3::PyTraverseError;
 use pyo3::prelude::*;
 
-use super::errors;
+use super::{errors, interpreter};
 
 /// Runs a short `body` under `lock`. The thread stays attached to the interpreter, so `body` may move and clone
 /// references to Python objects. `body` must not run Python code or drop an object. Taking a free lock costs
@@ -49,9 +49,11 @@ pub(super) fn collecting<T>(
 }
 
 /// Runs `body`, and converts a panic to `InternalError`. By default, a panic would raise `PanicException`, which
-/// `except Exception` does not catch.
+/// `except Exception` does not catch. Every call from Python passes through here, so this is also where its thread is
+/// protected from the end of the interpreter.
 #[inline]
 pub(super) fn shielded<T>(body: impl FnOnce() -> PyResult<T>) -> PyResult<T> {
+    interpreter::protect_thread();
     // Any state that a panic leaves inconsistent is behind a poisoned lock, so no later call can see it.
     catch_unwind(AssertUnwindSafe(body)).unwrap_or_else(|payload| Err(errors::internal(message(&*payload))))
 }

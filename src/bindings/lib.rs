@@ -17,6 +17,7 @@ mod bell;
 mod cluster;
 mod errors;
 mod guard;
+mod interpreter;
 mod logger;
 #[cfg(any(target_os = "linux", target_os = "macos"))]
 mod pool;
@@ -86,8 +87,9 @@ mod _coterie {
     use super::{provoke_panic, version};
 
     #[pymodule_init]
-    fn init() {
-        super::logger::install();
+    fn init(module: &pyo3::Bound<'_, pyo3::types::PyModule>) -> pyo3::PyResult<()> {
+        super::logger::install(module.py());
+        super::interpreter::install(module.py())
     }
 }
 

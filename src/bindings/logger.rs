@@ -13,8 +13,9 @@ use coterie_macros::shielded;
 use coterie_pool::gate;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use log::{Level, LevelFilter, Log, Metadata, Record};
-use pyo3::ffi;
 use pyo3::prelude::*;
+
+use super::interpreter;
 
 /// Records below this level are dropped without asking `logging`.
 const LEVEL_MAX: LevelFilter = LevelFilter::Debug;
@@ -29,15 +30,16 @@ static SENDER: ArcSwapOption<LogSender> = ArcSwapOption::const_empty();
 struct LazyLogger(OnceLock<pyo3_log::Logger>);
 
 /// Installs the logger, unless one is already installed (by another extension, or by Coterie in another interpreter).
-pub(super) fn install() {
+pub(super) fn install(py: Python<'_>) {
     if log::set_logger(&LOGGER).is_ok() {
         log::set_max_level(LEVEL_MAX);
         // Flush the log at exit. If the hook cannot be registered, at worst the program's last records are lost.
-        let _ = Python::attach(|py| {
-            let register = py.import("atexit")?.getattr("register")?;
-            register.call1((wrap_pyfunction!(flush_log, py)?,)).map(drop)
-        });
+        let _ = flush_at_exit(py);
     }
+}
+
+fn flush_at_exit(py: Python<'_>) -> PyResult<()> {
+    py.import("atexit")?.call_method1("register", (wrap_pyfunction!(flush_log, py)?,)).map(drop)
 }
 
 /// Wait for a short time until all records so far are logged.
@@ -52,7 +54,7 @@ impl LazyLogger {
         if self.0.get().is_none() {
             // Cache loggers but not levels, because `logging` may be reconfigured at any time.
             let logger =
-                Python::try_attach(|py| pyo3_log::Logger::new(py, pyo3_log::Caching::Loggers).ok())??;
+                interpreter::try_attach(|py| pyo3_log::Logger::new(py, pyo3_log::Caching::Loggers).ok())??;
             // `get_or_init` could deadlock: a thread waiting in it may hold the GIL, which the initializer needs.
             let _ = self.0.set(logger.filter(LEVEL_MAX));
         }
@@ -66,9 +68,7 @@ impl Log for LazyLogger {
     }
 
     fn log(&self, record: &Record<'_>) {
-        // SAFETY: the function may be called at any time. It returns null if this thread has never been a Python
-        // thread.
-        if unsafe { ffi::PyGILState_GetThisThreadState() }.is_null() {
+        if !interpreter::is_python_thread() {
             LogSender::of_this_process().send(LogRequest::Record(LogRecord::of(record)));
         } else if let Some(logger) = self.get_or_create().filter(|logger| logger.enabled(record.metadata())) {
             LogRecord::of(record).log(logger);
@@ -157,7 +157,7 @@ fn deliver(requests: Receiver<LogRequest>) {
             LogRequest::Record(record) => {
                 let _inside = gate::enter();
                 // After the interpreter has ended, records are dropped.
-                Python::try_attach(|_| LOGGER.get_or_create().map(|logger| record.log(logger)));
+                interpreter::try_attach(|_| LOGGER.get_or_create().map(|logger| record.log(logger)));
             }
             LogRequest::Flush(done) => drop(done.send(())),
         }

@@ -50,7 +50,7 @@ use stopwatch::Spent;
 pub(super) use work::{PoolWorkerChannel, pool_follow};
 
 use super::errors::{StoppedError, config, internal};
-use super::guard;
+use super::{guard, interpreter};
 
 /// The engine behind a pool. Use `coterie.Pool`.
 #[pyclass(frozen, module = "coterie._coterie")]
@@ -78,21 +78,22 @@ struct PyHost {
 
 impl PyHost {
     /// Attaches to the interpreter and runs `body` with the host object. If another thread is forking, waits first.
-    fn attach<R>(&self, body: impl FnOnce(&Bound<'_, PyAny>) -> R) -> R {
+    /// Returns `None` if the interpreter is ending.
+    fn attach<R>(&self, body: impl FnOnce(&Bound<'_, PyAny>) -> R) -> Option<R> {
         let _inside = gate::enter();
-        Python::attach(|py| body(self.object.bind(py)))
+        interpreter::try_attach(|py| body(self.object.bind(py)))
     }
 
     /// Like `attach`, but for callers that cannot handle an exception. If `body` raises, reports the exception as
     /// unraisable and returns `None`.
     fn report<R>(&self, body: impl FnOnce(&Bound<'_, PyAny>) -> PyResult<R>) -> Option<R> {
-        self.attach(|host| body(host).map_err(|error| error.write_unraisable(host.py(), None)).ok())
+        self.attach(|host| body(host).map_err(|error| error.write_unraisable(host.py(), None)).ok())?
     }
 }
 
 impl PoolHost for PyHost {
     fn start(&self, worker: usize) -> Result<i32, String> {
-        self.attach(|host| {
+        let started = self.attach(|host| {
             host.call_method1("start", (worker,)).and_then(|id| id.extract()).map_err(|error| {
                 let why = error.to_string();
                 // The pool gets only the error message. Keep the exception itself, so that `populate` can
@@ -100,7 +101,8 @@ impl PoolHost for PyHost {
                 let _ = guard::attached(host.py(), &self.problem, |problem| *problem = Some(error));
                 why
             })
-        })
+        });
+        started.unwrap_or_else(|| Err("the interpreter has ended".into()))
     }
 
     fn reap(&self, worker: usize) -> Option<i32> {
@@ -356,8 +358,10 @@ impl PoolCore {
     /// Waits until the pool's threads have ended, after it has stopped.
     fn join_threads(&self, py: Python<'_>) -> PyResult<()> {
         let pool = self.ours()?;
-        // This thread detaches, because the pool's threads may need the interpreter before they can end.
-        py.detach(|| pool.join_threads());
+        if !interpreter::is_ending() {
+            // This thread detaches, because the pool's threads may need the interpreter before they can end.
+            py.detach(|| pool.join_threads());
+        }
         Ok(())
     }
 
@@ -559,5 +563,5 @@ fn deadline(timeout: Option<f64>) -> Instant {
 
 #[expect(clippy::redundant_closure_for_method_calls, reason = "the method is not generic over lifetimes")]
 fn check_signals() -> PyResult<()> {
-    Python::attach(|py| py.check_signals())
+    interpreter::attach(|py| py.check_signals())
 }

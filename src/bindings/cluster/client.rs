@@ -45,8 +45,8 @@ use tokio::sync::oneshot;
 
 use super::member;
 use super::member::Setting as _;
-use crate::errors;
 use crate::guard::ProcessBound;
+use crate::{errors, interpreter};
 
 /// The compiled part of a client. Use `coterie.connect`.
 #[pyclass(frozen, module = "coterie._coterie")]
@@ -250,7 +250,7 @@ impl Drop for ClientCore {
             "a client was dropped while it held '{name}', which is free now: keep the client, or close it"
         );
         // The warning is skipped if the interpreter is shutting down.
-        Python::try_attach(|py| {
+        interpreter::try_attach(|py| {
             let Ok(message) = CString::new(message) else { return };
             if let Err(error) = PyErr::warn(py, &py.get_type::<PyResourceWarning>(), &message, 1) {
                 // A warnings filter has turned the warning into an exception, which a destructor cannot raise.

@@ -11,7 +11,7 @@ use coterie_pool::system;
 use crossbeam_channel::{Receiver, RecvTimeoutError, bounded};
 use pyo3::prelude::*;
 
-use super::super::guard;
+use super::super::{guard, interpreter};
 
 /// Calls a function whenever a descriptor is readable, until the function returns False. The sleeping thread is
 /// invisible to Python, so it is not counted when checking whether this process may fork.
@@ -39,7 +39,7 @@ impl PoolListener {
             while !system::readable(&[file], Instant::NEVER)[0] || call_back(&callback) {}
             // Drop the callback while attached to the interpreter. Otherwise PyO3 would release the reference
             // only during some later call.
-            Python::attach(|_| drop(callback));
+            interpreter::try_attach(|_| drop(callback));
         };
         let thread = std::thread::Builder::new().name("coterie-listen".into()).spawn(listen)?;
         let id = thread.thread().id();
@@ -53,8 +53,8 @@ impl PoolListener {
         if system::process_id() != self.owner || std::thread::current().id() == self.id {
             return Ok(true);
         }
-        // Every caller must wait, not only the one that gets the join handle. Any caller may shut down the
-        // interpreter next, and the shutdown would crash if the listener thread were still running.
+        // Every caller must wait, not only the one that gets the join handle. Any caller may close the
+        // file next.
         let timeout = Instant::from_seconds(timeout) - Instant::ZERO;
         if py.detach(|| self.alive.recv_timeout(timeout)) == Err(RecvTimeoutError::Timeout) {
             return Ok(false);
@@ -68,8 +68,9 @@ impl PoolListener {
 }
 
 fn call_back(callback: &Py<PyAny>) -> bool {
-    Python::attach(|py| {
+    let goes_on = interpreter::try_attach(|py| {
         let goes_on = callback.bind(py).call0().and_then(|more| more.extract());
         goes_on.map_err(|error| error.write_unraisable(py, None)).unwrap_or(true)
-    })
+    });
+    goes_on.unwrap_or(false)
 }

@@ -23,7 +23,7 @@ use super::effects::show_effect;
 use super::simulation::RequestResult;
 use crate::values::Classes;
 use crate::words::{PythonValue, class, instant};
-use crate::{errors, guard};
+use crate::{errors, guard, interpreter};
 
 /// A message, record, event or other value in a simulation: either one of Raft's own types, or an encoded Python value.
 #[derive(Clone, PartialEq, Hash)]
@@ -217,7 +217,7 @@ impl PyProcess {
             return;
         }
         self.last = (now, if self.last.0 == now { self.last.1 + 1 } else { 1 });
-        Python::attach(|py| {
+        interpreter::attach(|py| {
             let arguments = arguments(py, &self.shared.classes);
             match arguments.and_then(|arguments| self.effects_of(py, verb, now, arguments)) {
                 // The effects are applied only if the method returns normally; if it raises, they are discarded.

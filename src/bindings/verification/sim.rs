@@ -26,7 +26,7 @@ use super::process::{PyAnswer, PyProcess, RaisedError, WorldMember, WorldMessage
 use super::raft::RaftNode;
 use super::simulation::{Simulation, with_world};
 use crate::words::{PythonValue, class, field, instant, seconds_of, span};
-use crate::{errors, guard};
+use crate::{errors, guard, interpreter};
 
 /// The settings of the members that are Raft machines.
 type NativeSettings = BTreeMap<NodeId, RaftSettings>;
@@ -405,7 +405,7 @@ fn mixed(
     shared: Arc<WorldShared>,
 ) -> Simulation {
     let remake = move |id: NodeId| {
-        Python::attach(|py| {
+        interpreter::attach(|py| {
             make(py, &factory, id, &shared).unwrap_or_else(|error| {
                 shared.fail(id, "factory", error);
                 // A simulation's factory cannot return an error, so return a placeholder. The run will then

@@ -77,16 +77,16 @@ impl Pool {
         Ok(())
     }
 
-    /// Waits until the pool's two threads have ended. Call this after the pool has stopped. If one of these
-    /// threads calls it, that thread does not wait for itself.
+    /// Waits until the pool's two threads have ended. Call this after the pool has stopped. Does nothing in one of
+    /// these threads, so that a user's thread can still wait for a callback that has terminated the pool.
     pub fn join_threads(&self) {
-        // The first caller takes the join handles. A second caller must also wait for the threads to end,
-        // because it may be about to shut down the interpreter. The pool's own threads must not wait, because
-        // the first caller may be waiting for them.
-        let _turn = (!IS_POOL_THREAD.get()).then(|| locked(&self.joining));
+        if IS_POOL_THREAD.get() {
+            return;
+        }
+        // The first caller takes the join handles. A second caller must also wait for the threads to end.
+        let _turn = locked(&self.joining);
         let threads = std::mem::take(&mut *locked(&self.threads));
-        let own = thread::current().id();
-        for thread in threads.into_iter().filter(|thread| thread.thread().id() != own) {
+        for thread in threads {
             // If the thread has panicked, it has already marked the pool as failed.
             let _ = thread.join();
         }

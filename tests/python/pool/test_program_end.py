@@ -63,3 +63,93 @@ def test_records_of_coteries_threads_arrive_without_blocking_the_exit() -> None:
     ended = run_python("-c", LOGS, timeout=60)
     assert ended.returncode == 0, ended.stderr
     assert "coterie" in ended.stdout
+
+
+# The interpreter releases the GIL while it is finalized, so each thread that wants the GIL is ended in the middle of
+# its work.
+SLOW_END = """
+import asyncio, itertools, sys, threading, time, types
+import coterie
+class Slow:
+    def __del__(self, sleep=time.sleep): sleep(0.2)
+sys.modules["slow"] = types.ModuleType("slow")
+sys.modules["slow"].slow = Slow()
+inside = threading.Event()
+def forever(*_):
+    inside.set()
+    while True: time.sleep(0.001)
+def briefly(value):
+    inside.set()
+    print("x" * 10_000)
+    return value
+def daemon(function, *args): threading.Thread(target=function, args=args, daemon=True).start()
+def repeat(function):
+    while True:
+        function()
+        inside.set()
+class Endless:
+    __reduce__ = forever
+"""
+
+BUSY_THREADS = {
+    "task of a thread pool": "pool = coterie.Pool(1, backend='thread'); pool.apply_async(forever)",
+    "callback": "pool = coterie.Pool(1); pool.apply_async(abs, (1,), callback=lambda _: (pool.terminate(), forever()))",
+    "pickling": "pool = coterie.Pool(1); daemon(pool.apply, id, (Endless(),))",
+    "waiting for a result": "pool = coterie.Pool(1, backend='thread'); daemon(pool.apply_async(forever).wait)",
+    "block that never ends": "import coterie.array as ca; daemon(ca.ones(8, chunks=1).map_blocks(forever, dtype=float).compute)",
+    "blocks that print": "import coterie.array as ca; daemon(repeat, ca.ones(999, chunks=1).map_blocks(briefly, dtype=float).compute)",
+    "client": "cluster = coterie.Cluster(1); client = cluster.connect(); daemon(repeat, client.kv.__len__)",
+    "simulation": """
+from coterie import sim
+class Stuck(sim.Process):
+    def __init__(self, id): forever()
+daemon(lambda: sim.World(Stuck, members=3, seed=1).run(1))
+""",
+    "balancer": "from coterie import balance; daemon(lambda: repeat(balance.RoundRobin(['a'], clock=forever).pick))",
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("start", BUSY_THREADS.values(), ids=BUSY_THREADS.keys())
+def test_a_thread_in_compiled_code_does_not_abort_the_exit(start: str) -> None:
+    ended = run_python("-c", f"{SLOW_END}{start}\nassert inside.wait(50)", timeout=60)
+    assert (ended.returncode, ended.stderr) == (0, "")
+
+
+TERMINATES = """
+import time, coterie
+def stop(_):
+    pool.terminate()
+    time.sleep(0.3)
+    print("callback")
+pool = coterie.Pool(1)
+pool.apply_async(int, ("x",), error_callback=stop)
+pool.apply_async(time.sleep, (50,))
+pool.close()
+pool.join()
+print("joined")
+"""
+
+
+@pytest.mark.slow
+def test_join_waits_for_a_callback_that_has_terminated_the_pool() -> None:
+    ended = run_python("-c", TERMINATES, timeout=60)
+    assert (ended.returncode, ended.stdout) == (0, "callback\njoined\n"), ended.stderr
+
+
+AFTER_ATEXIT = """
+import atexit
+def use_a_pool():
+    with coterie.Pool(1, backend="thread") as pool:
+        pool.apply_async(abs, (-1,), callback=print).wait()
+atexit.register(use_a_pool)
+import coterie
+coterie.Pool
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("last", ["", "atexit._run_exitfuncs()", "atexit._clear(); use_a_pool()"])
+def test_native_threads_work_until_the_last_exit_function_has_run(last: str) -> None:
+    ended = run_python("-c", AFTER_ATEXIT + last, timeout=60)
+    assert (ended.returncode, ended.stdout) == (0, "1\n"), ended.stderr

@@ -22,8 +22,8 @@ use pyo3::prelude::*;
 
 use super::shared::monotonic;
 use super::{BalancerTable, PyBalancer, SharedBalancer};
-use crate::errors;
 use crate::guard::ProcessBound;
+use crate::{errors, interpreter};
 
 /// The settings of `coterie.balance.Proxy`, already validated by that class. Times are in seconds.
 #[derive(FromPyObject)]
@@ -120,7 +120,7 @@ impl ProxyBalancer {
                 let Some(shared) = shared.upgrade() else { return };
                 let _inside = gate::enter();
                 // A failure only loses a log record, and there is no caller to report it to.
-                let _ = Python::try_attach(|py| shared.report(py));
+                let _ = interpreter::try_attach(|py| shared.report(py));
             }
         })?;
         let (balancer, view) = (Arc::clone(&balancer.shared), balancer.view.clone());
@@ -273,7 +273,7 @@ impl PyProxy {
 impl Drop for PyProxy {
     fn drop(&mut self) {
         if let Some(proxy) = self.take() {
-            Python::attach(|py| py.detach(|| drop(proxy)));
+            interpreter::attach(|py| py.detach(|| drop(proxy)));
         }
     }
 }

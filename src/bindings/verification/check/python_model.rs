@@ -8,7 +8,7 @@ use pyo3::types::{PyString, PyTuple};
 
 use super::Raises;
 use super::history::{HistoryTable, InternedValues};
-use crate::errors;
+use crate::{errors, interpreter};
 
 /// A record as the model sees it: the index of the operation's name, the value, and the result if it is
 /// known.
@@ -114,7 +114,7 @@ impl Model for PythonModel {
             return None;
         }
         // The search runs detached, and attaches to the interpreter only for a step that is not cached.
-        let next = Python::attach(|py| self.ask(py, state, action))
+        let next = interpreter::attach(|py| self.ask(py, state, action))
             .map_err(|error| self.raised = Some(error))
             .ok()?;
         self.step_cache.insert((state, action), next);

@@ -1,0 +1,220 @@
+//! Keeps threads from crashing the process while the interpreter ends. The other modules attach only through this one.
+//!
+//! Two rules cover all threads:
+//!
+//! 1. *Native threads leave Python before it is finalized.* After the last `atexit` function, they can no longer
+//!    attach, and the exiting thread waits briefly for those that are attached. A thread that was cut off while it
+//!    printed would keep the lock of `sys.stdout`, and CPython aborts if it cannot flush that file.
+//! 2. *A thread that Python ends anyway is parked.* Before 3.14, CPython calls `pthread_exit` in any thread that wants
+//!    the GIL during finalization, such as a daemon thread or a slow callback. glibc then unwinds the stack, and
+//!    aborts at the first Rust frame. So such a thread sleeps until the process ends, as it does since Python 3.14.
+
+use std::cell::Cell;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use pyo3::ffi;
+use pyo3::prelude::*;
+use pyo3::types::{PyBool, PyCapsule};
+
+/// How long the exiting thread waits for native threads to detach.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Whether the last `atexit` function has run.
+static IS_ENDING: AtomicBool = AtomicBool::new(false);
+/// The native threads that are attached, or about to be.
+static ATTACHED: ThreadCount = ThreadCount::new();
+
+thread_local! {
+    /// Whether this is the thread that finalizes the interpreter.
+    static IS_EXITING: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs `body` attached to the interpreter, or returns `None` if it is too late for that.
+#[expect(clippy::disallowed_methods, reason = "this is the replacement")]
+pub(super) fn try_attach<R>(body: impl FnOnce(Python<'_>) -> R) -> Option<R> {
+    protect_thread();
+    if is_python_thread() {
+        return Python::try_attach(body);
+    }
+    // Count this thread before reading the flag. The exiting thread sets the flag before it reads the count, so at
+    // least one of the two sees the other.
+    let _counted = ATTACHED.enter();
+    if IS_ENDING.load(SeqCst) { None } else { Python::try_attach(body) }
+}
+
+/// Runs `body` attached to the interpreter. If it is too late for that, never returns. So use [`try_attach`] in a
+/// native thread for which another thread may wait.
+pub(super) fn attach<R>(body: impl FnOnce(Python<'_>) -> R) -> R {
+    if !is_python_thread() {
+        return try_attach(body).unwrap_or_else(|| park());
+    }
+    protect_thread();
+    // SAFETY: the thread has a thread state, so the interpreter exists. During finalization, CPython admits the exiting
+    // thread, which may be running a `__del__`, and stops all others. `Python::attach` would panic in both.
+    unsafe { Python::attach_unchecked(body) }
+}
+
+/// Returns whether Python has started this thread, or the thread is inside a call of [`attach`].
+pub(super) fn is_python_thread() -> bool {
+    // SAFETY: the function may be called at any time.
+    !unsafe { ffi::PyGILState_GetThisThreadState() }.is_null()
+}
+
+/// Returns whether the interpreter is being finalized. Other threads may then be parked, so do not wait for them.
+pub(super) fn is_ending() -> bool {
+    // SAFETY: the function may be called at any time.
+    IS_ENDING.load(SeqCst) || unsafe { ffi::Py_IsInitialized() } == 0
+}
+
+/// Parks this thread if another one is ending the interpreter. Call this while detached, after work that native threads
+/// may have given up. A daemon thread would otherwise print that failure.
+pub(super) fn park_if_left_behind() {
+    if IS_ENDING.load(SeqCst) && !IS_EXITING.get() {
+        park();
+    }
+}
+
+/// Applies the second rule to this thread, for the rest of its life. Other C libraries than glibc need nothing, because
+/// they end a thread without unwinding its stack.
+#[inline]
+pub(super) fn protect_thread() {
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    glibc::protect_thread();
+}
+
+/// Arranges for the first rule to be applied when the program ends.
+pub(super) fn install(py: Python<'_>) -> PyResult<()> {
+    // An `atexit` function would run too early: those that were registered before it run later, and may need native
+    // threads, for example to end a pool. But `atexit` releases all arguments after it has called the last function.
+    let hook = PyCapsule::new_with_value(py, ExitHook, c"coterie.exit_hook")?;
+    let no_op = py.get_type::<PyBool>();
+    py.import("atexit")?.call_method1("register", (no_op, hook))?;
+    Ok(())
+}
+
+/// Applies the first rule when it is dropped.
+struct ExitHook;
+
+impl Drop for ExitHook {
+    #[expect(clippy::disallowed_methods, reason = "only the end of a program waits here")]
+    fn drop(&mut self) {
+        attach(|py| {
+            // If Python code is running, it has only cleared or run the `atexit` functions, as a child of
+            // multiprocessing does. The program goes on.
+            // SAFETY: this thread is attached.
+            if !unsafe { ffi::PyEval_GetGlobals() }.is_null() {
+                return;
+            }
+            IS_EXITING.set(true);
+            IS_ENDING.store(true, SeqCst);
+            let deadline = Instant::now() + EXIT_TIMEOUT;
+            while ATTACHED.get() > 0 && Instant::now() < deadline {
+                py.detach(|| thread::sleep(Duration::from_millis(1)));
+            }
+        });
+    }
+}
+
+fn park() -> ! {
+    // Signals must go to a thread that can still act on them.
+    #[cfg(any(target_os = "linux", target_os = "macos"))]
+    coterie_pool::system::block_signals();
+    loop {
+        thread::park();
+    }
+}
+
+/// A number of threads of this process. The upper 32 bits hold the process id, so that a forked child ignores its
+/// parent's threads.
+pub(super) struct ThreadCount(AtomicU64);
+
+/// A guard that counts a thread until the guard is dropped.
+pub(super) struct CountedThread(&'static ThreadCount);
+
+impl ThreadCount {
+    pub(super) const fn new() -> Self {
+        Self(AtomicU64::new(0))
+    }
+
+    pub(super) fn enter(&'static self) -> CountedThread {
+        let process = u64::from(std::process::id()) << 32;
+        let _ = self.0.fetch_update(SeqCst, SeqCst, |word| Some(process | (Self::count(word) + 1)));
+        CountedThread(self)
+    }
+
+    pub(super) fn get(&self) -> u64 {
+        Self::count(self.0.load(SeqCst))
+    }
+
+    fn count(word: u64) -> u64 {
+        if word >> 32 == u64::from(std::process::id()) { word & u64::from(u32::MAX) } else { 0 }
+    }
+}
+
+impl Drop for CountedThread {
+    fn drop(&mut self) {
+        let _ =
+            self.0.0.fetch_update(SeqCst, SeqCst, |word| (ThreadCount::count(word) > 0).then(|| word - 1));
+    }
+}
+
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+mod glibc {
+    use std::ffi::{c_int, c_void};
+    use std::ptr;
+
+    /// Room for a `struct _pthread_cleanup_buffer`, which glibc fills in.
+    type CleanupBuffer = [usize; 4];
+
+    // These are the functions behind `pthread_cleanup_push` and `pthread_cleanup_pop`, which are C macros.
+    unsafe extern "C" {
+        fn _pthread_cleanup_push(
+            buffer: *mut CleanupBuffer,
+            run: extern "C" fn(*mut c_void),
+            argument: *mut c_void,
+        );
+        fn _pthread_cleanup_pop(buffer: *mut CleanupBuffer, runs: c_int);
+    }
+
+    thread_local! {
+        static HANDLER: CleanupHandler = CleanupHandler::push();
+    }
+
+    #[inline]
+    pub(super) fn protect_thread() {
+        // This fails only while the thread destroys its locals, when it has left Python.
+        let _ = HANDLER.try_with(|_| ());
+    }
+
+    /// A handler that `pthread_exit` calls. glibc calls a handler when it has unwound the frame that holds the buffer.
+    /// This buffer is on the heap, so the call comes before any frame is unwound.
+    struct CleanupHandler(*mut CleanupBuffer);
+
+    impl CleanupHandler {
+        fn push() -> Self {
+            let buffer = Box::into_raw(Box::default());
+            // SAFETY: the buffer lives until `drop` has removed it from the thread's list.
+            unsafe { _pthread_cleanup_push(buffer, park_if_ending, ptr::null_mut()) };
+            Self(buffer)
+        }
+    }
+
+    impl Drop for CleanupHandler {
+        fn drop(&mut self) {
+            // SAFETY: `push` has allocated the buffer on this thread. The thread is ending, so it has no later handler.
+            unsafe {
+                _pthread_cleanup_pop(self.0, 0);
+                drop(Box::from_raw(self.0));
+            }
+        }
+    }
+
+    extern "C" fn park_if_ending(_: *mut c_void) {
+        if super::is_ending() {
+            super::park();
+        }
+    }
+}
