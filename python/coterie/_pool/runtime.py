@@ -470,7 +470,7 @@ class Runtime:
         if kind == "hopeless":
             pid, number = value
             return WorkerDiedError(
-                "more than ten workers died within ten seconds and nothing was finished: the pool has given up",
+                "workers keep dying while they start, so the pool has given up: check the initializer and the free memory",
                 pid=pid,
                 signal=number or None,
             )
