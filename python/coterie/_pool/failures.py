@@ -20,7 +20,7 @@ from types import BuiltinFunctionType, MemberDescriptorType, TracebackType
 from typing import Any
 
 from coterie._pool.copies import Reduced, Reducers
-from coterie._pool.functions import Main
+from coterie._pool.reach import Main
 from coterie.exceptions import TaskError
 
 _TBLIB = "tblib.pickling_support"
