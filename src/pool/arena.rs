@@ -263,7 +263,7 @@ impl Arena {
             let window = self.windows.get(&self.memory.mapping, start..end)?;
             visit(window.at(start), start - offset..end - offset);
             drop(window);
-            self.windows.trim();
+            self.windows.trim(length);
             start = end;
         }
         Ok(())
@@ -494,8 +494,10 @@ impl Arena {
         let Some(views) = counts.get_mut(&head) else { return (true, false) };
         views.count -= 1;
         let (is_last, pinned) = (views.count == 0, views.pinned);
-        if is_last && counts.remove(&head).and_then(|views| views.window).is_some() {
-            self.windows.trim();
+        if is_last && let Some(window) = counts.remove(&head).and_then(|views| views.window) {
+            let size = window.size();
+            drop(window);
+            self.windows.trim(size);
         }
         (is_last, pinned)
     }

@@ -8,13 +8,16 @@
 use std::io;
 use std::ops::Range;
 use std::ptr::NonNull;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use crate::locked;
 use crate::system::{self, HUGE_PAGE, Mapping};
 
 /// How many bytes of unused windows a worker keeps if its address space is unlimited.
-const UNUSED_MAX: usize = 512 << 20;
+const UNUSED_BYTES: usize = 512 << 20;
+/// It keeps more if that is needed for this many of its largest buffers: two arguments and their results.
+const UNUSED_BUFFERS: usize = 4;
 /// Under a limit, unused windows take at most one part in this many.
 const UNUSED_SHARE: usize = 64;
 /// Windows begin and end at multiples of this size, so that neighboring buffers share one.
@@ -32,16 +35,26 @@ impl Window {
     pub(super) fn at(&self, offset: usize) -> NonNull<u8> {
         self.mapping.at(offset - self.offsets.start)
     }
+
+    /// Returns the size in bytes.
+    pub(super) fn size(&self) -> usize {
+        self.offsets.len()
+    }
 }
 
-/// A worker's windows, the most recently used one last. A window is in use while another `Arc` refers to it.
+/// A worker's windows.
 #[derive(Debug, Default)]
-pub(super) struct Windows(Mutex<Vec<Arc<Window>>>);
+pub(super) struct Windows {
+    /// The most recently used window comes last. A window is in use while another `Arc` refers to it.
+    mapped: Mutex<Vec<Arc<Window>>>,
+    /// The size in bytes of the largest buffer so far.
+    largest: AtomicUsize,
+}
 
 impl Windows {
     /// Returns a window that contains these bytes of the file behind `memory`.
     pub(super) fn get(&self, memory: &Mapping, wanted: Range<usize>) -> io::Result<Arc<Window>> {
-        let mut windows = locked(&self.0);
+        let mut windows = locked(&self.mapped);
         let contains =
             |window: &Arc<Window>| window.offsets.start <= wanted.start && wanted.end <= window.offsets.end;
         let window = match windows.iter().rposition(contains) {
@@ -55,11 +68,14 @@ impl Windows {
         Ok(window)
     }
 
-    /// Unmaps the unused windows that exceed the budget. Call this after dropping a window.
-    pub(super) fn trim(&self) {
+    /// Unmaps the unused windows that exceed the budget. Call this after dropping the window of a buffer that has
+    /// `length` bytes.
+    pub(super) fn trim(&self, length: usize) {
+        let largest = self.largest.fetch_max(length, Ordering::Relaxed).max(length);
+        let wanted = UNUSED_BYTES.max(largest.saturating_mul(UNUSED_BUFFERS));
         // Read the limit each time, because any task may change it.
-        let budget = system::address_space_limit().map_or(UNUSED_MAX, |limit| limit / UNUSED_SHARE);
-        unmap_unused(&mut locked(&self.0), budget.min(UNUSED_MAX));
+        let budget = system::address_space_limit().map_or(wanted, |limit| wanted.min(limit / UNUSED_SHARE));
+        unmap_unused(&mut locked(&self.mapped), budget);
     }
 }
 
@@ -85,8 +101,7 @@ fn map(memory: &Mapping, wanted: &Range<usize>) -> io::Result<Arc<Window>> {
 
 /// Unmaps the least recently used windows, until the unused ones have at most `budget` bytes.
 fn unmap_unused(windows: &mut Vec<Arc<Window>>, budget: usize) {
-    let unused_bytes =
-        |window: &Arc<Window>| if Arc::strong_count(window) == 1 { window.offsets.len() } else { 0 };
+    let unused_bytes = |window: &Arc<Window>| if Arc::strong_count(window) == 1 { window.size() } else { 0 };
     let mut excess = windows.iter().map(unused_bytes).sum::<usize>().saturating_sub(budget);
     windows.retain(|window| {
         let freed = if excess > 0 { unused_bytes(window) } else { 0 };
