@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import _thread
 import contextlib
+import functools
 import os
 import time
 import weakref
 from collections.abc import Callable, Iterator
-from multiprocessing import util
 from typing import TYPE_CHECKING, Protocol
 
 from coterie._coterie import PoolCore
@@ -25,8 +25,6 @@ from coterie.exceptions import TaskError, TaskTimeoutError, WorkerDiedError
 _open: set[Host] = set()
 # Seconds for which the garbage collector waits for the workers of an unreferenced pool.
 _COLLECTOR_TIMEOUT = 1.0
-# Seconds for which the program's exit waits for a pool that another thread is ending.
-_EXIT_TIMEOUT = 10.0
 
 
 if TYPE_CHECKING:
@@ -80,19 +78,7 @@ class Host:
         """End the workers and wait until they have ended. Do nothing in a forked child: it has no workers."""
         if self._owner != os.getpid():
             return
-        # Make the program's exit wait until `finish` is done, because a pool thread would crash an interpreter that is
-        # shutting down.
-        ending = _thread.allocate_lock()
-        ending.acquire()
-        exit_wait = util.Finalize(None, ending.acquire, args=(True, _EXIT_TIMEOUT), exitpriority=-1)
-
-        def finish() -> None:
-            try:
-                self.release(core, waits_for_tasks=False)
-            finally:
-                exit_wait.cancel()
-                ending.release()
-
+        finish = functools.partial(self.release, core, waits_for_tasks=False)
         core.terminate()
         if not self.has_begun:
             core.watch()  # only the core's watcher thread can stop the core

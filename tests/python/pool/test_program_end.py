@@ -99,6 +99,17 @@ BUSY_THREADS = {
     "block that never ends": "import coterie.array as ca; daemon(ca.ones(8, chunks=1).map_blocks(forever, dtype=float).compute)",
     "blocks that print": "import coterie.array as ca; daemon(repeat, ca.ones(999, chunks=1).map_blocks(briefly, dtype=float).compute)",
     "client": "cluster = coterie.Cluster(1); client = cluster.connect(); daemon(repeat, client.kv.__len__)",
+    "log records of a member": """
+import logging
+class Printing(logging.Handler):
+    def emit(self, record): briefly(record)
+logging.basicConfig(level=logging.DEBUG, handlers=[Printing()])
+cluster = coterie.Cluster(1)
+""",
+    "proxy": """
+from coterie.balance import Proxy
+daemon(repeat, lambda: Proxy("127.0.0.1:0", ["127.0.0.1:1"]).close())
+""",
     "simulation": """
 from coterie import sim
 class Stuck(sim.Process):
