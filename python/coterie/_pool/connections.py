@@ -36,8 +36,7 @@ def peers(descriptors: list[int]) -> list[str]:
     opened = {descriptor: peer for descriptor, port, peer in connected if port not in listening_ports}
     if not opened:
         return []
-    ours = {reference.fileno() for reference in fork_safe.sockets.copy()}
-    unused = {*ours, *_in_event_loops(), notebooks.marimo_descriptor()}
+    unused = {*fork_safe.descriptors(), *_in_event_loops(), notebooks.marimo_descriptor()}
     return sorted({peer for descriptor, peer in opened.items() if descriptor not in unused})
 
 

@@ -64,7 +64,7 @@ def test_connections_of_event_loops_and_of_our_clients_do_not_count(server: sock
         return servers
 
     with socket.create_connection(server.getsockname()) as ours:
-        fork_safe.sockets.add(ours)
+        fork_safe.add(ours)
         assert address_of(server) not in asyncio.run(search())
 
 

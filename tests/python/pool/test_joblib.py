@@ -187,6 +187,7 @@ if __name__ == "__main__":
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, "[1, 1]\n", "")
 
 
+@pytest.mark.slow
 def test_similar_arrays_from_a_generator_are_told_apart():
     def mask(ones):
         array = np.zeros(1 << 19)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import copy
 import functools
 import os
 import pickle
@@ -220,6 +219,8 @@ class FreshTemplate(Template):
 
     def _pickles(self) -> bytes:
         """Return what `template.main` reads."""
+        import copy  # noqa: PLC0415 - spawned workers load this module too, and do not need it
+
         preparation = spawn.get_preparation_data("template")
         # The template must not run the user's script again: definitions of ``__main__`` are sent by value.
         for key in ("init_main_from_name", "init_main_from_path"):

@@ -150,7 +150,7 @@ class EtcdServer(Server):
         except BaseException:
             connection.close()
             raise
-        fork_safe.sockets.add(connection)
+        fork_safe.add(connection)
         return connection
 
     def _connection(self, member: str, limit: float) -> socket.socket:

@@ -89,7 +89,7 @@ class RedisServer(Server):
 
     def _greet(self, connection: Any) -> None:
         """Log in on a new connection, and check that the server can keep locks."""
-        fork_safe.sockets.add(connection._sock)  # noqa: SLF001 - redis-py has no public way
+        fork_safe.add(connection._sock)  # noqa: SLF001 - redis-py has no public way
         connection.on_connect()
         connection.send_command("INFO")
         try:

@@ -50,7 +50,7 @@ class _Handler(SequentialThreadingHandler):  # type: ignore[misc] # kazoo has no
         self._prepare()
         named["timeout"] = min(named.get("timeout") or self._limit, self._limit)
         self.connection = super().create_connection(*arguments, **named)
-        fork_safe.sockets.add(self.connection)
+        fork_safe.add(self.connection)
         return self.connection
 
     def select(self, *arguments: object, **named: object) -> object:
