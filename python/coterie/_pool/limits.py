@@ -95,10 +95,18 @@ def _search(_module_count: int) -> tuple[str, ...]:
 
 
 def mapped_code() -> list[tuple[str, str]]:
-    """Return the path and address range of each file whose code is mapped into this process, as Linux lists them."""
-    with open("/proc/self/maps", "rb", buffering=0) as maps:  # noqa: PTH123 - pathlib loads slowly
-        lines = maps.read().decode(errors="replace").split("\n")
-    code = [line for line in lines if "xp " in line and "/" in line]
+    """Return the path and address range of the code of each such library in this process, as Linux lists them."""
+    with open("/proc/self/maps", "rb", buffering=0) as file:  # noqa: PTH123 - pathlib loads slowly
+        maps = os.fsdecode(file.read())
+    # A program with SciPy has thousands of lines, and searching the text is much faster than splitting it.
+    lines = {}
+    for name in _LIBRARIES:
+        end = 0
+        while (position := maps.find(name, end)) >= 0:
+            start = maps.rfind("\n", 0, position) + 1
+            end = maps.index("\n", position)
+            lines[start] = maps[start:end]
+    code = [line for line in lines.values() if "xp " in line and "/" in line]
     return [(line[line.index("/") :], line.partition(" ")[0]) for line in code]
 
 
