@@ -40,7 +40,7 @@ class GeneratorContext(contextlib.AbstractContextManager[T], contextlib.ContextD
     def __enter__(self) -> T:
         return next(self._generator)
 
-    def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> bool:
+    def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> bool | None:
         try:
             if error is None:
                 next(self._generator)

@@ -425,7 +425,7 @@ class Executor(ProcessPoolExecutor):
             self._settings["thread_name_prefix"] = thread_name_prefix
         self._use(_ExecutorCalls(pool, None))
         self._max_workers = self._calls.runtime.processes
-        self._mp_context = mp_context or multiprocessing
+        self._mp_context: Any = mp_context or multiprocessing
 
     def _use(self, calls: _ExecutorCalls) -> None:
         _unfinished.add(calls)
