@@ -284,6 +284,7 @@ def _native_base(kind: Any) -> Any:
     return kind
 
 
+@functools.lru_cache(128)
 def _fields(kind: type[BaseException]) -> dict[str, Any]:
     """Return the descriptors of the attributes outside `__dict__`: slots, and fields such as `OSError.errno`."""
     fields = {}

@@ -18,6 +18,7 @@ from typing import Any, Literal
 
 from coterie._coterie import PoolCore
 from coterie._pool.copies import Reducers
+from coterie._pool.failures import reduce_error
 from coterie._pool.reach import Main
 
 # The modules that define immutable types which compare by value, such as `Path` and `Decimal`.
@@ -85,7 +86,7 @@ class Rules:
         if kind is FunctionType or issubclass(kind, (type, enum.Enum)):
             return Rule("constant")
         if issubclass(kind, BaseException):
-            return Rule("pickle")
+            return Rule("reduce", reduce_error)
         is_mutable = not is_value(kind)
         if (reducer := self._reducer(kind)) is not None:
             return Rule("reduce", reducer, is_mutable=is_mutable)

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 import pytest
-from odd_errors import ERRORS, BuildsMessageError, FrozenError, check_arrival, fail
+from odd_errors import ERRORS, BuildsMessageError, FrozenError, check_arrival, described, fail
 from programs import output_of
 from waiting import TIMEOUT
 
@@ -42,6 +42,13 @@ def test_an_exception_arrives_from_a_pool(pool: Pool, executor: Executor, name: 
     check_arrival(lambda: next(pool.imap(task, [1])), name)
     check_arrival(lambda: executor.submit(task, 1).result(TIMEOUT), name)
     check_arrival(lambda: list(executor.map(task, [1])), name)
+
+
+@pytest.mark.parametrize("name", ["builds its message", "keywords", "frozen", "slots", "OSError", "group"])
+def test_an_exception_may_be_an_argument_or_a_result(pool: Pool, name: str) -> None:
+    error = ERRORS[name]()
+    returned = pool.map(list, [(1, error), (2, error)])
+    assert [described(each) for _, each in returned] == [described(error)] * 2
 
 
 def test_a_frozen_exception_arrives_in_an_event_loop() -> None:
