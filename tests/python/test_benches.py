@@ -31,6 +31,17 @@ def test_a_table_shows_losses_in_bold_and_the_range_of_rounds_that_differ(publis
     ]
 
 
+def test_a_run_of_one_table_changes_only_that_table_and_its_headline(publish, tmp_path: Path) -> None:
+    (tmp_path / "docs/pictures").mkdir(parents=True)
+    for page in ["README.md", "docs/benchmarks.md"]:
+        shutil.copy(ROOT / page, tmp_path / page)
+    publish.write({"programs": [publish.Figure("program", "multiprocessing", "s", [77], [1], [])]}, tmp_path)
+    before, after = (set((root / "README.md").read_text().splitlines()) for root in (ROOT, tmp_path))
+    assert after - before == {"| real programs on a pool | multiprocessing | 77 |"}
+    before, after = (set((root / "docs/benchmarks.md").read_text().splitlines()) for root in (ROOT, tmp_path))
+    assert all("77" in line or "---" in line or "Workload" in line for line in after - before)
+
+
 def test_a_run_replaces_each_table_and_the_chart_and_no_other_text(publish, tmp_path: Path) -> None:
     (tmp_path / "docs/pictures").mkdir(parents=True)
     pages = ["README.md", "docs/benchmarks.md"]

@@ -230,6 +230,10 @@ class Dumper:
                     "initializer="
                 )
 
+    def needs_pickle(self, thing: object) -> bool:
+        """Return whether the encoder declines an object, as it does one that holds a lambda."""
+        return PoolEncoder(self.scanning_rules).parts(thing) is None
+
     def parts(self, thing: object) -> dict[int, object]:
         """Return the mutable objects in `thing` by their `id`, or an empty dict if it cannot be pickled."""
         if (parts := PoolEncoder(self.scanning_rules).parts(thing)) is not None:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 from coterie._coterie import PoolEncoder, PoolFunction
 from coterie._pool.chunks import is_constant
-from coterie._pool.functions import ONE, STAR, CallStyle, Dumper, Function, call_with
+from coterie._pool.functions import ONE, STAR, CallStyle, Function, call_with
 from coterie._pool.progress import bar as new_bar
 from coterie._pool.results import CHUNK_MAX, seconds_until
 from coterie._pool.runtime import Runtime
@@ -93,18 +93,17 @@ class Feed:
         with contextlib.suppress(Exception):
             total = len(cast("Sized", iterable))
         self._is_finite = total is not None and total <= _LENGTH_MAX
+        dumper = runtime.host.dumps
+        self._rules = dumper.rules
+        self._is_local = runtime.cluster is None
+        has_state = self._is_local and not runtime.threads and not is_constant(func, dumper.main)
+        func = runtime.with_changes(func, iterable)
         func, style, iterable = runtime.with_seeds(func, style, iterable)
         self._input = iter(iterable)
         self._is_plain = type(self._input) in _PLAIN_ITERATORS
-        self._is_local = runtime.cluster is None
-        self._rules = runtime.host.dumps.rules
-        if (
-            not self._is_plain
-            and self._is_local
-            and not runtime.threads
-            and _may_change(func, runtime.host.dumps)
-        ):
-            # The iterator may change the function's object, so each item takes the function along.
+        if has_state and not self._is_plain and not dumper.needs_pickle(func):
+            # The iterator may change the function's object, so each item takes the function along, as in
+            # multiprocessing. That cannot send a function by value, which is too slow to repeat for each item.
             self._input = zip(itertools.repeat(func), itertools.repeat(style), self._input)
             func = call_with
             style = STAR
@@ -440,14 +439,6 @@ def _with_failures(results: list[Any], failures: list[int]) -> list[Any]:
     for position in failures:
         marked[position] = _Raised(results[position])
     return marked
-
-
-def _may_change(function: Function, dumper: Dumper) -> bool:
-    """Return whether a function has state that multiprocessing would pickle again for each chunk."""
-    return (
-        not is_constant(function, dumper.main)
-        and PoolEncoder(dumper.scanning_rules).parts(function) is not None
-    )
 
 
 def _size(value: Any, depth: int = 5) -> int:

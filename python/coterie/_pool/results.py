@@ -272,6 +272,7 @@ class MapResult(AsyncResult[list[R]]):
         """Open the job, and return the arguments for `_hand_out`. If the caller `waits`, `_take` submits the items."""
         runtime = cast("Runtime", self._runtime)
         self._count, self._is_fed = len(items), waits
+        func = runtime.with_changes(func, items)
         func, style, items = runtime.with_seeds(func, style, items)
         is_together = chunksize is not None
         if chunksize is None:

@@ -336,12 +336,14 @@ class Runtime:
             )
         return placed
 
+    def with_changes(self, func: Function, items: object) -> Function:
+        """In a notebook, wrap a map's function so that it carries the globals that have changed."""
+        return func if self._snapshot is None else self._snapshot.for_map(func, items)
+
     def define_map(
         self, func: Function, style: CallStyle, items: object, size: int, *, fails_once: bool
     ) -> tuple[PoolFunction, Chunks | None]:
         """Return the function for a map with chunk size `size`, and the map's `Chunks` if items may share objects."""
-        if self._snapshot is not None:
-            func = self._snapshot.for_map(func, items)
         if self.cluster is not None:
             return self._function(func, style), None
         dumper = self.host.dumps

@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import functools
+import gc
 import os
 import pickle
 import signal
@@ -64,6 +65,8 @@ def serve(channel: socket.socket, plan: Plan) -> None:
     handled = [each for each in range(1, signal.NSIG) if callable(signal.getsignal(each))]
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, handled)
     plan.setup.apply()  # once for all workers
+    # Hide the inherited objects from the garbage collector. Each worker would visit them all, and so copy their pages.
+    gc.freeze()
     workers: set[int] = set()
     # Run `limit_openblas` once, just before the first fork. It may start OpenBLAS's threads, and the fork stops them.
     limit_openblas = functools.cache(limits.limit_openblas)

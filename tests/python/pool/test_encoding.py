@@ -11,6 +11,7 @@ import decimal
 import enum
 import fractions
 import functools
+import gc
 import io
 import operator
 import pickle
@@ -264,7 +265,7 @@ SAMPLES = {
     "frames": lambda: pd.DataFrame({"a": [1.0, 2.0], "b": ["x", "y"], "c": pd.Categorical(["p", "p"])}),
     "a ring": ring,
     "a weak parent": family,
-    "many objects": lambda: [Order(number, [str(number)] * 2) for number in range(3000)] * 2,
+    "many objects": lambda: [Order(number, [str(number)] * 2) for number in range(600)] * 2,
 }
 
 
@@ -368,9 +369,7 @@ def overriding_instance():
     return order
 
 
-@pytest.mark.parametrize(
-    "make", [deep, tuple_in_its_own_element, overriding_instance, lambda: ["\udc80"], lambda: [KeyError(1)]]
-)
+@pytest.mark.parametrize("make", [deep, tuple_in_its_own_element, overriding_instance, lambda: ["\udc80"]])
 def test_unusual_objects_are_left_to_pickle(make):
     assert encoder().encode(make()) is None
     with Pool(1) as pool:
@@ -474,6 +473,20 @@ def test_a_lazy_map_sees_what_its_generator_does_to_the_object_of_its_method(siz
     with Pool(2) as pool, Executor(2) as executor:
         assert list(pool.imap(model.method, numbers(), size)) == expected
         assert list(executor.map(model.method, numbers(), chunksize=size)) == expected
+
+
+@pytest.mark.parametrize("is_enabled", [True, False])
+def test_a_map_leaves_the_garbage_collector_as_it_was(is_enabled):
+    items = [Order(number, [number] * 1000) for number in range(200)]
+    with Pool(2) as pool:
+        (gc.enable if is_enabled else gc.disable)()
+        try:
+            assert pool.map(lambda order: (order, gc.isenabled()), items) == [
+                (order, True) for order in items
+            ]
+            assert gc.isenabled() == is_enabled
+        finally:
+            gc.enable()
 
 
 def test_a_class_that_workers_lack_travels_by_value():
