@@ -17,7 +17,7 @@ from collections.abc import Callable
 from multiprocessing.pool import MaybeEncodingError, RemoteTraceback  # type: ignore[attr-defined]
 from multiprocessing.reduction import ForkingPickler
 from types import BuiltinFunctionType, MemberDescriptorType, TracebackType
-from typing import Any
+from typing import Any, cast
 
 from coterie._pool.copies import Reduced, Reducers
 from coterie._pool.reach import Main
@@ -285,7 +285,7 @@ def _native_base(kind: Any) -> Any:
 
 
 @functools.lru_cache(128)
-def _fields(kind: type[BaseException]) -> dict[str, Any]:
+def _fields(kind: type) -> dict[str, Any]:
     """Return the descriptors of the attributes outside `__dict__`: slots, and fields such as `OSError.errno`."""
     fields = {}
     for each in reversed(kind.__mro__):
@@ -302,7 +302,7 @@ def _fields(kind: type[BaseException]) -> dict[str, Any]:
 def _reduce(error: BaseException, sent: Callable[[object], object], links: dict[str, object]) -> Reduced:
     """Reduce an exception to its class and its state. `sent` returns what is sent for each value."""
     fields = {}
-    for name, field in _fields(type(error)).items():
+    for name, field in _fields(cast("type", type(error))).items():
         with contextlib.suppress(AttributeError):  # an empty slot
             value = field.__get__(error)
             # An empty field of a built-in class reads as None, but `OSError` would print a filename of None.
@@ -386,7 +386,7 @@ def _set_state(error: BaseException, state: tuple[Any, ...]) -> None:
         with contextlib.suppress(Exception):  # the method of a class with slots expects another kind of state
             error.__setstate__(attributes)
     _set_links(error, links)
-    descriptors = _fields(type(error))
+    descriptors = _fields(cast("type", type(error)))
     for name, value in fields.items():
         with contextlib.suppress(AttributeError, KeyError):  # an extension type's field may be read-only
             descriptors[name].__set__(error, value)
