@@ -277,14 +277,15 @@ class Dumper:
     def _reduce_array(self, array: Array, *, at_once: bool = False) -> Reduced:
         dtype = array.dtype
         flags = array.flags
-        # NumPy's own reducer takes three times as long for a small array. "CARRAY" means writable, in the order of C.
-        if flags.carray and 0 < array.nbytes < _THRESHOLD and not dtype.hasobject:
+        has_buffer = not dtype.hasobject and dtype.kind not in "mM"
+        is_fixed = not flags.writeable and has_buffer and flags.forc
+        if is_fixed and self._is_shared(pickle.PickleBuffer(array).raw()):
+            return array.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+        # NumPy's own reducer takes three times as long for a small array. `fnc` means Fortran's order.
+        if has_buffer and 0 < array.nbytes < _THRESHOLD and not flags.fnc:
             return type(array), (array.shape, dtype, bytearray(array.tobytes()))
         if dtype.kind in "mM":
             return _reduce_dates(array)
-        is_fixed = not (flags.writeable or dtype.hasobject) and flags.forc
-        if is_fixed and self._is_shared(pickle.PickleBuffer(array).raw()):
-            return array.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
         if self.copies is not None and (shared := self.copies.reduce_array(array, at_once=at_once)):
             return shared
         if not is_fixed:

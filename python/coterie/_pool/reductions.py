@@ -43,7 +43,6 @@ class Rule:
     reduce      `function` returns what ``__reduce__`` returns.
     arguments   The instance is created by ``__new__``, with the arguments that `function` returns, if any.
     attributes  The same, and its ``__dict__`` is copied. These two are what ``object.__reduce_ex__`` asks for.
-    pickle      An item that holds an instance is left to pickle.
     ==========  ===============================================================================================
 
     An instance that is not mutable also becomes a constant when it occurs twice in a row.
@@ -51,7 +50,7 @@ class Rule:
 
     def __init__(
         self,
-        method: Literal["constant", "reduce", "arguments", "attributes", "pickle"],
+        method: Literal["constant", "reduce", "arguments", "attributes"],
         function: Callable[[Any], object] | None = None,
         *,
         is_mutable: bool = True,
