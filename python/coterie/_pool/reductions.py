@@ -41,8 +41,9 @@ class Rule:
     ==========  ===============================================================================================
     constant    An instance is pickled once per batch.
     reduce      `function` returns what ``__reduce__`` returns.
-    arguments   The instance is created by ``__new__``, with the arguments that `function` returns, if any.
-    attributes  The same, and its ``__dict__`` is copied. These two are what ``object.__reduce_ex__`` asks for.
+    arguments   As `object.__reduce_ex__` asks: ``__new__`` is called with the arguments that `function` returns,
+                if any, and the `slots` are copied.
+    attributes  The same, and the ``__dict__`` is copied too.
     ==========  ===============================================================================================
 
     An instance that is not mutable also becomes a constant when it occurs twice in a row.
@@ -53,10 +54,12 @@ class Rule:
         method: Literal["constant", "reduce", "arguments", "attributes"],
         function: Callable[[Any], object] | None = None,
         *,
+        slots: tuple[str, ...] | None = None,
         is_mutable: bool = True,
     ) -> None:
         self.method = method
         self.function = function
+        self.slots = slots
         self.is_mutable = is_mutable
 
 
@@ -91,9 +94,11 @@ class Rules:
             return Rule("reduce", reducer, is_mutable=is_mutable)
         _REDUCE_EX(thing)  # This raises an error for a class that keeps state in C, as a lock does.
         arguments = operator.methodcaller("__getnewargs__") if hasattr(kind, "__getnewargs__") else None
-        return Rule(
-            "attributes" if hasattr(thing, "__dict__") else "arguments", arguments, is_mutable=is_mutable
+        slots = tuple(copyreg._slotnames(kind))  # type: ignore[attr-defined]  # noqa: SLF001 - as in `object.__getstate__`
+        method: Literal["attributes", "arguments"] = (
+            "attributes" if hasattr(thing, "__dict__") else "arguments"
         )
+        return Rule(method, arguments, slots=slots or None, is_mutable=is_mutable)
 
     def _reducer(self, kind: Any) -> Callable[[Any], object] | None:
         """Return the function that reduces an instance; None if the class has the default reduction."""
@@ -140,11 +145,10 @@ def is_value(kind: Any) -> bool:
 
 
 def _is_ordinary(kind: Any) -> bool:
-    """Return whether `object.__reduce_ex__` describes an instance by ``__getnewargs__`` and ``__dict__`` alone."""
+    """Return whether `object.__reduce_ex__` describes an instance by its arguments, ``__dict__`` and slots."""
     return (
         kind.__getstate__ is object.__getstate__
         and type(kind.__getattribute__) is not FunctionType
         and not issubclass(kind, (list, dict))
         and not any(hasattr(kind, name) for name in _HOOKS)
-        and not copyreg._slotnames(kind)  # type: ignore[attr-defined]  # noqa: SLF001 - as in `object.__getstate__`
     )

@@ -19,6 +19,7 @@ mod decoder;
 mod encoder;
 mod index;
 mod python;
+mod rebuilding;
 mod reduction;
 
 pub(in super::super) use decoder::Decoder;
@@ -62,7 +63,8 @@ const REFERENCE: u8 = 17;
 /// The next out-of-band buffer.
 const BUFFER: u8 = 18;
 const READONLY_BUFFER: u8 = 19;
-/// A class follows, then the arguments of its `__new__`, and then the object's attributes, written as in a dict.
+/// A class follows, then the arguments of its `__new__`, and then the object's `__dict__` and its slots, each
+/// written as the length and the pairs of a dict.
 const INSTANCE: u8 = 20;
 /// A class and the arguments of its `__new__` follow, then a byte of `HAS_…` flags, and then the flagged parts.
 const NEW: u8 = 21;

@@ -18,6 +18,9 @@ use super::held::HeldOffer;
 use super::offer::Offering;
 use super::source::ItemSource;
 
+/// The index of the first item of a run, its results, and the positions of those that are failures.
+type FetchedRun<'py> = (u64, Bound<'py, PyList>, Vec<usize>);
+
 /// A function that tasks call. Workers keep it as long as this object or an unfinished item refers to it.
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(in super::super) struct PoolFunction {
@@ -156,9 +159,8 @@ impl PoolJob {
         Ok(is_accepted && wait.remove())
     }
 
-    /// Returns the results that may be fetched now, as runs of consecutive results. A run has the index of its first
-    /// item, its results, and the positions of those that are failures.
-    fn fetch<'py>(&self, py: Python<'py>) -> PyResult<Vec<(u64, Bound<'py, PyList>, Vec<usize>)>> {
+    /// Returns the results that may be fetched now, as runs of consecutive results.
+    fn fetch<'py>(&self, py: Python<'py>) -> PyResult<Vec<FetchedRun<'py>>> {
         let core = self.core.get();
         let mut receiver = core.receiver(py)?;
         let mut fetched = Vec::new();

@@ -51,6 +51,10 @@ class Slotted:
     value: object
 
 
+class Extended(Slotted):
+    """Has a slot of its base class, and a ``__dict__``."""
+
+
 class Point(NamedTuple):
     x: object
     y: object
@@ -208,6 +212,7 @@ SAMPLES = {
         Slotted.__new__(Slotted),
         Order.__new__(Order),
     ],
+    "slots and a dict": lambda: with_attribute(Extended([1])),
     "named tuples": lambda: [Point(1, [2]), Point(3, Point(4, 5))],
     "subclasses": lambda: [with_attribute(each) for each in (Label("a"), Rows([1]), Table(a=2))],
     "collections": lambda: [

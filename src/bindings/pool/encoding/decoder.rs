@@ -10,12 +10,13 @@ use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
 use pyo3::types::{
     PyBool, PyByteArray, PyBytes, PyDict, PyFloat, PyFrozenSet, PyList, PyMemoryView, PySet, PyString,
-    PyTuple, PyType,
+    PyTuple,
 };
 
 use super::super::super::errors;
 use super::super::collector::CollectorPause;
 use super::index::hash;
+use super::rebuilding::{extend, interned, new_object, set_state};
 use super::{
     BIG_INT, BUFFER, BYTEARRAY, BYTES, CACHED_MAX, CALL, CONSTANT, DICT, FALSE, FLOAT, FROZENSET,
     HAS_DICT_ITEMS, HAS_LIST_ITEMS, HAS_STATE, HAS_STATE_SETTER, INSTANCE, INT32, INT64, LIST, LONG_LENGTH,
@@ -304,6 +305,11 @@ impl<'a, 'py> Reader<'a, 'py> {
             };
             self.entries(attributes.cast::<PyDict>().ok()?, length, true, depth)?;
         }
+        for _ in 0..self.length()? {
+            let name = self.key(true, depth)?.cast_into::<PyString>().ok()?;
+            let value = self.object(depth)?;
+            raised(py, instance.setattr(name, value))?;
+        }
         Some(instance)
     }
 
@@ -384,73 +390,6 @@ impl<'a, 'py> Reader<'a, 'py> {
         let (taken, rest) = self.bytes.split_at_checked(length)?;
         self.bytes = rest;
         Some(taken)
-    }
-}
-
-/// Calls `class.__new__(class, *arguments)`.
-fn new_object<'py>(
-    class: &Bound<'py, PyAny>,
-    arguments: &Bound<'py, PyTuple>,
-) -> PyResult<Bound<'py, PyAny>> {
-    let class = class.cast::<PyType>()?;
-    // SAFETY: the slot `Py_tp_new` holds a `newfunc` or null. That returns a new reference, or null with an exception.
-    unsafe {
-        let slot = ffi::PyType_GetSlot(class.as_type_ptr(), ffi::Py_tp_new);
-        let Some(new) = std::mem::transmute::<*mut libc::c_void, Option<ffi::newfunc>>(slot) else {
-            return class.call0(); // this raises the usual error
-        };
-        Bound::from_owned_ptr_or_err(
-            class.py(),
-            new(class.as_type_ptr(), arguments.as_ptr(), ptr::null_mut()),
-        )
-    }
-}
-
-fn extend<'py>(object: &Bound<'py, PyAny>, items: Vec<Bound<'py, PyAny>>) -> PyResult<()> {
-    let py = object.py();
-    if items.is_empty() {
-        return Ok(());
-    }
-    if let Some(extend) = object.getattr_opt(intern!(py, "extend"))? {
-        return extend.call1((items,)).map(drop);
-    }
-    items.into_iter().try_for_each(|item| object.call_method1(intern!(py, "append"), (item,)).map(drop))
-}
-
-/// Passes the state to `__setstate__`, or else copies it into the object's `__dict__` and slots.
-fn set_state<'py>(object: &Bound<'py, PyAny>, state: Bound<'py, PyAny>) -> PyResult<()> {
-    let py = object.py();
-    if let Some(method) = object.getattr_opt(intern!(py, "__setstate__"))? {
-        return method.call1((state,)).map(drop);
-    }
-    let (attributes, slots) = match state.cast::<PyTuple>() {
-        Ok(pair) if pair.len() == 2 => (pair.get_item(0)?, Some(pair.get_item(1)?)),
-        _ => (state, None),
-    };
-    if !attributes.is_none() {
-        let own = object.getattr(intern!(py, "__dict__"))?;
-        for (name, value) in attributes.cast::<PyDict>()?.copy()? {
-            own.set_item(interned(name), value)?;
-        }
-    }
-    if let Some(slots) = slots {
-        for (name, value) in slots.cast::<PyDict>()?.copy()? {
-            object.setattr(name.cast::<PyString>()?, value)?;
-        }
-    }
-    Ok(())
-}
-
-fn interned(name: Bound<'_, PyAny>) -> Bound<'_, PyAny> {
-    if !name.is_exact_instance_of::<PyString>() {
-        return name;
-    }
-    let py = name.py();
-    let mut address = name.into_ptr();
-    // SAFETY: the call takes over the reference to a string, and leaves another such reference in its place.
-    unsafe {
-        ffi::PyUnicode_InternInPlace(&raw mut address);
-        Bound::from_owned_ptr(py, address)
     }
 }
 

@@ -5,7 +5,7 @@ use hashbrown::HashTable;
 use pyo3::prelude::*;
 
 /// Up to this many objects are searched one by one, which is faster than hashing.
-const SEARCHED_MAX: usize = 16;
+const SEARCHED_MAX: usize = 32;
 
 /// The index keeps its objects alive, so that no address is used twice.
 #[derive(Default)]

@@ -12,6 +12,9 @@ use super::super::super::{errors, guard};
 use super::super::codec::{self, LentBytes, PlainObject};
 use super::{Decoder, Encoder};
 
+/// A message and its buffers.
+type Message<'py> = (Bound<'py, PyBytes>, Vec<Py<PyAny>>);
+
 /// An item that has been encoded before the pool needs it. It can be offered in place of the item.
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(in super::super) struct PoolItem {
@@ -69,10 +72,7 @@ impl PoolEncoder {
     }
 
     /// Returns the arguments for `pool_decode`: a message and its buffers. Returns None if the object needs pickle.
-    fn encode<'py>(
-        &self,
-        thing: &Bound<'py, PyAny>,
-    ) -> PyResult<Option<(Bound<'py, PyBytes>, Vec<Py<PyAny>>)>> {
+    fn encode<'py>(&self, thing: &Bound<'py, PyAny>) -> PyResult<Option<Message<'py>>> {
         self.with(thing, |encoder| {
             Ok((PyBytes::new(thing.py(), &encoder.bytes), std::mem::take(&mut encoder.buffers)))
         })

@@ -36,6 +36,7 @@ pub(super) struct Reductions {
 struct ClassRule {
     method: Method,
     function: Option<Py<PyAny>>,
+    slots: Option<Py<PyTuple>>,
     is_mutable: bool,
     /// The latest instance, if the class is immutable.
     latest: Option<Py<PyAny>>,
@@ -47,6 +48,7 @@ impl ClassRule {
         Ok(Self {
             method: Method::of(&rule.getattr(intern!(py, "method"))?)?,
             function: rule.getattr(intern!(py, "function"))?.extract()?,
+            slots: rule.getattr(intern!(py, "slots"))?.extract()?,
             is_mutable: rule.getattr(intern!(py, "is_mutable"))?.extract()?,
             latest: None,
         })
@@ -72,7 +74,6 @@ enum Method {
     Instance {
         has_dict: bool,
     },
-    Pickle,
 }
 
 impl Method {
@@ -81,8 +82,7 @@ impl Method {
             "constant" => Self::Constant,
             "reduce" => Self::Reduce,
             "attributes" => Self::Instance { has_dict: true },
-            "arguments" => Self::Instance { has_dict: false },
-            _ => Self::Pickle,
+            _ => Self::Instance { has_dict: false },
         })
     }
 }
@@ -153,8 +153,13 @@ impl Encoder {
             let appended = self.append_buffer(&object);
             return self.checked(appended)?;
         }
-        let rule = reductions.rule(&object, &class).map(|rule| (rule.choose(&object), rule.is_mutable));
-        let ((method, function), is_mutable) = self.checked(rule)?;
+        let rule = match reductions.rule(&object, &class) {
+            Ok(rule) => rule,
+            Err(error) => return self.checked(Err(error)),
+        };
+        let (method, function) = rule.choose(&object);
+        let slots = rule.slots.as_ref().map(|names| names.bind(py).clone());
+        let is_mutable = rule.is_mutable;
         let answer = function.map(|function| call::with_one(&function, &object)).transpose();
         let answer = self.checked(answer)?;
         match method {
@@ -172,14 +177,24 @@ impl Encoder {
                     None => self.begin(TUPLE, 0)?,
                 }
                 let attributes = if has_dict { Some(self.attributes(&object)?) } else { None };
+                let slots = self.checked(slots.map(|names| filled_slots(&object, &names)).transpose())?;
                 self.remember_created(object, is_mutable, is_shared)?;
                 match attributes {
-                    Some(attributes) => self.append_entries(&attributes, depth),
-                    None => self.append_length(0),
+                    Some(attributes) => self.append_entries(&attributes, depth)?,
+                    None => self.append_length(0)?,
                 }
+                self.append_slots(slots.as_deref().unwrap_or_default(), depth)
             }
-            Method::Pickle => None,
         }
+    }
+
+    fn append_slots(&mut self, slots: &[Slot<'_>], depth: u32) -> Option<()> {
+        self.append_length(slots.len())?;
+        for (name, value) in slots {
+            self.append(name, 0, depth)?;
+            self.append(value, 2, depth)?;
+        }
+        Some(())
     }
 
     /// Returns an object's `__dict__`, unless the object overrides one of the methods that pickle calls.
@@ -284,4 +299,17 @@ impl Encoder {
         }
         Ok(self.append_bytes(if is_readonly { BYTES } else { BYTEARRAY }, lent.bytes()))
     }
+}
+
+/// The name and the value of a slot.
+type Slot<'py> = (Bound<'py, PyAny>, Bound<'py, PyAny>);
+
+fn filled_slots<'py>(object: &Bound<'py, PyAny>, names: &Bound<'py, PyTuple>) -> PyResult<Vec<Slot<'py>>> {
+    let mut slots = Vec::with_capacity(names.len());
+    for name in names {
+        if let Some(value) = object.getattr_opt(name.cast::<PyString>()?)? {
+            slots.push((name, value));
+        }
+    }
+    Ok(slots)
 }
