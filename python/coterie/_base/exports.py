@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Mapping
 from importlib import import_module
-from typing import Any, ForwardRef, TypeVar
+from typing import Any, TypeVar
 
 _Class = TypeVar("_Class", bound=type)
 
@@ -19,6 +19,8 @@ def public(module: str) -> Callable[[_Class], _Class]:
     """
 
     def publish(kind: _Class) -> _Class:
+        from typing import ForwardRef  # noqa: PLC0415 - since Python 3.14, this loads the `ast` module
+
         # Bind string annotations to the module that defines the class. Otherwise `typing.get_type_hints`
         # would look up their names in the public module.
         annotations = kind.__annotations__

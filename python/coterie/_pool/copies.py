@@ -16,7 +16,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Collection, Iterator
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from coterie._coterie import PoolCore
 
@@ -255,23 +255,3 @@ def map_privately(shared: memoryview) -> mmap.mmap | bytearray:
         return bytearray(shared)
     mapping.shared = shared
     return mapping
-
-
-class Region(NamedTuple):
-    """A range of this process's memory, and the file that is mapped there."""
-
-    addresses: range
-    offset: int
-    inode: int
-    is_deleted: bool
-
-
-def mapping_at(address: int) -> Region:
-    """Return the mapping that contains `address`."""
-    with open("/proc/self/maps", "rb") as maps:  # noqa: PTH123 - pathlib loads slowly
-        for line in maps:
-            span, _, offset, _, inode, *_ = line.split()
-            addresses = range(*(int(part, 16) for part in span.split(b"-")))
-            if address in addresses:
-                return Region(addresses, int(offset, 16), int(inode), line.endswith(b" (deleted)\n"))
-    raise OSError("nothing is mapped at this address")

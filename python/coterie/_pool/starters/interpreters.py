@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import os
 import pickle
 import signal
 import socket
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from multiprocessing import (
     connection,
     popen_spawn_posix,
@@ -23,16 +22,15 @@ from multiprocessing.context import set_spawning_popen
 from typing import Any
 
 from coterie._pool import notebooks
-from coterie._pool.functions import dump_by_value, loads
+from coterie._pool.functions import dump_by_value
 from coterie._pool.relay import Relay
 from coterie._pool.starters import FRESH, Starter, imported
 from coterie._pool.starters.imported import Definitions, ImportedMain, Origin
+from coterie._pool.starters.spawned import Candidate, receive
 from coterie._pool.starters.templates import Template
 from coterie._pool.template import Plan
-from coterie._pool.worker import WorkerSetup, work
+from coterie._pool.worker import WorkerSetup
 
-# A pickle, and the definitions that a worker needs to unpickle it.
-_Candidate = tuple[Definitions, bytes]
 # Seconds between two checks whether the workers have died while they imported the script.
 _INTERVAL = 0.05
 
@@ -105,7 +103,7 @@ class ByContext(Starter):
                 return True  # the call fails with the reason why workers cannot start
         return definitions.get(name) == origin
 
-    def initializer_pickles(self) -> list[_Candidate]:
+    def initializer_pickles(self) -> list[Candidate]:
         """Return pickles of the initializer and its arguments. A worker uses the first whose definitions it has.
 
         No worker can be asked yet, so the first pickle assumes that it has all of them, and the second that it has few.
@@ -155,23 +153,7 @@ class _Work:
         starter = self._starter
         passed = [reduction.DupFd(each) for each in (starter.sentinel, *starter.setup.files[self._worker])]
         setup = starter.setup.without_initializer()
-        return _received, (passed, self._worker, setup, starter.is_asking(), starter.initializer_pickles())
-
-
-def _received(
-    passed: list[Any], worker: int, setup: WorkerSetup, is_asked: bool, pickles: list[_Candidate]
-) -> Callable[[], None]:
-    """Return the main function of a worker that has just imported the script."""
-    sentinel, *files = (each.detach() for each in passed)
-    setup.files[worker] = tuple(files)  # the descriptors may have other numbers in this process
-    definitions = imported.definitions()
-    if is_asked:
-        setup.relay.report_definitions(definitions)
-    if pickles:
-        usable = (data for needed, data in pickles if needed.items() <= definitions.items())
-        # If no pickle is usable, the first one fails with the name that is missing.
-        setup.initializer, setup.initargs = loads(next(usable, pickles[0][1]))
-    return functools.partial(work, setup, worker, sentinel, False)
+        return receive, (passed, self._worker, setup, starter.is_asking(), starter.initializer_pickles())
 
 
 class Interpreter:
