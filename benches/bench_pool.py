@@ -182,6 +182,12 @@ def objects(name: str) -> Callable[[Contestant], float]:
     return run
 
 
+def with_common_table(pool: Contestant) -> float:
+    """Each result holds the table that all items share. multiprocessing sends it once for each chunk."""
+    common = {number: str(number) for number in range(1000)}
+    return rate(Prepared(pool, lambda number: (common, number)), 1000)
+
+
 class Prepared:
     """A map of items that are made once for each count."""
 
@@ -565,6 +571,7 @@ WORK: dict[str, tuple[Callable[[Contestant], float] | None, str, bool, str | Non
     "map of small tuples": (records(pair), "/s", False, "a bare map of tuples", POOLS),
     "map of small dicts": (records(mapping), "/s", False, "a bare map of dicts", POOLS),
     **{f"map of {name}": (objects(name), "/s", False, None, POOLS) for name in OBJECTS},
+    "map of items that share a dict and are returned": (with_common_table, "/s", False, None, POOLS),
     "map of small ints, in threads": (map_default, "/s", False, None, THREADS),
     "map of small tuples, in threads": (records(pair), "/s", False, None, THREADS),
     "map of small dicts, in threads": (records(mapping), "/s", False, None, THREADS),

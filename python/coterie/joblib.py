@@ -42,11 +42,12 @@ from coterie._engine import choice
 from coterie._pool import cpus
 from coterie._pool.by_value import cloudpickle_reducers
 from coterie._pool.copies import Call, Key, Reduced, Reducers, SharedCopies, load
+from coterie._pool.executor import as_in_futures
 from coterie._pool.functions import Dumper, Main
 from coterie._pool.pool import Pool, runtime_of
 from coterie._pool.results import AsyncResult
 from coterie._pool.reusable import Settings, Workers, idle
-from coterie.exceptions import ConfigError, StoppedError
+from coterie.exceptions import ConfigError, StoppedError, WorkerDiedError
 
 if TYPE_CHECKING:
     from coterie._engine.pool_core import Pickle
@@ -368,7 +369,7 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         """Return the result of a call, or raise its exception."""
         value, error = out
         if error is not None:
-            raise error
+            raise as_in_futures(error) if type(error) is WorkerDiedError else error
         return value
 
     def terminate(self) -> None:

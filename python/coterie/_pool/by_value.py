@@ -20,10 +20,9 @@ import io
 import operator
 import os
 import pickle
-import re
 import sys
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from types import CodeType, FunctionType
 from typing import TYPE_CHECKING, Any
 
@@ -38,8 +37,6 @@ if TYPE_CHECKING:
     from coterie._pool.copies import Array
 
 _USES = ("LOAD_GLOBAL", "STORE_GLOBAL")
-# Functions of pandas and numexpr that look up the names in a string among their caller's globals.
-_EVALUATING = frozenset({"eval", "evaluate", "query"})
 _GENERATORS = (("random", "Random"), ("numpy.random", "Generator"), ("numpy.random", "RandomState"))
 
 # Maps each class that this process has sent to the id of the process that defined it. Received classes map to None.
@@ -56,6 +53,8 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,unused-ignore]
         self._known: set[FunctionType] = set()
         # The addresses of the shared arrays that these functions may write to, and that the worker does not have.
         self._shared_arrays: set[int] = set()
+        # Whether a class is sent by value. Its methods may then be local functions of any module, as those of attrs are.
+        self._has_class = False
         # Set the dispatch table before `super().__init__`, which is the only place where a pickler reads it.
         self.dispatch_table = {**cloudpickle_reducers(), **reducers, CodeType: _reduce_code}
         super().__init__(file, protocol=pickle.HIGHEST_PROTOCOL, buffer_callback=take)
@@ -66,7 +65,7 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,unused-ignore]
             if obj.__module__ == "__main__":
                 if self._main.knows(obj):
                     return NotImplemented if reach.has_its_name(obj) else (inherited, (obj.__qualname__,))
-            elif self._main.is_pool and not record().returns_by_value and not _is_stray(obj):
+            elif self._main.is_pool and not (self._has_class or record().returns_by_value or _is_stray(obj)):
                 return NotImplemented
         elif type(obj) is reach.Cached and obj.__module__ == "__main__" and not self._main.knows(obj):
             return _cache, (obj.__wrapped__, obj.cache_parameters())
@@ -87,7 +86,12 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,unused-ignore]
                 is_known = is_of_main(function) and self._main.knows(function)
                 (self._known if is_known else self._sent).add(function)
         if isinstance(thing, type):
+            self._has_class = True
             _origins.setdefault(thing, os.getpid())
+            if "__slots__" in vars(thing) and reduced[0].__name__ == "_make_skeleton_class":
+                # cloudpickle sets the slots too late, so that instances would get a ``__dict__`` instead. The fourth
+                # argument is the namespace from which it creates the class.
+                reduced[1][3]["__slots__"] = vars(thing)["__slots__"]
             make = functools.partial(_make_class, thing.__module__, thing.__qualname__, reduced[0])
             return make, *reduced[1:5], functools.partial(_set_class_state, reduced[5])
         self._choose_globals(thing, reduced[2][1]["__globals__"])
@@ -104,7 +108,7 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,unused-ignore]
     def _choose_globals(self, function: FunctionType, copies: Namespace) -> None:
         """Adjust `copies`, the globals that cloudpickle is about to send with a function."""
         code, own = function.__code__, function.__globals__
-        copies.update({name: own[name] for name in _evaluated_names(code) if name in own})
+        copies.update({name: own[name] for name in reach.evaluated_names(code) if name in own})
         generators = [getattr(sys.modules.get(module), kind, None) for module, kind in _GENERATORS]
         for name, value in list(copies.items()):
             if name in self._main.initialized and is_of_main(function):
@@ -159,15 +163,6 @@ def _reduce_code(code: CodeType) -> Reduced:
     """Reduce code as cloudpickle does, but keep the source's file name: tracebacks then show the line."""
     rebuild, fields = cloudpickle.CloudPickler.dispatch_table[CodeType](code)
     return rebuild, tuple(code.co_filename if field == "<dynamic-code>" else field for field in fields)
-
-
-def _evaluated_names(code: CodeType) -> Iterator[str]:
-    """Yield the names in the expressions that code passes as text, such as ``frame.query("price > @limit")``."""
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _evaluated_names(constant)
-        elif isinstance(constant, str) and not _EVALUATING.isdisjoint(code.co_names):
-            yield from re.findall(r"[^\W\d]\w*" if "evaluate" in code.co_names else r"(?<=@)\w+", constant)
 
 
 def _read_only(array: Array) -> Array:

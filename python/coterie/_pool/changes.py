@@ -54,6 +54,7 @@ class Snapshot:
         self._fingerprints: dict[_Variable, Fingerprint] = {}
         # The last change of each variable, which is None if the value cannot be sent.
         self._sent: dict[_Variable, tuple[Fingerprint, _Change | None]] = {}
+        self._generators: list[object] = []
         # The functions, classes and modules that the workers have.
         self._inherited = {id(each): each for each in reach.walk([sys.modules["__main__"]], self._record)}
 
@@ -67,20 +68,21 @@ class Snapshot:
         self._is_forked = is_forked
 
     def generators(self) -> list[object]:
-        """Return the random generators that the variables held."""
-        return [
-            each for fingerprint in self._fingerprints.values() for each in fingerprint.contents.generators
-        ]
+        """Return the random generators that the variables and functions held."""
+        return self._generators
 
     def _record(self, owner: object) -> Iterator[object]:
         """Take the fingerprints of a module's or a class's variables, and yield the code that they refer to."""
         if isinstance(owner, FunctionType):
-            yield from Contents(list(reach.held(owner))).code
+            held = Contents(list(reach.held(owner)))
+            self._generators += held.generators
+            yield from held.code
             if (module := sys.modules.get(reach.module_name(owner.__globals__))) is not None:
                 yield module
         elif isinstance(owner, (type, ModuleType)):
             for variable, value in _variables(owner, list(vars(owner))):
                 fingerprint = self._fingerprints[variable] = Fingerprint(value)
+                self._generators += fingerprint.contents.generators
                 yield from fingerprint.contents.code
             if isinstance(owner, type):
                 yield from _methods(owner)
@@ -198,12 +200,17 @@ def _used_by(code: object) -> Iterator[tuple[_Variable, object]]:
         yield from _variables(code, list(vars(code)))
     elif isinstance(code, FunctionType):
         module = reach.module_name(code.__globals__)
-        for name in reach.names_in(code.__code__, "LOAD_GLOBAL") & code.__globals__.keys():
+        for name in _global_names(code.__code__) & code.__globals__.keys():
             value = code.__globals__[name]
             if not name.startswith("__"):
                 yield _Variable(module, "", name), value
             if issubclass(type(value), ModuleType) and is_own(value):
                 yield from _variables(value, _attribute_names(code.__code__))
+
+
+@functools.lru_cache(1024)
+def _global_names(code: CodeType) -> frozenset[str]:
+    return reach.names_in(code, "LOAD_GLOBAL").union(reach.evaluated_names(code))
 
 
 @functools.lru_cache(1024)

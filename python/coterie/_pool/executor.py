@@ -185,7 +185,7 @@ class Future(concurrent.futures.Future[R]):
             return
         try:
             if failed:
-                self.set_exception(_as_expected(value))
+                self.set_exception(as_in_futures(value))
             else:
                 self.set_result(value)
         except concurrent.futures.InvalidStateError:
@@ -694,7 +694,7 @@ def _results_until(deadline: float | None, results: IMapIterator[R], feed: Feed)
     except CancelledError:
         raise
     except Exception as error:
-        expected = _as_expected(error)
+        expected = as_in_futures(error)
         if expected is error:
             raise
         raise expected from error
@@ -702,7 +702,7 @@ def _results_until(deadline: float | None, results: IMapIterator[R], feed: Feed)
         feed.cancel()
 
 
-def _as_expected(error: BaseException) -> BaseException:
+def as_in_futures(error: BaseException) -> BaseException:
     """Return a pool's error as the type that `concurrent.futures` raises."""
     if isinstance(remote := error.__cause__, RemoteTraceback):
         renamed = _RemoteTraceback(remote.tb)

@@ -11,6 +11,7 @@ import os
 import pickle
 import sys
 import weakref
+import zlib
 from collections import deque
 from collections.abc import Callable
 from types import FunctionType, MethodType, ModuleType
@@ -24,8 +25,11 @@ ATOMS = frozenset({bool, bytes, complex, float, int, str, type(None)})
 # A fingerprint covers this many bytes of plain data and this many other objects. The rest is not compared.
 _BYTES_MAX = 1 << 16
 _OBJECTS_MAX = 1000
-# An array that has more than `_BYTES_MAX` bytes is compared by about this many evenly spaced elements.
+# An array that has more than `_BYTES_MAX` bytes is compared by about this many evenly spaced elements. So is a long
+# container inside a large value.
 _SAMPLE = 128
+# A map also compares a checksum of this many bytes of arrays, which takes a few milliseconds.
+_CHECKED_BYTES = 1 << 23
 # A single call does not compare the contents of a value with more objects than this, which takes longer than the call.
 _OBJECTS_OF_SMALL = 50
 # The standard library's classes that hold the program's values: as items or arguments, and as attributes.
@@ -40,7 +44,7 @@ class Fingerprint:
     def __init__(self, value: object) -> None:
         self._value = _reference(value)
         self._kind = type(value)
-        self.contents = contents = Contents(value)
+        self.contents = contents = Contents(value, is_thorough=True)
         # While these objects live, no other object can have one of their addresses.
         self._identified = [_reference(each) for each in contents.identified]
         contents.identified.clear()
@@ -56,10 +60,10 @@ class Fingerprint:
             return False
         if self.contents.is_opaque or (self.contents.is_large and not is_thorough):
             return True
-        return (
-            all(each() is not None for each in self._identified)
-            and Contents(value).data == self.contents.data
-        )
+        if any(each() is None for each in self._identified):
+            return False
+        now = Contents(value, is_thorough=is_thorough)
+        return now.data == self.contents.data and (not is_thorough or now.checksum == self.contents.checksum)
 
 
 def _reference(value: object) -> Callable[[], object]:
@@ -73,8 +77,11 @@ def _reference(value: object) -> Callable[[], object]:
 class Contents:
     """What a value consists of."""
 
-    def __init__(self, value: object) -> None:
+    def __init__(self, value: object, *, is_thorough: bool = False) -> None:
         self.data = bytearray()
+        #: With `is_thorough`, a checksum of the arrays of which `data` has only a sample.
+        self.checksum = 0
+        self._checksum_room = _CHECKED_BYTES if is_thorough else 0
         self.length = _length(value)
         self.is_large = False
         #: The program's own functions, classes and modules that the value refers to.
@@ -91,16 +98,29 @@ class Contents:
         self._count = 0
         if type(value) in ATOMS:
             return
-        try:
-            _Walker(self).dump(value)
-        except Exception:  # noqa: BLE001 - the value is too long or too deep, or another thread is changing it
+        self._end = _BYTES_MAX
+        self._shortens = False
+        if not self._walk(value):
+            # Walk again with samples of the long parts, so that they do not hide the small ones that follow them.
             self.is_large = True
+            self._shortens = True
+            self._count = 0
+            self._end = len(self.data) + _BYTES_MAX
+            self._walk(value)
         self.is_large |= self._count > _OBJECTS_OF_SMALL
+
+    def _walk(self, value: object) -> bool:
+        """Add a value to `data`, and return whether all of it has fit."""
+        try:
+            _Walker(self).dump(_shortened(value) if self._shortens else value)
+        except Exception:  # noqa: BLE001 - the value is too long or too deep, or another thread is changing it
+            return False
+        return True
 
     def write(self, data: bytes) -> None:
         """Take the next bytes from the pickler."""
         self.data += memoryview(data)[:_BYTES_MAX]
-        if len(self.data) >= _BYTES_MAX:
+        if len(self.data) >= self._end:
             raise OverflowError
 
     def state_of(self, thing: Any) -> object:
@@ -121,7 +141,8 @@ class Contents:
             self.generators.append(thing)
             return self._address(thing)
         self.has_file |= kind is io.TextIOWrapper
-        return kind, _items(thing), _attributes(thing) or self._address(thing)
+        state = kind, _items(thing), _attributes(thing) or self._address(thing)
+        return _shortened(state) if self._shortens else state
 
     def _address(self, thing: object) -> int:
         self.identified.append(thing)
@@ -134,6 +155,9 @@ class Contents:
         plain = sys.modules["numpy"].asarray(array)
         if plain.nbytes <= _BYTES_MAX:
             return plain.shape, hash(plain.tobytes())
+        if plain.nbytes <= self._checksum_room and not plain.dtype.hasobject:
+            self._checksum_room -= plain.nbytes
+            self.checksum = zlib.crc32(plain.tobytes("A"), self.checksum)
         # A step that is coprime to the size does not keep to some of a table's columns.
         steps = itertools.count(plain.size // _SAMPLE + 1)
         step = next(each for each in steps if math.gcd(each, plain.size) == 1)
@@ -189,6 +213,23 @@ def _is_internal(kind: type) -> bool:
 
 def _package(kind: type) -> str:
     return str(kind.__module__).partition(".")[0]
+
+
+def _shortened(value: Any, depth: int = 4) -> object:
+    """Return a copy of plain data in which each long text or container is replaced by its length and a sample."""
+    kind = type(value)
+    if kind in (str, bytes):
+        return len(value), hash(value)
+    if kind not in (dict, list, tuple, set, frozenset):
+        return value
+    if depth == 0:
+        return len(value)
+    parts = value.values() if kind is dict else value
+    if len(value) > _SAMPLE:
+        # Each of many parts gets only its share of the room.
+        sample = itertools.islice(parts, 0, None, len(value) // _SAMPLE) if len(value) < _BYTES_MAX else ()
+        return len(value), [_shortened(each, 0) for each in sample if type(each) in ATOMS]
+    return [_shortened(each, depth - 1) for each in parts]
 
 
 def _length(value: Any) -> int | None:

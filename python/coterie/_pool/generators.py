@@ -135,7 +135,13 @@ def _bits(generator: Any) -> Any:
 
 
 def _digest(generator: Any) -> bytes:
-    state = generator.getstate() if isinstance(generator, random.Random) else _bits(generator).state
+    state: object
+    if isinstance(generator, random.Random):
+        state = generator.getstate()
+    else:
+        # `Generator.spawn` draws no number, and only counts its children.
+        bits = _bits(generator)
+        state = bits.state, getattr(bits._seed_seq, "n_children_spawned", 0)  # noqa: SLF001 - older NumPy has no public way
     return hashlib.blake2b(pickle.dumps(state), digest_size=16).digest()
 
 
@@ -144,11 +150,10 @@ def _reseed(generator: Any, seed: bytes) -> None:
         generator.seed(seed)
         return
     bits = _bits(generator)
-    state = type(bits)(int.from_bytes(seed)).state
     if hasattr(generator, "set_state"):
-        generator.set_state(state)  # which also drops a cached normal number
+        generator.set_state(type(bits)(int.from_bytes(seed)).state)  # which also drops a cached normal number
     else:
-        bits.state = state
+        type(bits).__init__(bits, int.from_bytes(seed))  # which also replaces the seed of spawned generators
 
 
 def _twister_state(generator: Any) -> tuple[int, ...] | None:

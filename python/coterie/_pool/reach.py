@@ -13,6 +13,8 @@ from typing import Any
 Namespace = dict[str, Any]
 # The type that `functools.lru_cache` returns. Its instances are pickled by name, even if the receiver lacks that name.
 Cached: Any = type(functools.cache(len))
+# Functions of pandas and numexpr that look up the names in a string among their caller's globals.
+_EVALUATING = frozenset({"eval", "evaluate", "query"})
 
 
 class Main:
@@ -164,6 +166,17 @@ def names_in(code: CodeType, operation: str) -> frozenset[str]:
 
     own = frozenset(each.argval for each in dis.get_instructions(code) if each.opname == operation)
     return own.union(*(names_in(each, operation) for each in code.co_consts if isinstance(each, CodeType)))
+
+
+def evaluated_names(code: CodeType) -> Iterator[str]:
+    """Yield the names in the expressions that code passes as text, such as ``frame.query("price > @limit")``."""
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from evaluated_names(constant)
+        elif isinstance(constant, str) and not _EVALUATING.isdisjoint(code.co_names):
+            import re  # noqa: PLC0415 - seldom needed
+
+            yield from re.findall(r"[^\W\d]\w*" if "evaluate" in code.co_names else r"(?<=@)\w+", constant)
 
 
 def contents(cell: CellType) -> object:

@@ -42,6 +42,9 @@ SWEEPS = [
     ("params = {'rate': 0}", "params['rate']", "params['rate'] = np.float64(value)"),
     ("rates = [0] * 50_000", "rates[0]", "rates[0] = value"),
     ("weights = np.zeros(1 << 18)", "weights[5]", "weights[:] = value"),
+    ("weights = np.zeros(1 << 17)", "weights[54_321]", "weights[54_321] = value"),
+    ("config = {'rows': [1.5] * 100_000, 'rate': 0}", "config['rate']", "config['rate'] = value"),
+    ("class Fit: pass\nfit = Fit(); fit.text = 'x' * 200_000; fit.rate = 0", "fit.rate", "fit.rate = value"),
     ("table = np.zeros(3)", "table[1]", "table = np.full(3, value)"),
     ("args = types.SimpleNamespace(rate=0)", "args.rate", "args.rate = value"),
     ("class Model: rate = 0", "Model.rate", "Model.rate = value"),
@@ -55,6 +58,7 @@ SWEEPS = [
     ("inner = 0\nclass Reader:\n  def read(self): return inner", "Reader().read()", "inner = value"),
     ("def helper(): return 0", "helper()", "helper = lambda: value"),
     ("import pandas\nframe = pandas.DataFrame({'a': [0]})", "frame.a[0]", "frame['a'] = value"),
+    ("rows = pandas.DataFrame({'a': [1, 2, 3]}); most = 0", "len(rows.query('a <= @most'))", "most = value"),
 ]
 
 
@@ -130,6 +134,9 @@ GENERATORS = [
     ("legacy = np.random.RandomState(); legacy.seed(1)", "legacy.rand()"),
     ("plain.seed(1)", "plain.random()"),
     ("simulation = types.SimpleNamespace(rng=np.random.default_rng(1))", "simulation.rng.random()"),
+    ("parent = np.random.default_rng(1)", "parent.spawn(1)[0].random()"),
+    ("held = (lambda rng: lambda: rng.random())(np.random.default_rng(1))", "held()"),
+    ("def default(rng=np.random.default_rng(1)): return rng.random()", "default()"),
 ]
 
 

@@ -7,6 +7,7 @@ import socket
 import sys
 import threading
 from collections.abc import Iterator
+from concurrent.futures.process import BrokenProcessPool
 from pathlib import Path
 from typing import Any
 
@@ -315,3 +316,10 @@ except Exception as error:
     print(add(1), scaler.scale(2), repr(error))
 """
     assert output_of("-c", program, cwd=tmp_path) == "4 6 Refused('no')\n"
+
+
+@pytest.mark.slow
+def test_a_dead_worker_raises_the_error_that_lokys_is_derived_from():
+    with pytest.raises(BrokenProcessPool) as raised:
+        joblib.Parallel()([joblib.delayed(os._exit)(1)])
+    assert isinstance(raised.value, coterie.WorkerDiedError)

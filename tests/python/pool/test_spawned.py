@@ -69,6 +69,31 @@ def test_workers_say_which_definitions_they_have(method: str, tmp_path: Path) ->
     ]
 
 
+CLASSES = """
+import dataclasses, multiprocessing, coterie, library
+if __name__ == "__main__":
+    @dataclasses.dataclass(slots=True)
+    class Slotted:
+        x: int
+    @library.with_method
+    class Extended:
+        def __init__(self, x): self.x = x
+    with coterie.Pool(1, context=multiprocessing.get_context("spawn")) as pool:
+        print(pool.map(Slotted, [1]) == [Slotted(1)], pool.apply(Extended, (2,)).method())
+"""
+LIBRARY = """
+def with_method(kind):
+    kind.method = lambda self: self.x
+    return kind
+"""
+
+
+def test_classes_under_the_guard_may_have_slots_and_generated_methods(tmp_path: Path) -> None:
+    (tmp_path / "program.py").write_text(CLASSES)
+    (tmp_path / "library.py").write_text(LIBRARY)
+    assert output_of(tmp_path / "program.py").split() == ["True", "2"]
+
+
 def test_a_call_of_a_plain_function_does_not_wait_for_the_worker_to_start(tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text("""
 import multiprocessing, os, time, coterie
