@@ -1,11 +1,16 @@
-# `make` lists all targets. Everything is installed into $(VENV), with $(PYTHON); nothing else on the machine
-# changes.
+# `make` lists the main targets, and `make help-all` the others. Everything is installed into $(VENV), with $(PYTHON);
+# nothing else on the machine changes.
 
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 DIST := dist
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
+# Every pip below `make` installs the versions in this file; with `PINS=`, the newest. pip splits its variables at spaces.
+PINS := constraints.txt
+SPACE := $(subst ,, )
+export PIP_CONSTRAINT := $(if $(PINS),file://$(subst $(SPACE),%20,$(CURDIR))/$(PINS))
+export PIP_BUILD_CONSTRAINT := $(PIP_CONSTRAINT)
 # The caller's Python environment must not affect our tools, nor let them import the source tree.
 unexport PYTHONPATH PYTHONHOME VIRTUAL_ENV
 # Most installed modules are never imported. The others are compiled at their first import, and then cached.
@@ -28,6 +33,14 @@ IS_MACOS := $(filter Darwin,$(shell uname))
 ifdef IS_MACOS
 export RUSTFLAGS += -Clink-arg=-undefined -Clink-arg=dynamic_lookup
 endif
+# Faults are injected through Linux's system calls, netlink and /proc.
+on_linux = $(if $(IS_MACOS),,$(1))
+
+# CI uses the newest supported Python. Ray, h5py and numexpr have no wheels for it, so their tests need an earlier one.
+PYTHONS := $(shell sed -n 's/.*"Programming Language :: Python :: \(3\.[0-9]*\)".*/\1/p' pyproject.toml)
+ENGINES_PYTHON := 3.14
+# $(call make_with,NAME,VERSION) is a `make` that installs into .venv-NAME, with that version of Python.
+make_with = python=$$(scripts/python.sh $(2)) && $(MAKE) --no-print-directory VENV=.venv-$(1) PYTHON="$$python"
 
 CARGO ?= cargo
 CARGO_DENY ?= $(BIN)/cargo-deny
@@ -43,23 +56,30 @@ PACKAGE := $(if $(WHEEL_IS_CURRENT),wheel,dev)
 FEATURES := mutants
 
 # A target with `&` runs beside the following ones, because each of them uses one CPU for much of its time.
-TESTS := venv build-tests& set-up-tests build-tests $(PACKAGE) test-rust test-python test-faults
-SLOW_TESTS := test-units test-rust-slow wheel test-python-slow test-chaos test-power
+TESTS := venv build-tests& set-up-tests build-tests $(PACKAGE) test-rust test-python $(call on_linux,test-faults)
+SLOW_TESTS := test-units test-rust-slow wheel test-python-slow $(call on_linux,test-chaos test-power)
 CHECKS := set-up lint& wheel docs& check-stubs typing lint notebooks docs
+# With .ci/run, these run every test. `coverage` runs all of tests/python and tests/engines, whatever their markers.
+NIGHTLY := coverage test-rust-slow worlds test-fuzz test-chaos test-power test-upgrade test-mixed test-pythons test-lowest \
+	test-newest test-source test-doctor soak-pool test-portable-pool test-free-threaded test-scientific check-macos wheels test-arm
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .NOTPARALLEL:
 
-## For everybody
+## Main targets
+
+# $(call list_targets,N) prints the first N sections of this file.
+list_targets = awk 'BEGIN { FS = ":.*\#\# " } /^\#\# / { if (++sections > $(1)) exit; printf "\n%s\n", substr($$0, 4) } \
+	/^[a-z-]+:.*\#\# / { printf "  %-20s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
 
 .PHONY: help
-help: ## list all targets
-	@awk 'BEGIN { FS = ":.*## " } /^## / { printf "\n%s\n", substr($$0, 4) } /^[a-z-]+:.*## / { printf "  %-20s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
+help:
+	@$(call list_targets,1)
 
 .PHONY: demo
-demo: $(VENV)/.installed ## build the wheel, install it into .venv, take the tour
-	$(BIN)/python -m coterie demo
+demo: ## build the wheel, install it into .venv, and show the main features
+	@$(TIMED) demo venv build wheel tour
 
 .PHONY: test
 test: ## build, and run the quick tests of each kind: Rust, Python, injected faults
@@ -75,16 +95,16 @@ dev: $(VENV)/.editable ## install the source tree into .venv; run it again after
 	cp $(firstword $(CARGO_TARGET_DIR) target)/debug/libcoterie.$(if $(IS_MACOS),dylib,so) $(EXTENSION).new.so
 	@mv $(EXTENSION).new.so $(EXTENSION).so # a new file, because a running program may have mapped the old one
 
-.PHONY: check
-check: ## linters, types, docs and notebooks
-	@$(TIMED) check $(foreach target,$(CHECKS),"$(target)")
+.PHONY: wheel
+wheel: $(VENV)/.installed ## build the optimized wheel in dist/, and install it into .venv
 
 .PHONY: quick
 quick: set-up ## after a change: lints, unit tests, every example of the docs
 	@$(TIMED) quick quick-lint test-units $(PACKAGE) quick-examples
 
-.PHONY: verify
-verify: test-all check ## all tests and checks; changes no file that git tracks
+.PHONY: check
+check: ## linters, types, docs and notebooks
+	@$(TIMED) check $(foreach target,$(CHECKS),"$(target)")
 
 .PHONY: fix
 fix: set-up ## make automatic changes: formatting, safe fixes of lints, the client for threads, stubs
@@ -98,19 +118,24 @@ fix: set-up ## make automatic changes: formatting, safe fixes of lints, the clie
 clean: ## remove what was built, but not cargo's target
 	rm -rf $(VENV) .venv-* $(DIST) wheelhouse $(EXTENSION).so docs/_build docs/api .mypy_cache .pytest_cache .ruff_cache .hypothesis
 
+.PHONY: help-all
+help-all: ## list all targets
+	@$(call list_targets,99)
+
 ## Set-up
 
+.PHONY: pins
+pins: $(VENV)/.pins ## write the newest versions of packages, Pythons and servers into constraints.txt; needs micromamba
+	$(BIN)/python scripts/pins.py
+
 .PHONY: set-up
-set-up: $(VENV)/.tools ## the virtual environment with all tools, at the versions that pyproject.toml asks for
+set-up: $(VENV)/.tools ## the virtual environment with all tools
 
 .PHONY: venv
-venv: $(VENV)/.made
+venv: $(VENV)/.builder
 
 .PHONY: set-up-tests
 set-up-tests: $(VENV)/.test
-
-.PHONY: set-up-cross
-set-up-cross: $(VENV)/.cross
 
 .PHONY: set-up-engines
 set-up-engines: $(VENV)/.engines
@@ -119,11 +144,11 @@ set-up-engines: $(VENV)/.engines
 $(VENV)/.made:
 	@scripts/requirements.sh $(PYTHON) $(CARGO)
 	$(PYTHON) -m venv --clear $(VENV)
-	$(BIN)/python -m pip install --quiet --upgrade "pip>=25.1"
+	$(INSTALL) --upgrade pip
 	@touch $@
 
-$(VENV)/.builder: $(VENV)/.made pyproject.toml
-	$(BIN)/python -m pip install --quiet --group build
+$(VENV)/.builder: $(VENV)/.made pyproject.toml $(PINS)
+	$(INSTALL) --group build
 	@touch $@
 
 $(VENV)/.test: $(VENV)/.builder
@@ -138,28 +163,32 @@ $(VENV)/.engines $(VENV)/.scientific: $(VENV)/.%: $(VENV)/.test
 	$(INSTALL) --group $*
 	@touch $@
 
-$(VENV)/.cross: $(VENV)/.builder
-	$(INSTALL) --group cross
+$(VENV)/.cross $(VENV)/.pins: $(VENV)/.%: $(VENV)/.builder
+	$(INSTALL) --group $*
 	@touch $@
 
 $(VENV)/.bench: $(VENV)/.engines
 	$(INSTALL) --group bench
 	@touch $@
 
-.PHONY: wheel
-wheel: $(VENV)/.installed ## the wheel in dist/, and installed into .venv
+.PHONY: build
+build: $(DIST)/.built
+
+.PHONY: tour
+tour: wheel
+	$(BIN)/python -m coterie demo
 
 # This calls maturin and not pip, so that one cargo build serves the wheel and the stubs.
 $(DIST)/.built: $(SOURCES) | $(VENV)/.builder
 	@scripts/requirements.sh $(BIN)/python $(CARGO)
 	rm -rf $(DIST)
-	@echo "building the wheel: this takes some minutes"
-	$(BIN)/maturin build --quiet --release --locked --interpreter $(BIN)/python --out $(DIST)
+	@echo "Building the wheel takes some minutes. The last step takes half of that time."
+	$(BIN)/python scripts/progress.py $(BIN)/maturin build --release --locked --interpreter $(BIN)/python --out $(DIST)
 	@touch $@
 
-$(VENV)/.installed: $(DIST)/.built | $(VENV)/.made
+$(VENV)/.installed: $(DIST)/.built $(PINS) | $(VENV)/.made
 	$(BIN)/python -m pip install --quiet --force-reinstall --no-deps $(DIST)/*.whl
-	$(BIN)/python -m pip install --quiet "$$(ls $(DIST)/*.whl)[array]"
+	$(INSTALL) "$$(ls $(DIST)/*.whl)[array]"
 	@rm -f $(VENV)/.editable && touch $@
 
 $(VENV)/.editable: pyproject.toml Cargo.toml | $(VENV)/.builder
@@ -170,7 +199,7 @@ $(VENV)/.editable: pyproject.toml Cargo.toml | $(VENV)/.builder
 ## Parts of `make test`, `make test-all` and `make check`
 
 # Each of these crates has a lock file of its own, so that its dependencies do not affect the others.
-LONE_CRATES := benches/raftcore benches/etcdload tests/preload
+LONE_CRATES := benches/raftcore benches/etcdload $(call on_linux,tests/preload)
 
 .PHONY: lint
 lint: set-up ## rustfmt, clippy, rustdoc, ruff, licences, and whether the generated client for threads is up to date
@@ -195,13 +224,9 @@ PYTEST = $(BIN)/python -m pytest -q -n 3 --dist worksteal $(PYTEST_OPTIONS)
 
 .PHONY: build-tests
 build-tests:
-	@echo "compiling the crates and their tests: this takes some minutes"
+	@echo "Compiling the crates and their tests takes some minutes."
 	$(CARGO) test $(DEV_BUILD) $(RUST_TESTS) --no-run
-	$(CARGO) build $(PRELOAD)
-
-.PHONY: build-slow-tests
-build-slow-tests:
-	$(CARGO) test $(SLOW_BUILD) $(RUST_TESTS) --no-run
+	$(call on_linux,$(CARGO) build $(PRELOAD))
 
 # They are not among the quick tests, because they need another build of each crate.
 .PHONY: test-units
@@ -214,16 +239,16 @@ test-rust: ## the tests in Rust: pure cores, planted bugs, members on real socke
 	$(CARGO) test $(DEV_BUILD) $(RUST_TESTS)
 
 .PHONY: test-rust-slow
-test-rust-slow: ## those with #[ignore = "slow"], in an optimized build
-	$(CARGO) test $(SLOW_BUILD) $(RUST_TESTS) -- --ignored
+test-rust-slow: ## those with #[ignore = "slow"], in an optimized build (ONLY=mutants selects by name)
+	$(CARGO) test $(SLOW_BUILD) $(RUST_TESTS) -- --ignored $(ONLY)
 
 .PHONY: test-python
 test-python: set-up-tests $(PACKAGE) ## the tests in Python, with the examples of docstrings and docs
-	$(PYTEST) -m "not slow" tests/python
+	$(PYTEST) -m "not slow" --durations 10 --durations-min 2 tests/python
 
 .PHONY: test-python-slow
-test-python-slow: set-up-tests wheel ## those with @pytest.mark.slow
-	$(PYTEST) -m slow --durations 10 tests/python
+test-python-slow: set-up-tests wheel ## those with @pytest.mark.slow (MARKED=ci or MARKED="not ci" for a part)
+	$(PYTEST) -m "slow$(if $(MARKED), and ($(MARKED)))" --durations 10 tests/python
 
 .PHONY: test-faults
 test-faults: set-up-tests $(PACKAGE) ## a few seconds of `test-chaos` and of `test-power`
@@ -281,24 +306,40 @@ quick-lint:
 quick-examples:
 	$(BIN)/python -m pytest -q -n 2 tests/python/test_docs.py tests/python/test_public_api.py tests/python/test_release.py
 
-## To run by hand
+# Parts of .ci/run
 
-.PHONY: test-mutants
-test-mutants: ## only the planted bugs: the invariants must find each of them
-	$(CARGO) test $(SLOW_BUILD) --test rust -- --include-ignored mutants pool::
-	$(CARGO) test $(SLOW_BUILD) --package coterie-pool --lib -- --include-ignored
+.PHONY: set-up-ci
+set-up-ci: set-up
+	$(call make_with,engines,$(ENGINES_PYTHON)) set-up-engines SERVERS=backends
 
-.PHONY: test-member
-test-member: ## only members: killed, cut off, without room on their disks
-	$(CARGO) test $(DEV_BUILD) --lib -- rpc:: node::
-	$(CARGO) test $(SLOW_BUILD) --test member -- --include-ignored
+.PHONY: test-engines-ci
+test-engines-ci:
+	$(call make_with,engines,$(ENGINES_PYTHON)) engines SERVERS=backends MARKED=ci
+
+## Long tests
+
+.PHONY: test-nightly
+test-nightly: ## all tests that .ci/run leaves out; takes hours, and needs Debian on x86-64 and micromamba
+	@KEEP_GOING=yes $(TIMED) test-nightly $(NIGHTLY)
+
+.PHONY: test-newest
+test-newest: wheel ## the Python tests, types and docs, on the newest Python with the newest packages
+	rm -rf .venv-newest
+	$(call make_with,newest,) PINS= test-python test-python-slow typing docs notebooks
+
+.PHONY: test-pythons
+test-pythons: wheel ## the wheel on each supported Python, and CPython's own pool tests on the oldest and the newest
+	for version in $(PYTHONS); do \
+		python=$$(scripts/python.sh $$version) && scripts/test-wheel.sh "$$python" $(DIST)/*.whl || exit; \
+	done
+	$(call make_with,$(firstword $(PYTHONS)),$(firstword $(PYTHONS))) test-cpython MODES=fork,thread
+	$(call make_with,$(lastword $(PYTHONS)),$(lastword $(PYTHONS))) test-cpython MODES=forkserver,thread
 
 # Each run takes new seeds, and prints them.
 WORLDS_FROM ?= $(shell date +%s)000
-WORLDS_BUILD ?= --quiet --locked --release
 .PHONY: worlds
 worlds: ## standard worlds with new seeds (WORLDS="--count 10000", or "--budget 60" seconds)
-	$(CARGO) run $(WORLDS_BUILD) --example worlds -- --from $(WORLDS_FROM) $(WORLDS)
+	$(CARGO) run --quiet --locked --release --example worlds -- --from $(WORLDS_FROM) $(WORLDS)
 
 SECONDS ?= 1800
 .PHONY: chaos
@@ -324,10 +365,12 @@ test-upgrade: set-up-tests wheel ## open what each release has stored, and repla
 	CARGO="$(CARGO)" scripts/test-upgrade.sh $(FEATURES)
 
 MIXED_SEEDS ?= 10
-PYTHON_BEFORE ?= target/tags/python-8ebf0b9/bin/python
+PYTHON_BEFORE ?= target/tags/python-e267bc4/bin/python target/tags/python-8ebf0b9/bin/python
 .PHONY: test-mixed
-test-mixed: set-up-tests wheel $(PYTHON_BEFORE) ## recipes against a model, with members and clients of 0.4.0 mixed in (MIXED_SEEDS=100, PYTHON_BEFORE=a Python with 0.4.0)
-	COTERIE_PYTHON_BEFORE=$(abspath $(PYTHON_BEFORE)) COTERIE_MODEL_SEEDS=$(MIXED_SEEDS) $(BIN)/python -m pytest -q tests/mixed
+test-mixed: set-up-tests wheel $(PYTHON_BEFORE) ## recipes against a model, with members and clients of 0.5.0 or 0.4.0 mixed in (MIXED_SEEDS=100, PYTHON_BEFORE=a Python with a release)
+	for python in $(abspath $(PYTHON_BEFORE)); do \
+		COTERIE_PYTHON_BEFORE=$$python COTERIE_MODEL_SEEDS=$(MIXED_SEEDS) $(BIN)/python -m pytest -q tests/mixed || exit; \
+	done
 
 target/tags/python-%/bin/python:
 	$(PYTHON) -m venv --clear target/tags/python-$*
@@ -351,26 +394,30 @@ soak-pool: set-up wheel ## pools with killed workers, and pools that are opened,
 
 ENGINE_TESTS ?= tests/engines
 .PHONY: engines
-engines: set-up-engines wheel ## tests with real servers on this machine: Redis, etcd, ZooKeeper, Dask and Ray
-	$(BIN)/python -m pytest $(ENGINE_TESTS)
+engines: set-up-engines wheel ## tests with real servers on this machine: Redis, etcd, ZooKeeper, Dask and Ray (MARKED=ci or MARKED="not ci" for a part)
+	$(BIN)/python -m pytest -q -m "$(MARKED)" --durations 10 $(PYTEST_OPTIONS) $(ENGINE_TESTS)
+
+# The tests of packages that the main environment may lack.
+.PHONY: test-optional-packages
+test-optional-packages: $(VENV)/.engines wheel
+	$(PYTEST) -m 'requires(package="h5py") or requires(package="numexpr") or requires(package="marimo")' tests/python
 
 .PHONY: test-lowest
 test-lowest: wheel ## the main job of each extra, with the lowest Python and packages that pyproject.toml allows
 	scripts/engines.sh $(BIN)/python
 	scripts/test-lowest.sh $(DIST)/*.whl
 
-.PHONY: engines-lowest
-engines-lowest: test-lowest
-
 .PHONY: test-scientific
-test-scientific: $(VENV)/.scientific wheel ## pools and arrays with about 30 scientific packages; installs several gigabytes
-	$(BIN)/python -m pytest tests/python/pool/test_libraries.py tests/python/array/test_libraries.py
+test-scientific: wheel ## pools and arrays with the newest releases of about 30 scientific packages; installs several gigabytes
+	$(call make_with,scientific,$(ENGINES_PYTHON)) PINS= .venv-scientific/.scientific wheel
+	.venv-scientific/bin/python -m pytest tests/python/pool/test_libraries.py tests/python/array/test_libraries.py
 
 # Only the processes of pytest are measured, so lines that run only in workers and commands count as missed.
-COVERED ?= tests/python
 .PHONY: coverage
-coverage: set-up-tests wheel ## the lines of the Python package that no test reaches (COVERED="tests/python tests/engines")
-	$(PYTEST) --cov $(COVERED)
+coverage: set-up-tests wheel ## all Python tests, also those with servers; lists the lines that none reaches, and fails below 90 %
+	$(PYTEST) --cov --cov-report= tests/python
+	$(call make_with,engines,$(ENGINES_PYTHON)) engines test-optional-packages PYTEST_OPTIONS="--cov --cov-append --cov-report="
+	$(BIN)/python -m coverage report --fail-under=90
 
 .PHONY: chaos-engines
 chaos-engines: set-up-engines wheel ## Redis, etcd and ZooKeeper fail for SECONDS seconds each: no lock is held twice (COTERIE_CHAOS_SEED=N)
@@ -412,8 +459,9 @@ wheels: $(VENV)/.cross ## in wheelhouse/: wheels for Linux on x86-64 and ARM and
 	$(BIN)/maturin sdist --out wheelhouse
 
 .PHONY: check-macos
-check-macos: $(VENV)/.cross ## type-check the crates for macOS; a warning is an error
-	RUSTFLAGS=-Dwarnings scripts/cross.sh $(BIN) cargo-zigbuild check --quiet --locked --package coterie --target aarch64-apple-darwin
+check-macos: $(VENV)/.cross ## type-check the crates and their tests for macOS; a warning is an error
+	RUSTFLAGS=-Dwarnings scripts/cross.sh $(BIN) cargo-zigbuild check --quiet --locked --workspace --all-targets \
+		--features mutants --target aarch64-apple-darwin
 
 .PHONY: test-arm
 test-arm: $(VENV)/.cross ## after `make wheels`: the README's examples and the pool's ring buffers on ARM, under qemu-user

@@ -5,8 +5,8 @@ set -euo pipefail
 
 cd "$(dirname "$0")/.."
 bin=$(realpath "$1") cross=$PWD/target/cross
-oldest=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
+version=$(scripts/pinned.sh rust)
 [ -x "$cross/rust/bin/cargo" ] || micromamba create --yes --quiet --prefix "$cross/rust" --channel conda-forge \
-    rust "rust-std-aarch64-apple-darwin>=$oldest" "rust-std-aarch64-unknown-linux-gnu>=$oldest" >&2
+    {rust,rust-std-aarch64-apple-darwin,rust-std-aarch64-unknown-linux-gnu}="$version" >&2
 unset PYO3_PYTHON
 PATH=$bin:$cross/rust/bin:$PATH CARGO_TARGET_DIR=$cross/target PYO3_NO_PYTHON=1 exec "${@:2}"

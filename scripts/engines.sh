@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # scripts/engines.sh [PYTHON]: installs the servers that tests/engines needs into .venv/engines, unless the
 # machine has them. If a server cannot be installed, its tests are skipped; in CI, that is an error. PYTHON
-# runs the tests, and has pip; by default that of .venv.
+# runs the tests, and has pip; by default that of .venv. SERVERS=backends installs only Redis, etcd and ZooKeeper.
 set -euo pipefail
 
 cd "$(dirname "$0")/.."
@@ -10,14 +10,23 @@ missing() { echo "$1" >&2; [ -z "${CI:-}" ] || exit 1; }
 if PATH="$PWD/.venv/engines/bin:$PATH" command -v redis-server; then
     :
 elif command -v micromamba > /dev/null; then
-    micromamba create --yes --quiet --prefix .venv/engines --channel conda-forge redis-server
+    micromamba create --yes --quiet --prefix .venv/engines --channel conda-forge "redis-server=$(scripts/pinned.sh redis-server)"
 else
     missing "there is no redis-server: install Debian's redis-server, Homebrew's redis, or micromamba"
 fi
+scripts/etcd.sh .venv/engines || missing "there is no etcd: install Debian's etcd-server, or Homebrew's etcd"
+if [ -e /usr/share/java/zookeeper.jar ] || [ -e .venv/engines/unpacked/usr/share/java/zookeeper.jar ]; then
+    :
+elif ! command -v java > /dev/null || ! scripts/unpack.sh .venv/engines bookworm libzookeeper-java libslf4j-java libnetty-java \
+    libcommons-cli-java libdropwizard-metrics-java libsnappy-java; then
+    missing "there is no ZooKeeper: install a JVM, and Debian's libzookeeper-java"
+fi
+[ "${SERVERS:-}" != backends ] || exit 0
+
 if PATH="$PWD/.venv/engines/postgres/bin:$PATH" command -v postgres; then
     :
 elif command -v micromamba > /dev/null; then
-    micromamba create --yes --quiet --prefix .venv/engines/postgres --channel conda-forge postgresql
+    micromamba create --yes --quiet --prefix .venv/engines/postgres --channel conda-forge "postgresql=$(scripts/pinned.sh postgresql)"
 else
     missing "there is no postgres: install Debian's postgresql and put its directory bin on PATH, or micromamba"
 fi
@@ -35,15 +44,8 @@ if [ -d "$packages/mariadb" ]; then
     :
 elif libraries=$(dirname "$unpacked"/usr/lib/*/libmariadb.so.3) && ! MARIADB_CONFIG=$unpacked/usr/bin/mariadb_config \
     CFLAGS="-O0 -I$unpacked/usr/include/mariadb" LDFLAGS="-L$libraries -Wl,-rpath,$libraries" \
-    "$python" -m pip install --quiet --no-cache-dir --no-deps --target "$packages" 'mariadb>=1.1.14,<2'; then
+    "$python" -m pip install --quiet --no-cache-dir --no-deps --target "$packages" --group mariadb; then
     missing "there is no driver of MariaDB: install Debian's libmariadb-dev, and the package mariadb"
-fi
-scripts/etcd.sh .venv/engines || missing "there is no etcd: install Debian's etcd-server, or Homebrew's etcd"
-if [ -e /usr/share/java/zookeeper.jar ] || [ -e .venv/engines/unpacked/usr/share/java/zookeeper.jar ]; then
-    :
-elif ! command -v java > /dev/null || ! scripts/unpack.sh .venv/engines bookworm libzookeeper-java libslf4j-java libnetty-java \
-    libcommons-cli-java libdropwizard-metrics-java libsnappy-java; then
-    missing "there is no ZooKeeper: install a JVM, and Debian's libzookeeper-java"
 fi
 if PATH="$PWD/.venv/engines/unpacked/usr/bin:$PATH" command -v prometheus; then
     :

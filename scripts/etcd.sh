@@ -5,6 +5,6 @@ set -euo pipefail
 directory=$(realpath -m "${1:?usage: scripts/etcd.sh DIRECTORY}")
 if command -v etcd; then exit; fi
 binary=$directory/unpacked/usr/bin/etcd
-[ -x "$binary" ] || "$(dirname "$0")/unpack.sh" "$directory" "${ETCD_SUITE:-sid}" etcd-server
+[ -x "$binary" ] || "$(dirname "$0")/unpack.sh" "$directory" "${ETCD_SUITE:-trixie}" etcd-server
 "$binary" --version >&2
 echo "$binary"

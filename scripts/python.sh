@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # scripts/python.sh [VERSION]: prints the path of a CPython of that version, such as 3.11 or 3.14t, or else of
 # the newest one. It looks on this machine and, if micromamba is installed, in conda-forge; that one is
-# installed into target/pythons.
+# installed into target/pythons, at the version that constraints.txt names unless the newest is wanted.
 set -euo pipefail
 
 cd "$(dirname "$0")/.."
@@ -21,8 +21,10 @@ if command -v micromamba > /dev/null && { [ -z "$wanted" ] || [ -z "$python" ]; 
     prefix=$PWD/target/pythons/${wanted:-newest}
     if [ ! -x "$prefix/bin/python" ]; then
         # The build strings of free-threaded Pythons end in a letter, which this pattern excludes.
-        package="python[version=\"${wanted:-3}.*\",build=\"^.*_(cpython|cp3[0-9]+)\$\"]"
-        [[ $wanted != *t ]] || package=python-freethreading=${wanted%t}
+        pinned=$(scripts/pinned.sh python "$wanted")
+        [ -n "$wanted" ] || pinned='3.*'
+        package="python[version=\"$pinned\",build=\"^.*_(cpython|cp3[0-9]+)\$\"]"
+        [[ $wanted != *t ]] || package=python-freethreading=$(scripts/pinned.sh python-freethreading "${wanted%t}")
         micromamba create --yes --quiet --prefix "$prefix" --channel conda-forge "$package" >&2 ||
             echo "conda-forge's Python ${wanted:-} could not be installed" >&2
         read -r version python <<< "$(chosen)"

@@ -44,11 +44,12 @@ def main() -> None:
     readme = (pathlib.Path(__file__).parents[1] / "README.md").read_text(encoding="utf-8")
     examples = re.findall(r"^```python\n(.*?)^```$", readme, flags=re.MULTILINE | re.DOTALL)
     assert examples
-    for example in examples:
-        if "coterie.array" in example and not importlib.util.find_spec("numpy"):  # NumPy is optional
-            continue
+    has_numpy = importlib.util.find_spec("numpy") is not None
+    runnable = [example for example in examples if has_numpy or "coterie.array" not in example]
+    for example in runnable:
         subprocess.run([sys.executable, "-c", example], check=True, timeout=100)
     print(f"smoke: coterie {coterie.__version__}, {len(modules)} modules, {len(coterie.__all__)} names")
+    print(f"smoke: {len(runnable)} of the README's {len(examples)} programs have run")
 
 
 if __name__ == "__main__":

@@ -1,12 +1,15 @@
 #!/usr/bin/env bash
 # Makes the targets one after the other, stops at the first failure, and prints how long each target took
 # and how many tests have passed.
+# With KEEP_GOING=yes, it makes all targets, and fails at the end.
 # `wheel&` starts the target `wheel` in the background; a later `wheel` waits until it has ended.
 #
 #     scripts/timed.sh TITLE TARGET...
 set -uo pipefail
 
 title=$1; shift
+keep_going=${KEEP_GOING:-}
+unset KEEP_GOING # it does not apply to the parts of a target
 summary= status=0
 beside=() # the background targets, by process id
 started=$(date +%s)
@@ -34,9 +37,13 @@ for target in "$@"; do
         continue
     fi
     printf '\n== %s\n' "$target"
-    finish "$target" || status=$?
+    finish "$target"
+    ended=$?
     summary+=" · $target $(($(date +%s) - before)) s"
-    [ "$status" = 0 ] || { summary+=" (FAILED)"; break; }
+    [ "$ended" != 0 ] || continue
+    status=$ended
+    summary+=" (FAILED)"
+    [ -n "$keep_going" ] || break
 done
 printf '\nmake %s: %d s in all%s\n' "$title" $(($(date +%s) - started)) "$summary"
 # Add up the summary lines of cargo and pytest.

@@ -11,25 +11,9 @@ permissions:
 
 jobs:
   everything:
-    runs-on: ubuntu-latest
-    # The servers for the tests are packages of this Debian release. The option lets tests create namespaces and mounts.
-    container:
-      image: debian:12
-      options: --init --privileged --shm-size 2g
-    steps:
-      - run: >-
-          apt-get update && apt-get install --yes --no-install-recommends bzip2 ca-certificates curl default-jre-headless
-          fish g++ git iproute2 make openssl procps python3-venv xz-utils zstd
-      - uses: actions/checkout@v6
-        with:
-          fetch-depth: 0 # upgrades start from the commits of the releases
-      - run: git config --global --add safe.directory '*'
-      - uses: dtolnay/rust-toolchain@stable
-        with:
-          components: clippy, rustfmt
-      - uses: Swatinem/rust-cache@v2
-      - uses: mamba-org/setup-micromamba@v3 # for the other versions of Python, and for servers
-      - run: .ci/run
+    uses: ./.github/workflows/debian.yml
+    with:
+      command: .ci/run
 
   macos:
     runs-on: macos-latest
@@ -39,10 +23,9 @@ jobs:
         with:
           python-version: "3.14"
       - uses: dtolnay/rust-toolchain@stable
-        with:
-          components: clippy, rustfmt
       - uses: Swatinem/rust-cache@v2
-      - run: make wheel && make test-all check
+      - run: make demo
+      - run: make test
 
   minimum-rust:
     runs-on: ubuntu-latest
@@ -65,17 +48,6 @@ jobs:
       - uses: dtolnay/rust-toolchain@stable
       - uses: Swatinem/rust-cache@v2
       - run: make wheel && make test-python test-python-slow
-
-  free-threaded:
-    runs-on: ubuntu-latest
-    steps:
-      - uses: actions/checkout@v6
-      - uses: actions/setup-python@v6
-        with:
-          python-version: "3.14t"
-      - uses: dtolnay/rust-toolchain@stable
-      - uses: Swatinem/rust-cache@v2
-      - run: make test-free-threaded
 
   advisories:
     runs-on: ubuntu-latest

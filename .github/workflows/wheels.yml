@@ -26,6 +26,17 @@ jobs:
           target: ${{ matrix.libc == 'musllinux_1_2' && format('{0}-unknown-linux-musl', matrix.target) || matrix.target }}
           manylinux: ${{ matrix.libc }}
           args: --release --locked --out dist --interpreter ${{ matrix.interpreter }}
+      - name: Import the wheel and run the README's programs, with the C library that it is built for
+        env:
+          IMAGE: python:3.11-${{ matrix.libc == 'musllinux_1_2' && 'alpine' || 'slim' }}
+          INTERPRETER: ${{ matrix.interpreter }}
+        run: |
+          docker run --rm --interactive --shm-size 1g --volume "$PWD:/checkout:ro" --env INTERPRETER "$IMAGE" sh -e <<'END'
+          pip install --constraint /checkout/constraints.txt uv
+          uv venv --python "$INTERPRETER" /environment
+          uv pip install --python /environment --constraint /checkout/constraints.txt /checkout/dist/*.whl numpy
+          /environment/bin/python -W error /checkout/scripts/smoke.py < /dev/null
+          END
       - uses: actions/upload-artifact@v6
         with:
           name: linux-${{ matrix.target }}-${{ matrix.libc }}-${{ matrix.interpreter }}
@@ -48,7 +59,10 @@ jobs:
         with:
           target: ${{ matrix.target }}
           args: --release --locked --out dist --interpreter ${{ steps.python.outputs.python-path }}
-      - run: python -m pip install dist/*.whl && cd / && python "$GITHUB_WORKSPACE/scripts/smoke.py"
+      - name: Import the wheel and run the README's programs
+        run: |
+          python -m pip install --constraint constraints.txt dist/*.whl numpy
+          cd / && python -W error "$GITHUB_WORKSPACE/scripts/smoke.py"
       - uses: actions/upload-artifact@v6
         with:
           name: macos-${{ matrix.target }}-${{ matrix.python }}
@@ -62,6 +76,12 @@ jobs:
         with:
           command: sdist
           args: --out dist
+      - uses: dtolnay/rust-toolchain@stable
+      - name: Build the sdist and run the README's programs
+        run: |
+          python3 -m venv "$RUNNER_TEMP/environment"
+          "$RUNNER_TEMP/environment/bin/pip" install --constraint constraints.txt dist/*.tar.gz numpy
+          cd / && "$RUNNER_TEMP/environment/bin/python" -W error "$GITHUB_WORKSPACE/scripts/smoke.py"
       - uses: actions/upload-artifact@v6
         with:
           name: source

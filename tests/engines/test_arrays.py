@@ -19,7 +19,10 @@ from coterie._engine.graph import Engine
 from coterie.array._core.cluster import steps
 
 zarr = pytest.importorskip("zarr")
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the traffic is counted as on Linux")
+pytestmark = [
+    pytest.mark.ci,
+    pytest.mark.skipif(sys.platform != "linux", reason="the traffic is counted as on Linux"),
+]
 VALUES = np.random.default_rng(0).random((4000, 1000))
 
 

@@ -77,6 +77,7 @@ def test_a_client_stands_for_its_cluster(dask_address: str, setting: Any) -> Non
         assert set(where.compute(**{setting: client})) <= client.nthreads().keys()
 
 
+@pytest.mark.ci
 def test_futures_give_what_they_give_here_as_partitions(dask_address: str) -> None:
     with distributed.Client(dask_address.replace("dask:", "tcp:"), set_as_default=False) as client:
         numbers = bag.from_delayed(client.map(lambda start: [start, start + 1], [0, 2, 4]))

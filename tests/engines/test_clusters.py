@@ -35,6 +35,7 @@ def pool(cluster_address: str) -> Iterator[coterie.Pool]:
         yield pool
 
 
+@pytest.mark.ci
 def test_all_calls_give_what_they_give_here(pool: coterie.Pool) -> None:
     factor = 3
     assert pool.map(lambda x: x * factor, range(100)) == list(range(0, 300, 3))
@@ -192,6 +193,7 @@ def test_one_program_gives_the_same_wherever_its_work_is_done() -> None:
     assert "17984 primes" in said.pop()
 
 
+@pytest.mark.ci
 def test_an_address_leads_to_a_cluster_that_stays(cluster_address: str) -> None:
     for _ in range(2):
         assert "17984 primes" in said_by_the_example(cluster_address)

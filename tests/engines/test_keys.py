@@ -73,6 +73,7 @@ def done(client: coterie.client.Client, do: Callable[[coterie.client.Client], An
         return type(error)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", range(8))
 def test_each_operation_comes_out_as_with_members(client: coterie.client.Client, seed: int) -> None:
     with coterie.connect("memory:") as members:
@@ -342,6 +343,7 @@ def test_a_fence_works_on_each_backend(client: coterie.client.Client) -> None:
     assert not fence.admits(4)
 
 
+@pytest.mark.ci
 def test_a_key_expires_after_its_client_is_closed_or_is_refused(server: Server, client: Any) -> None:
     if server.scheme != "etcd":
         with pytest.raises(coterie.RequestError, match="but not keys that expire"):

@@ -18,7 +18,7 @@ import coterie
 from coterie._engine import local_ray
 
 ray = pytest.importorskip("ray")
-pytestmark = pytest.mark.filterwarnings("ignore")
+pytestmark = [pytest.mark.ci, pytest.mark.filterwarnings("ignore")]
 
 
 class InterceptedError(Exception):

@@ -95,6 +95,7 @@ def connect(url: str, settings: dict[str, Any]) -> Iterator[Connect]:
         client.close()
 
 
+@pytest.mark.ci
 def test_one_at_a_time_and_each_holder_has_a_greater_token(connect: Connect) -> None:
     tokens, inside = list[int](), list[int]()
 
@@ -183,6 +184,7 @@ def test_a_lock_that_was_taken_away_is_lost(
         lock.release()
 
 
+@pytest.mark.ci
 def test_the_lock_of_a_holder_that_is_killed_is_free_as_soon_as_is_promised(
     connect: Connect, url: str, settings: dict[str, Any]
 ) -> None:

@@ -213,6 +213,7 @@ def test_waiters_outlast_a_paused_server_with_few_threads(mortal: Server) -> Non
             assert waiting.result()
 
 
+@pytest.mark.ci
 def test_the_lock_of_a_forgotten_client_expires(mortal: Server) -> None:
     with coterie.connect(mortal.url, timeout=30) as other:
         client = coterie.connect(mortal.url, timeout=30)

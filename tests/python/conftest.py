@@ -23,6 +23,8 @@ from hypothesis import HealthCheck, settings
 import coterie
 from coterie.testing import _options
 
+POOL_TESTS = Path(__file__).with_name("pool").resolve(strict=True)
+
 # No example fails because the machine is busy.
 settings.register_profile("patient", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("patient")
@@ -39,6 +41,12 @@ def pytest_configure() -> None:
     """Make Ctrl-C work even if a shell has started pytest in the background, where SIGINT is ignored."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Give all tests of pools the marker `ci`, because they have found the most races."""
+    if item.path.resolve().is_relative_to(POOL_TESTS):
+        item.add_marker(pytest.mark.ci)
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

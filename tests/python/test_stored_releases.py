@@ -35,6 +35,8 @@ from coterie._cluster.recipes.logs import CallLog
 from coterie.client import Rights, reads
 from coterie.tasks import Tasks
 
+pytestmark = pytest.mark.ci
+
 CENTURY = 100 * 365 * 86_400
 
 

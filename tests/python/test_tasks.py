@@ -23,6 +23,8 @@ from waiting import eventually
 import coterie
 from coterie.tasks import Postpone, Tasks, _Worker
 
+pytestmark = pytest.mark.ci
+
 SHOP = """
 import multiprocessing, os, pathlib, subprocess, threading, time
 from coterie.tasks import Tasks

@@ -11,6 +11,8 @@ import pytest
 from ports import free_ports
 from programs import run_python
 
+pytestmark = pytest.mark.ci
+
 PAGE = (Path(__file__).parents[2] / "docs/tutorial.md").read_text(encoding="utf-8")
 
 

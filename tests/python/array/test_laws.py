@@ -52,6 +52,7 @@ ELSEWHERE = """
 """
 
 
+@pytest.mark.ci
 @pytest.mark.slow
 @pytest.mark.timeout(0 if PROGRAMS else 900)  # each program has a limit of its own
 def test_random_programs_give_what_numpy_gives() -> None:
@@ -70,6 +71,7 @@ def test_random_programs_give_what_numpy_gives() -> None:
     assert entries == set(uses), "NumPy always refuses these entries of the tables"
 
 
+@pytest.mark.ci
 @pytest.mark.slow
 def test_no_public_operation_is_missing_from_the_programs() -> None:
     names = {name for name in da.__all__ if getattr(da, name) is not getattr(np, name, None)}

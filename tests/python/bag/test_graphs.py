@@ -96,6 +96,7 @@ def chain(seed: int, **settings: Any) -> tuple[Any, ...]:
     return results, [str(each.message) for each in caught if each.category is UserWarning]
 
 
+@pytest.mark.ci
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(int(os.environ.get("CHAINS", "100"))))
 def test_a_random_chain_gives_what_it_gives_on_one_machine(

@@ -26,6 +26,8 @@ from coterie._cluster.recipes import replicas
 from coterie._cluster.recipes.asynchronous.choosers import MemberChooser
 from coterie._cluster.recipes.asynchronous.queues import QueueFollower, WorkQueue
 
+pytestmark = pytest.mark.ci
+
 FIRST = int(os.environ.get("COTERIE_MODEL_SEED") or 0)
 SEEDS = range(FIRST, FIRST + int(os.environ.get("COTERIE_MODEL_SEEDS") or 1))
 STEPS, TRIES, QUOTA = 120, 3, 1_400_000
