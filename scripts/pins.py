@@ -12,7 +12,9 @@ HEADER = """\
 """
 # These packages would hold back NumPy for everything else.
 UNPINNED_GROUPS = {"scientific"}
-PROGRAMS = ["python-freethreading=3.14", "postgresql", "redis-server", "rust"]
+PROGRAMS = ["python-freethreading=3.14", "postgresql", "redis-server"]
+# scripts/cross.sh needs these in the same version.
+RUST = ["rust", "rust-std-aarch64-apple-darwin", "rust-std-aarch64-unknown-linux-gnu"]
 
 
 def pypi_pins(oldest_python: str, groups: set[str]) -> str:
@@ -23,12 +25,17 @@ def pypi_pins(oldest_python: str, groups: set[str]) -> str:
     return subprocess.check_output(command, text=True)
 
 
-def conda_pin(wanted: str) -> str:
-    """Return the line for the newest final release that matches a specification such as `python=3.14`."""
+def conda_versions(wanted: str) -> set[str]:
+    """Return the final releases that match a specification such as `python=3.14`."""
     answer = subprocess.check_output(["micromamba", "search", "--json", "--channel", "conda-forge", wanted])
-    versions = [package["version"] for package in json.loads(answer)["result"]["pkgs"]]
-    finals = [version for version in versions if version.replace(".", "").isdigit()]
-    newest = max(finals, key=lambda version: [int(number) for number in version.split(".")])
+    versions = {package["version"] for package in json.loads(answer)["result"]["pkgs"]}
+    return {version for version in versions if version.replace(".", "").isdigit()}
+
+
+def conda_pin(wanted: str, *companions: str) -> str:
+    """Return the line for the newest release of a package that its companions have, too."""
+    versions = conda_versions(wanted).intersection(*map(conda_versions, companions))
+    newest = max(versions, key=lambda version: [int(number) for number in version.split(".")])
     return f"# conda-forge: {wanted.partition('=')[0]}=={newest}\n"
 
 
@@ -38,9 +45,8 @@ def main() -> None:
     pythons = [line.split()[-1] for line in classifiers if "Python :: 3." in line]
     programs = [*(f"python={version}" for version in pythons), *PROGRAMS]
     packages = pypi_pins(pythons[0], set(settings["dependency-groups"]) - UNPINNED_GROUPS)
-    Path("constraints.txt").write_text(
-        HEADER + "".join(map(conda_pin, programs)) + packages, encoding="utf-8"
-    )
+    lines = [HEADER, *map(conda_pin, programs), conda_pin(*RUST), packages]
+    Path("constraints.txt").write_text("".join(lines), encoding="utf-8")
 
 
 if __name__ == "__main__":
