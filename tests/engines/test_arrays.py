@@ -19,10 +19,7 @@ from coterie._engine.graph import Engine
 from coterie.array._core.cluster import steps
 
 zarr = pytest.importorskip("zarr")
-pytestmark = [
-    pytest.mark.ci,
-    pytest.mark.skipif(sys.platform != "linux", reason="the traffic is counted as on Linux"),
-]
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the traffic is counted as on Linux")
 VALUES = np.random.default_rng(0).random((4000, 1000))
 
 
@@ -34,6 +31,7 @@ def stored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> da.Array:
     return da.from_zarr("in.zarr")
 
 
+@pytest.mark.ci
 def test_arrays_go_from_store_to_store_past_the_client_and_a_killed_worker(stored: da.Array) -> None:
     mark = Path("died").absolute()
 

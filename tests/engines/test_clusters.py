@@ -193,7 +193,6 @@ def test_one_program_gives_the_same_wherever_its_work_is_done() -> None:
     assert "17984 primes" in said.pop()
 
 
-@pytest.mark.ci
 def test_an_address_leads_to_a_cluster_that_stays(cluster_address: str) -> None:
     for _ in range(2):
         assert "17984 primes" in said_by_the_example(cluster_address)

@@ -18,11 +18,7 @@ from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 import coterie
-
-pytestmark = pytest.mark.ci
 
 SHOP = Path(__file__).parents[2] / "examples/web_service/shop.py"
 # Each release is the one before with some text replaced: a constant, and then an attribute and a method.
