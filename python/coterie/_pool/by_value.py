@@ -22,8 +22,9 @@ import os
 import pickle
 import sys
 import weakref
+from abc import ABCMeta
 from collections.abc import Callable
-from types import CodeType, FunctionType
+from types import CodeType, FunctionType, MethodType
 from typing import TYPE_CHECKING, Any
 
 import cloudpickle  # type: ignore[import-untyped,unused-ignore]
@@ -53,22 +54,25 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,unused-ignore]
         self._known: set[FunctionType] = set()
         # The addresses of the shared arrays that these functions may write to, and that the worker does not have.
         self._shared_arrays: set[int] = set()
-        # Whether a class is sent by value. Its methods may then be local functions of any module, as those of attrs are.
-        self._has_class = False
+        # The classes that are sent by value. Their methods may be local functions of any module, as those of attrs are.
+        self._classes: list[type] = []
         # Set the dispatch table before `super().__init__`, which is the only place where a pickler reads it.
         self.dispatch_table = {**cloudpickle_reducers(), **reducers, CodeType: _reduce_code}
         super().__init__(file, protocol=pickle.HIGHEST_PROTOCOL, buffer_callback=take)
 
-    def reducer_override(self, obj: Any) -> object:
+    def reducer_override(self, obj: Any) -> object:  # noqa: PLR0911 - one for each kind of object
         # Returning NotImplemented makes pickle send a function or class by name.
         if isinstance(obj, (FunctionType, type)):
             if obj.__module__ == "__main__":
                 if self._main.knows(obj):
                     return NotImplemented if reach.has_its_name(obj) else (inherited, (obj.__qualname__,))
-            elif self._main.is_pool and not (self._has_class or record().returns_by_value or _is_stray(obj)):
+            elif self._main.is_pool and not (self._classes or record().returns_by_value or _is_stray(obj)):
                 return NotImplemented
         elif type(obj) is reach.Cached and obj.__module__ == "__main__" and not self._main.knows(obj):
             return _cache, (obj.__wrapped__, obj.cache_parameters())
+        elif type(obj) is MethodType and any(obj.__self__ is each for each in self._classes):
+            # The class may hold its own bound method, as pydantic's models do, and then has no attributes yet.
+            return MethodType, (obj.__func__, obj.__self__)
         elif id(obj) in self._main.inherited:
             return inherited, (self._main.inherited[id(obj)][0],)
         elif id(obj) in self._shared_arrays:
@@ -86,11 +90,11 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,unused-ignore]
                 is_known = is_of_main(function) and self._main.knows(function)
                 (self._known if is_known else self._sent).add(function)
         if isinstance(thing, type):
-            self._has_class = True
+            self._classes.append(thing)
             _origins.setdefault(thing, os.getpid())
-            if "__slots__" in vars(thing) and reduced[0].__name__ == "_make_skeleton_class":
+            if vars(thing).get("__slots__") and type(thing) in (type, ABCMeta):
                 # cloudpickle sets the slots too late, so that instances would get a ``__dict__`` instead. The fourth
-                # argument is the namespace from which it creates the class.
+                # argument is the namespace from which it creates the class. Another metaclass may refuse slots there.
                 reduced[1][3]["__slots__"] = vars(thing)["__slots__"]
             make = functools.partial(_make_class, thing.__module__, thing.__qualname__, reduced[0])
             return make, *reduced[1:5], functools.partial(_set_class_state, reduced[5])

@@ -105,6 +105,9 @@ class Snapshot:
         changed: dict[_Variable, object] = {}
         parts = functools.partial(self._compare, changed, is_map=is_map)
         reached = list(reach.walk(_code_in(roots), parts))
+        if is_map:
+            # The map's items are not all known, so include each class that has a method which the code may call.
+            reached += reach.walk(self._classes_used_by(reached), parts)
         if vars(os.environ).get("_data") != self._environment_data:
             self._warn_of_environment(reached)
         if not changed:
@@ -117,6 +120,18 @@ class Snapshot:
         changes = (self._change(variable, value, is_map=is_map) for variable, value in changed.items())
         sent = tuple(filter(None, changes))
         return functools.partial(_call_with_changes, sent, function) if sent else function
+
+    def _classes_used_by(self, reached: list[object]) -> list[object]:
+        """Return the notebook's other classes that have an attribute which one of the functions reads."""
+        functions = (each for each in reached if isinstance(each, FunctionType))
+        names = set[str]().union(*(_attribute_names(each.__code__) for each in functions))
+        known = set(map(id, reached))
+        classes = (
+            each for each in self._inherited.values() if isinstance(each, type) and id(each) not in known
+        )
+        return [
+            each for each in classes if any(not name.startswith("__") for name in names & vars(each).keys())
+        ]
 
     def _compare(self, changed: dict[_Variable, object], code: object, *, is_map: bool) -> Iterator[object]:
         """Add to `changed` the variables of a function or class that must be sent. Yield the code that it refers to."""

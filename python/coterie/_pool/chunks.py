@@ -12,10 +12,10 @@ import functools
 import pickle
 from collections.abc import Callable, Iterable, Sequence
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
-from typing import Any
+from typing import Any, cast
 
 from coterie._coterie import PoolFunction
-from coterie._pool.functions import ONE, CallStyle, Definition, Dumper, Function
+from coterie._pool.functions import ONE, CallStyle, Dumper, Function
 from coterie._pool.reach import Main, held, is_importable, walk
 from coterie._pool.reductions import is_value
 
@@ -39,7 +39,7 @@ class Chunk:
 class Chunks:
     """How a map is divided into chunks. The pool's core reads these attributes, and calls these methods.
 
-    `definition` is the encoded function if the function has state, and None otherwise.
+    `encoded` is None unless the function has state.
     """
 
     def __init__(
@@ -49,25 +49,26 @@ class Chunks:
         function: Function,
         style: CallStyle,
         size: int,
-        definition: Definition | None,
+        encoded: EncodedFunction | None,
     ) -> None:
         self.size = size
-        self.has_state = definition is not None
+        self.has_state = encoded is not None
         self.scanning_rules = dumper.scanning_rules
         self._dumper = dumper
         self._define = define
         self._function = function
         self._style = style
-        self._definition = definition or ()
+        self._encoded = encoded
 
-    @functools.cached_property
+    @property
     def function_parts(self) -> dict[int, object]:
-        """The objects that the function holds, such as the object of a bound method, by their `id`."""
-        return self._dumper.parts(self._function)
+        """The mutable objects that the function holds, by their `id`."""
+        return {} if self._encoded is None else self._encoded.parts()
 
     def copy(self, count: int) -> PoolFunction:
         """Return a copy of the function for a chunk of `count` items."""
-        return self._define(self._style, *self._definition, calls=count)
+        definition = cast("EncodedFunction", self._encoded).definition
+        return self._define(self._style, *definition, calls=count)
 
     def join(self, items: list[object]) -> PoolFunction | None:
         """Encode items together with the function, and return a function that takes an index into them."""
@@ -78,12 +79,30 @@ class Chunks:
         return self._define(ONE, *definition, calls=len(items))
 
 
-def shares_objects(function: Function, arguments: list[object], dumper: Dumper) -> bool:
-    """Return whether arguments refer to objects that a function holds, and so must be encoded together with it."""
-    if all(map(_is_value, arguments)) or is_constant(function, dumper.main):
-        return False
-    parts = dumper.parts(arguments)
-    return not parts.keys().isdisjoint(dumper.parts(function))
+class EncodedFunction:
+    """A function that workers cannot find by name, encoded for them."""
+
+    def __init__(self, function: Function, dumper: Dumper) -> None:
+        self._function = function
+        self._dumper = dumper
+        parts: dict[int, object] = {}
+        definition = dumper.encode(function, parts)
+        # A pickler tells the parts only in a second pass, which may not be needed.
+        self._parts = None if definition is None else parts
+        self.definition = definition or dumper.function(function)
+
+    def parts(self) -> dict[int, object]:
+        """Return the mutable objects that the function holds, such as the object of a bound method, by their `id`."""
+        if self._parts is None:
+            is_stateless = is_constant(self._function, self._dumper.main)
+            self._parts = {} if is_stateless else self._dumper.parts(self._function)
+        return self._parts
+
+    def shares_objects(self, arguments: list[object]) -> bool:
+        """Return whether arguments refer to the function's parts, and so must be encoded together with it."""
+        if all(map(_is_value, arguments)) or not self.parts():
+            return False
+        return not self.parts().keys().isdisjoint(self._dumper.parts(arguments))
 
 
 def is_constant(function: object, main: Main) -> bool:

@@ -134,13 +134,14 @@ class Dumper:
         self.main = main
         self._is_shared = is_shared
         self.copies = copies
-        self._reducers: Reducers = {memoryview: self._reduce_view}
         by_value = functools.partial(dump_by_value, main=main)
         #: The rules by which the core encodes items and results. It calls this object for those that need pickle.
-        self.rules = Rules(main, self._current_reducers, lambda buffer: self._share(buffer.raw()), by_value)
+        self.rules = Rules(main, by_value, self._reduce_array, self._reduce_view, self._take)
         #: Rules for looking at the parts of an object. They put nothing into shared memory.
-        self.scanning_rules = Rules(main, self._scanning_reducers, pickle.PickleBuffer.raw, by_value)
-        self._function_rules = Rules(main, self._function_reducers, self._take_shared, by_value)
+        self.scanning_rules = Rules(
+            main, by_value, _reduce_to_objects, self._reduce_view, pickle.PickleBuffer.raw
+        )
+        self._function_rules = Rules(main, by_value, self._share_array, self._reduce_view, self._take_shared)
 
     def __call__(self, thing: object) -> Any:
         """Return the pickle of `thing`, or a pair of the pickle and its large buffers if it has any.
@@ -150,7 +151,7 @@ class Dumper:
         left_out = LeftOut(is_large, self._share)
         pickled: bytes | memoryview | None
         try:
-            pickled = by_name = dump_by_name(thing, left_out, self._current_reducers())
+            pickled = by_name = dump_by_name(thing, left_out, self._reducers(self._reduce_array))
         except Exception:
             # The failed attempt may have collected buffers that the next pickle does not refer to.
             left_out.views.clear()
@@ -176,13 +177,19 @@ class Dumper:
     def _share(self, view: memoryview, *, at_once: bool = False) -> memoryview:
         return view if self.copies is None else self.copies.share_view(view, at_once=at_once)
 
+    def _take(self, buffer: pickle.PickleBuffer) -> memoryview:
+        return self._share(buffer.raw())
+
     def _take_shared(self, buffer: pickle.PickleBuffer) -> memoryview | None:
         view = self._share(buffer.raw(), at_once=True)
         return view if self._is_shared(view) else None
 
-    def encode(self, function: object) -> Definition | None:
-        """Return the definition of a function for workers on this machine; None if it needs `function`."""
-        encoded = PoolEncoder(self._function_rules).encode(function)
+    def encode(self, function: object, parts: dict[int, object] | None = None) -> Definition | None:
+        """Return the definition of a function for workers on this machine; None if it needs `function`.
+
+        The function's mutable objects are added to `parts`, by their `id`.
+        """
+        encoded = PoolEncoder(self._function_rules).encode(function, parts)
         if encoded is None:
             return None
         message, views = encoded
@@ -198,7 +205,7 @@ class Dumper:
     def function(self, function: object) -> Definition:
         """Pickle a function."""
         left_out = LeftOut(self._is_shared, functools.partial(self._share, at_once=True))
-        reducers = self._function_reducers()
+        reducers = self._reducers(self._share_array)
         try:
             pickled = bytes(dump_by_name(function, left_out, reducers))
         except Exception:  # noqa: BLE001 - cloudpickle's error says what the function holds
@@ -232,11 +239,12 @@ class Dumper:
 
     def needs_pickle(self, thing: object) -> bool:
         """Return whether the encoder declines an object, as it does one that holds a lambda."""
-        return PoolEncoder(self.scanning_rules).parts(thing) is None
+        return PoolEncoder(self.scanning_rules).encode(thing) is None
 
     def parts(self, thing: object) -> dict[int, object]:
         """Return the mutable objects in `thing` by their `id`, or an empty dict if it cannot be pickled."""
-        if (parts := PoolEncoder(self.scanning_rules).parts(thing)) is not None:
+        parts: dict[int, object] = {}
+        if PoolEncoder(self.scanning_rules).encode(thing, parts) is not None:
             return parts
         # Only the pickler's memo is needed, so use a file that discards all bytes.
         file, take = cast("io.BytesIO", SimpleNamespace(write=len)), lambda _: False
@@ -253,26 +261,21 @@ class Dumper:
     def parted(self, thing: object) -> tuple[memoryview, list[memoryview]]:
         """Return the pickle of `thing`, and all buffers that can be taken out of it."""
         left_out = LeftOut(lambda view: view.nbytes > 0)
-        return dump_by_name(thing, left_out, self._with_array_reducer(_reduce_whole)), left_out.views
-
-    def _function_reducers(self) -> Reducers:
-        # A function is likely to be called repeatedly, so share its arrays the first time that it is sent.
-        return self._with_array_reducer(functools.partial(self._reduce_array, at_once=True))
-
-    def _scanning_reducers(self) -> Reducers:
-        return self._with_array_reducer(_reduce_to_objects)
-
-    def _with_array_reducer(self, reduce: Callable[[Array], Reduced]) -> Reducers:
-        return {**dict.fromkeys(self._current_reducers(), reduce), memoryview: self._reduce_view}
+        return dump_by_name(thing, left_out, self._reducers(_reduce_whole)), left_out.views
 
     def _by_value(self, thing: object, left_out: LeftOut, reducers: Reducers | None = None) -> bytes:
-        return dump_by_value(thing, self.main, left_out, reducers or self._current_reducers())
+        return dump_by_value(thing, self.main, left_out, reducers or self._reducers(self._reduce_array))
 
-    def _current_reducers(self) -> Reducers:
-        """Return this dumper's reducers. The one for NumPy arrays is added once NumPy is loaded."""
-        if len(self._reducers) == 1 and (array := getattr(sys.modules.get("numpy"), "ndarray", None)):
-            self._reducers[array] = self._reduce_array
-        return self._reducers
+    def _reducers(self, reduce_array: Callable[[Array], Reduced]) -> Reducers:
+        """Return the reducers for a pickler. The one for NumPy arrays is included once NumPy is loaded."""
+        reducers: Reducers = {memoryview: self._reduce_view}
+        if (array := getattr(sys.modules.get("numpy"), "ndarray", None)) is not None:
+            reducers[array] = reduce_array
+        return reducers
+
+    def _share_array(self, array: Array) -> Reduced:
+        """Reduce an array of a function, which is likely to be called repeatedly. So share it the first time."""
+        return self._reduce_array(array, at_once=True)
 
     def _reduce_array(self, array: Array, *, at_once: bool = False) -> Reduced:
         dtype = array.dtype

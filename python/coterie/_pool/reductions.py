@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copyreg
 import enum
+import functools
 import operator
 import pickle
 import sys
@@ -17,7 +18,7 @@ from types import BuiltinFunctionType, FunctionType, MethodType
 from typing import Any, Literal
 
 from coterie._coterie import PoolCore
-from coterie._pool.copies import Reducers
+from coterie._pool.copies import Reduced, Reducers
 from coterie._pool.failures import reduce_error
 from coterie._pool.reach import Main
 
@@ -31,6 +32,8 @@ _HOLDERS = (BuiltinFunctionType, MethodType, tuple, frozenset)
 _HOOKS = ("__getnewargs_ex__", "__setstate__", "__getattr__")
 # These types hold NumPy's numbers exactly. NumPy's own reducer takes ten times as long, because it imports a module.
 _NUMPY_NUMBERS = {"bool": bool, "int": int, "uint": int, "float": float}
+# The reducers of multiprocessing, for objects such as connections.
+_REGISTERED: Reducers = ForkingPickler._extra_reducers  # type: ignore[attr-defined]  # noqa: SLF001 - no public way
 _REDUCE = operator.methodcaller("__reduce__")
 _REDUCE_EX = operator.methodcaller("__reduce_ex__", pickle.HIGHEST_PROTOCOL)
 
@@ -63,36 +66,43 @@ class Rule:
         self.is_mutable = is_mutable
 
 
+_CONSTANT = Rule("constant")
+
+
 class Rules:
     """The rules for the receiver that `main` describes.
 
-    `reducers` returns the pool's own reducers. `take` returns the view to send in place of a large buffer, or None to
-    copy it into the message. `by_value` pickles a constant that the receiver may be unable to import.
+    `by_value` pickles a constant that the receiver may be unable to import. The two reducers are those of NumPy's arrays
+    and of memoryviews. `take` returns the view to send in place of a large buffer, or None to copy it into the message.
     """
 
     def __init__(
         self,
         main: Main,
-        reducers: Callable[[], Reducers],
-        take: Callable[[pickle.PickleBuffer], memoryview | None],
         by_value: Callable[[object], bytes],
+        reduce_array: Callable[[Any], Reduced],
+        reduce_view: Callable[[memoryview], Reduced],
+        take: Callable[[pickle.PickleBuffer], memoryview | None],
     ) -> None:
         self._main = main
-        self._reducers = reducers
-        self.take = take
         self._by_value = by_value
+        self._reduce_array = reduce_array
+        self._reduce_view = reduce_view
+        self.take = take
 
     def rule(self, thing: object) -> Rule:
         """Return the rule for the class of an object."""
         kind: Any = type(thing)
         if kind is FunctionType or issubclass(kind, (type, enum.Enum)):
-            return Rule("constant")
+            return _CONSTANT
         if issubclass(kind, BaseException):
             return Rule("reduce", reduce_error)
         is_mutable = not is_value(kind)
         if (reducer := self._reducer(kind)) is not None:
             return Rule("reduce", reducer, is_mutable=is_mutable)
-        _REDUCE_EX(thing)  # This raises an error for a class that keeps state in C, as a lock does.
+        # This raises an error for a class that keeps state in C, as a lock does. A proxy answers for another object.
+        if _REDUCE_EX(thing)[1][0] is not kind:
+            return Rule("reduce", _REDUCE_EX, is_mutable=is_mutable)
         arguments = operator.methodcaller("__getnewargs__") if hasattr(kind, "__getnewargs__") else None
         slots = tuple(copyreg._slotnames(kind))  # type: ignore[attr-defined]  # noqa: SLF001 - as in `object.__getstate__`
         method: Literal["attributes", "arguments"] = (
@@ -102,17 +112,16 @@ class Rules:
 
     def _reducer(self, kind: Any) -> Callable[[Any], object] | None:
         """Return the function that reduces an instance; None if the class has the default reduction."""
-        registered: Reducers = ForkingPickler._extra_reducers  # type: ignore[attr-defined]  # noqa: SLF001 - no public way
-        for table in (registered, self._reducers(), copyreg.dispatch_table):
-            if kind in table:
-                return table[kind]
-        if kind.__module__ == "numpy" and (to_python := _NUMPY_NUMBERS.get(kind.__name__.rstrip("123468"))):
-            return lambda number: (kind, (to_python(number),))
-        if kind.__reduce_ex__ is not object.__reduce_ex__:
-            return _REDUCE_EX
-        if kind.__reduce__ is not object.__reduce__:
-            return _REDUCE
-        return None if _is_ordinary(kind) else _REDUCE_EX
+        if (registered := _REGISTERED.get(kind)) is not None:
+            return registered
+        if kind is memoryview:
+            return self._reduce_view
+        if kind.__module__ == "numpy":
+            if kind.__name__ == "ndarray":
+                return self._reduce_array
+            if to_python := _NUMPY_NUMBERS.get(kind.__name__.rstrip("123468")):
+                return lambda number: (kind, (to_python(number),))
+        return copyreg.dispatch_table.get(kind) or _own_reducer(kind)
 
     def constant(self, thing: Any) -> bytes:
         """Return the pickle of a class, a function or an immutable object."""
@@ -136,12 +145,22 @@ class Rules:
         return pickled
 
 
+@functools.lru_cache(256)
 def is_value(kind: Any) -> bool:
     """Return whether the instances of a class are known to be immutable, and to hold nothing that is not."""
     # A class that hashes by value promises to be immutable. NumPy's records, of the class `void`, break that promise.
     if str(kind.__module__).partition(".")[0] in _VALUES and kind.__hash__ not in (None, object.__hash__):
         return kind not in _HOLDERS and kind.__name__ not in ("void", "record")
     return issubclass(kind, getattr(sys.modules.get("datetime"), "tzinfo", ()))
+
+
+def _own_reducer(kind: Any) -> Callable[[Any], object] | None:
+    """Return a function that calls the class's own reducer; None if the encoder can do without."""
+    if kind.__reduce_ex__ is not object.__reduce_ex__:
+        return _REDUCE_EX
+    if kind.__reduce__ is not object.__reduce__:
+        return _REDUCE
+    return None if _is_ordinary(kind) else _REDUCE_EX
 
 
 def _is_ordinary(kind: Any) -> bool:

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, cast
 
 from coterie._coterie import PoolCore, PoolFunction, PoolJob, PoolMap
 from coterie._pool import cpus, forks, notebooks
-from coterie._pool.chunks import Chunks, is_constant, shares_objects
+from coterie._pool.chunks import Chunks, EncodedFunction, is_constant
 from coterie._pool.failures import rebuild_error
 from coterie._pool.functions import CALL, ONE, CallStyle, Function, dump_by_name
 from coterie._pool.host import Host
@@ -350,9 +350,9 @@ class Runtime:
         define = functools.partial(self.core.define, fails_once=fails_once)
         if not self.threads and not is_constant(func, dumper.main):
             # The function's state must not carry over from one chunk to the next.
-            definition = dumper.encode(func) or dumper.function(func)
-            chunks = Chunks(dumper, define, func, style, max(size, 1), definition)
-            return define(style, *definition, calls=1), chunks
+            encoded = EncodedFunction(func, dumper)
+            chunks = Chunks(dumper, define, func, style, max(size, 1), encoded)
+            return define(style, *encoded.definition, calls=1), chunks
         function = self._function(func, style, fails_once=fails_once)
         # The integers in a range share no objects.
         if self.threads or size <= 1 or type(items) is range:
@@ -408,12 +408,18 @@ class Runtime:
             # Pass the function as an argument instead of caching it, so that nothing refers to it after the call.
             return self._cached_function(operator.call, CALL), ((func, *args), kwds)
         is_named = self.cluster is not None or is_importable(func, self.host.starter.main)
-        if not is_named and shares_objects(func, [*args, *kwds.values()], self.host.dumps):
-            func, args, kwds = functools.partial(func, *args, **kwds), (), {}
+        encoded = None if is_named else EncodedFunction(func, self.host.dumps)
+        if encoded is not None and encoded.shares_objects([*args, *kwds.values()]):
+            func = functools.partial(func, *args, **kwds)
+            args = ()
+            kwds = {}
+            encoded = None
         # Send a single positional argument by itself, which is cheaper than pickling `(args, kwds)`.
         style, item = (ONE, args[0]) if len(args) == 1 and not kwds else (CALL, (args, kwds))
         if self.options.seed is not None:
             func, style, (item,) = self.with_seeds(func, style, [item])
+        elif encoded is not None:
+            return self.core.define(style, *encoded.definition, calls=1), item
         return self._function(func, style, is_fresh=True), item
 
     def observe_calls(self, deliver: Callable[[T, bool, Any], None]) -> Calls[T]:

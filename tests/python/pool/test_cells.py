@@ -101,6 +101,12 @@ for rate in (1, 2, 3):
     assert run_cells(tmp_path, definitions, sweep, sweep) == ""
 
 
+def test_a_sweep_reaches_the_methods_of_a_generators_items(tmp_path: Path) -> None:
+    define = "rate = 0\nclass Job:\n  def run(self): return rate\ndef run(job): return job.run()"
+    sweep = "seen = []\nfor rate in 1, 2, 3: seen += pool.imap(run, (Job() for _ in 'a'))"
+    assert run_cells(tmp_path, define, "pool = coterie.Pool(1)", sweep, "assert seen == [1, 2, 3]") == ""
+
+
 def test_a_change_that_cannot_be_sent_warns(tmp_path: Path) -> None:
     definitions = "def name(): return log.name\npool = coterie.Pool(1)"
     sweep = "for path in 'ab':\n  with open(path, 'a+') as log: pool.apply(name)"

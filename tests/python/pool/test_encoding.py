@@ -387,6 +387,11 @@ def test_an_object_with_state_in_c_raises_the_error_of_pickle(thing):
         pool.apply(repr, (Order(thing),))
 
 
+def test_a_proxy_arrives_as_the_object_behind_it():
+    order = Order(1)
+    assert type(through_encoder([weakref.proxy(order)])[0]) is Order
+
+
 def test_a_read_only_array_arrives_writable():
     assert through_encoder(read_only(np.arange(3))).flags.writeable
 
@@ -443,6 +448,13 @@ def test_a_function_with_state_is_reduced_once_for_a_whole_list(name, monkeypatc
         assert MAPS[name](pool, Counted(7).method, list(range(400))) == [7] * 400
     # One more reduction finds out whether the object is a named global.
     assert Counted.reductions <= 2
+
+
+def test_a_single_call_reduces_the_object_of_its_method_once(monkeypatch):
+    monkeypatch.setattr(Counted, "reductions", 0)
+    with Pool(1) as pool:
+        assert pool.apply(Counted(7).method, ([1],)) == 7
+    assert Counted.reductions == 1
 
 
 BUFFER = []

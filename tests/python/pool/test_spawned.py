@@ -70,16 +70,24 @@ def test_workers_say_which_definitions_they_have(method: str, tmp_path: Path) ->
 
 
 CLASSES = """
-import dataclasses, multiprocessing, coterie, library
+import dataclasses, multiprocessing, typing, coterie, library, pydantic
 if __name__ == "__main__":
     @dataclasses.dataclass(slots=True)
     class Slotted:
         x: int
+    class Pair(typing.NamedTuple):
+        x: int
+    class Checked(pydantic.BaseModel):
+        x: int
+        @pydantic.field_validator("x")
+        @classmethod
+        def double(cls, x): return 2 * x
     @library.with_method
     class Extended:
         def __init__(self, x): self.x = x
     with coterie.Pool(1, context=multiprocessing.get_context("spawn")) as pool:
         print(pool.map(Slotted, [1]) == [Slotted(1)], pool.apply(Extended, (2,)).method())
+        print(pool.map(Pair, [1]) == [Pair(1)], pool.apply(Checked, (), {"x": 2}).x)
 """
 LIBRARY = """
 def with_method(kind):
@@ -88,10 +96,10 @@ def with_method(kind):
 """
 
 
-def test_classes_under_the_guard_may_have_slots_and_generated_methods(tmp_path: Path) -> None:
+def test_classes_under_the_guard_may_have_slots_validators_and_generated_methods(tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(CLASSES)
     (tmp_path / "library.py").write_text(LIBRARY)
-    assert output_of(tmp_path / "program.py").split() == ["True", "2"]
+    assert output_of(tmp_path / "program.py").split() == ["True", "2", "True", "4"]
 
 
 def test_a_call_of_a_plain_function_does_not_wait_for_the_worker_to_start(tmp_path: Path) -> None:

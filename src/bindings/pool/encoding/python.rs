@@ -72,20 +72,19 @@ impl PoolEncoder {
     }
 
     /// Returns the arguments for `pool_decode`: a message and its buffers. Returns None if the object needs pickle.
-    fn encode<'py>(&self, thing: &Bound<'py, PyAny>) -> PyResult<Option<Message<'py>>> {
+    /// Adds the object's mutable or long parts to `parts`, by their `id`.
+    #[pyo3(signature = (thing, parts = None))]
+    fn encode<'py>(
+        &self,
+        thing: &Bound<'py, PyAny>,
+        parts: Option<&Bound<'py, PyDict>>,
+    ) -> PyResult<Option<Message<'py>>> {
+        let py = thing.py();
         self.with(thing, |encoder| {
-            Ok((PyBytes::new(thing.py(), &encoder.bytes), std::mem::take(&mut encoder.buffers)))
-        })
-    }
-
-    /// Returns the mutable or long parts of an object, by their `id`. Returns None if the object needs pickle.
-    fn parts<'py>(&self, thing: &Bound<'py, PyAny>) -> PyResult<Option<Bound<'py, PyDict>>> {
-        self.with(thing, |encoder| {
-            let parts = PyDict::new(thing.py());
-            for part in encoder.parts(thing.py()) {
-                parts.set_item(part.as_ptr().addr(), part)?;
+            if let Some(parts) = parts {
+                encoder.parts(py).try_for_each(|part| parts.set_item(part.as_ptr().addr(), part))?;
             }
-            Ok(parts)
+            Ok((PyBytes::new(py, &encoder.bytes), std::mem::take(&mut encoder.buffers)))
         })
     }
 
