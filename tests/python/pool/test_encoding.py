@@ -371,7 +371,7 @@ def tuple_in_its_own_element():
 def overriding_instance():
     order = Order(1)
     order.__reduce_ex__ = lambda _: (Order, (2,))
-    return order
+    return [Order(0), order]
 
 
 @pytest.mark.parametrize("make", [deep, tuple_in_its_own_element, overriding_instance, lambda: ["\udc80"]])
