@@ -470,3 +470,13 @@ test-arm: $(VENV)/.cross ## after `make wheels`: the README's examples and the p
 .PHONY: test-free-threaded
 test-free-threaded: ## the Python tests on free-threaded CPython 3.14
 	scripts/test-free-threaded.sh "$$(scripts/python.sh 3.14t)" $(PYTEST_OPTIONS)
+
+# The names that earlier releases had for some of these targets.
+.PHONY: verify test-mutants test-member engines-lowest
+verify: test-all check
+engines-lowest: test-lowest
+test-mutants:
+	$(MAKE) --no-print-directory test-units test-rust-slow ONLY=mutants
+test-member:
+	$(CARGO) test $(DEV_BUILD) --lib -- rpc:: node::
+	$(CARGO) test $(SLOW_BUILD) --test member -- --include-ignored
