@@ -37,7 +37,7 @@ class Progress:
             done, total, crates = bar.groups()
             self.state = f"{done} of {total} steps are done; compiling {crates or 'the next crate'}"
         elif not CHATTER.match(line):
-            print(line, end="", file=sys.stderr)
+            print(line, file=sys.stderr)
 
     def report_forever(self) -> None:
         while True:
@@ -49,12 +49,14 @@ class Progress:
 def main() -> int:
     progress = Progress()
     threading.Thread(target=progress.report_forever, daemon=True).start()
-    # In text mode, the carriage return after a bar ends a line.
-    with subprocess.Popen(
-        sys.argv[1:], env=os.environ | SETTINGS, stderr=subprocess.PIPE, encoding="utf-8", errors="replace"
-    ) as build:
-        for line in build.stderr or ():
-            progress.read(line)
+    with subprocess.Popen(sys.argv[1:], env=os.environ | SETTINGS, stderr=subprocess.PIPE) as build:
+        # Text mode would hold a bar back until the next byte shows whether a line feed follows its carriage return.
+        pending = b""
+        while build.stderr and (data := os.read(build.stderr.fileno(), 1 << 16)):
+            *lines, pending = re.split(rb"[\r\n]", pending + data)
+            for line in lines:
+                progress.read(line.decode(errors="replace"))
+        progress.read(pending.decode(errors="replace"))
     return build.returncode
 
 
