@@ -25,6 +25,7 @@ WORDS = [
     (r"\blist\b(?=[:,) ])", "list[Any]"),
     (r"\bdict\b(?=[:,) ])", "dict[Any, Any]"),
     (r"\btuple\b(?=[:,) \]])", "tuple[Any, ...]"),
+    (r"(\*\w+)\) ->", r"\1: Any) ->"),
     (r"^from typing import .*$", "from typing import Any, Self, final"),
 ]
 

@@ -86,10 +86,11 @@ mod _coterie {
     #[pymodule_export]
     use super::{provoke_panic, version};
 
+    // If this function took the module, the generated stub would allow any name.
     #[pymodule_init]
-    fn init(module: &pyo3::Bound<'_, pyo3::types::PyModule>) -> pyo3::PyResult<()> {
-        super::logger::install(module.py());
-        super::interpreter::install(module.py())
+    fn init(py: pyo3::Python<'_>) -> pyo3::PyResult<()> {
+        super::logger::install(py);
+        super::interpreter::install(py)
     }
 }
 

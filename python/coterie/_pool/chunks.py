@@ -124,7 +124,7 @@ def is_constant(function: object, main: Main) -> bool:
 
 
 def _is_value(thing: object) -> bool:
-    return isinstance(thing, (type, ModuleType, enum.Enum)) or is_value(type(thing))
+    return isinstance(thing, (type, ModuleType, enum.Enum)) or is_value(cast("type", type(thing)))
 
 
 def _is_named(function: Function) -> bool:

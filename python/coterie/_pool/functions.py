@@ -313,7 +313,7 @@ def dump_call(function: Function, message: bytes | memoryview, *views: memoryvie
 
 
 def _is_mutable(thing: object) -> bool:
-    return not isinstance(thing, _UNCHANGING) and not is_value(type(thing))
+    return not isinstance(thing, _UNCHANGING) and not is_value(cast("type", type(thing)))
 
 
 def _reduce_to_objects(array: Array) -> Reduced:
