@@ -228,15 +228,21 @@ impl<'a, 'py> Sender<'a, 'py> {
         Ok(self.pack_body(kind, body, &[], send))
     }
 
+    /// Like [`Sender::pack`], for an item that was encoded earlier.
+    pub(super) fn pack_item<R>(
+        &mut self,
+        item: &PoolItem,
+        send: impl FnOnce(BodyKind, &[u8], Vec<ExtentKeeper>) -> R,
+    ) -> PyResult<R> {
+        self.pack_message(&item.bytes, &item.buffers, item.is_reduced, send)
+    }
+
+    #[inline]
     fn pack_object<R>(
         &mut self,
         object: &Bound<'py, PyAny>,
         send: impl FnOnce(BodyKind, &[u8], Vec<ExtentKeeper>) -> R,
     ) -> PyResult<R> {
-        if let Ok(item) = object.cast_exact::<PoolItem>() {
-            let PoolItem { bytes, buffers, is_reduced } = item.get();
-            return self.pack_message(bytes, buffers, *is_reduced, send);
-        }
         if self.encoder()?.encode(object, false)? {
             self.pack_encoded(send)
         } else {

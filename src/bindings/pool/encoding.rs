@@ -70,6 +70,8 @@ const INSTANCE: u8 = 20;
 const NEW: u8 = 21;
 /// Like `NEW`, but with a callable and its arguments.
 const CALL: u8 = 22;
+/// Precedes a message that has a `REFERENCE`. In other messages, the receiver need not number the objects.
+const NUMBERED: u8 = 23;
 
 const HAS_LIST_ITEMS: u8 = 1;
 const HAS_DICT_ITEMS: u8 = 2;

@@ -9,6 +9,7 @@ use pyo3::exceptions::PyKeyboardInterrupt;
 use pyo3::prelude::*;
 
 use super::codec::{self, Encoded, Sender};
+use super::encoding::PoolItem;
 use super::source::{Item, ItemSource, JoinedItems};
 use super::stopwatch::Spent;
 use super::{PoolCore, PoolFunction};
@@ -104,6 +105,7 @@ impl<'s, 'a, 'py> Offering<'s, 'a, 'py> {
     ///
     /// Most items have the only references to their parts, and are sent at once. The first one that does not makes the
     /// source check the rest of the chunk.
+    #[inline]
     fn push_unchecked(&mut self, source: &mut ItemSource, item: Bound<'py, PyAny>) -> PyResult<u64> {
         // Two references are expected: one from the input, and this one.
         let is_shared = codec::references(&item) > 2;
@@ -162,6 +164,8 @@ impl<'s, 'a, 'py> Offering<'s, 'a, 'py> {
         } else if let Some(number) = codec::number(item) {
             self.push_number(number);
             return Ok(());
+        } else if let Ok(encoded) = item.cast_exact::<PoolItem>() {
+            self.sender.pack_item(encoded.get(), self.batch.appender(self.function))
         } else {
             self.sender.pack(item, self.batch.appender(self.function))
         };
@@ -169,6 +173,7 @@ impl<'s, 'a, 'py> Offering<'s, 'a, 'py> {
     }
 
     /// Handles the outcome of adding an item to the batch: whether the item is large, or why it cannot be encoded.
+    #[inline]
     fn pushed(&mut self, outcome: PyResult<bool>) -> PyResult<()> {
         match outcome {
             Ok(is_large) if is_large || self.batch.items.bytes.len() > SLICE => self.hand_out(false),

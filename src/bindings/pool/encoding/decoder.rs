@@ -20,7 +20,7 @@ use super::rebuilding::{extend, interned, new_object, set_state};
 use super::{
     BIG_INT, BUFFER, BYTEARRAY, BYTES, CACHED_MAX, CALL, CONSTANT, DICT, FALSE, FLOAT, FROZENSET,
     HAS_DICT_ITEMS, HAS_LIST_ITEMS, HAS_STATE, HAS_STATE_SETTER, INSTANCE, INT32, INT64, LIST, LONG_LENGTH,
-    MEMO, NEW, NONE, READONLY_BUFFER, REFERENCE, SET, STR, TRUE, TUPLE,
+    MEMO, NEW, NONE, NUMBERED, READONLY_BUFFER, REFERENCE, SET, STR, TRUE, TUPLE,
 };
 
 /// The maximum length of a cached key, in bytes.
@@ -66,7 +66,7 @@ impl Decoder {
         buffers: &[Bound<'py, PyAny>],
     ) -> PyResult<Bound<'py, PyAny>> {
         let _pause = CollectorPause::begin(py, bytes);
-        Reader { py, bytes, buffers, decoder: self }.next()
+        Reader { py, bytes, buffers, decoder: self, is_numbered: false }.next()
     }
 
     /// Decodes consecutive messages, and appends the objects to a list.
@@ -75,7 +75,7 @@ impl Decoder {
         bytes: &[u8],
         list: &Bound<'_, PyList>,
     ) -> PyResult<()> {
-        let mut reader = Reader { py: list.py(), bytes, buffers: &[], decoder: self };
+        let mut reader = Reader { py: list.py(), bytes, buffers: &[], decoder: self, is_numbered: false };
         while !reader.bytes.is_empty() {
             list.append(reader.next()?)?;
         }
@@ -93,6 +93,7 @@ struct Reader<'a, 'py> {
     bytes: &'a [u8],
     buffers: &'a [Bound<'py, PyAny>],
     decoder: &'a mut Decoder,
+    is_numbered: bool,
 }
 
 /// The methods that read return `Option`, because it fits in a register and `PyResult` does not. `None` means that
@@ -100,7 +101,14 @@ struct Reader<'a, 'py> {
 impl<'a, 'py> Reader<'a, 'py> {
     #[inline]
     fn next(&mut self) -> PyResult<Bound<'py, PyAny>> {
-        let object = self.object(DEPTH_MAX).ok_or_else(|| PyErr::take(self.py).unwrap_or_else(corrupt));
+        self.object(DEPTH_MAX).ok_or_else(|| PyErr::take(self.py).unwrap_or_else(corrupt))
+    }
+
+    /// Reads an object whose parts refer to each other.
+    fn numbered(&mut self, depth: u32) -> Option<Bound<'py, PyAny>> {
+        self.is_numbered = true;
+        let object = self.object(depth);
+        self.is_numbered = false;
         while let Some(numbered) = self.decoder.memo.pop() {
             numbered.drop_ref(self.py);
         }
@@ -144,6 +152,7 @@ impl<'a, 'py> Reader<'a, 'py> {
                 let position = self.length()?;
                 Some(self.decoder.memo.get(position)?.bind(py).clone())
             }
+            NUMBERED => self.numbered(depth),
             CONSTANT => self.constant(),
             BUFFER | READONLY_BUFFER => self.buffer(tag == READONLY_BUFFER),
             INSTANCE => self.instance(depth),
@@ -178,7 +187,9 @@ impl<'a, 'py> Reader<'a, 'py> {
     fn list(&mut self, depth: u32) -> Option<Bound<'py, PyAny>> {
         let length = self.count()?;
         let list = PyList::empty(self.py);
-        self.remember(list.clone().into_any());
+        if self.is_numbered {
+            self.remember(list.clone().into_any());
+        }
         for _ in 0..length {
             let element = self.object(depth)?;
             raised(self.py, list.append(element))?;
@@ -188,7 +199,9 @@ impl<'a, 'py> Reader<'a, 'py> {
 
     fn dict(&mut self, depth: u32) -> Option<Bound<'py, PyAny>> {
         let dict = PyDict::new(self.py);
-        self.remember(dict.clone().into_any());
+        if self.is_numbered {
+            self.remember(dict.clone().into_any());
+        }
         let length = self.length()?;
         self.entries(&dict, length, false, depth)?;
         Some(dict.into_any())
@@ -356,7 +369,9 @@ impl<'a, 'py> Reader<'a, 'py> {
 
     #[inline]
     fn remember(&mut self, object: Bound<'py, PyAny>) -> Bound<'py, PyAny> {
-        self.decoder.memo.push(object.clone().unbind());
+        if self.is_numbered {
+            self.decoder.memo.push(object.clone().unbind());
+        }
         object
     }
 

@@ -8,14 +8,14 @@ use std::ptr;
 use pyo3::exceptions::PyException;
 use pyo3::ffi;
 use pyo3::prelude::*;
-use pyo3::types::{PyByteArray, PyBytes, PyFloat, PyList, PyString};
+use pyo3::types::{PyByteArray, PyBytes, PyDict, PyFloat, PyList, PyString, PyTuple};
 
 use super::super::codec::references;
 use super::index::ObjectIndex;
 use super::reduction::Reductions;
 use super::{
     BIG_INT, BYTEARRAY, BYTES, DEPTH_MAX, DICT, FALSE, FLOAT, FROZENSET, INT32, INT64, LIST, LONG_LENGTH,
-    MEMO, NONE, REFERENCE, SET, STR, TRUE, TUPLE,
+    MEMO, NONE, NUMBERED, REFERENCE, SET, STR, TRUE, TUPLE,
 };
 
 /// A string, bytes or tuple of at least this length counts as a part, so that items that share it send it only once.
@@ -39,6 +39,7 @@ pub(in super::super::super) struct Encoder {
     pub(in super::super::super) may_be_shared: bool,
     /// Whether the message has objects that are not built in, so that decoding it may run any code.
     pub(in super::super) is_reduced: bool,
+    has_references: bool,
     pub(super) memo: ObjectIndex,
     /// The positions of the parts in `memo`.
     parts: Vec<usize>,
@@ -62,29 +63,56 @@ impl Encoder {
         is_shared: bool,
     ) -> PyResult<bool> {
         self.clear(object.py());
-        if self.append(object, if is_shared { 0 } else { isize::MAX }, DEPTH_MAX).is_some() {
-            return Ok(true);
+        if self.append_root(object, is_shared).is_none() {
+            return self.decline(object.py());
         }
-        self.clear(object.py());
+        if self.has_references {
+            self.bytes.insert(0, NUMBERED);
+        }
+        Ok(true)
+    }
+
+    /// Writes the object itself. The caller keeps it alive, which spares the most common items some work.
+    #[inline]
+    fn append_root(&mut self, object: &Bound<'_, PyAny>, is_shared: bool) -> Option<()> {
+        if !is_shared && object.is_exact_instance_of::<PyTuple>() {
+            self.append_tuple(object, 0, DEPTH_MAX - 1)?;
+            (!self.has_references || self.memo.find(object).is_none()).then_some(())
+        } else if object.is_exact_instance_of::<PyDict>() {
+            self.append_dict(object, is_shared, DEPTH_MAX - 1)
+        } else {
+            self.append(object, if is_shared { 0 } else { isize::MAX }, DEPTH_MAX)
+        }
+    }
+
+    #[cold]
+    fn decline(&mut self, py: Python<'_>) -> PyResult<bool> {
+        self.clear(py);
         // Pickle will raise an ordinary error again, in its own words. But Ctrl-C happens only once.
         match self.error.take() {
-            Some(error) if !error.is_instance_of::<PyException>(object.py()) => Err(error),
+            Some(error) if !error.is_instance_of::<PyException>(py) => Err(error),
             _ => Ok(false),
         }
     }
 
     /// Drops the message, and the references to its objects.
-    #[inline]
+    #[inline(always)]
+    #[expect(clippy::inline_always, reason = "a call for each item slows a map of small containers")]
     pub(in super::super) fn clear(&mut self, py: Python<'_>) {
         if self.bytes.capacity() > KEPT_MAX {
             self.bytes = Vec::new();
         }
         self.bytes.clear();
-        self.buffers.clear();
-        self.parts.clear();
-        self.memo.clear(py);
         self.may_be_shared = false;
-        self.is_reduced = false;
+        self.has_references = false;
+        if self.is_reduced {
+            self.is_reduced = false;
+            self.buffers = Vec::new();
+        }
+        if self.memo.len() > 0 {
+            self.parts.clear();
+            self.memo.clear(py);
+        }
     }
 
     /// Forgets the classes and constants of the batch.
@@ -143,7 +171,7 @@ impl Encoder {
         // The memo has a reference of its own, so an object that is not shared cannot be in it.
         let is_shared = references(object) > known;
         if is_shared && let Some(position) = self.memo.find(object) {
-            return self.begin(REFERENCE, position);
+            return self.append_reference(position);
         }
         // Python code may run from here on, and remove the object from its container.
         let object = object.clone();
@@ -152,9 +180,7 @@ impl Encoder {
         if ptr::eq(kind, &raw const ffi::PyTuple_Type) {
             self.append_immutable(object, is_shared, |this, tuple| this.append_tuple(tuple, 0, depth))
         } else if ptr::eq(kind, &raw const ffi::PyDict_Type) {
-            self.remember_part(object.clone(), is_shared);
-            self.bytes.push(DICT);
-            self.append_entries(&object, depth)
+            self.append_dict(&object, is_shared, depth)
         } else if ptr::eq(kind, &raw const ffi::PyList_Type) {
             self.remember_part(object.clone(), is_shared);
             self.append_list(LIST, &object, 1, depth)
@@ -225,7 +251,7 @@ impl Encoder {
         is_shared: bool,
     ) -> Option<()> {
         if is_shared && let Some(position) = self.memo.find(object) {
-            return self.begin(REFERENCE, position);
+            return self.append_reference(position);
         }
         if text.len() >= LONG {
             self.remember_part(object.clone(), is_shared);
@@ -299,6 +325,18 @@ impl Encoder {
     fn append_set(&mut self, tag: u8, set: &Bound<'_, PyAny>, depth: u32) -> Option<()> {
         let elements = self.checked(set.py().get_type::<PyList>().call1((set,)))?;
         self.append_list(tag, &elements, 2, depth)
+    }
+
+    #[inline]
+    fn append_dict(&mut self, dict: &Bound<'_, PyAny>, is_shared: bool, depth: u32) -> Option<()> {
+        self.remember_part(dict.clone(), is_shared);
+        self.bytes.push(DICT);
+        self.append_entries(dict, depth)
+    }
+
+    fn append_reference(&mut self, position: usize) -> Option<()> {
+        self.has_references = true;
+        self.begin(REFERENCE, position)
     }
 
     /// Writes the length of a dict, and then each key and its value.
