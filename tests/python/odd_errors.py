@@ -69,6 +69,12 @@ class LockedError(Exception):
         self.itself = self
 
 
+def _not_found() -> Exception:
+    error = urllib.error.HTTPError("https://example.org/", 404, "not found", Message(), None)
+    error.close()  # it is also a file, and Python 3.14 and later warn of an open one
+    return error
+
+
 def _http_status() -> Exception:
     import httpx  # noqa: PLC0415 - it loads slowly
 
@@ -86,7 +92,7 @@ ERRORS: dict[str, Callable[[], Exception]] = {
     "own reducer": lambda: OwnReducerError(7),
     "group": lambda: BatchError(BuildsMessageError(1), BatchError(KeywordsError(table="a", row=2))),
     "with a lock": lambda: LockedError([7]),
-    "urllib": lambda: urllib.error.HTTPError("https://example.org/", 404, "not found", Message(), None),
+    "urllib": _not_found,
     "httpx": _http_status,
 }
 

@@ -328,6 +328,7 @@ def test_an_object_arrives_as_pickle_delivers_it(name):
         assert structure(through_encoder(SAMPLES[name](), batch)) == expected
 
 
+@pytest.mark.slow
 def test_objects_travel_to_workers_and_back():
     items = [make() for make in SAMPLES.values()] * 2
     expected = [
@@ -342,6 +343,7 @@ LEAVES = st.none() | st.booleans() | st.integers() | st.floats() | st.binary() |
 MAKERS = [list, tuple, Rows, collections.deque, Order, Frozen, Slotted, lambda parts: dict(enumerate(parts))]
 
 
+@pytest.mark.slow
 @settings(derandomize=True, deadline=None, max_examples=60)
 @given(st.lists(LEAVES, min_size=1, max_size=4), st.randoms(use_true_random=True))
 def test_a_graph_of_objects_keeps_its_shape(leaves, chance):
