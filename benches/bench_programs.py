@@ -1,6 +1,6 @@
 """Times whole programs with multiprocessing, and with Coterie's pool in its place.
 
-    python benches/bench_programs.py [--rounds 5] [--only "WORDS;WORDS"] [--start-method spawn]
+    python benches/bench_programs.py [--rounds 3] [--only "WORDS;WORDS"] [--start-method spawn]
 
 Each run is a new process, and the two libraries take turns. A time includes the start and the end of the pool, but
 no import of the main process. The benchmark fails if the results differ.
@@ -72,7 +72,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description="Times whole programs with multiprocessing and with Coterie."
     )
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--only", default="", help="parts of the titles of programs, with semicolons")
     parser.add_argument("--start-method", default="fork", choices=multiprocessing.get_all_start_methods())
     parser.add_argument("--run", nargs=2, help=argparse.SUPPRESS)
