@@ -391,6 +391,8 @@ class TestEtcd:
                     assert next(watch).value == b"2"
                 with pytest.raises(coterie.AuthError):
                     client.kv["alice/1"] = b"1"
+                with pytest.raises(coterie.AuthError), client.watch("alice/") as watch:
+                    next(watch)
 
     def test_a_lease_is_used_again_only_for_the_same_ttl(self, server: Server) -> None:
         program = (

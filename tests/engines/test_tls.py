@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -43,6 +44,25 @@ def test_client_and_server_verify_each_other(kinds: Servers, certificates: Path,
                 pytest.raises(coterie.AuthError, match="certificate"),
             ):
                 client.kv.get("a")
+
+
+def test_a_client_of_etcd_keeps_its_certificate_until_the_new_key_arrives(
+    kind_of: Servers, certificates: Path, tmp_path: Path
+) -> None:
+    own = shutil.copytree(certificates / "ours", tmp_path / "own")
+    with (
+        kind_of("etcd")(tmp_path, certificates / "ours") as server,
+        coterie.connect(server.tls_url, tls=files(own), timeout=30) as client,
+    ):
+        client.kv["a"] = b"1"
+        shutil.copy2(certificates / "theirs/client.pem", own)
+        server.cut()
+        assert client.kv["a"] == b"1"
+        shutil.copy2(certificates / "theirs/client-key.pem", own)
+        server.cut()
+        # The server does not trust the new certificate, which shows that it is in use.
+        with pytest.raises(coterie.AuthError):
+            client.kv.get("a")
 
 
 def test_without_tls_certificates_are_refused(certificates: Path) -> None:

@@ -10,11 +10,13 @@ from typing import NoReturn
 
 from coterie._cluster.client.cores import PRESENT, Core, RangeReply, StoppableCore, WatchCore
 from coterie._cluster.client.keys import encoded, prefix_end
-from coterie._cluster.client.values import Key, RawEvent
+from coterie._cluster.client.values import Key, RawEvent, Value
 from coterie.exceptions import RequestError, UnavailableError
 
 #: A caller that is waiting for a lock checks at this interval, in seconds, whether it should stop.
 STOP_EVERY = 0.5
+#: The name of a feature that most backends refuse.
+EXPIRING_KEYS = "keys that expire"
 # Seconds between two polls for the leader of a watched election.
 _POLL_INTERVAL = 0.1
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -90,7 +92,16 @@ class Backend(StoppableCore):
         return [], False, 0, 0
 
     def grant(self, _ttl: float, _timeout: float, /) -> int:
-        self.refuse("keys that expire")
+        self.refuse(EXPIRING_KEYS)
+
+    def put_expiring(self, _key: Key, _value: Value, _ttl: float, _timeout: float, /) -> int:
+        self.refuse(EXPIRING_KEYS)
+
+    def time_to_live(self, _key: Key, _timeout: float, /) -> float | None:
+        self.refuse(EXPIRING_KEYS)
+
+    def expire(self, _key: Key, _ttl: float | None, _timeout: float, /) -> bool:
+        self.refuse(EXPIRING_KEYS)
 
     def elects(self, purpose: str) -> bool:
         """Return True if `purpose` is an election and False if it is a lock. Refuse any other purpose."""

@@ -5,11 +5,16 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Sequence
 
-from coterie._cluster.backends.core import Backend, key_range, value_bytes
-from coterie._cluster.client.cores import STEPS_MAX, Compare, Step, TransactionReply
+from coterie._cluster.backends.core import EXPIRING_KEYS, Backend, key_range, value_bytes
+from coterie._cluster.client.cores import STEPS_MAX, Compare, TransactionReply
 from coterie._cluster.client.keys import encoded
 from coterie._cluster.client.values import Key, Value
 from coterie.exceptions import RequestError
+
+#: A transaction step without a time to live.
+PlainStep = tuple[str, Key, Value | bool]
+#: Such a step, or ``("put", key, value, ttl)``.
+AnyStep = PlainStep | tuple[str, Key, Value, float]
 
 
 class TooLargeError(RequestError):
@@ -25,9 +30,24 @@ class Keys(Backend):
 
     @abstractmethod
     def _commit(
-        self, compares: Sequence[Compare], success: Sequence[Step], failure: Sequence[Step], timeout: float
+        self,
+        compares: Sequence[Compare],
+        success: Sequence[PlainStep],
+        failure: Sequence[PlainStep],
+        timeout: float,
     ) -> TransactionReply:
         """Run a transaction, without the limits that `transaction` checks."""
+
+    def _commit_expiring(
+        self,
+        _compares: Sequence[Compare],
+        _success: Sequence[AnyStep],
+        _failure: Sequence[AnyStep],
+        _timeout: float,
+        /,
+    ) -> TransactionReply:
+        """Like `_commit`, for a transaction in which some steps have a time to live."""
+        self.refuse(EXPIRING_KEYS)
 
     def _names(self, low: bytes, high: bytes | None, timeout: float) -> list[bytes]:
         """Return the keys from `low` (inclusive) to `high` (exclusive)."""
@@ -46,7 +66,7 @@ class Keys(Backend):
         """Set many keys in transactions of limited size, and return the last revision. `timeout` is per transaction."""
         # A transaction must not set a key twice, so send only the last value of each key.
         latest = {encoded(key): value_bytes(value) for key, value in items}
-        replies, some, size = list[TransactionReply](), list[Step](), 0
+        replies, some, size = list[TransactionReply](), list[PlainStep](), 0
         for key, value in latest.items():
             if some and (len(some) == self.puts_at_once or size + len(key) + len(value) > self.bytes_at_once):
                 replies += self._in_pieces(some, timeout)
@@ -57,7 +77,7 @@ class Keys(Backend):
             replies += self._in_pieces(some, timeout)
         return max((revision for _, _, revision in replies), default=0)
 
-    def _in_pieces(self, steps: Sequence[Step], timeout: float) -> list[TransactionReply]:
+    def _in_pieces(self, steps: Sequence[PlainStep], timeout: float) -> list[TransactionReply]:
         """Run steps in one transaction, or in several if the server refuses one of this size."""
         try:
             return [self._commit([], steps, [], timeout)]
@@ -84,7 +104,7 @@ class Keys(Backend):
 
     def _delete_each(self, names: Sequence[bytes], timeout: float) -> int:
         """Delete keys in several transactions, and return how many were deleted. `timeout` is per transaction."""
-        steps: list[Step] = [("delete", each, False) for each in names]
+        steps: list[PlainStep] = [("delete", each, False) for each in names]
         pieces = [steps[at : at + self.puts_at_once] for at in range(0, len(steps), self.puts_at_once)]
         return sum(sum(counts) for piece in pieces for _, counts, _ in self._in_pieces(piece, timeout))
 
@@ -95,11 +115,15 @@ class Keys(Backend):
         compare: Compare = ("mod_revision", "==", key, False, revision or 0)
         if expected is not None:
             compare = ("value", "==", key, False, expected)
-        step: Step = ("delete", key, False) if value is None else ("put", key, value)
+        step: PlainStep = ("delete", key, False) if value is None else ("put", key, value)
         return self._commit([compare], [step], [], timeout)[0]
 
     def transaction(
-        self, compares: Sequence[Compare], success: Sequence[Step], failure: Sequence[Step], timeout: float
+        self,
+        compares: Sequence[Compare],
+        success: Sequence[AnyStep],
+        failure: Sequence[AnyStep],
+        timeout: float,
     ) -> TransactionReply:
         """Run a user's transaction, with the same limits on conditions and steps as Coterie's members have."""
         for part in (compares, success, failure):
@@ -107,4 +131,11 @@ class Keys(Backend):
                 raise RequestError(
                     f"the transaction has {len(part)} conditions or steps; at most {STEPS_MAX} are allowed"
                 )
-        return self._commit(compares, success, failure, timeout)
+        if any(len(step) == 4 for step in (*success, *failure)):
+            return self._commit_expiring(compares, success, failure, timeout)
+        return self._commit(compares, without_ttl(success), without_ttl(failure), timeout)
+
+
+def without_ttl(steps: Sequence[AnyStep]) -> list[PlainStep]:
+    """Return the steps without their times to live."""
+    return [step[:3] for step in steps]

@@ -11,9 +11,8 @@ from collections.abc import Iterable, Sequence
 from math import inf
 
 from coterie._cluster.backends.core import BackendWatch, covered, is_within, now, value_bytes
-from coterie._cluster.backends.keys import Keys
+from coterie._cluster.backends.keys import Keys, PlainStep
 from coterie._cluster.backends.server import Server
-from coterie._cluster.client.cores import Step
 from coterie._cluster.client.keys import encoded
 from coterie._cluster.client.threads import first_revision
 from coterie._cluster.client.values import Key, RawEntry, RawEvent, Value
@@ -53,7 +52,7 @@ def condition(what: str, comparison: str, key: Key, _prefix: bool, expected: Val
     return what, comparison, encoded(key), value_bytes(expected) if what == "value" else int(expected)
 
 
-def check_steps(steps: Sequence[Step]) -> None:
+def check_steps(steps: Sequence[PlainStep]) -> None:
     """Raise an exception if two steps change the same key. Deleting a key twice is allowed."""
     written = [encoded(key) for kind, key, _ in steps if kind == "put"]
     if b"" in written:

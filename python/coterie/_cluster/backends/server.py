@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from coterie._cluster.backends.core import Backend, now
 from coterie._cluster.backends.tls import hidden_refusal
-from coterie.exceptions import AuthError, StoppedError, UnavailableError, UnknownOutcomeError
+from coterie.exceptions import AuthError, OverloadedError, StoppedError, UnavailableError, UnknownOutcomeError
 
 if TYPE_CHECKING:
     import logging
@@ -36,6 +36,13 @@ class NoAnswer(Exception):  # noqa: N818 - never leaves the backends
     def __init__(self, why: object, *, sent: bool) -> None:
         super().__init__(str(why))
         self.sent = sent
+
+
+class Overloaded(NoAnswer):
+    """A server had too much to do, and refused a request. The request had no effect."""
+
+    def __init__(self, why: str) -> None:
+        super().__init__(why, sent=False)
 
 
 class Server(Backend):
@@ -93,6 +100,8 @@ class Server(Backend):
                 if now() + PAUSE >= until or (sent and not repeatable):
                     if changes and sent:
                         raise UnknownOutcomeError(f"no answer came in time: {error}") from error
+                    if isinstance(error, Overloaded):
+                        raise OverloadedError(f"{self._shown} is overloaded: {error}") from error
                     raise UnavailableError(f"no server answers at {self._shown}: {error}") from error
                 time.sleep(PAUSE)
                 # The server may only be slow, so later attempts get all the time that is left.

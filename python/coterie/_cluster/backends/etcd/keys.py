@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from math import ceil
 from typing import Any
 
 from coterie._cluster.backends.core import covered, key_range, now, value_bytes
 from coterie._cluster.backends.etcd.server import EtcdServer, Json, text_of
 from coterie._cluster.backends.etcd.watch import EtcdWatch, decode_entry
-from coterie._cluster.backends.keys import Keys
+from coterie._cluster.backends.keys import Keys, PlainStep
 from coterie._cluster.backends.records import condition
-from coterie._cluster.client.cores import PRESENT, Compare, RangeReply, Step, TransactionReply
+from coterie._cluster.client.cores import PRESENT, Compare, RangeReply, TransactionReply
 from coterie._cluster.client.keys import encoded
 from coterie._cluster.client.values import Key, RawEntry, Value
 from coterie.exceptions import AuthError, CompactedError
@@ -39,16 +38,6 @@ class EtcdKeys(EtcdServer, Keys):
         entries = self.request("kv/range", question, timeout).get("kvs", [])
         return decode_entry(entries[0]) if entries else None
 
-    def grant(self, ttl: float, timeout: float, /) -> int:
-        """Return a new lease that ends after `ttl`, rounded up to whole seconds."""
-        return int(self.request("lease/grant", {"TTL": str(ceil(ttl))}, timeout)["ID"])
-
-    def put(self, key: Key, value: Value, lease: int, timeout: float) -> int:
-        if not lease:
-            return super().put(key, value, lease, timeout)
-        question = {"key": text_of(encoded(key)), "value": text_of(value_bytes(value)), "lease": str(lease)}
-        return int(self._write("kv/put", question, timeout)["header"]["revision"])
-
     def _write(self, path: str, question: Json, timeout: float) -> Json:
         """Send a write at most once, because etcd cannot tell a duplicate from a new write."""
         until = now() + timeout
@@ -74,23 +63,14 @@ class EtcdKeys(EtcdServer, Keys):
         return entries, response.get("more", False), count, revision
 
     def _commit(
-        self, compares: Sequence[Compare], success: Sequence[Step], failure: Sequence[Step], timeout: float
+        self,
+        compares: Sequence[Compare],
+        success: Sequence[PlainStep],
+        failure: Sequence[PlainStep],
+        timeout: float,
     ) -> TransactionReply:
-        question = {
-            "compare": [_condition(*condition(*compare)) for compare in compares],
-            "success": [_step(*step) for step in success],
-            "failure": [_step(*step) for step in failure],
-        }
-        response = self._write("kv/txn", question, timeout)
-        succeeded = response.get("succeeded", False)
-        steps, results = success if succeeded else failure, list[Any]()
-        for (kind, _, _), answer in zip(steps, response.get("responses", []), strict=True):
-            [result] = answer.values()
-            if kind == "get":
-                results.append([decode_entry(entry) for entry in result.get("kvs", [])])
-            else:
-                results.append(None if kind == "put" else int(result.get("deleted", 0)))
-        return succeeded, results, int(response["header"]["revision"])
+        response = self._write("kv/txn", transaction_question(compares, success, failure), timeout)
+        return transaction_reply(response)
 
     def compact(self, revision: int, timeout: float) -> None:
         self.request("kv/compaction", {"revision": str(revision)}, timeout)
@@ -108,6 +88,31 @@ class EtcdKeys(EtcdServer, Keys):
         finally:
             watch.close()
         return 0
+
+
+def transaction_question(
+    compares: Sequence[Compare], success: Sequence[PlainStep], failure: Sequence[PlainStep]
+) -> Json:
+    """Return the request for a transaction."""
+    return {
+        "compare": [_condition(*condition(*compare)) for compare in compares],
+        "success": [_step(*step) for step in success],
+        "failure": [_step(*step) for step in failure],
+    }
+
+
+def transaction_reply(response: Json) -> TransactionReply:
+    """Convert the response to a transaction."""
+    results = [_result(answer) for answer in response.get("responses", [])]
+    return response.get("succeeded", False), results, int(response["header"]["revision"])
+
+
+def _result(answer: Json) -> list[RawEntry] | int | None:
+    if "response_range" in answer:
+        return [decode_entry(entry) for entry in answer["response_range"].get("kvs", [])]
+    if "response_delete_range" in answer:
+        return int(answer["response_delete_range"].get("deleted", 0))
+    return None
 
 
 def _condition(what: str, comparison: str, key: bytes, expected: bytes | int) -> dict[str, str]:

@@ -14,13 +14,15 @@ from math import ceil
 
 from coterie._cluster.backends.claims import Queues, Ticket
 from coterie._cluster.backends.core import next_wait, now, should_stop
-from coterie._cluster.backends.etcd.keys import EtcdKeys, key_question
+from coterie._cluster.backends.etcd.expiry import EtcdExpiringKeys
+from coterie._cluster.backends.etcd.keys import key_question
 from coterie._cluster.backends.etcd.server import Json, text_of
+from coterie._cluster.backends.etcd.statuses import LeaseNotFoundError
 from coterie._cluster.backends.etcd.watch import decode_entry
 from coterie._cluster.backends.renewals import CLOSE_TIMEOUT, DRIFT, RenewedHold
 from coterie._cluster.client.keys import encoded
 from coterie._cluster.client.values import Entry, Key, RawEntry
-from coterie.exceptions import CompactedError, CoterieError, RequestError, StoppedError, UnavailableError
+from coterie.exceptions import CompactedError, CoterieError, StoppedError, UnavailableError
 
 # Seconds after which a waiter rereads the queue, in case the server has lost the watch's events.
 _POLL_INTERVAL = 10.0
@@ -51,9 +53,10 @@ class _EtcdHold(RenewedHold):
     def renew(self, timeout: float) -> None:
         asked, etcd = now(), self.core
         response = etcd.request("lease/keepalive", {"ID": str(self.lease)}, timeout)
-        # Check the key as well, because an operator may have deleted it without revoking the lease.
-        held = int(response["result"].get("TTL", 0)) > 0 and etcd.entry(self.key, None, timeout) is not None
-        self.renewed(asked, held=held)
+        is_alive = int(response["result"].get("TTL", 0)) > 0
+        # Check the key as well, because someone may have deleted it, or detached it from the lease by `put` or `expire`.
+        entry = etcd.entry(self.key, None, timeout) if is_alive else None
+        self.renewed(asked, held=entry is not None and Entry(*entry).lease == self.lease)
         self._lease.until = asked + self.ttl * (1 - DRIFT)
 
     def free(self, timeout: float) -> bool:
@@ -88,9 +91,7 @@ class _EtcdTicket(Ticket):
                 self._lease = self.core.lend(self.ttl, max(0.0, until - now()))
             try:
                 taken = self.core.enqueue(self.queue, self.value, self._lease, until - now())
-            except RequestError as error:
-                if "lease not found" not in str(error):
-                    raise
+            except LeaseNotFoundError as error:
                 self._lease = None  # the lease expired in an outage, or etcd has lost its data
                 if now() >= until:
                     raise UnavailableError(f"the lease expired while etcd did not answer: {error}") from error
@@ -104,7 +105,7 @@ class _EtcdTicket(Ticket):
             self._lease = None
 
 
-class EtcdCore(EtcdKeys, Queues):
+class EtcdCore(EtcdExpiringKeys, Queues):
     """The core of a client for etcd."""
 
     def __init__(self, url: str, timeout: float, tls: object) -> None:
@@ -139,13 +140,6 @@ class EtcdCore(EtcdKeys, Queues):
             return
         with self._leasing:
             self._free_leases = [*(free for free in self._free_leases if free.until > now()), lease]
-
-    def revoke(self, lease: int, timeout: float) -> None:
-        try:
-            self.request("lease/revoke", {"ID": str(lease)}, timeout)
-        except RequestError as error:
-            if "lease not found" not in str(error):
-                raise
 
     def waiters(self, queue: bytes, timeout: float) -> list[Entry]:
         return _waiters(queue, self.request("kv/range", _queue_range(queue), timeout))

@@ -18,25 +18,14 @@ from urllib.parse import urlsplit
 from coterie._base import fork_safe
 from coterie._base.address import Address, wrong_address
 from coterie._cluster.backends.core import now
+from coterie._cluster.backends.etcd.statuses import LeaderChanging, OldLoginError, exception_for
 from coterie._cluster.backends.keys import TooLargeError
 from coterie._cluster.backends.server import SILENT, NoAnswer, Server
 from coterie._cluster.backends.tls import refused_certificate, tls_context, tls_files
-from coterie.exceptions import (
-    AuthError,
-    CompactedError,
-    CoterieError,
-    OverloadedError,
-    QuotaError,
-    RequestError,
-)
+from coterie.exceptions import AuthError, CompactedError, ConfigError, RequestError
 
-# The gRPC status codes, which the gateway passes on.
-_CANCELLED = 1
-_PERMISSION_DENIED = 7
-_EXHAUSTED = 8
-_OUT_OF_RANGE = 11
-_UNAVAILABLE = 14
-_UNAUTHENTICATED = 16
+# The gRPC status code of an error that names none.
+_UNKNOWN = 2
 
 #: A JSON object that is sent to or received from etcd's gateway.
 Json = dict[str, Any]
@@ -58,7 +47,9 @@ def text_of(data: bytes) -> str:
 
 def request_head(member: str, path: str, headers: Mapping[str, object]) -> bytes:
     """Return the HTTP request line and headers for a path of the gateway."""
-    fields = {"Host": member.partition("//")[2], **headers}
+    # Make a member that has no leader refuse the request, or end the watch. Otherwise a write would wait there until its
+    # outcome is unknown, and a watch would miss events.
+    fields = {"Host": member.partition("//")[2], "Grpc-Metadata-Hasleader": "true", **headers}
     lines = [f"POST /v3/{path} HTTP/1.1", *(f"{name}: {value}" for name, value in fields.items())]
     return "\r\n".join([*lines, "", ""]).encode()
 
@@ -67,20 +58,6 @@ def _close_all(idle: list[tuple[str, socket.socket]]) -> None:
     with contextlib.suppress(IndexError):  # other threads take connections, too
         while True:
             idle.pop()[1].close()
-
-
-class OldLoginError(CoterieError):
-    """A login is no longer valid. The request had no effect."""
-
-
-# Substrings of etcd's error messages, by exception type. Status codes are too coarse to tell these apart.
-_ERRORS: dict[type[CoterieError], tuple[str, ...]] = {
-    # The login's token has expired, or etcd's users have changed since the login.
-    OldLoginError: ("invalid auth token", "revision of auth store is old"),
-    AuthError: ("authentication failed", "permission denied", "user name is empty"),
-    TooLargeError: ("request is too large", "larger than max"),
-    QuotaError: ("space exceeded",),
-}
 
 
 class EtcdServer(Server):
@@ -102,9 +79,10 @@ class EtcdServer(Server):
         self._idle: list[tuple[str, socket.socket]] = []
         weakref.finalize(self, _close_all, self._idle)
         self._heard_at = 0.0
+        self._context = tls_context(self.files) if scheme == "https" else None
 
     def request(self, path: str, question: Json, timeout: float, *, changes: bool = False) -> Json:
-        """Send a request, and return its answer. A request that `changes` keys is not retried once it was sent."""
+        """Send a request, and return its answer. A request that `changes` keys is retried only if it had no effect."""
 
         def post(limit: float) -> Json:
             return self.logged_in(limit, functools.partial(self._post, path, question, limit))
@@ -123,11 +101,17 @@ class EtcdServer(Server):
                 if self._token == token:
                     self._token = None
             raise NoAnswer(error, sent=False) from error
-        except (NoAnswer, OSError):
-            # Try the next member, unless another thread has moved on already.
-            if member == self._members[0]:
-                self._members = [*self._members[1:], member]
+        except (LeaderChanging, AuthError):  # another member would do no better
             raise
+        except (NoAnswer, OSError):
+            self.leave(member)
+            raise
+
+    def leave(self, member: str) -> None:
+        """Use the next member from now on, unless another thread has moved on already."""
+        first, *others = self._members
+        if member == first:
+            self._members = [*others, first]
 
     def _login(self, member: str, until: float) -> str | None:
         """Return the token of a login; None without a user."""
@@ -136,7 +120,11 @@ class EtcdServer(Server):
         with self._logging_in:
             if self._token is None:
                 limit = max(0.05, until - now())
-                self._token = self._post("auth/authenticate", self._user, limit, member, {})["token"]
+                try:
+                    self._token = self._post("auth/authenticate", self._user, limit, member, {})["token"]
+                except NoAnswer as error:
+                    error.sent = False  # only the login was sent, and not the caller's request
+                    raise
             return self._token
 
     def connect(self, member: str, limit: float) -> socket.socket:
@@ -145,8 +133,11 @@ class EtcdServer(Server):
         connection = socket.create_connection((where.hostname, where.port), limit)
         try:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            if where.scheme == "https":
-                connection = tls_context(self.files).wrap_socket(connection, server_hostname=where.hostname)
+            if self._context is not None:
+                # Keep the previous files in use while the certificate has been replaced but its key has not.
+                with contextlib.suppress(ConfigError):
+                    self._context = tls_context(self.files)
+                connection = self._context.wrap_socket(connection, server_hostname=where.hostname)
         except BaseException:
             connection.close()
             raise
@@ -237,23 +228,15 @@ class EtcdServer(Server):
         if "error" in response and isinstance(response["error"], dict):
             response = response["error"]
         if "code" in response or "error" in response:
-            code = response["code"] if "code" in response else response.get("grpc_code", _UNAVAILABLE)
+            code = response["code"] if "code" in response else response.get("grpc_code", _UNKNOWN)
             raise self.refusal(code, str(response.get("message", response.get("error"))), question)
         return response
 
     def refusal(self, code: int, message: str, question: Mapping[str, object]) -> Exception:
         """Return the exception for an error in an answer."""
-        if code == _OUT_OF_RANGE and "compacted" in message:
+        if "has been compacted" in message:
             return CompactedError(message, revision=self._history_start(question))
-        if code in (_UNAVAILABLE, _CANCELLED):  # a member that shuts down cancels its pending requests
-            # "no leader" means that the member rejected the request without proposing it, so it had no effect.
-            return NoAnswer(message, sent="no leader" not in message)
-        for kind, signs in _ERRORS.items():
-            if any(sign in message for sign in signs):
-                return kind(message)
-        if code in (_PERMISSION_DENIED, _UNAUTHENTICATED):
-            return AuthError(message)
-        return OverloadedError(message) if code == _EXHAUSTED else RequestError(message)
+        return exception_for(code, message)
 
     def _history_start(self, question: Mapping[str, object]) -> int:
         """Return the first revision in the history; 0 if it is unknown."""

@@ -13,10 +13,11 @@ from collections import deque
 from math import inf
 
 from coterie._cluster.backends.core import BackendWatch, now
-from coterie._cluster.backends.etcd.server import EtcdServer, Json, OldLoginError, request_head
+from coterie._cluster.backends.etcd.server import EtcdServer, Json, request_head
+from coterie._cluster.backends.etcd.statuses import OldLoginError
 from coterie._cluster.backends.server import PAUSE, NoAnswer
 from coterie._cluster.client.values import RawEntry, RawEvent
-from coterie.exceptions import CompactedError
+from coterie.exceptions import AuthError, CompactedError
 
 # After `_QUIET` idle seconds, a watch requests a progress report. The report must arrive within `_SILENT` seconds.
 _QUIET, _SILENT = 0.5, 3.0
@@ -42,15 +43,9 @@ class Stream:
 
     def __init__(self, server: EtcdServer, limit: float, member: str, headers: dict[str, str]) -> None:
         self._server = server
+        self.member = member
         self._socket = server.connect(member, limit)
-        fields = {
-            "Connection": "close",
-            "Transfer-Encoding": "chunked",
-            # Make the member end the watch if it loses contact with the other members, because the watch would then
-            # miss events.
-            "Grpc-Metadata-Hasleader": "true",
-            **headers,
-        }
+        fields = {"Connection": "close", "Transfer-Encoding": "chunked", **headers}
         try:
             self._socket.sendall(request_head(member, "watch", fields))
         except BaseException:
@@ -156,7 +151,13 @@ class EtcdWatch(BackendWatch):
                     while self._responses:
                         if events := self._events(self._responses.popleft()):
                             return events
+                except AuthError:  # it is a subclass of `OSError`, but no outage
+                    self._end_stream()
+                    raise
                 except (NoAnswer, OldLoginError, OSError) as error:
+                    # A member that accepts connections may still be unable to serve watches, as a learner is.
+                    if self._stream is not None and not isinstance(error, OldLoginError):
+                        self._server.leave(self._stream.member)
                     self._end_stream()
                     self._server.handle(error)
                     time.sleep(min(PAUSE, max(0.0, until - now())))

@@ -13,10 +13,11 @@ from collections.abc import Sequence
 from typing import Any
 
 from coterie._cluster.backends.core import key_range, now, value_bytes
+from coterie._cluster.backends.keys import PlainStep
 from coterie._cluster.backends.records import RecordKeys, check_steps, condition, decode_record
-from coterie._cluster.backends.redis.server import BLOCK_MAX, RedisServer
+from coterie._cluster.backends.redis.server import BLOCK_MAX, EMPTY_WRITE, RedisServer
 from coterie._cluster.backends.server import LARGE, NoAnswer
-from coterie._cluster.client.cores import Compare, RangeReply, Step, TransactionReply
+from coterie._cluster.client.cores import Compare, RangeReply, TransactionReply
 from coterie._cluster.client.keys import encoded
 from coterie._cluster.client.values import Key, RawEntry
 from coterie.exceptions import RequestError, UnknownOutcomeError
@@ -33,9 +34,11 @@ _WRITTEN = b"coterie:written"
 #: The key prefixes for locks, for elections, and for the lists that waiting clients block on.
 LOCK, ELECTION, FREED = b"coterie:lock:", b"coterie:election:", b"coterie:freed:"
 
-# Lua code that fails on a replica, so that clients cannot read stale values from a former primary. It deletes
-# a key that never exists, which does nothing on a primary. A replica refuses every deletion.
-_ONLY_PRIMARY = "redis.call('DEL', 'coterie:none')"
+_KEYS = [_NAMES, _RECORDS, _REVISION, _CHANGES, _WRITTEN]
+# Lua code that names these keys. A script that only reads cannot take them from `KEYS`: see `RedisServer.read`.
+_LOCALS = "local names, records, counter, changes, written = " + ", ".join(
+    repr(key.decode()) for key in _KEYS
+)
 # `read` presents a lock's key as an ordinary record, so that transactions can require that the lock is held.
 _READ = """
 local function is_lock(key)
@@ -50,14 +53,14 @@ local function read(records, key)
 end
 """
 
-_ENTRY = _ONLY_PRIMARY + _READ + "return read(KEYS[1], KEYS[2])"
+_ENTRY = _LOCALS + _READ + "return read(records, ARGV[1])"
 
 # A record has the format "created modified version value". The script's `order` function compares bytes,
 # because Lua's own string comparison depends on the server's locale.
-_COMMIT = (
-    _READ
+_TRANSACTION = (
+    _LOCALS
+    + _READ
     + """
-local names, records, counter, changes, written = unpack(KEYS)
 local at = 0
 local function argument() at = at + 1; return ARGV[at] end
 local function digits(number) return string.format('%.0f', number) end
@@ -195,18 +198,19 @@ return answer
 """
 )
 for _name, _value in {
-    "ONLY_PRIMARY": _ONLY_PRIMARY,
     "HISTORY_SIZE": HISTORY_BYTES,
     "HISTORY": HISTORY,
     "DELETIONS": _DELETIONS,
     "DELETED_BYTES": _DELETED_BYTES,
 }.items():
-    _COMMIT = _COMMIT.replace(_name, str(_value))
+    _TRANSACTION = _TRANSACTION.replace(_name, str(_value))
+# A transaction that turns out to change nothing must also fail on a replica, where its conditions see stale values.
+_COMMIT = _TRANSACTION.replace("ONLY_PRIMARY", f"redis.call{EMPTY_WRITE}")
+_READ_ONLY_TRANSACTION = _TRANSACTION.replace("ONLY_PRIMARY", "")
 
 _RANGE = (
-    _ONLY_PRIMARY
+    _LOCALS
     + """
-local names, records, counter = unpack(KEYS)
 local low, high, limit, descending, what = unpack(ARGV)
 local count = redis.call('ZLEXCOUNT', names, low, high)
 local found = {}
@@ -226,8 +230,6 @@ return {found, count, tonumber(redis.call('GET', counter) or '1')}
 """
 )
 
-_KEYS = [_NAMES, _RECORDS, _REVISION, _CHANGES, _WRITTEN]
-
 
 class RedisKeys(RedisServer, RecordKeys):
     """The key-value store on a Redis server."""
@@ -240,7 +242,7 @@ class RedisKeys(RedisServer, RecordKeys):
     def entry(self, key: Key, revision: int | None, timeout: float) -> RawEntry | None:
         self._refuse_history(revision)
         name = encoded(key)
-        record = self.ask(lambda limit: self.run(_ENTRY, limit, [_RECORDS, name], []), timeout)
+        record = self.ask(lambda limit: self.read(_ENTRY, limit, [name]), timeout)
         return None if record is None else decode_record(name, record)
 
     def range(self, *question: Any) -> RangeReply:
@@ -248,42 +250,28 @@ class RedisKeys(RedisServer, RecordKeys):
         self._refuse_history(revision)
         what = "count" if count_only else "keys" if keys_only else "all"
         arguments = [*_bounds(*key_range(start, end, prefix=prefix)), limit or -1, int(descending), what]
-        listed, count, present = self.ask(
-            lambda limit: self.run(_RANGE, limit, [_NAMES, _RECORDS, _REVISION], arguments), timeout
-        )
+        listed, count, present = self.ask(lambda limit: self.read(_RANGE, limit, arguments), timeout)
         self._revision = max(self._revision, present)
         entries = [decode_record(*pair) for pair in zip(listed[::2], listed[1::2], strict=True)]
         return entries, bool(limit) and count > limit, count, present
 
     def _commit(
-        self, compares: Sequence[Compare], success: Sequence[Step], failure: Sequence[Step], timeout: float
+        self,
+        compares: Sequence[Compare],
+        success: Sequence[PlainStep],
+        failure: Sequence[PlainStep],
+        timeout: float,
     ) -> TransactionReply:
-        """Run a transaction exactly once, even if it must be sent several times."""
         conditions = [condition(*compare) for compare in compares]
         arguments: list[object] = [len(conditions), *(part for each in conditions for part in each)]
         for steps in (success, failure):
             arguments += [len(steps), *_steps(steps)]
-        # If the response is lost, the retried script looks for this id among the changes since revision `seen`.
-        id, seen = secrets.token_bytes(12), self._revision
-
-        # Searching the history is slow, so `since` is passed only on a retry.
-        def send(limit: float, since: int | bytes = b"") -> Any:
-            return self.run(_COMMIT, limit, _KEYS, [id, since, *arguments])
-
-        until, size = now() + timeout, sum(len(part) for part in arguments if isinstance(part, bytes))
-        try:
-            # A large request gets only one attempt, so send a PING first to detect and replace a dead connection.
-            if size > LARGE:
-                self.ask(lambda limit: self._execute(limit, "PING"), timeout)
-            succeeded, results, revision = self.ask(
-                send, until - now(), changes=True, size=size, resend=lambda limit: send(limit, seen)
-            )
-        except RequestError as error:
-            if "FORGOTTEN" in str(error):
-                raise UnknownOutcomeError(
-                    f"an answer of {self._shown} was lost, and its history no longer shows whether the change was made"
-                ) from None
-            raise
+        if all(kind == "get" for kind, _, _ in (*success, *failure)):
+            arguments = [b"", b"", *arguments]  # a read needs no id, because it may be repeated
+            reply = self.ask(lambda limit: self.read(_READ_ONLY_TRANSACTION, limit, arguments), timeout)
+        else:
+            reply = self._commit_once(arguments, timeout)
+        succeeded, results, revision = reply
         self._revision = max(self._revision, revision)
         decoded: list[Any] = []
         for (kind, _, _), result in zip(success if succeeded else failure, results, strict=True):
@@ -292,6 +280,32 @@ class RedisKeys(RedisServer, RecordKeys):
             else:
                 decoded.append(None if kind == "put" else result)
         return bool(succeeded), decoded, revision
+
+    def _commit_once(self, arguments: Sequence[object], timeout: float) -> Any:
+        """Run a transaction exactly once, even if it must be sent several times. Return the script's reply."""
+        # If the response is lost, the retried script looks for this id among the changes since revision `seen`.
+        id = secrets.token_bytes(12)
+        seen = self._revision
+
+        # Searching the history is slow, so `since` is passed only on a retry.
+        def send(limit: float, since: int | bytes = b"") -> Any:
+            return self.run(_COMMIT, limit, _KEYS, [id, since, *arguments])
+
+        until = now() + timeout
+        size = sum(len(part) for part in arguments if isinstance(part, bytes))
+        try:
+            # A large request gets only one attempt, so send a PING first to detect and replace a dead connection.
+            if size > LARGE:
+                self.ask(lambda limit: self._execute(limit, "PING"), timeout)
+            return self.ask(
+                send, until - now(), changes=True, size=size, resend=lambda limit: send(limit, seen)
+            )
+        except RequestError as error:
+            if "FORGOTTEN" in str(error):
+                raise UnknownOutcomeError(
+                    f"an answer of {self._shown} was lost, and its history no longer shows whether the change was made"
+                ) from None
+            raise
 
     def delete(self, key: Key, prefix: bool, timeout: float) -> int:
         """Delete a key, or all keys with a prefix, and return the count. Many keys take several script runs."""
@@ -308,12 +322,13 @@ class RedisKeys(RedisServer, RecordKeys):
         block = min(seconds, BLOCK_MAX)
         # For `BLOCK`, 0 means no limit.
         question = ("XREAD", "COUNT", 100, "BLOCK", max(1, round(1000 * block)), "STREAMS", _CHANGES)
-        answer = self.wait_for(block, *question, f"{revision}-0")
+        answer = self.wait_for(block, *question, f"{revision}-0", reads=True)
         if not answer:
             # Check for data loss. A server that has lost data goes back to a lower revision, so the watch
             # would silently miss the server's next changes.
             with contextlib.suppress(NoAnswer):
-                self.check_age(int(self._execute(self.timeout, "GET", _REVISION) or 1), revision)
+                present = self._execute(self.timeout, "GET", _REVISION, reads=True)
+                self.check_age(int(present or 1), revision)
             return []
         # The answer is a mapping with protocol RESP3, and a list of pairs with RESP2.
         [changes] = answer.values() if isinstance(answer, dict) else [part for _, part in answer]
@@ -326,7 +341,7 @@ def _bounds(low: bytes, high: bytes | None) -> tuple[bytes, bytes]:
     return b"[" + low, b"+" if high is None else b"(" + high
 
 
-def _steps(steps: Sequence[Step]) -> list[object]:
+def _steps(steps: Sequence[PlainStep]) -> list[object]:
     """Return the steps of a branch as arguments of the script."""
     check_steps(steps)
     arguments: list[object] = []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 import re
@@ -28,6 +29,14 @@ _HANDSHAKE_TIMEOUT = 0.5
 # of these codes from the message, and reports them through exception classes instead.
 _TRY_LATER = re.compile(r"\b(BUSY|LOADING|TRYAGAIN|NOREPLICAS|CLUSTERDOWN|max number of clients)\b")
 _NOT_PRIMARY = re.compile(r"\b(READONLY|UNBLOCKED|MASTERDOWN)\b")
+# A missing right inside a script has no error code of its own. The first text is that of Redis 6 and 7.0.
+_DENIED_IN_SCRIPT = re.compile("The user executing the script|ACL failure in script")
+
+#: A command that fails on a replica, and does nothing on a primary, because the key never exists.
+EMPTY_WRITE = ("DEL", "coterie:none")
+# A command whose answer has the server's role. It needs no right since Redis 7, but takes longer than `EMPTY_WRITE`.
+_HELLO = ("HELLO", 2)
+_REPLICA = "it is a replica at present"
 
 
 # This module validates addresses itself, because redis-py ignores an invalid path and accepts unsuitable options.
@@ -86,6 +95,8 @@ class RedisServer(Server):
         # The idle connections. They belong to the process whose pid is `_process`.
         self._idle: list[Any] = []
         self._is_warned = False
+        # The command that precedes each read, to find out whether the server is still the primary.
+        self._role_check: tuple[object, ...] = EMPTY_WRITE
 
     def _greet(self, connection: Any) -> None:
         """Log in on a new connection, and check that the server can keep locks."""
@@ -105,7 +116,7 @@ class RedisServer(Server):
             )
         if about.get(b"role") == b"slave":
             # Treat connecting to a replica as an outage: after a failover, this address may soon point to the primary.
-            raise self._errors.ReadOnlyError("it is a replica at present")
+            raise self._errors.ReadOnlyError(_REPLICA)
         policy = about.get(b"maxmemory_policy", b"").decode()
         if not policy:
             self._warn("it does not say whether it evicts keys")
@@ -141,14 +152,17 @@ class RedisServer(Server):
             raise
         return connection
 
-    def _execute(self, limit: float, *command: object) -> Any:
-        """Send a command, and return its answer, which may take `limit` seconds to begin."""
+    def _execute(self, limit: float, *command: object, reads: bool = False) -> Any:
+        """Send a command, and return its answer, which may take `limit` seconds to begin.
+
+        A replica refuses writes by itself. If the command only `reads`, this method refuses a replica's answer.
+        """
         connection: Any = None
         try:
             connection = self._connection(limit)
-            answer = self._exchange(connection, limit, command)
+            answer = self._exchange(connection, limit, command, reads=reads)
         except self._errors.NoScriptError:
-            # The connection is still usable. `run` sends the script's text next.
+            # The connection is still usable. `_evaluate` sends the script's text next.
             self._idle.append(connection)
             raise
         except self._errors.RedisError as error:
@@ -162,10 +176,38 @@ class RedisServer(Server):
         self._idle.append(connection)
         return answer
 
-    def _exchange(self, connection: Any, limit: float, command: tuple[object, ...]) -> Any:
+    def _exchange(self, connection: Any, limit: float, command: tuple[object, ...], *, reads: bool) -> Any:
         until = now() + limit
         connection._sock.settimeout(limit)  # noqa: SLF001 - redis-py has no timeout for one command
-        connection.send_packed_command([_packed(command)])
+        if reads:
+            self._send_to_primary(connection, until, command)
+        else:
+            connection.send_packed_command([_packed(command)])
+        return self._receive(connection, until)
+
+    def _send_to_primary(self, connection: Any, until: float, command: tuple[object, ...]) -> None:
+        """Send a command behind a check of the server's role, in one round trip. Raise if the server is a replica.
+
+        The check comes first: a server that was the primary after the read began has every earlier write.
+        """
+        check = self._role_check
+        connection.send_packed_command([_packed(check) + _packed(command)])
+        try:
+            reply = self._receive(connection, until)
+        except self._errors.ResponseError as error:
+            if check == _HELLO or not isinstance(error, self._errors.NoPermissionError):
+                connection.disconnect()  # the command's answer is still unread
+                raise
+            # This user may not write. Discard the unchecked answer, and ask again.
+            with contextlib.suppress(self._errors.ResponseError):
+                self._receive(connection, until)
+            self._role_check = _HELLO
+            self._send_to_primary(connection, until, command)
+        else:
+            if check == _HELLO and reply[reply.index(b"role") + 1] != b"master":
+                raise self._errors.ReadOnlyError(_REPLICA)
+
+    def _receive(self, connection: Any, until: float) -> Any:
         if not connection.can_read(max(0.01, until - now())):
             raise self._errors.TimeoutError(SILENT)
         return connection.read_response()
@@ -182,7 +224,7 @@ class RedisServer(Server):
             self._drop(connection)
         shown = f"{self._shown}: {message}"
         denials = errors.AuthenticationError, errors.AuthorizationError, errors.NoPermissionError
-        if isinstance(error, denials):
+        if isinstance(error, denials) or _DENIED_IN_SCRIPT.search(message):
             return AuthError(shown)
         if refused_certificate(error):
             return self.refused(message)
@@ -201,23 +243,30 @@ class RedisServer(Server):
             if each is not None:
                 each.disconnect()
 
-    def wait_for(self, seconds: float, *command: object) -> Any:
+    def wait_for(self, seconds: float, *command: object, reads: bool = False) -> Any:
         """Return the answer to a command that waits on the server for `seconds`; None if none comes."""
         try:
-            return self._execute(seconds + _HANDSHAKE_TIMEOUT, *command)
+            return self._execute(seconds + _HANDSHAKE_TIMEOUT, *command, reads=reads)
         except NoAnswer as error:
             self._failed(error)
             time.sleep(min(seconds, PAUSE))
             return None
 
     def run(self, script: str, limit: float, keys: Sequence[bytes], arguments: Sequence[object]) -> Any:
-        """Run a script on the server."""
-        rest = (len(keys), *keys, *arguments)
+        """Run a script that may change `keys`."""
+        return self._evaluate(script, limit, (len(keys), *keys, *arguments), reads=False)
+
+    def read(self, script: str, limit: float, arguments: Sequence[object]) -> Any:
+        """Run a script that only reads, on the primary."""
+        # Declare no keys, because Redis requires the right to write each key that a script declares.
+        return self._evaluate(script, limit, (0, *arguments), reads=True)
+
+    def _evaluate(self, script: str, limit: float, parameters: Sequence[object], *, reads: bool) -> Any:
         try:
-            return self._execute(limit, "EVALSHA", _digest(script), *rest)
+            return self._execute(limit, "EVALSHA", _digest(script), *parameters, reads=reads)
         except self._errors.NoScriptError:
             # The server forgets its scripts when it restarts. `EVAL` runs the script and also caches it again.
-            return self._execute(limit, "EVAL", script, *rest)
+            return self._execute(limit, "EVAL", script, *parameters, reads=reads)
 
     def close(self) -> None:
         super().close()

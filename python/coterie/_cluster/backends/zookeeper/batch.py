@@ -11,10 +11,10 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import Future
 
 from coterie._cluster.backends.core import is_within, key_range, now, value_bytes
-from coterie._cluster.backends.keys import TooLargeError
+from coterie._cluster.backends.keys import PlainStep, TooLargeError
 from coterie._cluster.backends.records import Change, Condition, decode_record, packed
 from coterie._cluster.backends.renewals import Background
-from coterie._cluster.client.cores import Step, TransactionReply
+from coterie._cluster.client.cores import TransactionReply
 from coterie._cluster.client.keys import encoded
 from coterie._cluster.client.values import Entry, Key, RawEntry, Value
 from coterie.exceptions import RequestError, UnknownOutcomeError
@@ -40,7 +40,11 @@ class Transaction:
     """A transaction that waits for its commit."""
 
     def __init__(
-        self, conditions: list[Condition], success: Sequence[Step], failure: Sequence[Step], until: float
+        self,
+        conditions: list[Condition],
+        success: Sequence[PlainStep],
+        failure: Sequence[PlainStep],
+        until: float,
     ) -> None:
         self.conditions, self.success, self.failure, self.until = conditions, success, failure, until
         self.answer: Future[TransactionReply] = Future()
