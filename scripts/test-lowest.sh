@@ -13,10 +13,11 @@ $python -m pip install --quiet --no-compile --upgrade "pip>=25.1"
 install() { $python -m pip install --quiet --no-compile "$@"; }
 
 # Install all pins together, so that conflicting bounds fail here.
-pins=$($python scripts/lowest.py array dask etcd metrics ml ray redis zookeeper)
+pins=$($python scripts/lowest.py array cron dask etcd metrics ml ray redis zookeeper)
 echo "Python $($python -c 'import platform; print(platform.python_version())'):" $pins
 install "$wheel" $pins --group test
 $python -m pytest -q -n 2 tests/python/array/test_names.py tests/python/ml/test_ml.py tests/python/test_metrics.py \
+    tests/python/test_task_schedules.py \
     tests/python/pool/test_initializer.py tests/python/test_stored_releases.py -k 'not accepts_the_class'
 $python -m pytest -q tests/engines/test_locks.py tests/engines/test_clusters.py tests/engines/test_local_ray.py -m ci
 

@@ -10,6 +10,7 @@ import select
 import signal
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -21,7 +22,10 @@ import pytest
 from waiting import eventually
 
 import coterie
-from coterie.tasks import Postpone, Tasks, _Worker
+from coterie.tasks import Postpone, Tasks
+from coterie.tasks._running import Outcome
+from coterie.tasks._schedules import Scheduler
+from coterie.tasks._settling import Settler
 
 pytestmark = pytest.mark.ci
 
@@ -130,15 +134,13 @@ def test_each_way_to_fail_has_its_reason_and_spares_the_other_jobs(tasks: Tasks)
     ways: dict[str, Any] = {
         "ZeroDivisionError: ": lambda: 1 / 0,
         "SystemExit: 0": lambda: sys.exit(0),
-        "BrokenWorkerError": lambda: os._exit(3),
-        "not JSON serializable": lambda: b"bytes",
-        "result cannot be stored": lambda: "x" * 2_000_000,
+        "WorkerDiedError: .* status 3": lambda: os._exit(3),
+        "WorkerDiedError: .* signal 9": lambda: os.kill(os.getpid(), signal.SIGKILL),
     }
     jobs = {reason: tasks.task(name=reason)(way).enqueue() for reason, way in ways.items()}
     jobs["time limit of 0.1 seconds"] = tasks.task(name="slow", time_limit=0.1)(
         lambda: time.sleep(600)
     ).enqueue()
-    jobs["no registered task"] = Tasks("shop", tasks.client).task(os.getpid).enqueue()
     tasks.queue.put("no JSON")
     healthy = tasks.task(abs).enqueue(-1)
     tasks.work(concurrency=2, burst=True)
@@ -146,8 +148,8 @@ def test_each_way_to_fail_has_its_reason_and_spares_the_other_jobs(tasks: Tasks)
         with pytest.raises(coterie.TaskError, match=reason):
             job.result(timeout=0)
     assert healthy.result(timeout=0) == 1
-    assert tasks.queue.counts() == {"waiting": 0, "running": 0, "failed": 8}
-    assert (tasks.queue.discard_failures(), jobs["SystemExit: 0"].status()) == (8, "unknown")
+    assert tasks.queue.counts() == {"waiting": 0, "running": 0, "failed": 6}
+    assert (tasks.queue.discard_failures(), jobs["SystemExit: 0"].status()) == (6, "unknown")
 
 
 @pytest.mark.slow
@@ -192,27 +194,18 @@ def test_a_result_expires(tasks: Tasks) -> None:
     eventually(lambda: job.status() == "unknown")
 
 
-def test_a_worker_keeps_more_results_than_it_may_have_leases() -> None:
-    with coterie.Cluster(1, leases_max=5) as cluster, cluster.connect() as client:
-        tasks = Tasks("many", client)
-        task = tasks.task(abs)
-        jobs = [task.enqueue(-number) for number in range(20)]
-        tasks.work(concurrency=1, burst=True)
-        assert [job.result(timeout=0) for job in jobs] == list(range(20))
-
-
 def test_all_workers_together_enqueue_one_job_in_each_period(
     tasks: Tasks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tasks.task(name="tick", every=60)(lambda: None)
-    workers, now = [_Worker(tasks._store, 1, None, burst=True) for _ in range(4)], [0]
+    workers = [Scheduler(tasks._store) for _ in range(4)]
+    now = [0]
     monkeypatch.setattr(time, "time", lambda: now[0])
     with ThreadPoolExecutor(4) as threads:
-        for now[0], count in ((6010, 1), (6059, 1), (6060, 2), (6030, 2), (9000, 3)):
-            list(threads.map(_Worker._enqueue_periodic, workers))
+        for now[0], count in ((6010, 1), (6059, 0), (6060, 1), (6030, 0), (9000, 1)):
+            list(threads.map(Scheduler.enqueue_due, workers))
             assert tasks.queue.qsize() == count
-    for each in workers:
-        each._executor.shutdown()
+            tasks.client.kv.delete(prefix=tasks.queue._keys.items)
 
 
 @pytest.mark.parametrize("version", [5, None])
@@ -299,18 +292,16 @@ def test_threads_and_programs_of_a_job_end_with_its_process(
 
 def test_a_job_that_succeeds_after_its_worker_was_given_up_is_no_failure(tasks: Tasks) -> None:
     tasks = Tasks("shop", tasks.client, tries=1)
-    job, cut_off = tasks.task(abs).enqueue(-1), _Worker(tasks._store, 1, None, burst=True)
-    call = cut_off._call
+    job = tasks.task(abs).enqueue(-1)
 
-    def call_in_an_outage(*arguments: Any) -> Any:
+    def call_in_an_outage(*_: Any) -> Any:
         tasks.client.kv.delete(prefix=tasks.queue._keys.consumers)
         with pytest.raises(Empty):
             tasks.queue.get(timeout=0)
         assert job.status() == "failed"
-        return call(*arguments)
+        return Outcome("done", result=b"1")
 
-    cut_off._call = call_in_an_outage
-    cut_off.run()
+    Settler(tasks._store, threading.Event()).run(tasks.queue.get(timeout=0), call_in_an_outage)
     assert (job.result(timeout=0), tasks.queue.counts()) == (1, {"waiting": 0, "running": 0, "failed": 0})
 
 

@@ -3,22 +3,25 @@
 from __future__ import annotations
 
 import argparse
-import signal
 import sys
-from importlib import import_module
+from collections.abc import Callable
 from pathlib import Path
 
-from coterie import tasks
 from coterie._cli._shared import TRUST_OPTIONS, Parser, log_to_stderr, positive, whole_number
 from coterie._cli.keys import client_of
-from coterie._cluster.connect.jobs import worker_client, worker_modules
+from coterie._cluster.connect.jobs import JobStore, worker_client
+from coterie._cluster.connect.synchronous import Client
 from coterie.exceptions import ConfigError
+from coterie.tasks import _modules, _posix
+from coterie.tasks._plans import plan_for
+from coterie.tasks._worker import Options, Worker
 
 _HELP = """
 Runs the jobs of a coterie.tasks.Tasks object in worker processes.
 
 After SIGTERM or Ctrl-C, the worker takes no more jobs, and exits with status 0 when the running ones have
-ended. A second signal kills them, and returns them to the queue without using up a try.
+ended. A second signal kills them, and returns them to the queue without using up a try. The same signal
+within a second counts only once.
 """
 # The options that `add_client` adds.
 _CLIENT_OPTIONS = "url", "cluster", "timeout", *TRUST_OPTIONS
@@ -31,6 +34,7 @@ def declare_worker(command: Parser) -> None:
     command.add_argument("module", metavar="MODULE", help=text)
     command.add_argument("--concurrency", type=whole_number, help="jobs at a time (default: one per CPU)")
     command.add_argument("--time-limit", type=positive, help="seconds for a job whose task sets no limit")
+    command.add_argument("--max-jobs", type=whole_number, help="replace a process after this many jobs")
     command.add_argument("--burst", action="store_true", help="exit as soon as no job is due")
     command.add_client(has_json=False)
 
@@ -38,38 +42,41 @@ def declare_worker(command: Parser) -> None:
 def run_worker(args: argparse.Namespace) -> None:
     """Run jobs until a signal arrives."""
     with client_of(args) as client:
-        worker_client[:] = [client]  # set before the import, because the module may use the client
-        chosen = _load(args.module)
-        default = args.commands["worker"].get_default
-        if chosen.client is not client and any(getattr(args, it) != default(it) for it in _CLIENT_OPTIONS):
-            raise ConfigError(
-                f"{chosen!r} has its own client: remove it there, or give no options for one here"
-            )
+        stores = _stores(args, client)
         log_to_stderr()  # after the import, so that the module's own configuration wins
-        # Install the SIGINT handler explicitly, because a shell starts background jobs with SIGINT ignored.
-        signal.signal(signal.SIGINT, signal.default_int_handler)
-        signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
-        chosen.work(concurrency=args.concurrency, time_limit=args.time_limit, burst=args.burst)
+        plans = {store: plan_for(store, loader) for store, loader in stores.items()}
+        with _posix.stopped_by_signals():
+            Worker(plans, Options(args.concurrency, args.time_limit, args.max_jobs, args.burst)).run()
 
 
-def _load(target: str) -> tasks.Tasks:
+def _stores(args: argparse.Namespace, client: Client) -> dict[JobStore, Callable[[], JobStore]]:
+    """Return the stores that a command names, each with a function that imports it."""
+    worker_client[:] = [client]  # set before the import, because the module may use the client
+    stores = _load(args.module)
+    default = args.commands[args.command].get_default
+    for store in stores:
+        if store.client is not client and any(getattr(args, it) != default(it) for it in _CLIENT_OPTIONS):
+            raise ConfigError(
+                f"{store!r} has its own client: remove it there, or give no options for one here"
+            )
+    return stores
+
+
+def _load(target: str) -> dict[JobStore, Callable[[], JobStore]]:
     path, _, name = target.partition(":")
     if not all(part.isidentifier() for part in path.split(".")) or path.endswith(".py"):
         raise ConfigError(f"{path!r} is not the name of a module: write it as after import, like shop.jobs")
     sys.path.insert(0, str(Path.cwd()))
     try:
-        module = import_module(path)
+        module = _modules.imported(path)
     except ModuleNotFoundError as error:
         if not f"{path}.".startswith(f"{error.name}."):
             raise  # an import inside the module failed, and the user needs that traceback
         raise ConfigError(f"there is no module {path!r}: start in its directory, or set PYTHONPATH") from None
-    worker_modules[:] = [path]
-    candidates = {
-        it: key for key, it in vars(module).items() if isinstance(it, tasks.Tasks) and name in ("", key)
-    }
+    candidates = {store: key for key, store in _modules.stores_in(module).items() if name in ("", key)}
     if not candidates:
         raise ConfigError(f"{target!r} has no coterie.tasks.Tasks object: name the module that creates it")
     if len(candidates) > 1:
         choices = " or ".join(f"{path}:{key}" for key in candidates.values())
         raise ConfigError(f"{path!r} has several Tasks objects: choose {choices}")
-    return next(iter(candidates))
+    return {store: _modules.Home(path, key) for store, key in candidates.items()}

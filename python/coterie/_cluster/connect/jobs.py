@@ -1,42 +1,88 @@
-"""The state behind `coterie.tasks`: the registered functions, and the keys of their jobs."""
+"""The state behind `coterie.tasks`: the registered functions, and the keys of their jobs.
+
+A job is an item of a work queue. These keys lie beside the queue's own, and end with the id of their job:
+
+- ``result/``: the result as JSON. ``dropped/``: why a job that is done has no result. ``canceled/``: empty.
+- ``history/``: the call and its tries, if the store keeps them. Like the keys above, it expires and has a budget.
+- ``trace/``: the last try of a failed job. It is deleted with the failure.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 import json
+import time
 from collections.abc import Callable, Sequence
+from math import inf
 from typing import Any, Literal, NamedTuple
 
 from coterie._cluster.client.cores import Compare, Step, TransactionReply
 from coterie._cluster.client.holds import checked_ttl
 from coterie._cluster.client.keys import home_of
+from coterie._cluster.client.rules import NO_RECORDS
 from coterie._cluster.client.synchronous.contexts import context_of
-from coterie._cluster.client.values import Entry
 from coterie._cluster.connect.synchronous import Client, WorkQueue, connect
-from coterie._cluster.recipes.backlog import Layout, StoredItem
+from coterie._cluster.recipes.backlog import Layout, StoredItem, unchanged
+from coterie._cluster.recipes.results import Budget, size_of
+from coterie._cluster.recipes.synchronous.mirrors import delete_each
+from coterie._cluster.recipes.synchronous.queues import follower_of
+from coterie.exceptions import CompactedError, QuotaError, RequestError
 
 JobStatus = Literal["waiting", "running", "done", "failed", "canceled", "unknown"]
+Hook = Callable[[], object]
 
 #: The client of `coterie worker`, used by every `Tasks` object that has no client of its own.
 worker_client: list[Client] = []
-#: The module that `coterie worker` has imported. Child processes import it too, unless they were forked.
-worker_modules: list[str] = []
+#: The client of the fixture `coterie_tasks`, which replaces that of every `Tasks` object.
+test_client: list[Client] = []
+
+DEFAULT_BUDGET = "256 MiB"
+_DEFAULT_TRIES: int = inspect.signature(Client.queue).parameters["tries"].default
+_EXPIRING = "result", "dropped", "canceled", "history"
+# The fraction of the store's quota that jobs leave free, so that a backlog never raises the store's alarm.
+_RESERVE = 1 / 8
+# The free space is measured again after this many seconds, or after this fraction of it has been written.
+_MEASURE_INTERVAL = 1.0
+_MEASURE_SHARE = 1 / 64
+# How many keys an eviction reads at once.
+_PAGE = 128
+
+
+class UnknownTaskError(Exception):
+    """No function here takes a job's arguments. Another worker may have one."""
+
+
+class Attempt(NamedTuple):
+    """One try of a job, as the worker hands it to a process."""
+
+    job: str
+    number: int
+    #: The value of the queue item.
+    value: bytes
+    worker: str
+    started: float
+    #: The earlier tries, if the store keeps them.
+    history: list[dict[str, Any]]
 
 
 class TaskSpec:
     """A registered function and its settings."""
 
+    tries: int | None = None
+    #: Returns the start and the end of the period of a cron expression that contains a given time.
+    cron: Callable[[float], tuple[float, float]] | None = None
+
     def __init__(
         self, function: Callable[..., object], name: str, time_limit: float | None, every: float | None
     ) -> None:
-        self.function, self.name, self.time_limit, self.every = function, name, time_limit, every
+        self.function = function
+        self.name = name
+        self.time_limit = time_limit
+        self.every = every
         self._signature = inspect.signature(function, follow_wrapped=False)
-        # A spawned process imports the main script as `__mp_main__`, so normalize that name.
-        self.address = function.__module__.replace("__mp_main__", "__main__"), function.__qualname__, name
-        if every is not None:
-            self.encoded((), {})
 
-    def encoded(self, args: tuple[object, ...], kwargs: dict[str, object]) -> bytes:
+    def encoded(self, args: Sequence[object], kwargs: dict[str, object]) -> bytes:
         """Return the value of the queue item for a job with these arguments."""
         try:
             self._signature.bind(*args, **kwargs)
@@ -45,6 +91,28 @@ class TaskSpec:
             raise TypeError(
                 f"the task {self.name!r} cannot be enqueued with these arguments: {error}"
             ) from None
+
+    def check(self, args: Sequence[object], kwargs: dict[str, object]) -> None:
+        """Raise `UnknownTaskError` if the arguments are those of another version of the function."""
+        try:
+            self._signature.bind(*args, **kwargs)
+        except TypeError as error:
+            raise UnknownTaskError(f"the task {self.name!r} takes other arguments here: {error}") from None
+
+
+class Call:
+    """A job that is ready to run in this process."""
+
+    def __init__(self, task: TaskSpec, tries: int, args: list[object], kwargs: dict[str, object]) -> None:
+        task.check(args, kwargs)
+        self.task = task
+        self.tries = task.tries or tries
+        self.args = args
+        self.kwargs = kwargs
+        #: Hooks that run inside those of the store.
+        self.hooks: list[Hook] = []
+        #: What the function has returned.
+        self.value: object = None
 
 
 class JobState(NamedTuple):
@@ -56,27 +124,75 @@ class JobState(NamedTuple):
     item: StoredItem | None = None
     #: The result of a job that is done, as JSON.
     result: bytes = b""
+    #: Why a job that is done has no result.
+    dropped: str = ""
 
 
 class JobStore:
     """The queue, the tasks and the results of one `Tasks` object."""
 
-    def __init__(self, name: str, client: Client | None, result_ttl: float, settings: dict[str, Any]) -> None:
-        self._name, self.home, self.keys, self._client = name, home_of("queue", name), Layout(name), client
-        self.result_ttl, self._settings = checked_ttl(result_ttl, "result_ttl"), settings
+    keeps_history = False
+    process_hooks: tuple[Hook, ...] = ()
+    job_hooks: tuple[Hook, ...] = ()
+    #: Stands in for `put` in a job's process, if the worker's client cannot leave the worker.
+    forward: Callable[[bytes, dict[str, Any]], str] | None = None
+    _budget = Budget(DEFAULT_BUDGET)
+    # The store's quota, and the bytes that this process has written since it measured the free space.
+    _quota = 0.0
+    _written = 0
+
+    def __init__(
+        self,
+        name: str,
+        client: Client | None,
+        result_ttl: float,
+        settings: dict[str, Any],
+        budget: int | str = DEFAULT_BUDGET,
+    ) -> None:
+        self._name = name
+        self._client = client
+        self._settings = settings
+        self._budget = Budget(budget)
+        self.home = home_of("queue", name)
+        self.keys = Layout(name)
+        self.result_ttl = checked_ttl(result_ttl, "result_ttl")
         self.tasks: dict[str, TaskSpec] = {}
 
     @property
     def client(self) -> Client:
         """The client, which is chosen at its first use."""
+        if test_client:
+            return test_client[-1]
         if self._client is None:
-            self._client = worker_client[0] if worker_client else connect()
+            self._client = self._connect()
         return self._client
+
+    def _connect(self) -> Client:
+        return worker_client[0] if worker_client else connect()
+
+    @property
+    def tries(self) -> int:
+        """The tries of a task that sets no number of its own."""
+        tries: int = self._settings.get("tries", _DEFAULT_TRIES)
+        return tries
 
     @property
     def queue(self) -> WorkQueue:
         """The queue of the jobs."""
         return self.client.queue(self._name, **self._settings)
+
+    def worker_queue(self) -> WorkQueue:
+        """Return the queue with enough tries for every task. The worker applies each task's own number."""
+        return self.client.queue(self._name, **self._settings | {"tries": self._most_tries()})
+
+    def _most_tries(self) -> int:
+        return max([self.tries, *(task.tries or 0 for task in self.tasks.values())])
+
+    def prepare(self, attempt: Attempt, job: dict[str, Any]) -> Call:  # noqa: ARG002 - Django's store needs it
+        """Return the call for a decoded queue item, or raise `UnknownTaskError`."""
+        if job["task"] not in self.tasks:
+            raise UnknownTaskError(f"no registered task is named {job['task']!r}")
+        return Call(self.tasks[job["task"]], self.tries, job["args"], job["kwargs"])
 
     def key(self, part: str, job: str) -> str:
         """Return one of the keys of a job."""
@@ -87,24 +203,103 @@ class JobStore:
         context = context_of(self.client)
         return context.core.transaction(conditions, steps, [], context.timeout)
 
+    def put(self, value: bytes, options: dict[str, Any]) -> str:
+        """Add a job, and return its id."""
+        if self.forward is not None:
+            return self.forward(value, options)
+        queue = follower_of(self.queue)
+        queue.check_usable()
+        self.reserve(2 * size_of(self.home, value))  # a worker writes the item again when it takes it
+        return queue.put(value, **options).decode()
+
+    def make_due(self, item: StoredItem) -> None:
+        """End the delay of a waiting job, unless the job has changed."""
+        follower_of(self.queue).add([unchanged(item)], [("put", item.key, item._replace(due=0.0).record())])
+
     def read(self, job: str) -> JobState:
-        """Return the state of a job."""
-        steps = [
-            ("get", self.key(part, job), False) for part in ("result", "live/item", "failed", "canceled")
-        ]
-        _, (result, live, failed, canceled), revision = self.commit([], steps)
-        if result:
-            return JobState("done", revision, result=Entry(*result[0]).value)
-        if live:
-            item = StoredItem.of(live[0])
-            is_running = item.consumer and self.keys.consumer(item.consumer) in self.client.kv
+        """Return the state of a job. It sends only reads, which add nothing to the members' log."""
+        while True:
+            with contextlib.suppress(CompactedError):
+                return self._read(job)
+
+    def _read(self, job: str) -> JobState:
+        kv = self.client.kv
+        results = kv.range(key := self.key("result", job), limit=1)
+        revision = results.revision
+        if results and results[0].key == key.encode():
+            return JobState("done", revision, result=results[0].value)
+        if live := kv.entry(self.key("live/item", job), revision=revision):
+            item = StoredItem.of(live)
+            is_running = item.consumer and self.keys.consumer(item.consumer) in kv
             return JobState("running" if is_running else "waiting", revision, item)
-        if failed:
-            return JobState("failed", revision, StoredItem.of(failed[0]))
+        if dropped := kv.entry(self.key("dropped", job), revision=revision):
+            return JobState("done", revision, dropped=dropped.value.decode())
+        if failed := kv.entry(self.key("failed", job), revision=revision):
+            return JobState("failed", revision, StoredItem.of(failed))
+        canceled = kv.entry(self.key("canceled", job), revision=revision)
         return JobState("canceled" if canceled else "unknown", revision)
+
+    def keep(self, part: str, job: str, value: bytes) -> None:
+        """Store a key for `result_ttl`, within the budget. Raise `RequestError` if there is no room for it."""
+        key = self.key(part, job)
+        size = size_of(key, value)
+        self.reserve(size)
+        if size > self._budget.limit:
+            raise QuotaError(f"it has {size:,} bytes, and all results may use {self._budget.limit:,.0f}")
+        if self._budget.spend(size):
+            self._evict(size)
+        self.client.kv.put(key, value, ttl=self.result_ttl)
+
+    def reserve(self, size: int) -> None:
+        """Count bytes that are about to be written. Raise `QuotaError` if the store is nearly full."""
+        budget = self._budget
+        self._written += size
+        room = budget.free - _RESERVE * self._quota
+        if self._written > room * _MEASURE_SHARE or time.monotonic() > budget.measured + _MEASURE_INTERVAL:
+            self._measure()
+        if size > budget.free - _RESERVE * self._quota:
+            raise QuotaError(
+                f"the store is nearly full, with {max(budget.free, 0):,.0f} of {self._quota:,.0f} bytes free: "
+                "let workers finish the waiting jobs, discard failed ones, or raise the members' quota"
+            )
+
+    def _measure(self) -> None:
+        context = context_of(self.client)
+        try:
+            self._quota = json.loads(context.core.report(NO_RECORDS, context.timeout))["quota"]
+            self._budget.free = self._quota - context.status(context.timeout).bytes
+        except RequestError:  # other backends and older members do not report their quota
+            self._budget.free = inf
+        self._budget.measured = time.monotonic()
+        self._written = 0
+
+    def _evict(self, size: int) -> None:
+        """Delete the oldest expiring keys, until a quarter of the budget is free and `size` bytes fit."""
+        kv = self.client.kv
+        stored: list[tuple[int, int, bytes]] = []
+        for part in _EXPIRING:
+            start = b""
+            while page := kv.range(self.key(part, ""), start=start, limit=_PAGE):
+                stored += [(each.mod_revision, size_of(each.key, each.value), each.key) for each in page]
+                start = page[-1].key + b"\0"
+        room = self._budget.kept(size)
+        evicted = []
+        for _, used, key in sorted(stored, reverse=True):
+            room -= used
+            if room < 0:
+                evicted.append(key)
+        delete_each(kv, evicted)
 
     def __repr__(self) -> str:
         return f"Tasks({self._name!r})"
+
+
+def decoded(value: bytes) -> dict[str, Any]:
+    """Return the job in the value of a queue item. Raise `ValueError` if `Task.enqueue` did not write it."""
+    match job := json.loads(value):
+        case {"task": str(), "args": list(), "kwargs": dict()}:
+            return dict(job)
+    raise ValueError("it lacks a task or its arguments")
 
 
 def to_json(value: object) -> bytes:

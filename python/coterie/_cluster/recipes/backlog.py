@@ -171,6 +171,8 @@ class Layout:
         #: `live` is the key prefix that consumers watch. It covers both item keys and consumer keys.
         self.live, self.failed = self.home + b"live/", self.home + b"failed/"
         self.items, self.consumers = self.live + b"item/", self.live + b"consumer/"
+        #: `coterie.tasks` keeps the traceback of a failed item under this prefix.
+        self.traces = self.home + b"trace/"
 
     def consumer(self, consumer: str) -> bytes:
         """Return the key that exists while a consumer lives."""
@@ -202,6 +204,11 @@ class Layout:
     def addition(self, item: StoredItem) -> list[Step]:
         """Return the steps that add an item and its ticket, a second key that `choosers` explains."""
         return [("put", item.key, item.record()), ("put", self.home + b"ticket/" + item.name, b"")]
+
+    def revival(self, failure: StoredItem, item: StoredItem) -> list[Step]:
+        """Return the steps that replace a failure with an item."""
+        trace = self.traces + failure.name
+        return [("delete", failure.key, False), ("delete", trace, False), *self.addition(item)]
 
     def removal(self, item: StoredItem) -> list[Step]:
         """Return the steps that delete an item and its ticket."""

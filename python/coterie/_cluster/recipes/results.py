@@ -202,9 +202,14 @@ class Budget:
         self._used = share if is_due else self._used + share
         return is_due
 
+    def kept(self, size: int) -> float:
+        """Return the bytes that an eviction leaves, before a result of this size is stored."""
+        return min(self.limit * (1 - _SLACK), self.limit - size * (size <= self.limit))
+
     def evicted(self, stored: list[Stored], size: int, age_max: float) -> list[bytes]:
         """Return the keys to delete before a result of this size is stored: expired ones, and the oldest."""
-        room, keys = min(self.limit * (1 - _SLACK), self.limit - size * (size <= self.limit)), []
+        room = self.kept(size)
+        keys = []
         for each in sorted(stored):
             room -= each.size
             if each.is_expired(age_max) or (room < 0 and each.is_result):

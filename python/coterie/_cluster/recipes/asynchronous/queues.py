@@ -275,7 +275,7 @@ class WorkQueue(Uncopied, Closing):
         """Put all failed items back into the queue with their tries reset, and return how many there were."""
         count = 0
         for failure in map(StoredItem.of, await self._kv.range(self._keys.failed)):
-            steps = [("delete", failure.key, False), *self._keys.addition(self._keys.revived(failure))]
+            steps = self._keys.revival(failure, self._keys.revived(failure))
             # If several callers retry at once, the condition lets only one of them move the item.
             count += await self._follower.add([unchanged(failure)], steps)
         return count
@@ -297,6 +297,7 @@ class WorkQueue(Uncopied, Closing):
         >>> asyncio.run(main())
         1 []
         """
+        await self._kv.delete(prefix=self._keys.traces)
         return await self._kv.delete(prefix=self._keys.failed)
 
     async def close(self) -> None:

@@ -259,7 +259,7 @@ class WorkQueue(Uncopied, Closing):
         """Put all failed items back into the queue with their tries reset, and return how many there were."""
         count = 0
         for failure in map(StoredItem.of, self._kv.range(self._keys.failed)):
-            steps = [("delete", failure.key, False), *self._keys.addition(self._keys.revived(failure))]
+            steps = self._keys.revival(failure, self._keys.revived(failure))
             # If several callers retry at once, the condition lets only one of them move the item.
             count += self._follower.add([unchanged(failure)], steps)
         return count
@@ -278,6 +278,7 @@ class WorkQueue(Uncopied, Closing):
         ...     print(mails.discard_failures(), mails.failures())
         1 []
         """
+        self._kv.delete(prefix=self._keys.traces)
         return self._kv.delete(prefix=self._keys.failed)
 
     def close(self) -> None:

@@ -1,0 +1,17 @@
+"""Background tasks: `Tasks` registers functions, `Task.enqueue` returns a `Job`, and `coterie worker` runs it."""
+
+# The worker's process: `_worker` runs a thread for each job that may run at a time. `_settling` stores how a try has
+# ended, `_schedules` enqueues periodic jobs, and `_processes` starts and watches a job's process by a `_plans.Plan`.
+# A job's process: `_child` is its main function, and `_running` calls the hooks and the task.
+
+from coterie._base import exports as _exports
+from coterie.tasks._api import Failure, Job, Task, Tasks
+from coterie.tasks._running import Postpone, RunningJob, current_job
+
+__all__ = ["Failure", "Job", "Postpone", "RunningJob", "Task", "Tasks", "current_job"]
+
+_exports.publish_classes(__name__)
+
+
+def __dir__() -> list[str]:
+    return __all__

@@ -1,0 +1,442 @@
+"""The classes that programs use: `Tasks`, `Task`, `Job` and `Failure`."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import functools
+import inspect
+import json
+import time
+from collections.abc import Callable, Iterable
+from datetime import timedelta, tzinfo
+from math import inf
+from typing import Any, Generic, NamedTuple, ParamSpec, Self, TypeVar, cast, overload
+
+from coterie._cluster.client.arguments import refused, seconds, text, wait_timeout, whole_number
+from coterie._cluster.connect.jobs import DEFAULT_BUDGET, Hook, JobStatus, JobStore, TaskSpec, decoded
+from coterie._cluster.connect.synchronous import Client, WorkQueue
+from coterie._cluster.recipes.backlog import StoredItem, checked_delay, unchanged
+from coterie._cluster.recipes.synchronous.queues import follower_of
+from coterie.exceptions import ConfigError, QuotaError, TaskError
+from coterie.tasks._modules import HasStore
+from coterie.tasks._plans import plan_for
+from coterie.tasks._running import in_seconds
+from coterie.tasks._schedules import Cron
+from coterie.tasks._worker import Options, Worker
+
+P = ParamSpec("P")
+R = TypeVar("R")
+_Hook = TypeVar("_Hook", bound=Hook)
+_Store = TypeVar("_Store", bound=JobStore)
+
+_NO_RESULT = {
+    "done": "is done, but its result cannot be stored: ",
+    "failed": "has failed: ",
+    "canceled": "was canceled",
+    "unknown": "is unknown: its result has expired or was evicted, its failure was retried or discarded, or the store was full when it ended",
+}
+
+
+class Tasks(HasStore):
+    """A work queue, and the functions that its workers may run.
+
+    Parameters
+    ----------
+    name
+        The name of the queue.
+    client
+        A client for threads. By default, the client of `coterie worker`. Outside of a worker, ``coterie.connect()`` is
+        called on first use.
+    result_ttl
+        Seconds for which the result of a job is kept. Here and elsewhere, a `timedelta` can stand for seconds.
+    result_budget
+        The space for all results, in bytes or like ``"1 GiB"``. The oldest results are evicted to stay within it. On
+        Coterie's members, results also use at most an eighth of the store's free space.
+    **settings
+        `tries`, `ttl` and `retry_delays`, as for `coterie.client.Client.queue`.
+
+    Examples
+    --------
+    >>> import coterie
+    >>> from coterie.tasks import Tasks
+    >>> with coterie.connect("memory:") as client:
+    ...     tasks = Tasks("sums", client)
+    ...
+    ...     @tasks.task
+    ...     def add(a, b):
+    ...         return a + b
+    ...
+    ...     job = add.enqueue(2, 3)
+    ...     tasks.work(burst=True)
+    ...     print(job.result())
+    5
+    """
+
+    def __init__(
+        self,
+        name: str = "tasks",
+        client: Client | None = None,
+        *,
+        result_ttl: float | timedelta = 600.0,
+        result_budget: int | str = DEFAULT_BUDGET,
+        **settings: object,
+    ) -> None:
+        if client is not None and not isinstance(client, Client):
+            raise refused("client", client, "a client from coterie.connect, or a member")
+        self._store = new_store(name, client, result_ttl, result_budget, settings, JobStore)
+
+    @property
+    def client(self) -> Client:
+        """The client that enqueues jobs and stores their results."""
+        return self._store.client
+
+    @property
+    def queue(self) -> WorkQueue:
+        """The underlying work queue, which holds the job counts and the failed jobs."""
+        return self._store.queue
+
+    @overload
+    def task(self, function: Callable[P, R], /) -> Task[P, R]: ...
+    @overload
+    def task(
+        self,
+        /,
+        *,
+        name: str | None = None,
+        time_limit: float | timedelta | None = None,
+        tries: int | None = None,
+        every: float | timedelta | None = None,
+        cron: str | None = None,
+        timezone: str | tzinfo | None = None,
+    ) -> Callable[[Callable[P, R]], Task[P, R]]: ...
+    def task(
+        self,
+        function: Callable[..., object] | None = None,
+        /,
+        *,
+        name: str | None = None,
+        time_limit: float | timedelta | None = None,
+        tries: int | None = None,
+        every: float | timedelta | None = None,
+        cron: str | None = None,
+        timezone: str | tzinfo | None = None,
+    ) -> object:
+        """Register a function as a task. Use it as a decorator, with or without arguments.
+
+        Parameters
+        ----------
+        function
+            A function or a coroutine function, whose arguments and result are JSON.
+        name
+            The name by which jobs refer to the task. By default, that of the function.
+        time_limit
+            Seconds after which the job's process is killed, and the try counts as failed. By default, the worker's time
+            limit.
+        tries
+            How often a job is tried. By default, the number of the `Tasks` object.
+        every
+            The length of a period in seconds. In each period, the workers together enqueue one job without arguments.
+        cron
+            The times of such jobs, as a cron expression with five fields. It needs the extra ``cron``.
+        timezone
+            The time zone of `cron`, such as ``"Europe/Berlin"``. By default, UTC.
+        """
+        if function is None:
+            schedule: dict[str, Any] = {"every": every, "cron": cron, "timezone": timezone}
+            return functools.partial(self.task, name=name, time_limit=time_limit, tries=tries, **schedule)
+        if not callable(function):
+            raise refused("function", function, "a function; give a name as name=…")
+        name = function.__name__ if name is None else text("name", name)
+        if name in self._store.tasks:
+            raise ConfigError(f"{self!r} already has a task {name!r}: give one of them another name=")
+        if cron is not None and every is not None:
+            raise ConfigError(f"the task {name!r} has both every= and cron=: remove one of them")
+        if cron is None and timezone is not None:
+            raise ConfigError(f"the task {name!r} has timezone= without cron=: add a cron expression")
+        spec = TaskSpec(
+            function, name, optional_seconds("time_limit", time_limit), optional_seconds("every", every)
+        )
+        spec.tries = optional_count("tries", tries)
+        spec.cron = None if cron is None else Cron(cron, timezone)
+        if spec.every or spec.cron:
+            spec.encoded((), {})
+        self._store.tasks[name] = spec
+        return Task(self._store, spec, function)
+
+    def around_process(self, hook: _Hook) -> _Hook:
+        """Register a hook that each job's process runs before its first job, and resumes after its last.
+
+        A hook takes no arguments. It is a generator function with one ``yield``, or returns a context manager. It may be
+        asynchronous. A function that does neither is only called.
+        """
+        self._store.process_hooks += (_checked_hook(hook),)
+        return hook
+
+    def around_job(self, hook: _Hook) -> _Hook:
+        """Register a hook, as for `around_process`, that runs around each try. Its ``yield`` raises what the task raises."""
+        self._store.job_hooks += (_checked_hook(hook),)
+        return hook
+
+    def failures(self) -> list[Failure]:
+        """Return the jobs that have failed for good, oldest first."""
+        return failures_of(self._store)
+
+    def job(self, id: str) -> Job[Any]:
+        """Return the job with this `Job.id`, for example in another process."""
+        return Job(self._store, text("id", id))
+
+    def work(
+        self,
+        *,
+        concurrency: int | None = None,
+        time_limit: float | timedelta | None = None,
+        burst: bool = False,
+        max_jobs: int | None = None,
+    ) -> None:
+        """Run `concurrency` jobs at a time, by default one for each CPU, as `coterie worker` does.
+
+        `time_limit` applies to tasks that have no time limit of their own. A process is replaced after `max_jobs` jobs.
+        With `burst`, the call returns as soon as no job is due. After Ctrl-C, the call takes no more jobs, and returns
+        when the running jobs have ended. A second Ctrl-C kills the running jobs, and returns them to the queue without
+        using up a try.
+        """
+        options = Options(
+            optional_count("concurrency", concurrency),
+            optional_seconds("time_limit", time_limit),
+            optional_count("max_jobs", max_jobs),
+            burst,
+        )
+        Worker({self._store: plan_for(self._store)}, options).run()
+
+    def __repr__(self) -> str:
+        return repr(self._store)
+
+
+class Task(Generic[P, R]):
+    """A function that `Tasks.task` has registered. Calling it runs the function in this process.
+
+    Attributes
+    ----------
+    name : str
+        The name by which jobs refer to the task.
+
+    Examples
+    --------
+    >>> import coterie
+    >>> from coterie.tasks import Tasks
+    >>> with coterie.connect("memory:") as client:
+    ...
+    ...     @Tasks("mails", client).task
+    ...     def greet(name):
+    ...         return f"Hello, {name}"
+    ...
+    ...     print(greet("Ann"), greet.options(delay=60).enqueue("Bob").status())
+    Hello, Ann waiting
+    """
+
+    def __init__(self, store: JobStore, spec: TaskSpec, function: Callable[P, R]) -> None:
+        functools.update_wrapper(self, function)
+        self.name = spec.name
+        self._store = store
+        self._spec = spec
+        self._function = function
+        self._options: dict[str, Any] = {}
+
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Run the function in this process."""
+        return self._function(*args, **kwargs)
+
+    def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
+        """Add a job that calls the function with these arguments.
+
+        Raises
+        ------
+        TypeError
+            If the function does not take these arguments, or JSON cannot represent them.
+        QuotaError
+            If less than an eighth of the store is free.
+        """
+        return Job(self._store, self._store.put(self._spec.encoded(args, kwargs), self._options))
+
+    def options(
+        self, *, priority: int | None = None, delay: float | timedelta | None = None, key: str | None = None
+    ) -> Self:
+        """Return a variant of this task whose `enqueue` passes these options to `coterie.client.WorkQueue.put`."""
+        key = None if key is None else json.dumps([self.name, text("key", key)])
+        task: Self = copy.copy(self)
+        given = {"priority": priority, "delay": in_seconds(delay), "key": key}
+        task._options = self._options | {name: value for name, value in given.items() if value is not None}
+        return task
+
+    def __repr__(self) -> str:
+        return f"<Task {self.name!r} of {self._store!r}>"
+
+
+class Job(Generic[R]):
+    """One call of a task. Created by `Task.enqueue` and `Tasks.job`.
+
+    Attributes
+    ----------
+    id : str
+        Identifies the job for `Tasks.job`.
+
+    Examples
+    --------
+    >>> import coterie
+    >>> from coterie.tasks import Tasks
+    >>> with coterie.connect("memory:") as client:
+    ...     job = Tasks("numbers", client).task(abs).enqueue(-1)
+    ...     print(job.status(), job.cancel(), job.status())
+    waiting True canceled
+    """
+
+    def __init__(self, store: JobStore, id: str) -> None:
+        self.id = id
+        self._store = store
+
+    def status(self) -> JobStatus:
+        """Return "waiting", "running", "done", "failed" or "canceled"; "unknown" after `result_ttl`."""
+        return self._store.read(self.id).status
+
+    def result(self, timeout: float | timedelta | None = None) -> R:
+        """Wait until the job has ended, and return its result as decoded from JSON.
+
+        Raises
+        ------
+        TaskError
+            If the job has failed in all its tries, was canceled or is unknown, or if its result cannot be stored.
+        TimeoutError
+            If the job has not ended within `timeout` seconds.
+        """
+        limit = wait_timeout(in_seconds(timeout))
+        end = inf if limit is None else time.monotonic() + limit
+        while True:
+            status, revision, item, encoded, dropped = self._store.read(self.id)
+            if encoded:
+                return cast("R", json.loads(encoded))
+            if item is None or status == "failed":
+                raise TaskError(f"the job {self.id} {_NO_RESULT[status]}{item.consumer if item else dropped}")
+            if (left := end - time.monotonic()) <= 0:
+                raise TimeoutError(f"the job {self.id} is still {status} after {limit:g} seconds")
+            with self._store.client.watch(key=item.key, start_revision=revision + 1) as watch:
+                watch.next_batch(None if limit is None else left)
+
+    def cancel(self) -> bool:
+        """Remove the job if it is waiting for its first try or for a retry, and return whether it is canceled.
+
+        A running job is not interrupted.
+        """
+        store = self._store
+        while True:
+            status, _, item, *_ = store.read(self.id)
+            if item is None or status != "waiting":
+                return status == "canceled"
+            # Write the "canceled" key before removing the job, so that a reader always finds either the job or the key.
+            # Readers ignore the key while the job exists.
+            with contextlib.suppress(QuotaError):
+                store.keep("canceled", self.id, b"")
+            if store.commit([unchanged(item)], store.keys.removal(item))[0]:
+                return True
+
+    def retry(self) -> bool:
+        """Enqueue a failed job again, with the same id and all its tries. Return False if the job has not failed."""
+        store = self._store
+        status, _, failure, *_ = store.read(self.id)
+        if failure is None or status != "failed":
+            return False
+        item = store.keys.revived(failure)._replace(key=store.keys.items + failure.name)
+        return follower_of(store.queue).add([unchanged(failure)], store.keys.revival(failure, item))
+
+    def __repr__(self) -> str:
+        return f"<Job {self.id} of {self._store!r}>"
+
+
+class Failure(NamedTuple):
+    """A job that has failed for good. Returned by `Tasks.failures`.
+
+    Attributes
+    ----------
+    id : str
+        Identifies the job for `Tasks.job`.
+    task : str
+        The name of the task.
+    args : list
+        The positional arguments.
+    kwargs : dict
+        The keyword arguments.
+    tries : int
+        How often the job was tried.
+    reason : str
+        Why the last try failed, in at most 300 characters.
+    traceback : str
+        The last 16,000 characters of that try's traceback. It is empty if the worker died.
+
+    Examples
+    --------
+    >>> import coterie
+    >>> from coterie.tasks import Tasks
+    >>> with coterie.connect("memory:") as client:
+    ...     tasks = Tasks("numbers", client, tries=1)
+    ...     job = tasks.task(divmod).enqueue(1, "0")
+    ...     tasks.work(burst=True, concurrency=1)
+    ...     print([(failure.task, failure.args) for failure in tasks.failures()])
+    [('divmod', [1, '0'])]
+    """
+
+    id: str
+    task: str
+    args: list[Any]
+    kwargs: dict[str, Any]
+    tries: int
+    reason: str
+    traceback: str
+
+
+def failures_of(store: JobStore) -> list[Failure]:
+    """Return the failed jobs of a store, oldest first."""
+    kv = store.client.kv
+    traces = {entry.key: entry.value for entry in kv.range(store.keys.traces)}
+    failures = []
+    for item in sorted(map(StoredItem.of, kv.range(store.keys.failed)), key=lambda item: item.created):
+        job: dict[str, Any] = {"task": "", "args": [], "kwargs": {}}
+        with contextlib.suppress(ValueError):  # the reason shows an item that is not a job
+            job = decoded(item.value)
+        trace = json.loads(traces.get(store.keys.traces + item.name, "{}")).get("trace", "")
+        call = job["task"], job["args"], job["kwargs"]
+        failures.append(Failure(item.name.decode(), *call, item.tries, item.consumer, trace))
+    return failures
+
+
+def new_store(
+    name: str,
+    client: Client | None,
+    result_ttl: float | timedelta,
+    budget: int | str,
+    settings: dict[str, Any],
+    kind: type[_Store],
+) -> _Store:
+    """Return a store for the arguments of `Tasks`."""
+    inspect.signature(Client.queue).bind(client, name, **settings)  # a misspelled setting fails here
+    settings = {setting: in_seconds(value) for setting, value in settings.items()}
+    if isinstance(delays := settings.get("retry_delays"), Iterable):
+        settings["retry_delays"] = tuple(map(in_seconds, delays))
+    return kind(name, client, in_seconds(result_ttl), settings, budget)
+
+
+def _checked_hook(hook: Hook) -> Hook:
+    try:
+        inspect.signature(hook).bind()
+    except TypeError:
+        raise refused("hook", hook, "a function without arguments; current_job() returns the job") from None
+    return hook
+
+
+def optional_seconds(name: str, value: float | timedelta | None) -> float | None:
+    """Return a positive, finite number of seconds, or None."""
+    return None if value is None else checked_delay(name, seconds(name, in_seconds(value)))
+
+
+def optional_count(name: str, value: int | None) -> int | None:
+    """Return a positive whole number, or None."""
+    return None if value is None else whole_number(name, value, 1)

@@ -1,0 +1,125 @@
+"""The main function of a job's process.
+
+The worker sends a `Plan`, then an `Attempt` for each job, and None at the end. The process answers the plan with
+"ready", an attempt with "started" and "ended", and None with "ended". It may send "put" to enqueue through the worker.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import logging
+import sys
+import threading
+from collections.abc import Callable, Coroutine
+from importlib import import_module
+from multiprocessing.connection import Connection
+from typing import Any
+
+from coterie._cluster.connect.jobs import Attempt, Call, JobStore
+from coterie.exceptions import StoppedError
+from coterie.tasks import _posix
+from coterie.tasks._plans import Plan
+from coterie.tasks._running import Outcome, Scope, flush_streams, outcome_of, run
+
+_log = logging.getLogger("coterie.tasks")
+
+
+def main(descriptor: int, sentinel: int, store: JobStore | None = None) -> None:
+    """Run jobs until the worker has no more. `store` is given if this process was forked."""
+    _posix.detach(sentinel)
+    _posix.close_in_forks(descriptor)
+    with Connection(descriptor) as connection, asyncio.Runner() as runner:
+        # The loop exists before the import, because a module may bind its clients to the current loop.
+        _Child(connection, runner.get_loop()).serve(store)
+
+
+class _Child:
+    def __init__(self, connection: Connection, loop: asyncio.AbstractEventLoop) -> None:
+        self._connection = connection
+        self._loop = loop
+        self._is_loop_used = False
+        # Guards the connection while a job runs, because each of the job's threads may enqueue.
+        self._lock = threading.Lock()
+        self._is_idle = False
+
+    def serve(self, store: JobStore | None) -> None:
+        plan: Plan = self._connection.recv()
+        with contextlib.ExitStack() as stack:
+            try:
+                store = store or plan.load()
+                _posix.ignore_sigterm()  # again, because the module may have installed a handler
+                if plan.forwards:
+                    store.forward = self._forward
+                context = contextvars.copy_context()
+                scope = stack.enter_context(Scope(self._run, context))
+                scope.callback(self._close_databases, scope, lambda _: True)
+                for hook in store.process_hooks:
+                    scope.enter(hook)
+            except BaseException as error:  # noqa: BLE001 - the worker reports it
+                self._connection.send(("ended", outcome_of("not started", error)))
+                return
+            self._connection.send(("ready", None))
+            while (attempt := self._next()) is not None:
+                # The server may have restarted since the last job, and Django would notice only by a failed query.
+                self._close_databases(scope, lambda database: not database.is_usable())
+                outcome = run(store, attempt, Scope(self._run, context), self._announce)
+                _posix.cancel_alarm()
+                flush_streams()
+                with self._lock:
+                    self._is_idle = True
+                    self._connection.send(("ended", outcome))
+                self._close_databases(scope, lambda _: False)
+        self._connection.send(("ended", Outcome("done")))
+
+    def _next(self) -> Attempt | None:
+        """Wait for the worker. Meanwhile the loop runs, so that connection pools notice what their servers do."""
+        if self._is_loop_used or asyncio.all_tasks(self._loop):
+            readable = asyncio.Event()
+            self._loop.add_reader(self._connection.fileno(), readable.set)
+            self._run(readable.wait())
+            self._loop.remove_reader(self._connection.fileno())
+        attempt: Attempt | None = self._connection.recv()
+        self._is_idle = False
+        return attempt
+
+    def _run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        self._is_loop_used = True
+        asyncio.set_event_loop(self._loop)  # `asyncio.run` in a task unsets it
+        return self._loop.run_until_complete(coroutine)
+
+    def _announce(self, call: Call) -> None:
+        with self._lock:
+            self._connection.send(("started", (call.task.name, call.tries, call.task.time_limit)))
+
+    def _forward(self, value: bytes, options: dict[str, Any]) -> str:
+        with self._lock:
+            if self._is_idle:
+                raise StoppedError("the job has ended, and the client of its worker cannot leave the worker")
+            self._connection.send(("put", (value, options)))
+            reply: str | Exception = self._connection.recv()
+        if isinstance(reply, Exception):
+            raise reply
+        return reply
+
+    def _close_databases(self, scope: Scope, should_close: Callable[[Any], bool]) -> None:
+        """Close Django's old database connections, as Django does around a request, and those that `should_close`."""
+        if "django.db" not in sys.modules:
+            return
+        _close_connections(should_close)
+        if self._is_loop_used:
+            # Asynchronous code makes its queries in another thread, which has connections of its own.
+            scope.wait(import_module("asgiref.sync").sync_to_async(_close_connections)(should_close))
+
+
+def _close_connections(should_close: Callable[[Any], bool]) -> None:
+    if not import_module("django.conf").settings.configured:
+        return
+    for database in sys.modules["django.db"].connections.all(initialized_only=True):
+        try:
+            database.close_if_unusable_or_obsolete()
+            if database.connection is not None and should_close(database):
+                database.close()
+        except Exception:  # noqa: BLE001 - the next query opens another connection
+            _log.exception("cannot close the connection to the database %r", database.alias)

@@ -1,0 +1,48 @@
+"""Finds `Tasks` objects in the modules of a program."""
+
+from __future__ import annotations
+
+import os
+import sys
+from importlib import import_module
+from importlib.util import find_spec
+from types import ModuleType
+from typing import NamedTuple
+
+from coterie._cluster.connect.jobs import JobStore
+
+
+class HasStore:
+    """The base class of `Tasks`."""
+
+    _store: JobStore
+
+
+class Home(NamedTuple):
+    """The module and the name of a `Tasks` object. Calling it imports the object's store."""
+
+    module: str
+    name: str
+
+    def __call__(self) -> JobStore:
+        return stores_in(imported(self.module))[self.name]
+
+
+def stores_in(module: ModuleType) -> dict[str, JobStore]:
+    """Return the stores of a module's `Tasks` objects by their names."""
+    # `isinstance` would wake lazy objects, such as Django's settings.
+    items = [*vars(module).items()]
+    return {name: each._store for name, each in items if issubclass(type(each), HasStore)}  # noqa: SLF001 - a class of this module
+
+
+def imported(path: str) -> ModuleType:
+    """Import a module. If ``DJANGO_SETTINGS_MODULE`` is set, also set Django up, unless the module does."""
+    if not (os.environ.get("DJANGO_SETTINGS_MODULE") and find_spec("django")):
+        return import_module(path)
+    try:
+        import_module(path)
+    except import_module("django.core.exceptions").AppRegistryNotReady:
+        pass  # the module imports models, so it is imported again below
+    if not import_module("django.apps").apps.ready:
+        sys.modules["django"].setup()
+    return import_module(path)

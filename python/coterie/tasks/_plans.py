@@ -1,0 +1,222 @@
+"""How a job's process gets the tasks.
+
+It imports the module that holds the `Tasks` object. Tasks that no module holds reach it by a fork if that is safe, and
+otherwise by value.
+"""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import io
+import linecache
+import logging
+import pickle
+import symtable
+import sys
+import threading
+import traceback
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from importlib import import_module
+from multiprocessing import spawn
+from operator import attrgetter
+from types import FunctionType, ModuleType
+from typing import Any
+
+import cloudpickle  # type: ignore[import-untyped,unused-ignore]
+
+from coterie._cluster.client.connections import origin_of
+from coterie._cluster.client.synchronous.contexts import context_of
+from coterie._cluster.connect.jobs import JobStore, worker_client
+from coterie._cluster.connect.synchronous import Client
+from coterie._pool import forks
+from coterie.exceptions import ConfigError
+from coterie.tasks import _modules
+
+LOG_FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
+
+# In a job's process, the store that the plan has loaded.
+_loaded: list[JobStore] = []
+
+
+@dataclass
+class Plan:
+    """What a job's process needs in order to start."""
+
+    #: Whether jobs enqueue through the worker, because its client cannot leave its process.
+    forwards: bool
+    #: The pickle of a function that returns the store. If it is empty, the process is forked.
+    loader: bytes = b""
+    #: The pickle of the tasks and hooks, in case the import does not register them all.
+    functions: bytes = b""
+    registered: set[str] = field(default_factory=set)
+    modules: list[str] = field(default_factory=list)
+    client: Client | None = None
+    #: The argument of `multiprocessing.spawn.prepare`, which imports the script if it is named there.
+    preparation: dict[str, Any] = field(default_factory=dict)
+    log_level: int | None = None
+
+    def load(self) -> JobStore:
+        """Return the store, in a new interpreter."""
+        worker_client[:] = [self.client] if self.client else []  # first, because the module may use it
+        spawn.prepare(self.preparation)
+        store: JobStore = pickle.loads(self.loader)()  # noqa: S301 - the worker wrote it
+        _loaded[:] = [store]
+        for module in self.modules:
+            import_module(module)
+        if self.registered - _registered(store):
+            tasks, process_hooks, job_hooks = pickle.loads(self.functions)  # noqa: S301 - the same
+            store.tasks = tasks | store.tasks
+            store.process_hooks += process_hooks[len(store.process_hooks) :]
+            store.job_hooks += job_hooks[len(store.job_hooks) :]
+        if missing := ", ".join(sorted(self.registered - _registered(store))):
+            raise ConfigError(
+                f"cannot pickle {missing}: register tasks and hooks when their module is imported"
+            )
+        if self.log_level is not None:  # after the import, so that the module's own configuration wins
+            logging.basicConfig(level=self.log_level, format=LOG_FORMAT)
+        return store
+
+
+def plan_for(store: JobStore, loader: Callable[[], JobStore] | None = None) -> Plan:
+    """Decide how the processes of a worker start. `loader` imports the store; by default, its module is looked for."""
+    plan = Plan(forwards=not _is_portable(store.client))
+    # A module that runs a member cannot be imported twice, because the member has a port and a directory.
+    runs_member = plan.forwards and not context_of(store.client).capabilities.is_in_memory
+    home = None if loader else _home_of(store)
+    if (loader or home) and not runs_member:
+        plan.loader = pickle.dumps(loader or home)
+        if home is not None:
+            _add_functions(plan, store, home)
+        return _with_surroundings(plan, store, has_script=home is not None and home.module == "__main__")
+    servers = forks.open_connections(())
+    if not servers and (runs_member or (sys.platform == "linux" and forks.obstacle() is None)):
+        return plan
+    try:
+        plan.loader = _dumps(_Copy(store), store, None)
+    except Exception as error:
+        if not servers:
+            return plan
+        raise ConfigError(
+            f"the tasks of {store!r} cannot be pickled ({error}), and forked processes would share the connections to "
+            f"{', '.join(servers)}: define the Tasks object and its tasks at the top level of a module"
+        ) from error
+    return _with_surroundings(plan, store, has_script=False)
+
+
+@dataclass
+class _Copy:
+    store: JobStore
+
+    def __call__(self) -> JobStore:
+        return self.store
+
+
+def _is_portable(client: Client) -> bool:
+    return origin_of(context_of(client).core) is not None
+
+
+def _with_surroundings(plan: Plan, store: JobStore, *, has_script: bool) -> Plan:
+    plan.client = None if plan.forwards else store.client
+    plan.log_level = logging.root.level if logging.root.handlers else None
+    plan.preparation = {"sys_argv": sys.argv}
+    if has_script:
+        main = sys.modules["__main__"]
+        name = getattr(main.__spec__, "name", None)
+        plan.preparation |= {"init_main_from_name": name} if name else {"init_main_from_path": main.__file__}
+    return plan
+
+
+def _add_functions(plan: Plan, store: JobStore, home: _modules.Home) -> None:
+    """Add what the program may have registered after the import of `home`."""
+    functions = [*store.process_hooks, *store.job_hooks, *(task.function for task in store.tasks.values())]
+    modules = dict.fromkeys(getattr(function, "__module__", None) or home.module for function in functions)
+    plan.modules = [module for module in modules if _is_importable(module)]
+
+    def is_picklable(thing: object) -> bool:
+        with contextlib.suppress(Exception):
+            return bool(_dumps(thing, store, home))
+        return False
+
+    tasks = {name: task for name, task in store.tasks.items() if is_picklable(task)}
+    hooks = [each if is_picklable(each) else () for each in (store.process_hooks, store.job_hooks)]
+    plan.registered = _registered(store)
+    plan.functions = _dumps((tasks, *hooks), store, home)
+
+
+def _registered(store: JobStore) -> set[str]:
+    """Name the tasks and the hooks of a store."""
+    hooks = store.process_hooks + store.job_hooks
+    return {*store.tasks, *(getattr(hook, "__qualname__", "a hook") for hook in hooks)}
+
+
+def _home_of(store: JobStore) -> _modules.Home | None:
+    """Return where another process finds the store, if it does."""
+    homes = [
+        _modules.Home(name, key)
+        for name, module in [*sys.modules.items()]
+        if type(module) is ModuleType
+        for key, each in _modules.stores_in(module).items()
+        if each is store
+    ]
+    imported = [home for home in homes if _is_importable(home.module)]
+    script = [home for home in homes if home.module == "__main__" and home.name in _script_globals()]
+    # A script that has registered tasks is imported even if it got the `Tasks` object from a module.
+    has_tasks = any(task.function.__module__ == "__main__" for task in store.tasks.values())
+    return next(iter(script + imported if has_tasks else imported + script), None)
+
+
+def _is_importable(module: str) -> bool:
+    package = module.partition(".")[0]
+    is_script = package in ("__main__", "__mp_main__")
+    return not is_script and any(finder.find_spec(package, None) for finder in sys.meta_path)
+
+
+def _script_globals() -> set[str]:
+    """Return the globals that the script sets before ``if __name__ == "__main__":``, if it is now inside that block."""
+    main = sys.modules["__main__"]
+    if getattr(main.__spec__, "name", "").endswith("__main__"):
+        return set()  # multiprocessing never imports the `__main__.py` of a package
+    frame = sys._current_frames().get(threading.main_thread().ident or 0)  # noqa: SLF001 - documented, despite its name
+    lines = [line for each, line in traceback.walk_stack(frame) if each.f_code.co_name == "<module>"]
+    source = "".join(linecache.getlines(getattr(main, "__file__", None) or ""))
+    for node in ast.parse(source).body if lines else ():
+        is_guard = isinstance(node, ast.If) and "__name__" in ast.unparse(node.test)
+        if is_guard and node.lineno <= lines[-1] <= (node.end_lineno or 0):
+            before = symtable.symtable("\n".join(source.split("\n")[: node.lineno - 1]), "", "exec")
+            return {each.get_name() for each in before.get_symbols() if each.is_local()} & vars(main).keys()
+    return set()
+
+
+def _dumps(thing: object, store: JobStore, home: _modules.Home | None) -> bytes:
+    """Pickle by value what a process lacks after it has imported `home`."""
+    names = _script_globals() if home is not None and home.module == "__main__" else ()
+    in_script = {id(vars(sys.modules["__main__"])[name]): name for name in names}
+
+    class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,unused-ignore]
+        def reducer_override(self, obj: Any) -> object:
+            if obj is store:
+                state = vars(store) | {"_client": None}  # the plan carries the client
+                return (_loaded_store, ()) if home else (object.__new__, (JobStore,), state)
+            if id(obj) in in_script:
+                return _global, ("__main__", in_script[id(obj)])
+            if isinstance(obj, (FunctionType, type)) and obj.__module__ != "__main__":
+                with contextlib.suppress(AttributeError):
+                    named = attrgetter(obj.__qualname__)(sys.modules.get(obj.__module__))
+                    if not _is_importable(obj.__module__):
+                        raise pickle.PicklingError(f"the module {obj.__module__} cannot be imported")
+                    if named is not obj and named.__wrapped__ is obj:  # its `Task` has taken its name
+                        return _global, (obj.__module__, f"{obj.__qualname__}.__wrapped__")
+            return super().reducer_override(obj)
+
+    Pickler(file := io.BytesIO()).dump(thing)
+    return file.getvalue()
+
+
+def _loaded_store() -> JobStore:
+    return _loaded[0]
+
+
+def _global(module: str, name: str) -> object:
+    return attrgetter(name)(import_module(module))

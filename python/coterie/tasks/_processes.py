@@ -1,0 +1,154 @@
+"""Starts a job's process, talks to it, and ends it. `_child` is the other side."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import multiprocessing
+import os
+import select
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable
+from math import inf
+from typing import Any
+
+from coterie._cluster.connect.jobs import Attempt, JobStore
+from coterie.exceptions import CoterieError, WorkerDiedError
+from coterie.tasks import _child, _posix
+from coterie.tasks._plans import Plan
+from coterie.tasks._running import Outcome, exceeded, outcome_of
+
+_log = logging.getLogger("coterie.tasks")
+# Seconds that a process gets to exit after its hooks have ended. It waits for the threads that its jobs have left.
+_EXIT_TIMEOUT = 5.0
+# Held while a process starts, so that no forked process inherits the descriptors of one that is half started.
+_starting = threading.Lock()
+
+
+class JobProcess:
+    """A process that runs one job after another. Only `kill` may be called from another thread."""
+
+    def __init__(self, store: JobStore, plan: Plan) -> None:
+        self._store = store
+        self._plan = plan
+        #: How many jobs this process has started.
+        self.jobs = 0
+        self.is_alive = True
+        with _starting, _posix.stops_blocked(), contextlib.ExitStack() as stack:
+            self._connection, theirs = multiprocessing.Pipe()
+            stack.callback(theirs.close)
+            sentinel, self._lifeline = os.pipe()
+            stack.callback(os.close, sentinel)
+            self._process = self._spawn(theirs.fileno(), sentinel)
+        self._poll = select.poll()
+        self._poll.register(self._connection, select.POLLIN)
+
+    def _spawn(self, descriptor: int, sentinel: int) -> Any:
+        if self._plan.loader:
+            flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]  # noqa: SLF001 - as in multiprocessing
+            path = [*map(os.fspath, sys.path)]
+            code = f"import sys; sys.path[:] = {path!a}; from {_child.__name__} import main; main{descriptor, sentinel}"
+            command = [sys.executable, *flags, "-c", code]
+            return subprocess.Popen(command, stdin=subprocess.DEVNULL, pass_fds=(descriptor, sentinel))  # noqa: S603 - our own code
+
+        def forked() -> None:
+            os.close(self._lifeline)
+            _child.main(descriptor, sentinel, self._store)
+
+        process = multiprocessing.get_context("fork").Process(target=forked, daemon=False)
+        process.start()
+        return process
+
+    def prepare(self) -> str:
+        """Wait until the process has imported the tasks and run its hooks. Return why it could not, or ""."""
+        try:
+            self._connection.send(self._plan)
+            kind, outcome = self._receive(inf)
+        except (EOFError, OSError):
+            return str(self._death())
+        if kind == "ready":
+            return ""
+        self._end(_EXIT_TIMEOUT)
+        return str(outcome.trace.rstrip())
+
+    def run(
+        self, attempt: Attempt, time_limit: float | None, on_start: Callable[[str, int], None]
+    ) -> Outcome:
+        """Run a try. `on_start` gets the name of the task and its number of tries."""
+        has_started = False
+        try:
+            self._connection.send(attempt)
+            kind, content = self._receive(inf)
+            if kind == "started":
+                has_started = True
+                self.jobs += 1
+                name, tries, own_limit = content
+                time_limit = own_limit or time_limit
+                deadline = time.monotonic() + (time_limit or inf)
+                on_start(name, tries)
+                _, content = self._receive(deadline)
+        except TimeoutError:
+            self._end(0)
+            return outcome_of("failed", exceeded(time_limit or inf))
+        except (EOFError, OSError):
+            return outcome_of("failed" if has_started else "not started", self._death())
+        outcome: Outcome = content
+        return outcome
+
+    def stop(self) -> None:
+        """Let the process run the ends of its hooks, and exit."""
+        if self.is_alive:
+            with contextlib.suppress(EOFError, OSError):
+                self._connection.send(None)
+                self._receive(inf)
+            if self._end(_EXIT_TIMEOUT) is None:
+                _log.warning("a job's process was killed, because its threads kept it from exiting")
+
+    def kill(self) -> None:
+        """Kill the process at once."""
+        if self.is_alive:
+            self._process.kill()
+
+    def _receive(self, deadline: float) -> tuple[str, Any]:
+        """Return the next message that is not a request to enqueue."""
+        while True:
+            # Wait in steps, because `poll` takes no more than 24 days.
+            while not self._poll.poll(1000 * min(max(deadline - time.monotonic(), 0), 3600)):
+                if time.monotonic() >= deadline:
+                    raise TimeoutError
+            kind, content = self._connection.recv()
+            if kind != "put":
+                return kind, content
+            try:
+                reply: object = self._store.put(*content)
+            except (CoterieError, TypeError) as error:
+                reply = error
+            self._connection.send(reply)
+
+    def _death(self) -> WorkerDiedError:
+        status = self._end(_EXIT_TIMEOUT) or 0
+        cause = f"was killed by signal {-status}" if status < 0 else f"has exited with status {status}"
+        return WorkerDiedError(f"the job's process {cause}")
+
+    def _end(self, timeout: float) -> int | None:
+        """Wait for the exit, and kill what is left. Return the exit status; None if the process had to be killed."""
+        status = self._wait(timeout)
+        self.kill()
+        _posix.kill_group(self._process.pid)
+        self._wait(None)
+        self.is_alive = False
+        self._connection.close()
+        os.close(self._lifeline)
+        return status
+
+    def _wait(self, timeout: float | None) -> int | None:
+        if isinstance(self._process, subprocess.Popen):
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self._process.wait(timeout)
+            return self._process.poll()
+        self._process.join(timeout)
+        status: int | None = self._process.exitcode
+        return status

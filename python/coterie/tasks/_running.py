@@ -1,0 +1,274 @@
+"""Runs one try of a job in this process, inside its hooks."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import functools
+import inspect
+import os
+import sys
+import traceback
+from collections.abc import Awaitable, Callable, Coroutine
+from datetime import timedelta
+from typing import Any, Literal, NamedTuple
+
+from coterie._cluster.connect.jobs import Attempt, Call, Hook, JobStore, UnknownTaskError, decoded, to_json
+from coterie._cluster.recipes.backlog import REQUEST_MAX, checked_delay, described
+
+# The characters of a traceback that are kept. Its end says the most.
+_TRACE_MAX = 16_000
+
+
+class Postpone(Exception):  # noqa: N818 - it is not an error
+    """Raise this exception in a task to run the job again after `delay` seconds, without using up a try.
+
+    Examples
+    --------
+    >>> from coterie.tasks import Postpone
+    >>> Postpone(30).delay
+    30.0
+    """
+
+    def __init__(self, delay: float | timedelta) -> None:
+        super().__init__(delay)
+        self.delay = checked_delay("delay", in_seconds(delay))
+
+
+class RunningJob(NamedTuple):
+    """The job that a task or a hook is running for. Returned by `current_job`.
+
+    Attributes
+    ----------
+    id : str
+        The job's `Job.id`, which is the same in all its tries.
+    task : str
+        The name of the task.
+    try_number : int
+        The number of this try, from 1.
+    tries : int
+        How many tries the job has in all.
+
+    Examples
+    --------
+    >>> from coterie.tasks import RunningJob
+    >>> job = RunningJob("1f", "charge", try_number=5, tries=5)
+    >>> job.try_number == job.tries  # the last try
+    True
+    """
+
+    id: str
+    task: str
+    try_number: int
+    tries: int
+
+
+_current = contextvars.ContextVar[RunningJob | None]("coterie.tasks.current_job", default=None)
+
+
+def current_job() -> RunningJob | None:
+    """Return the job that the calling code runs for; None outside of a job, as when a task is called directly.
+
+    Examples
+    --------
+    >>> import coterie
+    >>> from coterie.tasks import Tasks, current_job
+    >>> with coterie.connect("memory:") as client:
+    ...     tasks = Tasks("shop", client)
+    ...     job = tasks.task(lambda: current_job().try_number).enqueue()
+    ...     tasks.work(burst=True)
+    ...     print(job.result(), current_job())
+    1 None
+    """
+    return _current.get()
+
+
+def in_seconds(value: Any) -> Any:
+    """Return the seconds of a `timedelta`, and any other value as it is."""
+    return value.total_seconds() if isinstance(value, timedelta) else value
+
+
+class Outcome(NamedTuple):
+    """How a try has ended.
+
+    Only "failed" uses up a try and leads to another. "given up" fails the job at once. "unknown" and "not started" mean
+    that the function was not called.
+    """
+
+    kind: Literal["done", "postponed", "failed", "given up", "unknown", "not started"]
+    #: The failure in one line, or why a job that is done has no result.
+    reason: str = ""
+    #: The path of the exception's class, and its traceback.
+    error: str = ""
+    trace: str = ""
+    delay: float = 0.0
+    #: The job's result, as JSON.
+    result: bytes = b""
+
+
+def outcome_of(kind: Literal["failed", "given up", "not started"], error: BaseException) -> Outcome:
+    """Return the outcome of a try that ended with an exception."""
+    path = f"{type(error).__module__}.{type(error).__qualname__}"
+    trace = "".join(traceback.format_exception(error))[-_TRACE_MAX:]
+    return Outcome(kind, described(error)[:_TRACE_MAX], path, trace)
+
+
+def exceeded(limit: float) -> TimeoutError:
+    """Return the error of a job that has run for too long."""
+    return TimeoutError(f"the time limit of {limit:g} seconds was exceeded")
+
+
+class Scope(contextlib.ExitStack):
+    """Calls functions and hooks, which may be asynchronous, from a thread that runs no event loop.
+
+    One asyncio task awaits them all, so that a hook may hold a timeout or a task group across its ``yield``.
+    """
+
+    def __init__(self, run: Callable[[Coroutine[Any, Any, Any]], Any], context: contextvars.Context) -> None:
+        super().__init__()
+        self._run = run
+        self._context = context
+        self._server: asyncio.Task[None] | None = None
+        self._requests = asyncio.Queue[tuple[Awaitable[Any], asyncio.Future[Any]]]()
+        self.callback(lambda: self._server and self._run(self._stop()))
+
+    def call(self, function: Callable[..., Any], *args: object) -> Any:
+        """Call a function. If it returns a coroutine, wait for that."""
+        value = self.call_plain(functools.partial(function, *args))
+        return self.wait(value) if inspect.iscoroutine(value) else value
+
+    def call_plain(self, function: Callable[[], Any]) -> Any:
+        """Call a function in the context that hooks and jobs share."""
+        return self._context.run(function)
+
+    def call_task(self, call: Call) -> Any:
+        """Call the function of a job."""
+        return self.call(functools.partial(call.task.function, *call.args, **call.kwargs))
+
+    def wait(self, awaitable: Awaitable[Any]) -> Any:
+        """Await something in this scope's asyncio task."""
+        value, error = self._run(self._request(awaitable))
+        if error is not None:
+            raise error
+        return value
+
+    def enter(self, hook: Hook) -> None:
+        """Run a hook up to its ``yield``, and the rest when the scope ends."""
+        manager = self.call(hook)
+        if inspect.isgenerator(generator := manager):
+            manager = contextlib.contextmanager(lambda: generator)()
+        elif inspect.isasyncgen(stream := manager):
+            manager = contextlib.asynccontextmanager(lambda: stream)()
+        if isinstance(manager, contextlib.AbstractContextManager):
+            start, end = manager.__enter__, manager.__exit__
+        elif isinstance(manager, contextlib.AbstractAsyncContextManager):
+            start, end = manager.__aenter__, manager.__aexit__  # type: ignore[assignment]
+        else:
+            return
+        self.call(start)
+
+        @self.push
+        def leave(*error: object) -> None:  # it returns None, so no hook can hide an exception
+            self.call(end, *error)
+
+    async def _request(self, awaitable: Awaitable[Any]) -> tuple[Any, BaseException | None]:
+        loop = asyncio.get_running_loop()
+        self._server = self._server or loop.create_task(self._serve(), context=self._context)
+        reply: asyncio.Future[tuple[Any, BaseException | None]] = loop.create_future()
+        self._requests.put_nowait((awaitable, reply))
+        return await reply
+
+    async def _serve(self) -> None:
+        while self._server is not None:
+            # A hook's task group may cancel this task while it has nothing to do.
+            with contextlib.suppress(asyncio.CancelledError):
+                awaitable, reply = await self._requests.get()
+                try:
+                    reply.set_result((await awaitable, None))
+                except BaseException as error:  # noqa: BLE001 - `wait` raises it
+                    reply.set_result((None, error))
+
+    async def _stop(self) -> None:
+        server = self._server
+        self._server = None
+        if server is not None:
+            server.cancel()
+            await asyncio.wait([server])
+
+
+def run(store: JobStore, attempt: Attempt, scope: Scope, announce: Callable[[Call], object]) -> Outcome:
+    """Run a try. `announce` is called before the hooks start."""
+    try:
+        job = decoded(attempt.value)
+    except ValueError as error:
+        return outcome_of("given up", ValueError(f"the item {attempt.value[:200]!r} is not a job: {error}"))
+    try:
+        call: Call = scope.call_plain(lambda: store.prepare(attempt, job))
+    except UnknownTaskError as error:
+        return Outcome("unknown", str(error))
+    if attempt.number > call.tries:
+        return Outcome("given up", "its worker died or was disconnected")
+    announce(call)
+    return _run_call(store, attempt, call, scope)
+
+
+def _run_call(store: JobStore, attempt: Attempt, call: Call, scope: Scope) -> Outcome:
+    process = os.getpid()
+    stage: Literal["not started", "failed", "given up"] = "not started"
+    try:
+        with scope:
+            scope.call(_current.set, RunningJob(attempt.job, call.task.name, attempt.number, call.tries))
+            scope.callback(scope.call, _current.set, None)
+            for hook in (*store.job_hooks, *call.hooks):
+                scope.enter(hook)
+            stage = "failed"
+            try:
+                call.value = scope.call_task(call)
+            except BaseException as error:
+                _exit_if_forked(process, error)
+                raise
+            _exit_if_forked(process, SystemExit())
+            stage = "given up"  # a function that has returned is never called again
+    except BaseException as error:  # noqa: BLE001 - even `SystemExit` only fails the try
+        if stage != "given up" and (delay := postponement(error)) is not None:
+            return Outcome("postponed", delay=delay)
+        return outcome_of(stage, error)
+    try:
+        return Outcome("done", result=encoded_result(call.value))
+    except Exception as error:  # noqa: BLE001 - a value's own methods may raise anything
+        return Outcome("done", described(error))
+
+
+def encoded_result(value: object) -> bytes:
+    """Return a result as JSON, or raise the reason why it cannot be stored."""
+    if len(result := to_json(value)) > REQUEST_MAX:
+        raise ValueError(f"the result has {len(result):,} bytes, and the limit is 1.5 MB")
+    return result
+
+
+def postponement(error: BaseException) -> float | None:
+    """Return the delay of a `Postpone`, or of an exception group that contains no other kind of exception."""
+    if isinstance(error, BaseExceptionGroup):
+        delays = [postponement(each) for each in error.exceptions]
+        return None if None in delays else max(each or 0.0 for each in delays)
+    return error.delay if isinstance(error, Postpone) else None
+
+
+def _exit_if_forked(process: int, error: BaseException) -> None:
+    """End a child that a task has forked, before it runs the hooks of its parent."""
+    if os.getpid() == process:
+        return
+    status = (error.code or 0) if isinstance(error, SystemExit) else 1
+    if not isinstance(error, SystemExit):
+        traceback.print_exception(error)
+    flush_streams()
+    os._exit(status if isinstance(status, int) else 1)
+
+
+def flush_streams() -> None:
+    """Write what a job has printed."""
+    for stream in (sys.stdout, sys.stderr):
+        # The stream may be None, broken or closed.
+        with contextlib.suppress(AttributeError, OSError, ValueError):
+            stream.flush()

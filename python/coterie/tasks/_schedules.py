@@ -1,0 +1,125 @@
+"""Periodic tasks: when their periods begin, and who enqueues their jobs."""
+
+from __future__ import annotations
+
+import json
+import logging
+import time
+from datetime import UTC, datetime, tzinfo
+from importlib import import_module
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+from coterie._cluster.client.arguments import refused, text
+from coterie._cluster.client.cores import OUTAGES, Compare, Step
+from coterie._cluster.connect.jobs import JobStore, TaskSpec
+from coterie._cluster.recipes.backlog import StoredItem
+from coterie._cluster.recipes.synchronous.queues import follower_of
+from coterie.exceptions import ConfigError, QuotaError
+
+_log = logging.getLogger("coterie.tasks")
+# The longest wait between two looks at the clock, in seconds.
+_INTERVAL = 1.0
+# By how many seconds the clocks of workers may differ.
+_SKEW = 60.0
+# More seconds than any change of daylight saving time shifts the clock by.
+_SHIFT_MAX = 3 * 3600
+
+
+class Cron:
+    """A cron expression in a time zone. Calling it returns the start and the end of the period around a time."""
+
+    def __init__(self, expression: str, timezone: str | tzinfo | None) -> None:
+        try:
+            cronsim = import_module("cronsim")
+        except ImportError:
+            raise ConfigError("cron= needs cronsim: pip install 'coterie[cron]'") from None
+        try:
+            self._zone = UTC if timezone is None else timezone
+            if not isinstance(self._zone, tzinfo):
+                self._zone = ZoneInfo(text("timezone", self._zone))
+        except (ZoneInfoNotFoundError, OSError, ValueError):
+            raise refused("timezone", timezone, 'a time zone such as "Europe/Berlin"') from None
+        self._expression = text("cron", expression)
+        self._period = 0.0, 0.0
+        expected = 'five fields that match some day, such as "30 2 * * mon-fri"'
+        if len(expression.split()) != 5:
+            raise refused("cron", expression, expected)
+        try:
+            self(time.time())
+        except (cronsim.CronSimError, StopIteration) as error:
+            raise refused("cron", expression, expected) from error
+
+    def __call__(self, now: float) -> tuple[float, float]:
+        start, end = self._period
+        if not start <= now < end:
+            # Go back beyond any repeated hour, and then forward. Inside such an hour, local times are ambiguous.
+            times = import_module("cronsim").CronSim
+            earlier = datetime.fromtimestamp(now - _SHIFT_MAX, self._zone)  # type: ignore[arg-type]
+            first = next(times(self._expression, earlier, reverse=True))
+            later = times(self._expression, first)
+            start = first.timestamp()
+            while (end := next(later).timestamp()) <= now:
+                start = end
+            self._period = start, end
+        return start, end
+
+
+class Scheduler:
+    """Enqueues the jobs of periodic tasks. The key ``period/TASK`` holds the start of the last period with a job."""
+
+    def __init__(self, store: JobStore) -> None:
+        self._store = store
+        # For each task, the start of the last period that this worker has dealt with. Dealing with each period only
+        # once keeps two workers whose clocks disagree from enqueuing in turns.
+        self._handled: dict[str, float] = {}
+
+    def enqueue_due(self) -> float:
+        """Enqueue the tasks whose period has no job yet, and return the seconds until the next check."""
+        pause = _INTERVAL
+        for task in self._store.tasks.values():
+            now = time.time()
+            if task.cron is not None:
+                start, end = task.cron(now)
+            elif task.every is not None:
+                start = now // task.every * task.every
+                end = start + task.every
+            else:
+                continue
+            pause = max(min(pause, end - now), 0.0)
+            try:
+                while self._handled.get(task.name) != start:
+                    if self._begin_period(task, start, end):
+                        self._handled[task.name] = start
+            except (*OUTAGES, QuotaError) as error:
+                _log.warning("cannot enqueue %s now: %s", task.name, error)
+        return pause
+
+    def _begin_period(self, task: TaskSpec, start: float, end: float) -> bool:
+        """Enqueue the job of a period if it is missing. Return False if another worker has interfered."""
+        store = self._store
+        queue = follower_of(store.queue)
+        queue.check_usable()
+        key = store.key("period", task.name)
+        entry = store.client.kv.entry(key)
+        last = None if entry is None else float(entry.value)
+        if last is not None and last > end + _SKEW:
+            message = "%s was last enqueued %.0f seconds in the future, so the clock of some worker is wrong"
+            _log.warning(message, task.name, last - time.time())
+            last = None
+        if last is not None and last >= start:
+            return True
+        conditions: list[Compare] = [("mod_revision", "==", key, False, entry.mod_revision if entry else 0)]
+        steps: list[Step] = [("put", key, repr(start).encode())]
+        group = store.keys.group(json.dumps([task.name]))
+        earlier = [*map(StoredItem.of, store.client.kv.range(group))]
+        # A new cron expression waits for its next time.
+        is_due = last is not None or task.cron is None or time.time() < start + _SKEW
+        if is_due and not earlier:
+            steps += store.keys.addition(store.keys.new_item(task.encoded((), {}), 0, 0.0, group))
+        if not queue.add(conditions, steps):
+            return False
+        for item in earlier:
+            _log.info("%s gets no new job, because %s has not ended", task.name, item.name.decode())
+            if item.due and not item.consumer:
+                store.make_due(item)  # or a delay that a wrong clock has set would stop the schedule
+        return True

@@ -1,0 +1,353 @@
+"""A job's process starts clean, keeps one event loop, runs the hooks, and exits normally."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import socket
+import subprocess
+import sys
+import textwrap
+from datetime import timedelta
+from decimal import Decimal
+
+import pytest
+from waiting import TIMEOUT, eventually
+
+import coterie
+from coterie.tasks import Postpone, Tasks, current_job
+
+HEAD = """
+import asyncio, atexit, os, pathlib, socket, sys, time
+from coterie.tasks import Tasks, current_job
+
+tasks = Tasks("shop", retry_delays=[0])
+
+def note(*words):
+    with open("notes", "a") as file:
+        print(*words, file=file)
+
+def wait_for(name):
+    while not os.path.exists(name):
+        time.sleep(0.01)
+"""
+
+
+class Shop:
+    """A member, and a directory with the module `shop` for its workers."""
+
+    def __init__(self, member, directory, stack):
+        self.member = member
+        self.directory = directory
+        self.tasks = Tasks("shop", member)
+        self._stack = stack
+
+    def write(self, source, name="shop.py"):
+        (self.directory / name).write_text(HEAD + textwrap.dedent(source))
+
+    def enqueue(self, task, *args, **kwargs):
+        return Tasks("shop", self.member).task(name=task)(lambda *_, **__: None).enqueue(*args, **kwargs)
+
+    def start(self, *options, module="shop", launcher=()):
+        command = [*launcher, sys.executable, "-B", "-m", "coterie", "worker", module, "--concurrency", "1"]
+        return self.launch(*command, *options)
+
+    def launch(self, *command):
+        environment = os.environ | {"COTERIE_URL": self.member.url}
+        with (self.directory / "log").open("a") as log:
+            process = subprocess.Popen(
+                command, cwd=self.directory, env=environment, stderr=log, process_group=0
+            )
+        self._stack.enter_context(process)
+        self._stack.callback(process.kill)
+        return process
+
+    def burst(self, *options):
+        assert self.start("--burst", *options).wait(TIMEOUT) == 0, self.read("log")
+
+    def read(self, name="notes"):
+        path = self.directory / name
+        return path.read_text() if path.exists() else ""
+
+
+@pytest.fixture
+def shop(tmp_path):
+    with contextlib.ExitStack() as stack:
+        member = stack.enter_context(coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path / "data"))
+        yield Shop(member, tmp_path, stack)
+
+
+@pytest.fixture
+def tasks():
+    with coterie.connect("memory:", timeout=30) as client:
+        yield Tasks("shop", client, tries=2)
+
+
+@pytest.fixture
+def connection():
+    """An open connection, which a forked process would share."""
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        socket.create_connection(server.getsockname()) as it,
+    ):
+        yield it
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_each_process_imports_the_module_runs_its_hooks_on_one_loop_and_exits_normally(shop):
+    shop.write("""
+        IMPORTER = os.getpid()
+        loops = []
+
+        @tasks.around_process
+        async def lifespan():
+            loops.append(asyncio.get_running_loop())
+            atexit.register(note, "atexit")
+            async with asyncio.TaskGroup():
+                note("start")
+                yield
+            note("end")
+
+        @tasks.around_job
+        def traced():
+            note("before", current_job().task)
+            yield
+            note("after")
+
+        @tasks.task
+        async def check():
+            return IMPORTER == os.getpid() and loops == [asyncio.get_running_loop()]
+
+        @tasks.task
+        def own_loop():
+            return asyncio.run(asyncio.sleep(0, True))
+    """)
+    jobs = [shop.enqueue(name) for name in ("own_loop", "check", "check")]
+    shop.burst("--max-jobs", "2")
+    assert [job.result(timeout=0) for job in jobs] == [True] * 3
+    first = "start, before own_loop, after, before check, after, end, atexit"
+    assert ", ".join(shop.read().splitlines()) == f"{first}, start, before check, after, end, atexit"
+
+
+@pytest.mark.slow
+def test_the_loop_runs_between_jobs(shop):
+    shop.write("""
+        background = []
+
+        @tasks.task
+        async def begin():
+            async def later():
+                await asyncio.to_thread(wait_for, "go")
+                note("went on")
+            background.append(asyncio.create_task(later()))
+    """)
+    shop.start()
+    shop.enqueue("begin").result(timeout=TIMEOUT)
+    (shop.directory / "go").touch()
+    eventually(lambda: shop.read() == "went on\n")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_a_stop_that_reaches_every_process_twice_is_one_stop(shop, number):
+    shop.write("""
+        @tasks.task
+        def send():
+            note(os.getpid())
+            wait_for("go")
+    """)
+    job = shop.enqueue("send")
+    # The launcher is a shell that forwards the signal, and reports the worker's exit status.
+    script = 'trap "kill -$0 \\$child" $0; "$@" & child=$!; wait $child; wait $child'
+    launcher = shop.start(launcher=("sh", "-c", script, number.name.removeprefix("SIG")))
+    eventually(shop.read)
+    os.killpg(launcher.pid, number)
+    os.kill(int(shop.read()), signal.SIGTERM)  # as systemd does
+    eventually(lambda: "stopping" in shop.read("log"))
+    (shop.directory / "go").touch()
+    assert (launcher.wait(TIMEOUT), job.status()) == (0, "done")
+
+
+@pytest.mark.slow
+def test_the_same_signal_a_second_later_returns_the_job(shop):
+    shop.write("tasks.task(lambda: note('started') or wait_for('never'), name='send')")
+    job = shop.enqueue("send")
+    worker = shop.start()
+    eventually(shop.read)
+    eventually(lambda: worker.terminate() or worker.poll() is not None)
+    assert (worker.returncode, job.status()) == (130, "waiting")
+
+
+@pytest.mark.slow
+def test_a_process_that_cannot_start_or_dies_idle_costs_no_try(shop):
+    shop.write("""
+        @tasks.around_process
+        def connect():
+            open("database").close()
+
+        @tasks.task(tries=1)
+        def pid():
+            return os.getpid()
+    """)
+    job = shop.enqueue("pid")
+    assert shop.start("--burst").wait(TIMEOUT) == 1
+    shop.start()
+    eventually(lambda: shop.read("log").count("FileNotFoundError") > 1)
+    (shop.directory / "database").touch()
+    os.kill(first := job.result(timeout=TIMEOUT), signal.SIGKILL)
+    eventually(lambda: subprocess.check_output(["ps", "-o", "stat=", "-p", str(first)]).startswith(b"Z"))
+    assert shop.enqueue("pid").result(timeout=TIMEOUT) != first
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_jobs_wait_for_a_worker_that_knows_their_task_and_their_arguments(shop):
+    shop.write("tasks.task(lambda order: 'old', name='ship', tries=1)")
+    shop.write(
+        """
+        tasks.task(lambda order, express: 'new', name='ship', tries=1)
+        tasks.task(lambda: 'new', name='invoice', tries=1)
+        """,
+        "next_shop.py",
+    )
+    jobs = [shop.enqueue("invoice"), shop.enqueue("ship", 1, express=True)]
+    shop.start()
+    assert shop.enqueue("ship", 2).result(timeout=TIMEOUT) == "old"
+    assert shop.read("log").count("jobs wait for another worker") == 2
+    shop.start(module="next_shop")
+    assert [job.result(timeout=TIMEOUT) for job in jobs] == ["new", "new"]
+
+
+@pytest.mark.slow
+def test_crashing_jobs_leave_their_neighbor_alone(shop):
+    shop.write("""
+        tasks.task(lambda: os._exit(1), name="crash", tries=3)
+        tasks.task(lambda: wait_for("go") or current_job().try_number, name="steady")
+    """)
+    steady = shop.enqueue("steady")
+    for _ in range(2):
+        shop.enqueue("crash")
+    shop.start("--concurrency", "2")
+    eventually(lambda: [failure.tries for failure in shop.tasks.failures()] == [3, 3])
+    (shop.directory / "go").touch()
+    assert steady.result(timeout=TIMEOUT) == 1
+
+
+@pytest.mark.slow
+def test_a_script_with_a_guard_is_imported_again(shop):
+    shop.write("""
+        import threading
+        IMPORTER, lock = os.getpid(), threading.Lock()
+
+        @tasks.task
+        def check():
+            with lock:
+                return IMPORTER == os.getpid()
+
+        if __name__ == "__main__":
+            tasks.task(lambda: check.enqueue().id, name="late")
+            tasks.work(concurrency=1, burst=True)
+    """)
+    job = shop.enqueue("late")
+    assert shop.launch(sys.executable, "shop.py").wait(TIMEOUT) == 0, shop.read("log")
+    assert shop.tasks.job(job.result(timeout=0)).result(timeout=0) is True
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_connected", [False, True])
+def test_tasks_that_are_defined_on_the_spot_run_and_enqueue(tasks, request, is_connected):
+    if is_connected:
+        request.getfixturevalue("connection")
+    offset = 10
+    add = tasks.task(lambda number: number + offset, name="add")
+    job = tasks.task(lambda: (add.enqueue(1).id, "pytest" in sys.modules)).enqueue()
+    tasks.work(concurrency=1, burst=True)
+    added, has_inherited = job.result(timeout=0)
+    assert tasks.job(added).result(timeout=0) == 11
+    assert not (is_connected and has_inherited)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux lists a process's connections")
+def test_a_task_that_would_share_a_connection_is_refused(tasks, connection):
+    tasks.task(lambda: connection.send(b"query"))
+    with pytest.raises(coterie.ConfigError, match="at the top level of a module"):
+        tasks.work(concurrency=1, burst=True)
+
+
+@pytest.mark.slow
+def test_only_a_function_that_started_and_did_not_return_uses_a_try(tasks, tmp_path):
+    @tasks.around_job
+    def session():
+        if current_job().task == "blocked":
+            raise ConnectionError("before")
+        with contextlib.suppress(LookupError):
+            yield
+        if current_job().task == "uncommitted":
+            raise ConnectionError("after")
+
+    def define(name, result, **settings):
+        def function():
+            with (tmp_path / "calls").open("a") as calls:
+                print(name, current_job().try_number, file=calls)
+            return result()
+
+        return tasks.task(name=name, **settings)(function).enqueue()
+
+    blocked = define("blocked", int)
+    uncommitted = define("uncommitted", int)
+    decimal = define("decimal", Decimal)
+    huge = define("huge", lambda: "x" * 2_000_000)
+    stubborn = define("stubborn", {}.popitem, tries=3)
+    tasks.work(concurrency=1, burst=True)
+    calls = ", ".join((tmp_path / "calls").read_text().splitlines())
+    assert calls == "uncommitted 1, decimal 1, huge 1, stubborn 1, stubborn 2, stubborn 3"
+    assert [job.status() for job in (blocked, decimal, huge)] == ["waiting", "done", "done"]
+    reasons = {uncommitted: "after", decimal: "Decimal is not JSON", huge: "1.5 MB", stubborn: "KeyError"}
+    for job, reason in reasons.items():
+        with pytest.raises(coterie.TaskError, match=reason):
+            job.result(timeout=0)
+
+
+@pytest.mark.slow
+def test_results_give_way_to_newer_ones(tasks):
+    tasks = Tasks("pages", tasks.client, result_budget="100 kB")
+    render = tasks.task(lambda size: "x" * size)
+    jobs = [render.enqueue(size) for size in [10_000] * 30 + [200_000]]
+    tasks.work(concurrency=1, burst=True)
+    assert sum(len(entry.value) for entry in tasks.client.kv.range("coterie/queue/pages/result/")) < 100_000
+    assert (jobs[0].status(), len(jobs[-2].result(timeout=0))) == ("unknown", 10_000)
+    with pytest.raises(coterie.TaskError, match="all results may use 100,000"):
+        jobs[-1].result(timeout=0)
+
+
+@pytest.mark.slow
+def test_neither_a_backlog_nor_its_results_raise_the_alarm_of_the_store(tmp_path):
+    with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path, quota=4_000_000) as member:
+        tasks = Tasks("pages", member)
+        echo = tasks.task(lambda page: page)
+        with pytest.raises(coterie.QuotaError, match="nearly full"):
+            [echo.enqueue("x" * 100_000) for _ in range(50)]
+        tasks.work(concurrency=1, burst=True)
+        with member.lock("nightly", timeout=TIMEOUT):
+            assert tasks.queue.counts() == {"waiting": 0, "running": 0, "failed": 0}
+
+
+def test_asking_about_jobs_writes_nothing(tasks):
+    job = tasks.task(abs).enqueue(1)
+    assert job.cancel()
+    before = tasks.client.status().committed
+    for each in (job, tasks.job("missing"), tasks.job("")):
+        assert (each.status() == "canceled") is each.cancel() is (each is job)
+    assert tasks.client.status().committed == before
+
+
+def test_a_timedelta_stands_for_seconds(tasks):
+    minute = timedelta(minutes=1)
+    tasks = Tasks("shop", tasks.client, result_ttl=minute, ttl=minute, retry_delays=[minute])
+    assert tasks.queue is tasks.client.queue("shop", ttl=60, retry_delays=[60])
+    job = tasks.task(time_limit=minute, every=minute)(lambda: None).options(delay=minute).enqueue()
+    with pytest.raises(TimeoutError, match=r"0\.001 seconds"):
+        job.result(timeout=timedelta(milliseconds=1))
+    assert Postpone(minute).delay == 60

@@ -1,0 +1,111 @@
+"""Periodic tasks get one job in each period, whatever the clocks and the calendar do."""
+
+from __future__ import annotations
+
+import time
+from datetime import datetime
+from zoneinfo import ZoneInfo
+
+import pytest
+
+import coterie
+from coterie.tasks import Tasks
+from coterie.tasks._schedules import Scheduler
+
+BERLIN = ZoneInfo("Europe/Berlin")
+YEAR = 365 * 86_400
+
+
+@pytest.fixture
+def tasks():
+    with coterie.connect("memory:", timeout=30) as client:
+        yield Tasks("shop", client)
+
+
+@pytest.fixture
+def look(tasks, monkeypatch):
+    """Let a worker look at its clock. Return how many jobs there are, and finish them unless `keep` is set."""
+
+    def look(now, scheduler=None, *, keep=False):
+        monkeypatch.setattr(time, "time", lambda: now)
+        (scheduler or Scheduler(tasks._store)).enqueue_due()
+        count = tasks.queue.qsize()
+        for _ in range(0 if keep else count):
+            tasks.queue.get(timeout=0).done()
+        return count
+
+    return look
+
+
+@pytest.mark.requires(package="cronsim")
+@pytest.mark.parametrize(
+    ("cron", "begin", "expected"),
+    [
+        ("30 2 * * *", "2026-03-29T00:10+01:00", ["03:00+02:00"]),
+        ("30 2 * * *", "2026-10-25T01:10+02:00", ["02:30+02:00"]),
+        ("30 * * * *", "2026-03-29T01:10+01:00", ["01:30+01:00", "03:30+02:00", "04:30+02:00"]),
+        ("30 * * * *", "2026-10-25T01:10+02:00", ["01:30+02:00", "02:30+02:00", "02:30+01:00"]),
+    ],
+)
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_cron_job_follows_both_changes_of_daylight_saving_time(
+    tasks, look, cron, begin, expected, restarts
+):
+    task = tasks.task(cron=cron, timezone="Europe/Berlin")(lambda: None)
+    scheduler = None if restarts else Scheduler(tasks._store)
+    start = datetime.fromisoformat(begin).timestamp()
+    times = []
+    for now in (start + 600 * step for step in range(18)):
+        if restarts:
+            task._spec.cron._period = 0, 0
+        times += [datetime.fromtimestamp(now, BERLIN).isoformat(timespec="minutes")[11:]] * look(
+            now, scheduler
+        )
+    assert times == expected
+
+
+@pytest.mark.requires(package="cronsim")
+def test_a_cron_job_waits_for_its_first_time_and_makes_up_only_for_the_last(tasks, look):
+    tasks.task(cron="0 3 * * *")(lambda: None)
+    assert [look(3600 * hour) for hour in (12, 26, 27, 28, 200, 201)] == [0, 0, 1, 0, 1, 0]
+
+
+@pytest.mark.requires(package="cronsim")
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ({"cron": "61 * * * *"}, "five fields"),
+        ({"cron": "* * * * * *"}, "five fields"),
+        ({"cron": "0 0 31 2 *"}, "match some day"),
+        ({"cron": "0 0 * * *", "timezone": "Berlin"}, "Europe/Berlin"),
+        ({"cron": "0 0 * * *", "every": 60}, "both"),
+        ({"every": 60, "timezone": "UTC"}, "without cron"),
+    ],
+)
+def test_a_wrong_schedule_is_refused(tasks, settings, message):
+    with pytest.raises(coterie.ConfigError, match=message):
+        tasks.task(**settings)(lambda: None)
+
+
+def test_periodic_jobs_do_not_pile_up(tasks, look):
+    tasks.task(every=60)(lambda: None)
+    assert [look(now, keep=True) for now in (6000, 6060)] == [1, 1]
+    with tasks.queue.get(timeout=0):
+        assert look(6120, keep=True) == 1
+    assert [look(now) for now in (6130, 6180)] == [0, 1]
+
+
+def test_a_clock_that_is_a_year_ahead_does_not_stop_the_schedule(tasks, look, caplog):
+    tasks.task(every=60)(lambda: None)
+    look(6000 + YEAR, keep=True)
+    tasks.queue.get(timeout=0).postpone(1)
+    assert [look(now) for now in (6000, 6010, 6060)] == [1, 0, 1]
+    assert "the clock of some worker is wrong" in caplog.text
+
+
+def test_workers_whose_clocks_disagree_do_not_enqueue_in_turns(tasks, look):
+    tasks.task(every=60)(lambda: None)
+    workers = {0: Scheduler(tasks._store), YEAR: Scheduler(tasks._store)}
+    assert (
+        sum(look(now + error, each) for now in range(6000, 6060, 10) for error, each in workers.items()) == 2
+    )
