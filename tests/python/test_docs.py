@@ -22,6 +22,7 @@ OPTIONAL = (
     "coterie._engine.dask_plugin",
     "coterie._engine.ray",
     "coterie._cluster.backends.zookeeper.session",
+    "coterie.tasks._django",
 )
 BLOCK = re.compile(r"^```python\n(.*?)^```$(?:\n\n```text\n(.*?)^```$)?", flags=re.MULTILINE | re.DOTALL)
 OPTIONS = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import signal
 import socket
@@ -351,3 +352,22 @@ def test_a_timedelta_stands_for_seconds(tasks):
     with pytest.raises(TimeoutError, match=r"0\.001 seconds"):
         job.result(timeout=timedelta(milliseconds=1))
     assert Postpone(minute).delay == 60
+
+
+@pytest.mark.slow
+def test_the_command_lists_failed_jobs_and_retries_one(shop):
+    shop.write("tasks.task(lambda name: open(name).read(), name='load', tries=1)")
+    job = shop.enqueue("load", "\x1bprices")
+    shop.burst()
+
+    def jobs(*options):
+        command = [sys.executable, "-m", "coterie", "jobs", "shop", "--url", shop.member.url, *options]
+        return subprocess.run(command, cwd=shop.directory, capture_output=True, text=True, check=False)
+
+    listing = jobs().stdout
+    assert listing.startswith(f"{job.id} load('")
+    assert ("Traceback" in listing, "FileNotFoundError" in listing, "\x1b" in listing) == (True, True, False)
+    assert [failure["args"] for failure in json.loads(jobs("--json").stdout)] == [["\x1bprices"]]
+    retried = jobs("--retry", job.id, "missing")
+    assert (retried.returncode, retried.stdout, job.status()) == (1, "retried 1 job\n", "waiting")
+    assert "no failed job has the id missing" in retried.stderr

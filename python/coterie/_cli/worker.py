@@ -1,37 +1,48 @@
-"""`coterie worker`: runs the tasks of a module."""
+"""`coterie worker` runs the tasks of a module, and `coterie jobs` lists and retries its failed jobs."""
 
 from __future__ import annotations
 
 import argparse
+import json
+import os
 import sys
-from collections.abc import Callable
+import textwrap
+from collections.abc import Callable, Iterable
+from importlib import import_module
 from pathlib import Path
 
-from coterie._cli._shared import TRUST_OPTIONS, Parser, log_to_stderr, positive, whole_number
-from coterie._cli.keys import client_of
+from coterie._cli._shared import TRUST_OPTIONS, Parser, counted, log_to_stderr, positive, whole_number
+from coterie._cli.keys import client_of, escaped
 from coterie._cluster.connect.jobs import JobStore, worker_client
 from coterie._cluster.connect.synchronous import Client
-from coterie.exceptions import ConfigError
+from coterie.exceptions import ConfigError, TaskError
 from coterie.tasks import _modules, _posix
+from coterie.tasks._api import Job, failures_of
 from coterie.tasks._plans import plan_for
 from coterie.tasks._worker import Options, Worker
 
 _HELP = """
-Runs the jobs of a coterie.tasks.Tasks object in worker processes.
+Runs the jobs of a coterie.tasks.Tasks object, or of a backend of django.tasks, in worker processes.
 
 After SIGTERM or Ctrl-C, the worker takes no more jobs, and exits with status 0 when the running ones have
 ended. A second signal kills them, and returns them to the queue without using up a try. The same signal
 within a second counts only once.
 """
+_JOBS_HELP = """
+Lists the jobs that have failed for good, oldest first, with their arguments and tracebacks.
+
+A job that you retry keeps its id, and gets all its tries again.
+"""
 # The options that `add_client` adds.
 _CLIENT_OPTIONS = "url", "cluster", "timeout", *TRUST_OPTIONS
+
+_Loaders = dict[JobStore, Callable[[], JobStore]]
 
 
 def declare_worker(command: Parser) -> None:
     """Add the command's description and arguments."""
     command.describe(_HELP)
-    text = "the module with the object, in this directory or on Python's path; MODULE:NAME if it has several"
-    command.add_argument("module", metavar="MODULE", help=text)
+    _add_module(command)
     command.add_argument("--concurrency", type=whole_number, help="jobs at a time (default: one per CPU)")
     command.add_argument("--time-limit", type=positive, help="seconds for a job whose task sets no limit")
     command.add_argument("--max-jobs", type=whole_number, help="replace a process after this many jobs")
@@ -49,10 +60,58 @@ def run_worker(args: argparse.Namespace) -> None:
             Worker(plans, Options(args.concurrency, args.time_limit, args.max_jobs, args.burst)).run()
 
 
-def _stores(args: argparse.Namespace, client: Client) -> dict[JobStore, Callable[[], JobStore]]:
+def declare_jobs(command: Parser) -> None:
+    """Add the command's description and arguments."""
+    command.describe(_JOBS_HELP)
+    _add_module(command)
+    command.add_argument("--retry", nargs="+", metavar="ID", help="enqueue these failed jobs again")
+    command.add_client()
+
+
+def run_jobs(args: argparse.Namespace) -> None:
+    """Print the failed jobs, or retry some."""
+    with client_of(args) as client:
+        stores = _stores(args, client)
+        if args.retry:
+            _retry(stores, args)
+            return
+        failures = [failure for store in stores for failure in failures_of(store)]
+    if args.json:
+        print(json.dumps([failure._asdict() for failure in failures]))
+        return
+    for failure in failures:
+        arguments = [
+            *map(repr, failure.args),
+            *(f"{name}={value!r}" for name, value in failure.kwargs.items()),
+        ]
+        call = f"{failure.task}({', '.join(arguments)[:200]})"
+        print(escaped(f"{failure.id} {call} has failed in try {failure.tries}".encode(errors="replace")))
+        details = escaped((failure.traceback or failure.reason).encode(errors="replace"), keep="\n")
+        print(textwrap.indent(details.rstrip(), "    "))
+
+
+def _retry(stores: Iterable[JobStore], args: argparse.Namespace) -> None:
+    # The id of a Django result is that of its job, after the name of its queue.
+    retried = [id for id in args.retry if any(Job(store, id.rpartition("-")[2]).retry() for store in stores)]
+    print(json.dumps(retried) if args.json else f"retried {counted(len(retried), 'job')}")
+    if others := [id for id in args.retry if id not in retried]:
+        raise TaskError(f"no failed job has the id {', '.join(others)}: leave out --retry to list them")
+
+
+def _add_module(command: Parser) -> None:
+    text = (
+        "the module with the Tasks object, or Django's settings module, in this directory or on Python's path; "
+        "MODULE:NAME chooses an object, or an alias in TASKS"
+    )
+    command.add_argument("module", metavar="MODULE", help=text)
+    text = "with Django's settings, a queue of the backend; may be repeated (default: all of its QUEUES)"
+    command.add_argument("--queue", action="append", default=[], metavar="NAME", help=text)
+
+
+def _stores(args: argparse.Namespace, client: Client) -> _Loaders:
     """Return the stores that a command names, each with a function that imports it."""
     worker_client[:] = [client]  # set before the import, because the module may use the client
-    stores = _load(args.module)
+    stores = _load(args.module, args.queue)
     default = args.commands[args.command].get_default
     for store in stores:
         if store.client is not client and any(getattr(args, it) != default(it) for it in _CLIENT_OPTIONS):
@@ -62,7 +121,7 @@ def _stores(args: argparse.Namespace, client: Client) -> dict[JobStore, Callable
     return stores
 
 
-def _load(target: str) -> dict[JobStore, Callable[[], JobStore]]:
+def _load(target: str, queues: list[str]) -> _Loaders:
     path, _, name = target.partition(":")
     if not all(part.isidentifier() for part in path.split(".")) or path.endswith(".py"):
         raise ConfigError(f"{path!r} is not the name of a module: write it as after import, like shop.jobs")
@@ -74,8 +133,14 @@ def _load(target: str) -> dict[JobStore, Callable[[], JobStore]]:
             raise  # an import inside the module failed, and the user needs that traceback
         raise ConfigError(f"there is no module {path!r}: start in its directory, or set PYTHONPATH") from None
     candidates = {store: key for key, store in _modules.stores_in(module).items() if name in ("", key)}
+    if not candidates and (hasattr(module, "TASKS") or path == os.environ.get("DJANGO_SETTINGS_MODULE")):
+        return import_module("coterie.tasks._django").loaders_for(path, name or "default", queues)  # type: ignore[no-any-return]
+    if queues:
+        raise ConfigError("--queue is for Django's settings; a Tasks object has only one queue")
     if not candidates:
-        raise ConfigError(f"{target!r} has no coterie.tasks.Tasks object: name the module that creates it")
+        raise ConfigError(
+            f"{target!r} has no coterie.tasks.Tasks object: name the module that creates it, or Django's settings with TASKS"
+        )
     if len(candidates) > 1:
         choices = " or ".join(f"{path}:{key}" for key in candidates.values())
         raise ConfigError(f"{path!r} has several Tasks objects: choose {choices}")

@@ -3,6 +3,9 @@
 # The worker's process: `_worker` runs a thread for each job that may run at a time. `_settling` stores how a try has
 # ended, `_schedules` enqueues periodic jobs, and `_processes` starts and watches a job's process by a `_plans.Plan`.
 # A job's process: `_child` is its main function, and `_running` calls the hooks and the task.
+# `_draining` runs jobs in the process of a test, and `_django` is the backend for `django.tasks`.
+
+from importlib import import_module as _import_module
 
 from coterie._base import exports as _exports
 from coterie.tasks._api import Failure, Job, Task, Tasks
@@ -11,6 +14,13 @@ from coterie.tasks._running import Postpone, RunningJob, current_job
 __all__ = ["Failure", "Job", "Postpone", "RunningJob", "Task", "Tasks", "current_job"]
 
 _exports.publish_classes(__name__)
+
+
+def __getattr__(name: str) -> object:
+    # `__all__` omits the backend, because it can be imported only where Django is installed.
+    if name == "DjangoBackend":
+        return _import_module("coterie.tasks._django").DjangoBackend
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def __dir__() -> list[str]:

@@ -14,15 +14,17 @@ from math import inf
 from typing import Any, Generic, NamedTuple, ParamSpec, Self, TypeVar, cast, overload
 
 from coterie._cluster.client.arguments import refused, seconds, text, wait_timeout, whole_number
+from coterie._cluster.client.synchronous.contexts import context_of
 from coterie._cluster.connect.jobs import DEFAULT_BUDGET, Hook, JobStatus, JobStore, TaskSpec, decoded
 from coterie._cluster.connect.synchronous import Client, WorkQueue
 from coterie._cluster.recipes.backlog import StoredItem, checked_delay, unchanged
 from coterie._cluster.recipes.synchronous.queues import follower_of
 from coterie.exceptions import ConfigError, QuotaError, TaskError
+from coterie.tasks._draining import Drain
 from coterie.tasks._modules import HasStore
 from coterie.tasks._plans import plan_for
 from coterie.tasks._running import in_seconds
-from coterie.tasks._schedules import Cron
+from coterie.tasks._schedules import Cron, Scheduler
 from coterie.tasks._worker import Options, Worker
 
 P = ParamSpec("P")
@@ -68,7 +70,7 @@ class Tasks(HasStore):
     ...         return a + b
     ...
     ...     job = add.enqueue(2, 3)
-    ...     tasks.work(burst=True)
+    ...     tasks.drain()
     ...     print(job.result())
     5
     """
@@ -200,6 +202,8 @@ class Tasks(HasStore):
         With `burst`, the call returns as soon as no job is due. After Ctrl-C, the call takes no more jobs, and returns
         when the running jobs have ended. A second Ctrl-C kills the running jobs, and returns them to the queue without
         using up a try.
+
+        With a ``memory:`` client and only `burst`, the jobs run as in `drain`, except that delayed jobs stay.
         """
         options = Options(
             optional_count("concurrency", concurrency),
@@ -207,7 +211,28 @@ class Tasks(HasStore):
             optional_count("max_jobs", max_jobs),
             burst,
         )
-        Worker({self._store: plan_for(self._store)}, options).run()
+        if (
+            options == Options(None, None, None, burst=True)
+            and context_of(self.client).capabilities.is_in_memory
+        ):
+            Scheduler(self._store).enqueue_due()
+            Drain([self._store], skips_delays=False).run()
+        else:
+            Worker({self._store: plan_for(self._store)}, options).run()
+
+    def drain(self) -> None:
+        """Run all jobs in this process, for a test. Retries and delays pass at once, and no periodic job is enqueued.
+
+        Raises
+        ------
+        TaskError
+            If the jobs do not come to an end, because a task always enqueues another or postpones itself.
+        """
+        Drain([self._store]).run()
+
+    async def adrain(self) -> None:
+        """Run all jobs as `drain` does, with their coroutines on the running event loop."""
+        await Drain([self._store]).run_in_loop()
 
     def __repr__(self) -> str:
         return repr(self._store)
@@ -377,9 +402,9 @@ class Failure(NamedTuple):
     >>> import coterie
     >>> from coterie.tasks import Tasks
     >>> with coterie.connect("memory:") as client:
-    ...     tasks = Tasks("numbers", client, tries=1)
+    ...     tasks = Tasks("numbers", client)
     ...     job = tasks.task(divmod).enqueue(1, "0")
-    ...     tasks.work(burst=True, concurrency=1)
+    ...     tasks.drain()
     ...     print([(failure.task, failure.args) for failure in tasks.failures()])
     [('divmod', [1, '0'])]
     """

@@ -120,5 +120,28 @@ def cancel_alarm() -> None:
     signal.alarm(0)
 
 
+@contextlib.contextmanager
+def alarm(seconds: float, error: Exception) -> Iterator[None]:
+    """Raise `error` in the block after some seconds. Only the main thread can be interrupted at all."""
+
+    def ring(*_: object) -> None:
+        raise error
+
+    # An earlier alarm, such as pytest's timeout, stays in charge.
+    if not _is_main_thread() or 0 < signal.getitimer(signal.ITIMER_REAL)[0] <= seconds:
+        yield
+        return
+    began = time.monotonic()
+    handler = signal.signal(signal.SIGALRM, ring)
+    left, interval = signal.setitimer(signal.ITIMER_REAL, seconds)
+    try:
+        yield
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, handler)
+        if left:
+            signal.setitimer(signal.ITIMER_REAL, max(left - (time.monotonic() - began), 0.001), interval)
+
+
 def _is_main_thread() -> bool:
     return threading.current_thread() is threading.main_thread()

@@ -19,6 +19,8 @@ from coterie._cluster.recipes.backlog import REQUEST_MAX, checked_delay, describ
 
 # The characters of a traceback that are kept. Its end says the most.
 _TRACE_MAX = 16_000
+# The packages whose frames lie between a worker and a task.
+_CALLERS = "coterie", "asgiref", "concurrent", "contextlib", "importlib"
 
 
 class Postpone(Exception):  # noqa: N818 - it is not an error
@@ -77,7 +79,7 @@ def current_job() -> RunningJob | None:
     >>> with coterie.connect("memory:") as client:
     ...     tasks = Tasks("shop", client)
     ...     job = tasks.task(lambda: current_job().try_number).enqueue()
-    ...     tasks.work(burst=True)
+    ...     tasks.drain()
     ...     print(job.result(), current_job())
     1 None
     """
@@ -110,7 +112,11 @@ class Outcome(NamedTuple):
 def outcome_of(kind: Literal["failed", "given up", "not started"], error: BaseException) -> Outcome:
     """Return the outcome of a try that ended with an exception."""
     path = f"{type(error).__module__}.{type(error).__qualname__}"
-    trace = "".join(traceback.format_exception(error))[-_TRACE_MAX:]
+    frames = error.__traceback__
+    # Begin with the user's code.
+    while frames and frames.tb_frame.f_globals.get("__name__", "").partition(".")[0] in _CALLERS:
+        frames = frames.tb_next
+    trace = "".join(traceback.format_exception(type(error), error, frames))[-_TRACE_MAX:]
     return Outcome(kind, described(error)[:_TRACE_MAX], path, trace)
 
 

@@ -17,6 +17,7 @@ from coterie.testing import _options
 from coterie.testing._options import Options
 
 if TYPE_CHECKING:
+    from coterie._cluster.connect.synchronous import Client
     from coterie.raft import Node
     from coterie.sim import Process, World
 
@@ -99,6 +100,18 @@ def coterie_world(request: pytest.FixtureRequest, coterie_seed: int) -> Iterator
 
     yield make
     worlds.clear()
+
+
+@pytest.fixture
+def coterie_tasks() -> Iterator[Client]:
+    """Give every `coterie.tasks.Tasks` object and Django backend a new ``memory:`` client for this test, and return it."""
+    from coterie._cluster.connect.jobs import test_client  # noqa: PLC0415 - the extension is loaded only when a test wants it
+    from coterie._cluster.connect.synchronous import connect  # noqa: PLC0415 - the same
+
+    with connect("memory:", timeout=60) as client:
+        test_client.append(client)
+        yield client
+        test_client.remove(client)
 
 
 # This is an old-style hook wrapper, because pluggy before 1.2, as in Debian 12, does not support the new style.

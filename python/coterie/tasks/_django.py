@@ -1,0 +1,334 @@
+"""The backend for `django.tasks`, which needs Django 6. Each of its queues is a `JobStore` that keeps histories."""
+
+from __future__ import annotations
+
+import functools
+import json
+import os
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import django
+from django.conf import settings
+from django.core import checks
+from django.tasks import (
+    DEFAULT_TASK_QUEUE_NAME,
+    Task,
+    TaskContext,
+    TaskResult,
+    TaskResultStatus,
+    task_backends,
+)
+from django.tasks.backends.base import BaseTaskBackend
+from django.tasks.base import TaskError
+from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
+from django.tasks.signals import task_enqueued, task_finished, task_started
+from django.utils import timezone
+from django.utils.json import normalize_json
+from django.utils.module_loading import import_string
+
+from coterie._cluster.connect.jobs import (
+    DEFAULT_BUDGET,
+    Attempt,
+    Call,
+    JobState,
+    JobStore,
+    TaskSpec,
+    UnknownTaskError,
+    decoded,
+    to_json,
+    worker_client,
+)
+from coterie._cluster.connect.synchronous import Client, connect
+from coterie._cluster.recipes.backlog import Retries, described
+from coterie.exceptions import ConfigError
+from coterie.tasks._api import new_store, optional_count, optional_seconds
+from coterie.tasks._draining import Drain
+from coterie.tasks._running import encoded_result, outcome_of, postponement
+
+# A result's id is the name of its queue, a hyphen and 32 digits. Django promises fewer than 64 characters.
+_QUEUE_NAME_MAX = 30
+_STATUSES = {
+    "waiting": TaskResultStatus.READY,
+    "running": TaskResultStatus.RUNNING,
+    "done": TaskResultStatus.SUCCESSFUL,
+    "failed": TaskResultStatus.FAILED,
+}
+# Django creates a backend for each thread. They share their stores, by alias, options and queue.
+_stores: dict[tuple[str, str], dict[str, _QueueStore]] = {}
+_connect = functools.cache(connect)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DjangoTask(Task):  # type: ignore[misc]
+    """A task with Coterie's own settings, which ``@task`` takes from Django 6.1 on."""
+
+    tries: int | None = None
+    time_limit: float | timedelta | None = None
+
+
+class DjangoBackend(BaseTaskBackend):  # type: ignore[misc]
+    """Stores the tasks of `django.tasks` in a cluster. "Django" in :doc:`/tasks` lists its options."""
+
+    task_class = DjangoTask
+    supports_defer = True
+    supports_async_task = True
+    supports_get_result = True
+    supports_priority = True
+
+    def validate_task(self, task: Task) -> None:
+        """Raise `InvalidTask` if this backend cannot run a task."""
+        super().validate_task(task)
+        if len(task.queue_name) > _QUEUE_NAME_MAX:
+            raise InvalidTask(
+                f"The name of the queue {task.queue_name!r} is longer than {_QUEUE_NAME_MAX} characters."
+            )
+        try:
+            _spec_of(task)
+        except ConfigError as error:
+            raise InvalidTask(str(error)) from None
+
+    def enqueue(self, task: Task, args: Sequence[object], kwargs: dict[str, object]) -> TaskResult:
+        """Add a job at once, even inside a transaction, as Django's own backends do."""
+        self.validate_task(task)
+        job = {
+            "task": task.module_path,
+            "args": normalize_json(args),
+            "kwargs": normalize_json(kwargs),
+            "priority": int(task.priority),
+            "run_after": task.run_after and task.run_after.isoformat(),
+            "enqueued": time.time(),
+        }
+        _spec_of(task).encoded(
+            [None] * task.takes_context + job["args"], job["kwargs"]
+        )  # checks the arguments
+        delay = max(task.run_after.timestamp() - time.time(), 0.0) if task.run_after else 0.0
+        store = self.store(task.queue_name)
+        name = store.put(to_json(job), {"priority": -job["priority"], "delay": delay})
+        result = store.result(task, name, job, TaskResultStatus.READY, [])
+        task_enqueued.send(type(self), task_result=result)
+        return result
+
+    def get_result(self, result_id: str) -> TaskResult:
+        """Return the state of a job, or raise `TaskResultDoesNotExist`."""
+        queue, _, name = str(result_id).rpartition("-")
+        is_valid = queue and len(queue) <= _QUEUE_NAME_MAX and len(name) == 32 and name.isalnum()
+        if not is_valid or (self.queues and queue not in self.queues):
+            raise TaskResultDoesNotExist(result_id)
+        # An id may come from a URL, so the store of an unknown queue is not kept.
+        return (self._own_stores().get(queue) or self._new_store(queue)).stored_result(name)
+
+    def check(self, **_: object) -> list[checks.Error]:
+        """Report wrong options, without a request to the cluster."""
+        try:
+            self._new_store(DEFAULT_TASK_QUEUE_NAME)
+        except (ConfigError, TypeError) as error:
+            return [checks.Error(f"TASKS[{self.alias!r}]['OPTIONS']: {error}", id="coterie.E001")]
+        return []
+
+    def drain(self) -> None:
+        """Run all jobs of this backend in this process, as `Tasks.drain` does."""
+        Drain(self._all_stores()).run()
+
+    async def adrain(self) -> None:
+        """Run all jobs as `drain` does, with their coroutines on the running event loop."""
+        await Drain(self._all_stores()).run_in_loop()
+
+    def store(self, queue: str) -> _QueueStore:
+        """Return the store of a queue."""
+        stores = self._own_stores()
+        return stores.get(queue) or stores.setdefault(queue, self._new_store(queue))
+
+    def _own_stores(self) -> dict[str, _QueueStore]:
+        return _stores.setdefault((self.alias, repr(self.options)), {})
+
+    def _all_stores(self) -> list[_QueueStore]:
+        return [
+            self.store(queue)
+            for queue in sorted(self.queues or {DEFAULT_TASK_QUEUE_NAME, *self._own_stores()})
+        ]
+
+    def _new_store(self, queue: str) -> _QueueStore:
+        options: dict[str, Any] = {"tries": 1, **self.options}
+        url = options.pop("url", None)
+        name = f"{options.pop('name', f'django.{self.alias}')}.{queue}"
+        result_ttl = options.pop("result_ttl", timedelta(days=1))
+        budget = options.pop("result_budget", DEFAULT_BUDGET)
+        store = new_store(name, None, result_ttl, budget, options, _QueueStore)
+        Retries(store.tries, ())  # checks the number
+        store.url = url
+        store.alias = self.alias
+        store.queue_name = queue
+        return store
+
+
+class _QueueStore(JobStore):
+    """The jobs of one queue. A job names its task by the path from which it is imported."""
+
+    keeps_history = True
+    url: str | None
+    alias: str
+    queue_name: str
+
+    def _connect(self) -> Client:
+        # Stores share their clients, because a client has a connection and threads.
+        return _connect(self.url) if self.url or not worker_client else worker_client[0]
+
+    def _most_tries(self) -> int:
+        return 1 << 31  # the worker learns of a task only from its jobs
+
+    def prepare(self, attempt: Attempt, job: dict[str, Any]) -> Call:
+        task = self._task(job)
+        tries = [*attempt.history, {"worker": attempt.worker, "started": attempt.started}]
+        result = self.result(task, attempt.job, job, TaskResultStatus.RUNNING, tries)
+        context = [TaskContext(task_result=result)] if task.takes_context else []
+        call = Call(_spec_of(task), self.tries, [*context, *job["args"]], job["kwargs"])
+        call.hooks.append(functools.partial(_signals, call, result))
+        return call
+
+    def _task(self, job: dict[str, Any]) -> Task:
+        """Import the task of a job, with the settings that it was enqueued with."""
+        try:
+            task = import_string(job["task"])
+            if not isinstance(task, Task):
+                raise TypeError("it is not a task")  # noqa: TRY301 - it gets the same message as the other errors
+            run_after = job["run_after"] and datetime.fromisoformat(job["run_after"])
+            return replace(
+                task,
+                priority=job["priority"],
+                queue_name=self.queue_name,
+                backend=self.alias,
+                run_after=run_after,
+            )
+        except Exception as error:
+            raise UnknownTaskError(
+                f"the task {job['task']} cannot be imported: {described(error)}"
+            ) from error
+
+    def stored_result(self, name: str) -> TaskResult:
+        """Return the state of a job as the cluster has it."""
+        state = self.read(name)
+        history = json.loads(self.client.kv.get(self.key("history", name)) or "{}")
+        job = decoded(state.item.value) if state.item else history.get("job")
+        if state.status not in _STATUSES or job is None or state.dropped:
+            raise TaskResultDoesNotExist(f"{self.queue_name}-{name} {state.dropped}".rstrip())
+        try:
+            task = self._task(job)
+        except UnknownTaskError as error:
+            raise TaskResultDoesNotExist(str(error)) from error
+        tries = self._tries(name, state, history.get("tries", []))
+        result = self.result(task, name, job, _STATUSES[state.status], tries)
+        if state.result:
+            _set(result, _return_value=json.loads(state.result))
+        return result
+
+    def _tries(self, name: str, state: JobState, tries: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        """Complete the history of a job, which may have expired or be ahead of its state."""
+        if state.item is None:
+            return tries
+        if state.status != "failed":
+            return [*tries, *[{}] * state.item.tries][: state.item.tries]
+        # A failure stays longer than its history, and a worker that has died left no record of the error.
+        last = json.loads(self.client.kv.get(self.key("trace", name)) or "{}")
+        if not last.get("error"):
+            lost = {"error": "coterie.exceptions.WorkerDiedError", "trace": state.item.consumer}
+            return [*tries[:-1], last | (tries or [{}])[-1] | lost]
+        return [*tries[:-1], last]
+
+    def result(
+        self,
+        task: Task,
+        name: str,
+        job: dict[str, Any],
+        status: TaskResultStatus,
+        tries: list[dict[str, Any]],
+    ) -> TaskResult:
+        """Return Django's view of a job and its tries."""
+        last = tries[-1] if tries else {}
+        is_finished = status in (TaskResultStatus.SUCCESSFUL, TaskResultStatus.FAILED)
+        return TaskResult(
+            task=task,
+            id=f"{self.queue_name}-{name}",
+            status=status,
+            enqueued_at=_datetime(job["enqueued"]),
+            started_at=_datetime(next((each["started"] for each in tries if "started" in each), None)),
+            last_attempted_at=_datetime(last.get("started")),
+            finished_at=_datetime(last.get("finished") if is_finished else None),
+            args=job["args"],
+            kwargs=job["kwargs"],
+            backend=self.alias,
+            errors=[
+                TaskError(exception_class_path=each["error"], traceback=each["trace"])
+                for each in tries
+                if each.get("error")
+            ],
+            worker_ids=[each.get("worker", "") for each in tries],
+        )
+
+
+def loaders_for(module: str, alias: str, queues: list[str]) -> dict[JobStore, Callable[[], JobStore]]:
+    """Set Django up, and return the stores of a backend's queues, each with a function that loads it in a new process."""
+    backend = _backend(module, alias)
+    if backend.queues and (others := set(queues) - backend.queues):
+        raise ConfigError(f"the QUEUES of TASKS[{alias!r}] lack {', '.join(sorted(others))}")
+    names = queues or sorted(backend.queues) or [DEFAULT_TASK_QUEUE_NAME]
+    return {backend.store(name): functools.partial(_load, module, alias, name) for name in names}
+
+
+def _load(module: str, alias: str, queue: str) -> JobStore:
+    return _backend(module, alias).store(queue)
+
+
+def _backend(module: str, alias: str) -> DjangoBackend:
+    if settings.configured and module != settings.SETTINGS_MODULE:
+        raise ConfigError(
+            f"Django uses the settings {settings.SETTINGS_MODULE}: name those, or unset DJANGO_SETTINGS_MODULE"
+        )
+    os.environ["DJANGO_SETTINGS_MODULE"] = module
+    django.setup()
+    if alias not in settings.TASKS or not isinstance(backend := task_backends[alias], DjangoBackend):
+        raise ConfigError(f'set TASKS[{alias!r}] in {module} to {{"BACKEND": "coterie.tasks.DjangoBackend"}}')
+    for error in backend.check():
+        raise ConfigError(error.msg)
+    return backend
+
+
+def _spec_of(task: Task) -> TaskSpec:
+    time_limit = optional_seconds("time_limit", getattr(task, "time_limit", None))
+    spec = TaskSpec(task.func, task.module_path, time_limit, None)
+    spec.tries = optional_count("tries", getattr(task, "tries", None))
+    return spec
+
+
+def _signals(call: Call, result: TaskResult) -> Iterator[None]:
+    """Send Django's signals around a try. An error in a receiver is logged, and does not affect the job."""
+    sender = type(result.task.get_backend())
+    task_started.send_robust(sender, task_result=result)
+    has_returned = False
+    try:
+        yield
+        has_returned = True
+        # Django counts a value that cannot be stored as a failure.
+        call.value = normalize_json(call.value)
+        encoded_result(call.value)
+    except BaseException as error:
+        if has_returned or (result.attempts >= call.tries and postponement(error) is None):
+            outcome = outcome_of("failed", error)
+            result.errors.append(TaskError(exception_class_path=outcome.error, traceback=outcome.trace))
+            _set(result, status=TaskResultStatus.FAILED, finished_at=timezone.now())
+            task_finished.send_robust(sender, task_result=result)  # here, so that receivers see the exception
+        raise
+    _set(result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=call.value)
+    task_finished.send_robust(sender, task_result=result)
+
+
+def _set(result: TaskResult, **values: object) -> None:
+    for name, value in values.items():
+        object.__setattr__(result, name, value)  # a result is frozen for everyone but its backend
+
+
+def _datetime(timestamp: float | None) -> datetime | None:
+    return None if timestamp is None else datetime.fromtimestamp(timestamp, UTC if settings.USE_TZ else None)

@@ -1,0 +1,174 @@
+"""Runs jobs in the calling process, for tests."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import functools
+import inspect
+import sys
+import threading
+from collections.abc import Callable, Coroutine, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from importlib import import_module
+from queue import Empty
+from typing import Any
+
+from coterie._cluster.connect.jobs import Attempt, Call, JobStore
+from coterie._cluster.recipes.backlog import StoredItem
+from coterie.exceptions import TaskError
+from coterie.tasks import _posix
+from coterie.tasks._running import Outcome, Scope, exceeded, run
+from coterie.tasks._settling import Settler
+
+# A drain that makes this many tries, apart from those of the jobs that it began with, counts as endless.
+_TRIES_MAX = 10_000
+
+_Run = Callable[[Coroutine[Any, Any, Any]], Any]
+
+
+class Drain:
+    """Runs the jobs of some stores until none is left. Retries are due at once, and with `skips_delays`, all jobs are."""
+
+    def __init__(self, stores: Sequence[JobStore], *, skips_delays: bool = True) -> None:
+        self._stores = stores
+        self._skips_delays = skips_delays
+        self._stopped = threading.Event()
+        # The jobs that cannot start in this process.
+        self._stuck: set[str] = set()
+
+    def run(self) -> None:
+        """Run the jobs, and the plain functions among them in this thread."""
+        if _is_in_loop():
+            # This thread cannot run a second event loop.
+            with ThreadPoolExecutor(1) as thread:
+                thread.submit(self.run).result()
+        elif _uses_django():
+            try:
+                import_module("asgiref.sync").async_to_sync(self.run_in_loop)()
+            finally:
+                self._stopped.set()
+        else:
+            # With a factory, the runner leaves the thread's current loop alone.
+            with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+                self._run_all(_TestScope, runner.get_loop().run_until_complete)
+
+    async def run_in_loop(self) -> None:
+        """Run the jobs, and the coroutines among them on the running loop."""
+        loop = asyncio.get_running_loop()
+
+        def run_coroutine(coroutine: Coroutine[Any, Any, Any]) -> Any:
+            return asyncio.run_coroutine_threadsafe(coroutine, loop).result()
+
+        try:
+            await asyncio.to_thread(
+                self._run_all, _DjangoScope if _uses_django() else _TestScope, run_coroutine
+            )
+        finally:
+            self._stopped.set()
+
+    def _run_all(self, kind: type[_TestScope], run_coroutine: _Run) -> None:
+        new_scope = functools.partial(kind, run_coroutine, contextvars.copy_context())
+        queues = {store: store.worker_queue() for store in self._stores}
+        settlers = {store: Settler(store, self._stopped, skips_delays=True) for store in self._stores}
+        tries_left = _TRIES_MAX + sum(queue.qsize() * store.tries for store, queue in queues.items())
+        with new_scope() as scope:
+            for store in self._stores:
+                for hook in store.process_hooks:
+                    scope.enter(hook)
+            while not self._stopped.is_set():
+                before = tries_left
+                for store, queue in queues.items():
+                    try:
+                        item = queue.get(timeout=0)
+                    except Empty:
+                        continue
+                    with item:
+                        settlers[store].run(item, functools.partial(self._run_one, store, new_scope()))
+                    tries_left -= 1
+                if tries_left < 0 and self._skips_delays:
+                    raise TaskError(
+                        f"jobs are left after {_TRIES_MAX:,} tries: a task keeps enqueuing or postponing"
+                    )
+                if tries_left == before and not (self._skips_delays and self._end_next_delay()):
+                    return
+
+    def _run_one(
+        self, store: JobStore, scope: _TestScope, attempt: Attempt, on_start: Callable[[str, int], None]
+    ) -> Outcome:
+        outcome = run(store, attempt, scope, lambda call: on_start(call.task.name, call.tries))
+        if scope.interruption is not None:
+            raise scope.interruption
+        if outcome.kind in ("unknown", "not started"):
+            self._stuck.add(attempt.job)
+        return outcome
+
+    def _end_next_delay(self) -> bool:
+        """Make the job with the earliest time due, and return whether there was one."""
+        waiting = {
+            item: store
+            for store in self._stores
+            for item in map(StoredItem.of, store.client.kv.range(store.keys.items))
+            if item.due and not item.consumer and item.name.decode() not in self._stuck
+        }
+        if waiting:
+            first = min(waiting, key=lambda item: item.due)
+            waiting[first].make_due(first)
+        return bool(waiting)
+
+
+class _TestScope(Scope):
+    """A scope in a process that must not be killed."""
+
+    #: An exception that ends the test and not only a try, such as Ctrl-C or `pytest.fail`.
+    interruption: BaseException | None = None
+
+    def call(self, function: Callable[..., Any], *args: object) -> Any:
+        try:
+            return super().call(function, *args)
+        except (Exception, SystemExit, asyncio.CancelledError, BaseExceptionGroup):
+            raise
+        except BaseException as error:
+            self.interruption = error
+            raise
+
+    def call_task(self, call: Call) -> Any:
+        function = functools.partial(call.task.function, *call.args, **call.kwargs)
+        if (limit := call.task.time_limit) is None:
+            return self.call(function)
+
+        def limited() -> object:
+            with _posix.alarm(limit, exceeded(limit)):
+                value = function()
+            return _within(limit, value) if inspect.iscoroutine(value) else value
+
+        return self.call(limited)
+
+
+class _DjangoScope(_TestScope):
+    """Calls plain functions as Django does from a coroutine: in the thread that holds the test's transaction."""
+
+    def call_plain(self, function: Callable[[], Any]) -> Any:
+        # The lambda hides a coroutine function, which asgiref refuses.
+        return self.wait(import_module("asgiref.sync").sync_to_async(lambda: function())())  # noqa: PLW0108 - see above
+
+
+async def _within(limit: float, coroutine: Coroutine[Any, Any, object]) -> object:
+    try:
+        async with asyncio.timeout(limit) as timeout:
+            return await coroutine
+    except TimeoutError as error:
+        if timeout.expired():
+            raise exceeded(limit) from error
+        raise
+
+
+def _is_in_loop() -> bool:
+    with contextlib.suppress(RuntimeError):
+        return asyncio.get_running_loop() is not None
+    return False
+
+
+def _uses_django() -> bool:
+    return "django.conf" in sys.modules and bool(sys.modules["django.conf"].settings.configured)

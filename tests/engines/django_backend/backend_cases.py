@@ -1,0 +1,237 @@
+"""What Django's reference and its tests of backends ask of a backend. `test_django_backend.py` runs this file."""
+
+import asyncio
+import logging
+import os
+import pickle
+import subprocess
+import sys
+import time
+from datetime import timedelta
+
+import pytest
+from asgiref.sync import async_to_sync
+from django.core import checks
+from django.db import transaction
+from django.tasks import TaskResultStatus as Status, default_task_backend as backend, task, task_backends
+from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist, TaskResultMismatch
+from django.tasks.signals import task_enqueued, task_finished, task_started
+from django.utils import timezone
+
+import coterie
+from coterie.tasks import DjangoBackend, Tasks
+
+calls = []
+
+
+@task
+def echo(*args, **kwargs):
+    calls.append(args)
+    return args, kwargs
+
+
+@task
+async def echo_later(*args, **kwargs):
+    await asyncio.sleep(0)
+    return args, kwargs
+
+
+@task
+def fail(name):
+    raise {"ValueError": ValueError, "SystemExit": SystemExit, "KeyboardInterrupt": KeyboardInterrupt}[name](
+        "no"
+    )
+
+
+@task
+def unstorable(size):
+    calls.append(size)
+    return "x" * size or {"error": OSError()}
+
+
+@task(takes_context=True, tries=4)
+def succeed_in(context, attempt):
+    result = context.task_result
+    assert (result.status, len(result.errors)) == (Status.RUNNING, context.attempt - 1)
+    if context.attempt < attempt:
+        raise OSError(context.attempt)
+    return result.id, result.task.get_result(result.id).status
+
+
+@task(time_limit=2)
+def misbehave(way):
+    return time.sleep(600) if way == "hang" else os.kill(os.getppid() if way == "worker" else os.getpid(), 9)
+
+
+@pytest.fixture(autouse=True)
+def clean(request):
+    calls.clear()
+    if "worker" not in request.node.name:
+        request.getfixturevalue("coterie_tasks")
+
+
+def finished(result):
+    result.task.get_backend().drain()
+    result.refresh()
+    assert result.is_finished
+    assert result.enqueued_at <= result.started_at <= result.last_attempted_at <= result.finished_at
+    return result
+
+
+def test_the_backend_supports_everything():
+    assert isinstance(task_backends["default"], DjangoBackend)
+    assert all(getattr(backend, f"supports_{it}") for it in ("defer", "async_task", "get_result", "priority"))
+    assert (backend.alias, backend.options, checks.run_checks()) == ("default", {}, [])
+
+
+@pytest.mark.parametrize("function", [echo, echo_later])
+def test_a_result_is_ready_and_then_successful(function):
+    result = function.enqueue(1, (b"two",), three=3)
+    assert (result.status, result.attempts, result.started_at, result.finished_at) == (
+        Status.READY,
+        0,
+        None,
+        None,
+    )
+    assert (result.task, result.args, result.kwargs) == (function, [1, ["two"]], {"three": 3})
+    assert result == function.get_result(result.id) == pickle.loads(pickle.dumps(result))
+    assert len(result.id) < 64
+    with pytest.raises(ValueError, match="not finished"):
+        _ = result.return_value
+    assert finished(result).return_value == [[1, ["two"]], {"three": 3}]
+    assert (result.status, result.attempts, result.errors) == (Status.SUCCESSFUL, 1, [])
+    assert result == backend.get_result(result.id)
+
+
+@pytest.mark.parametrize("run", [lambda test: asyncio.run(test()), lambda test: async_to_sync(test)()])
+def test_the_asynchronous_methods_do_the_same(run):
+    async def test():
+        results = [await function.aenqueue(1) for function in (echo, echo_later)]
+        assert results == [await backend.aget_result(result.id) for result in results]
+        await backend.adrain()
+        for result in results:
+            await result.arefresh()
+            assert result.return_value == [[1], {}]
+
+    run(test)
+
+
+@pytest.mark.parametrize("kind", [ValueError, SystemExit])
+def test_a_failure_has_its_class_and_traceback_and_is_logged_once(kind, caplog):
+    result = finished(fail.enqueue(kind.__name__))
+    [error] = result.errors
+    assert (result.status, result.attempts, error.exception_class) == (Status.FAILED, 1, kind)
+    assert error.traceback.endswith(f"{kind.__name__}: no\n")
+    with pytest.raises(ValueError, match="Task failed"):
+        _ = result.return_value
+    assert [
+        it.exc_info[0] for it in caplog.records if (it.name, it.levelname) == ("django.tasks", "ERROR")
+    ] == [kind]
+    assert error.traceback.count("  File ") == 1
+
+
+def test_ctrl_c_is_no_failure():
+    result = fail.enqueue("KeyboardInterrupt")
+    with pytest.raises(KeyboardInterrupt):
+        backend.drain()
+    assert fail.get_result(result.id).status == Status.READY
+
+
+@pytest.mark.parametrize(("size", "message"), [(0, "Unsupported type"), (2_000_000, "1.5 MB")])
+def test_a_value_that_cannot_be_stored_fails_without_a_retry(size, message):
+    result = finished(unstorable.using(backend="patient").enqueue(size))
+    assert (result.status, calls) == (Status.FAILED, [size])
+    assert message in result.errors[0].traceback
+
+
+def test_the_context_and_the_result_count_the_tries():
+    result = finished(succeed_in.enqueue(3))
+    assert (result.return_value, result.attempts) == ([result.id, "RUNNING"], 3)
+    assert [error.traceback[-2] for error in result.errors] == ["1", "2"]
+    assert len(finished(succeed_in.enqueue(9)).errors) == 4
+    assert finished(fail.using(backend="patient", queue_name="any").enqueue("ValueError")).attempts == 3
+
+
+def test_a_failure_outlasts_its_history(coterie_tasks):
+    result = finished(fail.enqueue("ValueError"))
+    assert coterie_tasks.kv.delete(prefix="coterie/queue/django.default.default/history/") == 1
+    assert fail.get_result(result.id) == result
+
+
+def test_signals_and_logs_follow_a_job(caplog):
+    seen = []
+
+    def receiver(sender, task_result, **_):
+        seen.append((sender, task_result.status))
+        assert task_result.status == Status.READY, "an error in a receiver does not affect the job"
+
+    for signal in (task_enqueued, task_started, task_finished):
+        signal.connect(receiver)
+    with caplog.at_level(logging.DEBUG, "django.tasks"):
+        result = finished(echo.enqueue())
+    for signal in (task_enqueued, task_started, task_finished):
+        signal.disconnect(receiver)
+    assert seen == [(DjangoBackend, status) for status in (Status.READY, Status.RUNNING, Status.SUCCESSFUL)]
+    records = [record for record in caplog.records if record.name == "django.tasks"]
+    assert [(result.id in record.message, record.exc_info) for record in records] == [(True, None)] * 3
+
+
+def test_higher_priorities_come_first_and_deferred_jobs_last():
+    deferred = echo.using(priority=100, run_after=timezone.now() + timedelta(hours=1))
+    result = deferred.enqueue("deferred")
+    for priority in (-100, 0, 100):
+        echo.using(priority=priority).enqueue(priority)
+    echo.using(run_after=timezone.now() - timedelta(hours=1)).enqueue("overdue")
+    backend.drain()
+    assert calls == [(100,), (0,), ("overdue",), (-100,), ("deferred",)]
+    assert echo.get_result(result.id).task == deferred
+
+
+@pytest.mark.parametrize("id", ["123", 123, "", "default-" + "0" * 32, "other-" + "0" * 32])
+def test_an_unknown_id_has_no_result(id):
+    with pytest.raises(TaskResultDoesNotExist):
+        backend.get_result(id)
+
+
+def test_wrong_calls_and_settings_are_refused(settings):
+    with pytest.raises(TaskResultMismatch):
+        fail.get_result(echo.enqueue().id)
+    for call in (lambda: echo.enqueue(OSError()), fail.enqueue):
+        with pytest.raises(TypeError):
+            call()
+    with pytest.raises(InvalidTask, match="longer than 30"):
+        echo.using(backend="patient", queue_name="x" * 31)
+    bulk = echo.using(queue_name="bulk-mail")
+    for options in ({"retries": 3}, {"tries": 0}):
+        settings.TASKS = {"default": {"BACKEND": "coterie.tasks.DjangoBackend", "OPTIONS": options}}
+        assert [error.id for error in checks.run_checks()] == ["coterie.E001"]
+    with pytest.raises(InvalidTask, match="bulk-mail"):
+        bulk.enqueue()
+
+
+@pytest.mark.django_db
+def test_a_job_does_not_wait_for_the_transaction():
+    with transaction.atomic():
+        assert backend.get_result(echo.enqueue().id).enqueued_at is not None
+
+
+def test_a_worker_serves_all_queues_and_reports_what_ends_a_process(tmp_path, monkeypatch):
+    def command(*words):
+        return subprocess.run([sys.executable, "-m", "coterie", *words], check=False).returncode
+
+    with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path) as member:
+        monkeypatch.setenv("COTERIE_URL", member.url)
+        monkeypatch.delenv("DJANGO_SETTINGS_MODULE")
+        work = "worker", "backend_settings", "--burst", "--concurrency", "1"
+        results = [misbehave.enqueue("worker")]
+        assert command(*work, "--queue", "default") == -9
+        results += [misbehave.enqueue(way) for way in ("process", "hang")]
+        bulk = echo_later.using(queue_name="bulk-mail").enqueue(1)
+        assert command(*work) == 0
+        assert echo_later.get_result(bulk.id).return_value == [[1], {}]
+        errors = [[error.exception_class for error in misbehave.get_result(it.id).errors] for it in results]
+        assert errors == [[coterie.WorkerDiedError], [coterie.WorkerDiedError], [TimeoutError]]
+        assert [misbehave.get_result(result.id).attempts for result in results] == [1, 1, 1]
+        assert command("jobs", "backend_settings", "--retry", results[1].id) == 0
+        assert misbehave.get_result(results[1].id).status == Status.READY
+        assert len(Tasks("django.default.default", member).failures()) == 2

@@ -1,0 +1,198 @@
+"""The Django site and the FastAPI service of `examples/` finish each job, through a deployment and a database restart."""
+
+from __future__ import annotations
+
+import contextlib
+import http.server
+import json
+import os
+import shutil
+import socket
+import subprocess
+import sys
+import threading
+from pathlib import Path
+
+import httpx
+import pytest
+from database_servers import Postgres
+from ports import free_ports
+from waiting import TIMEOUT, eventually
+
+import coterie
+
+EXAMPLES = Path(__file__).parents[2] / "examples"
+needs_django = pytest.mark.skipif(sys.version_info < (3, 12), reason="Django 6 needs Python 3.12")
+
+
+class Site:
+    """A database and a member, and the programs of an example's releases."""
+
+    def __init__(self, stack, directory):
+        self.stack = stack
+        self.directory = directory
+        self.postgres = stack.enter_context(Postgres())
+        self.member = stack.enter_context(
+            coterie.Member("a", listen="127.0.0.1:0", data_dir=directory / "data")
+        )
+        self.log = stack.enter_context((directory / "log").open("a"))
+        self.environment = os.environ | {
+            "PGHOST": "127.0.0.1",
+            "PGPORT": str(self.postgres.port),
+            "PGUSER": "test",
+            "PGDATABASE": "postgres",
+            "COTERIE_URL": self.member.url,
+        }
+
+    def release(self, example, name, file="", *changes):
+        shutil.copytree(EXAMPLES / example, folder := self.directory / name)
+        for old, new in changes:
+            source = (folder / file).read_text()
+            assert old in source
+            (folder / file).write_text(source.replace(old, new))
+        return folder
+
+    def start(self, release, *words):
+        command = [sys.executable, "-m", *words]
+        process = subprocess.Popen(
+            command, cwd=release, env=self.environment, stdout=self.log, stderr=self.log
+        )
+        self.stack.enter_context(process)
+        self.stack.callback(process.kill)
+        return process
+
+    def succeeds(self, process):
+        assert process.wait(TIMEOUT) == 0, (self.directory / "log").read_text()
+
+    def serve(self, release, *words):
+        """Start a web server, and return its client."""
+        port = free_ports(1)[0]
+        self.start(release, *(word.format(port) for word in words))
+
+        def accepts():
+            with socket.socket() as probe:
+                return probe.connect_ex(("127.0.0.1", port)) == 0
+
+        eventually(accepts)
+        client = httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=TIMEOUT, trust_env=False)
+        return self.stack.enter_context(client)
+
+    def column(self, query):
+        with self.postgres.connect() as connection:
+            return [row[0] for row in connection.execute(query)]
+
+    def finish(self, name):
+        queue = self.member.queue(name)
+        eventually(lambda: not queue.qsize())
+        assert queue.failure_reasons() == []
+
+    def restart_database(self):
+        self.postgres.kill()
+        self.postgres.start()
+
+
+@pytest.fixture
+def site(tmp_path):
+    with contextlib.ExitStack() as stack:
+        yield Site(stack, tmp_path)
+
+
+@pytest.mark.parametrize("example", [pytest.param("django_jobs", marks=needs_django), "fastapi_jobs"])
+def test_the_tests_of_an_example_pass_without_a_worker(site, example):
+    site.succeeds(site.start(site.release(example, "tested"), "pytest", "-q", "-p", "no:cacheprovider"))
+    assert site.member.status().keys == 0
+
+
+@needs_django
+@pytest.mark.ci
+def test_the_django_site_finishes_each_job(site):
+    old = site.release("django_jobs", "old")
+    # The new release renames a task, which the old worker does not know. Its models query when they are imported.
+    query = "from shop.models import Order\n\nOrder.objects.count()\n"
+    changes = ("Thank you", "Thanks"), ("from shop.models import Order\n", query), ("pack(", "ship(")
+    new = site.release("django_jobs", "new", "shop/tasks.py", *changes, ("pack.enqueue", "ship.enqueue"))
+    with (new / "shop/tasks.py").open("a") as source:
+        source.write("\npack = ship\n")
+    site.succeeds(site.start(old, "manage", "migrate", "--run-syncdb"))
+    web = site.serve(old, "manage", "runserver", "--noreload", "127.0.0.1:{}")
+    emails = []
+
+    def order(count):
+        for _ in range(count):
+            emails.append(f"{len(emails)}@example.com")
+            web.post(
+                "/orders", data={"email": emails[-1]}, headers={"Connection": "close"}
+            ).raise_for_status()
+
+    worker = "coterie", "worker", "shop.settings", "--concurrency", "2"
+    old_worker = site.start(old, *worker)
+    order(10)
+    site.finish("django.default.default")
+    new_worker = site.start(new, *worker)
+    eventually(lambda: order(5) or site.column("SELECT id FROM shop_order WHERE receipt LIKE 'Thanks%'"))
+    old_worker.terminate()
+    site.succeeds(old_worker)
+    site.finish("django.default.default")
+
+    # The worker's connections are dead after a restart. No try fails, because it checks them.
+    site.restart_database()
+    order(10)
+    site.finish("django.default.default")
+    assert "has failed" not in (site.directory / "log").read_text()
+    order(20)
+    site.restart_database()
+    site.finish("django.default.default")
+    new_worker.terminate()
+    site.succeeds(new_worker)
+    receipts = site.column("SELECT receipt FROM shop_order WHERE is_packed ORDER BY id")
+    assert [receipt.split()[-1] for receipt in receipts] == emails
+
+
+def test_the_fastapi_service_finishes_each_job(site):
+    received = []
+
+    class Receiver(http.server.BaseHTTPRequestHandler):
+        protocol_version = "HTTP/1.1"
+
+        def do_POST(self):
+            received.append(json.loads(self.rfile.read(int(self.headers["Content-Length"])))["item"])
+            self.send_response(204)
+            self.end_headers()
+
+    receiver = site.stack.enter_context(http.server.ThreadingHTTPServer(("127.0.0.1", 0), Receiver))
+    threading.Thread(target=receiver.serve_forever).start()
+    site.stack.callback(receiver.shutdown)
+    site.environment["WEBHOOK_URL"] = f"http://127.0.0.1:{receiver.server_port}"
+    old = site.release("fastapi_jobs", "old")
+    # The new release passes an argument that the old worker's function does not take.
+    changes = (
+        ("enqueue, order_id)", "enqueue, order_id, urgent=True)"),
+        ("(order_id):", "(order_id, urgent=False):"),
+    )
+    new = site.release("fastapi_jobs", "new", "service.py", *changes)
+    items = []
+
+    def order(web, count):
+        for _ in range(count):
+            items.append(f"item {len(items)}")
+            web.post("/orders", params={"item": items[-1]}).raise_for_status()
+
+    worker = "coterie", "worker", "service", "--concurrency", "2"
+    old_worker = site.start(old, *worker)
+    order(site.serve(old, "uvicorn", "service:app", "--port", "{}"), 10)
+    site.finish("service")
+    web = site.serve(new, "uvicorn", "service:app", "--port", "{}")
+    order(web, 10)
+    eventually(lambda: "takes other arguments" in (site.directory / "log").read_text())
+    new_worker = site.start(new, *worker)
+    site.finish("service")
+    old_worker.terminate()
+    site.succeeds(old_worker)
+    order(web, 20)
+    site.restart_database()
+    order(web, 10)
+    site.finish("service")
+    new_worker.terminate()
+    site.succeeds(new_worker)
+    assert sorted(received) == sorted(items)
+    assert site.column("SELECT state FROM orders") == ["announced"] * len(items)
