@@ -371,3 +371,58 @@ def test_the_command_lists_failed_jobs_and_retries_one(shop):
     retried = jobs("--retry", job.id, "missing")
     assert (retried.returncode, retried.stdout, job.status()) == (1, "retried 1 job\n", "waiting")
     assert "no failed job has the id missing" in retried.stderr
+
+
+@pytest.mark.slow
+def test_a_process_that_dies_in_a_hook_does_not_use_a_try_or_repeat_the_function(shop):
+    shop.write("""
+        @tasks.around_job
+        def fatal():
+            if current_job().task == "before":
+                os._exit(1)
+            yield
+            time.sleep(600)
+
+        tasks.task(lambda: note("before"), name="before", tries=1)
+        tasks.task(lambda: note("after"), name="after", time_limit=1)
+    """)
+    before = shop.enqueue("before")
+    after = shop.enqueue("after")
+    shop.start()
+    with pytest.raises(coterie.TaskError, match="time limit"):
+        after.result(timeout=TIMEOUT)
+    assert (shop.read(), before.status() in ("waiting", "running")) == ("after\n", True)
+
+
+@pytest.mark.slow
+def test_a_task_that_closes_the_loop_does_not_fail_the_next(shop):
+    shop.write("""
+        tasks.task(lambda: asyncio.get_event_loop().close(), name="close", tries=1)
+        tasks.task(lambda: asyncio.sleep(0), name="sleep", tries=1)
+    """)
+    jobs = [shop.enqueue(name) for name in ("sleep", "close", "sleep", "close")]
+    shop.burst()
+    assert ({job.status() for job in jobs}, "Traceback" in shop.read("log")) == ({"done"}, False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("source", "program"),
+    [
+        ("tasks.task(abs)\ntasks.work(concurrency=1, burst=True)", "import shop"),
+        (
+            "def main():\n global tasks\n tasks = Tasks('shop')\n tasks.task(abs)\n tasks.work(concurrency=1, burst=True)",
+            "import shop; shop.main()",
+        ),
+        (
+            "from multiprocessing import get_context\ndef main():\n own = Tasks('shop')\n own.task(abs)\n own.work(concurrency=1, burst=True)",
+            "import shop; it = shop.get_context('fork').Process(target=shop.main, daemon=True); it.start(); it.join()",
+        ),
+    ],
+    ids=["during the import", "created later", "in a daemon"],
+)
+def test_work_runs_tasks_that_an_import_does_not_provide(shop, source, program):
+    shop.write(source)
+    job = shop.enqueue("abs", -1)
+    assert shop.launch(sys.executable, "-B", "-c", program).wait(TIMEOUT) == 0, shop.read("log")
+    assert job.result(timeout=0) == 1

@@ -7,6 +7,7 @@ import copy
 import functools
 import inspect
 import json
+import sys
 import time
 from collections.abc import Callable, Iterable
 from datetime import timedelta, tzinfo
@@ -21,7 +22,7 @@ from coterie._cluster.recipes.backlog import StoredItem, checked_delay, unchange
 from coterie._cluster.recipes.synchronous.queues import follower_of
 from coterie.exceptions import ConfigError, QuotaError, TaskError
 from coterie.tasks._draining import Drain
-from coterie.tasks._modules import HasStore
+from coterie.tasks._modules import HasStore, running_module
 from coterie.tasks._plans import plan_for
 from coterie.tasks._running import in_seconds
 from coterie.tasks._schedules import Cron, Scheduler
@@ -87,6 +88,7 @@ class Tasks(HasStore):
         if client is not None and not isinstance(client, Client):
             raise refused("client", client, "a client from coterie.connect, or a member")
         self._store = new_store(name, client, result_ttl, result_budget, settings, JobStore)
+        self._store.origin = running_module(sys._getframe())  # noqa: SLF001 - documented, despite its name
 
     @property
     def client(self) -> Client:

@@ -1,7 +1,8 @@
 """The main function of a job's process.
 
 The worker sends a `Plan`, then an `Attempt` for each job, and None at the end. The process answers the plan with
-"ready", an attempt with "started" and "ended", and None with "ended". It may send "put" to enqueue through the worker.
+"ready", an attempt with a "stage" for each step and then "ended", and None with "stopped". It may send "put" to enqueue
+through the worker.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from coterie._cluster.connect.jobs import Attempt, Call, JobStore
 from coterie.exceptions import StoppedError
 from coterie.tasks import _posix
 from coterie.tasks._plans import Plan
-from coterie.tasks._running import Outcome, Scope, flush_streams, outcome_of, run
+from coterie.tasks._running import Scope, Stage, flush_streams, outcome_of, run
 
 _log = logging.getLogger("coterie.tasks")
 
@@ -30,9 +31,12 @@ def main(descriptor: int, sentinel: int, store: JobStore | None = None) -> None:
     """Run jobs until the worker has no more. `store` is given if this process was forked."""
     _posix.detach(sentinel)
     _posix.close_in_forks(descriptor)
-    with Connection(descriptor) as connection, asyncio.Runner() as runner:
-        # The loop exists before the import, because a module may bind its clients to the current loop.
-        _Child(connection, runner.get_loop()).serve(store)
+    # The loop exists before the import, because a module may bind its clients to the current loop.
+    runner = asyncio.Runner()
+    with Connection(descriptor) as connection:
+        _Child(connection, loop := runner.get_loop()).serve(store)
+    if not loop.is_closed():
+        runner.close()
 
 
 class _Child:
@@ -49,12 +53,12 @@ class _Child:
         with contextlib.ExitStack() as stack:
             try:
                 store = store or plan.load()
-                _posix.ignore_sigterm()  # again, because the module may have installed a handler
+                _posix.ignore_stops()  # again, because the module may have installed a handler
                 if plan.forwards:
                     store.forward = self._forward
                 context = contextvars.copy_context()
                 scope = stack.enter_context(Scope(self._run, context))
-                scope.callback(self._close_databases, scope, lambda _: True)
+                scope.callback(self._close_databases, lambda _: True)
                 for hook in store.process_hooks:
                     scope.enter(hook)
             except BaseException as error:  # noqa: BLE001 - the worker reports it
@@ -63,15 +67,18 @@ class _Child:
             self._connection.send(("ready", None))
             while (attempt := self._next()) is not None:
                 # The server may have restarted since the last job, and Django would notice only by a failed query.
-                self._close_databases(scope, lambda database: not database.is_usable())
-                outcome = run(store, attempt, Scope(self._run, context), self._announce)
+                self._close_databases(lambda database: not database.is_usable())
+                outcome = run(store, attempt, Scope(self._run, context), self._report)
                 _posix.cancel_alarm()
+                if self._loop.is_closed():  # by a task that took it for its own
+                    self._loop = asyncio.new_event_loop()
+                    asyncio.set_event_loop(self._loop)
                 flush_streams()
                 with self._lock:
                     self._is_idle = True
                     self._connection.send(("ended", outcome))
-                self._close_databases(scope, lambda _: False)
-        self._connection.send(("ended", Outcome("done")))
+                self._close_databases(lambda _: False)
+        self._connection.send(("stopped", None))
 
     def _next(self) -> Attempt | None:
         """Wait for the worker. Meanwhile the loop runs, so that connection pools notice what their servers do."""
@@ -89,9 +96,9 @@ class _Child:
         asyncio.set_event_loop(self._loop)  # `asyncio.run` in a task unsets it
         return self._loop.run_until_complete(coroutine)
 
-    def _announce(self, call: Call) -> None:
+    def _report(self, call: Call, stage: Stage) -> None:
         with self._lock:
-            self._connection.send(("started", (call.task.name, call.tries, call.task.time_limit)))
+            self._connection.send(("stage", (stage, call.task.name, call.tries, call.task.time_limit)))
 
     def _forward(self, value: bytes, options: dict[str, Any]) -> str:
         with self._lock:
@@ -103,14 +110,14 @@ class _Child:
             raise reply
         return reply
 
-    def _close_databases(self, scope: Scope, should_close: Callable[[Any], bool]) -> None:
+    def _close_databases(self, should_close: Callable[[Any], bool]) -> None:
         """Close Django's old database connections, as Django does around a request, and those that `should_close`."""
         if "django.db" not in sys.modules:
             return
         _close_connections(should_close)
         if self._is_loop_used:
             # Asynchronous code makes its queries in another thread, which has connections of its own.
-            scope.wait(import_module("asgiref.sync").sync_to_async(_close_connections)(should_close))
+            self._run(import_module("asgiref.sync").sync_to_async(_close_connections)(should_close))
 
 
 def _close_connections(should_close: Callable[[Any], bool]) -> None:

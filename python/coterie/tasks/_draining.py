@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import atexit
 import contextlib
 import contextvars
 import functools
@@ -24,6 +25,7 @@ from coterie.tasks._settling import Settler
 
 # A drain that makes this many tries, apart from those of the jobs that it began with, counts as endless.
 _TRIES_MAX = 10_000
+_REREAD_MAX = 100
 
 _Run = Callable[[Coroutine[Any, Any, Any]], Any]
 
@@ -37,6 +39,7 @@ class Drain:
         self._stopped = threading.Event()
         # The jobs that cannot start in this process.
         self._stuck: set[str] = set()
+        self._delayed: list[tuple[StoredItem, JobStore]] = []
 
     def run(self) -> None:
         """Run the jobs, and the plain functions among them in this thread."""
@@ -49,10 +52,11 @@ class Drain:
                 import_module("asgiref.sync").async_to_sync(self.run_in_loop)()
             finally:
                 self._stopped.set()
+        elif threading.current_thread() is threading.main_thread():
+            self._run_all(_TestScope, _shared_loop().run_until_complete)
         else:
-            # With a factory, the runner leaves the thread's current loop alone.
-            with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
-                self._run_all(_TestScope, runner.get_loop().run_until_complete)
+            with contextlib.closing(asyncio.new_event_loop()) as loop:
+                self._run_all(_TestScope, loop.run_until_complete)
 
     async def run_in_loop(self) -> None:
         """Run the jobs, and the coroutines among them on the running loop."""
@@ -97,7 +101,10 @@ class Drain:
     def _run_one(
         self, store: JobStore, scope: _TestScope, attempt: Attempt, on_start: Callable[[str, int], None]
     ) -> Outcome:
-        outcome = run(store, attempt, scope, lambda call: on_start(call.task.name, call.tries))
+        start = functools.cache(
+            lambda call: on_start(call.task.name, call.tries)
+        )  # only the first stage counts
+        outcome = run(store, attempt, scope, lambda call, _: start(call))
         if scope.interruption is not None:
             raise scope.interruption
         if outcome.kind in ("unknown", "not started"):
@@ -106,16 +113,20 @@ class Drain:
 
     def _end_next_delay(self) -> bool:
         """Make the job with the earliest time due, and return whether there was one."""
-        waiting = {
-            item: store
-            for store in self._stores
-            for item in map(StoredItem.of, store.client.kv.range(store.keys.items))
-            if item.due and not item.consumer and item.name.decode() not in self._stuck
-        }
-        if waiting:
-            first = min(waiting, key=lambda item: item.due)
-            waiting[first].make_due(first)
-        return bool(waiting)
+        # Reading a long queue again for each job would take quadratic time.
+        if len(self._delayed) < _REREAD_MAX:
+            self._delayed = [
+                (item, store)
+                for store in self._stores
+                for item in map(StoredItem.of, store.client.kv.range(store.keys.items))
+                if item.due and not item.consumer and item.name.decode() not in self._stuck
+            ]
+            self._delayed.sort(key=lambda each: -each[0].due)
+        if not self._delayed:
+            return False
+        item, store = self._delayed.pop()
+        store.make_due(item)
+        return True
 
 
 class _TestScope(Scope):
@@ -162,6 +173,13 @@ async def _within(limit: float, coroutine: Coroutine[Any, Any, object]) -> objec
         if timeout.expired():
             raise exceeded(limit) from error
         raise
+
+
+@functools.cache
+def _shared_loop() -> asyncio.AbstractEventLoop:
+    """Return one loop for all tests, because the clients in a module keep connections that belong to a loop."""
+    atexit.register((loop := asyncio.new_event_loop()).close)
+    return loop
 
 
 def _is_in_loop() -> bool:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 import sys
+import traceback
 from importlib import import_module
 from importlib.util import find_spec
-from types import ModuleType
+from types import FrameType, ModuleType
 from typing import NamedTuple
 
 from coterie._cluster.connect.jobs import JobStore
@@ -33,6 +34,14 @@ def stores_in(module: ModuleType) -> dict[str, JobStore]:
     # `isinstance` would wake lazy objects, such as Django's settings.
     items = [*vars(module).items()]
     return {name: each._store for name, each in items if issubclass(type(each), HasStore)}  # noqa: SLF001 - a class of this module
+
+
+def running_module(frame: FrameType) -> tuple[str, int]:
+    """Return the name and the line of the innermost module whose top-level code has led to a frame."""
+    modules = (
+        (each, line) for each, line in traceback.walk_stack(frame) if each.f_code.co_name == "<module>"
+    )
+    return next(((str(each.f_globals.get("__name__")), line) for each, line in modules), ("", 0))
 
 
 def imported(path: str) -> ModuleType:

@@ -51,6 +51,8 @@ class Plan:
     #: The pickle of the tasks and hooks, in case the import does not register them all.
     functions: bytes = b""
     registered: set[str] = field(default_factory=set)
+    #: The module whose import creates the store, and those that define its tasks and hooks.
+    origin: str = ""
     modules: list[str] = field(default_factory=list)
     client: Client | None = None
     #: The argument of `multiprocessing.spawn.prepare`, which imports the script if it is named there.
@@ -61,6 +63,8 @@ class Plan:
         """Return the store, in a new interpreter."""
         worker_client[:] = [self.client] if self.client else []  # first, because the module may use it
         spawn.prepare(self.preparation)
+        if self.origin:
+            _modules.imported(self.origin)
         store: JobStore = pickle.loads(self.loader)()  # noqa: S301 - the worker wrote it
         _loaded[:] = [store]
         for module in self.modules:
@@ -132,6 +136,7 @@ def _add_functions(plan: Plan, store: JobStore, home: _modules.Home) -> None:
     """Add what the program may have registered after the import of `home`."""
     functions = [*store.process_hooks, *store.job_hooks, *(task.function for task in store.tasks.values())]
     modules = dict.fromkeys(getattr(function, "__module__", None) or home.module for function in functions)
+    plan.origin = store.origin[0] if _is_importable(store.origin[0]) else ""
     plan.modules = [module for module in modules if _is_importable(module)]
 
     def is_picklable(thing: object) -> bool:
@@ -160,24 +165,35 @@ def _home_of(store: JobStore) -> _modules.Home | None:
         for key, each in _modules.stores_in(module).items()
         if each is store
     ]
-    imported = [home for home in homes if _is_importable(home.module)]
-    script = [home for home in homes if home.module == "__main__" and home.name in _script_globals()]
+    # Another process has the store only if an import creates it, and not a function that the program calls later.
+    module, line = store.origin
+    names, guard = _script()
+    is_imported = _is_importable(module)
+    imported = [home for home in homes if is_imported and _is_importable(home.module)]
+    is_in_script = is_imported or (module == "__main__" and line < guard)
+    script = [home for home in homes if is_in_script and home.module == "__main__" and home.name in names]
     # A script that has registered tasks is imported even if it got the `Tasks` object from a module.
     has_tasks = any(task.function.__module__ == "__main__" for task in store.tasks.values())
     return next(iter(script + imported if has_tasks else imported + script), None)
 
 
 def _is_importable(module: str) -> bool:
+    """Return whether another process can import a module. One that is still being imported would start a worker there."""
     package = module.partition(".")[0]
-    is_script = package in ("__main__", "__mp_main__")
-    return not is_script and any(finder.find_spec(package, None) for finder in sys.meta_path)
+    spec = getattr(sys.modules.get(module), "__spec__", None)
+    if package in ("", "__main__", "__mp_main__") or getattr(spec, "_initializing", False):
+        return False
+    return any(finder.find_spec(package, None) for finder in sys.meta_path)
 
 
-def _script_globals() -> set[str]:
-    """Return the globals that the script sets before ``if __name__ == "__main__":``, if it is now inside that block."""
+def _script() -> tuple[set[str], int]:
+    """Return the globals that the script sets before ``if __name__ == "__main__":``, and the line of that statement.
+
+    Both are empty unless the script is now inside that block.
+    """
     main = sys.modules["__main__"]
     if getattr(main.__spec__, "name", "").endswith("__main__"):
-        return set()  # multiprocessing never imports the `__main__.py` of a package
+        return set(), 0  # multiprocessing never imports the `__main__.py` of a package
     frame = sys._current_frames().get(threading.main_thread().ident or 0)  # noqa: SLF001 - documented, despite its name
     lines = [line for each, line in traceback.walk_stack(frame) if each.f_code.co_name == "<module>"]
     source = "".join(linecache.getlines(getattr(main, "__file__", None) or ""))
@@ -185,13 +201,15 @@ def _script_globals() -> set[str]:
         is_guard = isinstance(node, ast.If) and "__name__" in ast.unparse(node.test)
         if is_guard and node.lineno <= lines[-1] <= (node.end_lineno or 0):
             before = symtable.symtable("\n".join(source.split("\n")[: node.lineno - 1]), "", "exec")
-            return {each.get_name() for each in before.get_symbols() if each.is_local()} & vars(main).keys()
-    return set()
+            return {each.get_name() for each in before.get_symbols() if each.is_local()} & vars(
+                main
+            ).keys(), node.lineno
+    return set(), 0
 
 
 def _dumps(thing: object, store: JobStore, home: _modules.Home | None) -> bytes:
     """Pickle by value what a process lacks after it has imported `home`."""
-    names = _script_globals() if home is not None and home.module == "__main__" else ()
+    names = _script()[0] if home is not None and home.module == "__main__" else ()
     in_script = {id(vars(sys.modules["__main__"])[name]): name for name in names}
 
     class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,unused-ignore]

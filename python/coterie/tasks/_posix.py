@@ -6,12 +6,11 @@ import contextlib
 import functools
 import os
 import signal
-import subprocess
 import threading
 import time
 from collections.abc import Iterator
 from math import inf
-from typing import IO, cast
+from types import FrameType
 
 from coterie._coterie import pool_follow
 
@@ -19,39 +18,38 @@ from coterie._coterie import pool_follow
 # within this many seconds is the same request.
 _REPEAT_WINDOW = 1.0
 _STOPS = signal.SIGINT, signal.SIGTERM
-# A shell script that kills its own process group when its stdin closes, which happens whenever the job's process exits.
-_WATCHDOG = "trap '' TERM; exec 3<&0 >/dev/null 2>&1; (read _ <&3; kill -9 0) &"
 
 
-class StopSignals:
+class _StopHandler:
     """A signal handler that raises `KeyboardInterrupt` once for each request to stop."""
 
     def __init__(self) -> None:
-        self._received: dict[int, float] = {}
+        #: When each signal was last taken for a request.
+        self.received: dict[int, float] = {}
 
     def __call__(self, number: int, _frame: object) -> None:
-        if time.monotonic() > self._received.get(number, -inf) + _REPEAT_WINDOW:
-            self._received[number] = time.monotonic()
+        if time.monotonic() > self.received.get(number, -inf) + _REPEAT_WINDOW:
+            self.received[number] = time.monotonic()
             raise KeyboardInterrupt
 
 
 @contextlib.contextmanager
 def stopped_by_signals() -> Iterator[None]:
     """Treat SIGTERM as Ctrl-C, in a program that exits after the block."""
-    # Install the SIGINT handler explicitly, because a shell starts background jobs with SIGINT ignored.
-    signal.signal(signal.SIGINT, handler := StopSignals())
 
-    def terminated(number: int, frame: object) -> None:
+    def terminated(number: int, frame: FrameType | None) -> None:
         # Go through the current handler of SIGINT, which `Uninterrupted` may have replaced.
-        cast("StopSignals", signal.getsignal(signal.SIGINT))(number, frame)
+        if callable(current := signal.getsignal(signal.SIGINT)):
+            current(number, frame)
 
+    # Install the SIGINT handler explicitly, because a shell starts background jobs with SIGINT ignored.
+    signal.signal(signal.SIGINT, handler := _StopHandler())
     signal.signal(signal.SIGTERM, terminated)
     try:
         yield
     finally:
-        if handler._received:  # noqa: SLF001 - a class of this module
-            for number in _STOPS:
-                signal.signal(number, signal.SIG_IGN)  # a late copy must not change the exit status
+        for number in _STOPS if handler.received else ():
+            signal.signal(number, signal.SIG_IGN)  # a late copy must not change the exit status
 
 
 @contextlib.contextmanager
@@ -59,7 +57,7 @@ def single_ctrl_c() -> Iterator[None]:
     """Ignore the copies of a Ctrl-C, unless the program handles SIGINT itself."""
     with contextlib.ExitStack() as stack:
         if _is_main_thread() and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
-            stack.callback(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, StopSignals()))
+            stack.callback(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, _StopHandler()))
         yield
 
 
@@ -77,29 +75,24 @@ def detach(sentinel: int) -> None:
     """Make this process deaf to the signals that stop its worker. It dies when the pipe `sentinel` is closed."""
     # Start a new session, so that Ctrl-C does not reach jobs or their subprocesses. The worker decides when jobs end.
     os.setsid()
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # discards a Ctrl-C that arrived before
-    signal.signal(signal.SIGINT, signal.default_int_handler)
-    ignore_sigterm()
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, _STOPS)
-    # Restore the default handler in a forked child. Block SIGTERM during the fork, so that the empty handler
-    # cannot swallow a signal meant for the child.
+    ignore_stops()
+    unblock = functools.partial(signal.pthread_sigmask, signal.SIG_UNBLOCK, _STOPS)
+    unblock()
+    # Restore the default handlers in a forked child. Block the signals during the fork, so that the empty handler
+    # cannot swallow one that is meant for the child.
     os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
-    unblock = functools.partial(signal.pthread_sigmask, signal.SIG_UNBLOCK, [signal.SIGTERM])
-    block = functools.partial(signal.pthread_sigmask, signal.SIG_BLOCK, [signal.SIGTERM])
+    os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGINT, signal.default_int_handler))
+    block = functools.partial(signal.pthread_sigmask, signal.SIG_BLOCK, _STOPS)
     os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=unblock)
-    with contextlib.suppress(FileNotFoundError):  # a container without a shell
-        watchdog = subprocess.Popen(["/bin/sh", "-c", _WATCHDOG], stdin=subprocess.PIPE)  # noqa: S603 - a constant
-        watchdog.wait()
-        # Keep a bare descriptor, because the interpreter would close a file object before it has finished exiting.
-        with cast("IO[bytes]", watchdog.stdin) as pipe:
-            close_in_forks(os.dup(pipe.fileno()))
-    # A native thread ends this process when the worker dies, even while a task holds the GIL.
-    pool_follow(sentinel, False)
+    # A native thread kills this process group when the worker dies, even while a task holds the GIL.
+    os.set_inheritable(sentinel, False)
+    pool_follow(sentinel, True)
 
 
-def ignore_sigterm() -> None:
-    """Ignore the SIGTERM that systemd sends to all processes. A job's subprocesses would inherit `SIG_IGN`."""
-    signal.signal(signal.SIGTERM, lambda *_: None)
+def ignore_stops() -> None:
+    """Ignore the signal that systemd sends to all processes. A job's subprocesses would inherit `SIG_IGN`."""
+    for number in _STOPS:
+        signal.signal(number, lambda *_: None)
 
 
 def close_in_forks(descriptor: int) -> None:

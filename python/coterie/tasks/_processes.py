@@ -19,11 +19,13 @@ from coterie._cluster.connect.jobs import Attempt, JobStore
 from coterie.exceptions import CoterieError, WorkerDiedError
 from coterie.tasks import _child, _posix
 from coterie.tasks._plans import Plan
-from coterie.tasks._running import Outcome, exceeded, outcome_of
+from coterie.tasks._running import Outcome, Stage, exceeded, outcome_of
 
 _log = logging.getLogger("coterie.tasks")
 # Seconds that a process gets to exit after its hooks have ended. It waits for the threads that its jobs have left.
 _EXIT_TIMEOUT = 5.0
+# Seconds that a process gets to begin a job, which may need an import, and to end its hooks.
+_ANSWER_TIMEOUT = 300.0
 # Held while a process starts, so that no forked process inherits the descriptors of one that is half started.
 _starting = threading.Lock()
 
@@ -59,7 +61,12 @@ class JobProcess:
             _child.main(descriptor, sentinel, self._store)
 
         process = multiprocessing.get_context("fork").Process(target=forked, daemon=False)
-        process.start()
+        # multiprocessing forbids a daemonic process to have children, lest they outlive it. These die with the worker.
+        current = multiprocessing.current_process()
+        with contextlib.ExitStack() as undo:
+            undo.callback(setattr, current, "daemon", current.daemon)
+            current.daemon = False
+            process.start()
         return process
 
     def prepare(self) -> str:
@@ -78,24 +85,24 @@ class JobProcess:
         self, attempt: Attempt, time_limit: float | None, on_start: Callable[[str, int], None]
     ) -> Outcome:
         """Run a try. `on_start` gets the name of the task and its number of tries."""
-        has_started = False
+        stage: Stage | None = None
+        deadline = time.monotonic() + _ANSWER_TIMEOUT
         try:
             self._connection.send(attempt)
-            kind, content = self._receive(inf)
-            if kind == "started":
-                has_started = True
-                self.jobs += 1
-                name, tries, own_limit = content
-                time_limit = own_limit or time_limit
-                deadline = time.monotonic() + (time_limit or inf)
-                on_start(name, tries)
-                _, content = self._receive(deadline)
+            while (message := self._receive(deadline))[0] == "stage":
+                is_first = stage is None
+                stage, name, tries, own_limit = message[1]
+                if is_first:
+                    self.jobs += 1
+                    time_limit = own_limit or time_limit
+                    deadline = time.monotonic() + (time_limit or inf)
+                    on_start(name, tries)
         except TimeoutError:
             self._end(0)
-            return outcome_of("failed", exceeded(time_limit or inf))
+            return outcome_of(stage or "not started", exceeded((stage and time_limit) or _ANSWER_TIMEOUT))
         except (EOFError, OSError):
-            return outcome_of("failed" if has_started else "not started", self._death())
-        outcome: Outcome = content
+            return outcome_of(stage or "not started", self._death())
+        outcome: Outcome = message[1]
         return outcome
 
     def stop(self) -> None:
@@ -103,9 +110,9 @@ class JobProcess:
         if self.is_alive:
             with contextlib.suppress(EOFError, OSError):
                 self._connection.send(None)
-                self._receive(inf)
+                self._receive(time.monotonic() + _ANSWER_TIMEOUT)
             if self._end(_EXIT_TIMEOUT) is None:
-                _log.warning("a job's process was killed, because its threads kept it from exiting")
+                _log.warning("a job's process was killed, because a hook or a thread kept it from exiting")
 
     def kill(self) -> None:
         """Kill the process at once."""

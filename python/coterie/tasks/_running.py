@@ -23,6 +23,12 @@ _TRACE_MAX = 16_000
 _CALLERS = "coterie", "asgiref", "concurrent", "contextlib", "importlib"
 
 
+#: How a try ends if it is cut short: before the function starts, while it runs, and after it has returned.
+Stage = Literal["not started", "failed", "given up"]
+#: Told of each stage that a call reaches.
+Reporter = Callable[[Call, Stage], object]
+
+
 class Postpone(Exception):  # noqa: N818 - it is not an error
     """Raise this exception in a task to run the job again after `delay` seconds, without using up a try.
 
@@ -109,7 +115,7 @@ class Outcome(NamedTuple):
     result: bytes = b""
 
 
-def outcome_of(kind: Literal["failed", "given up", "not started"], error: BaseException) -> Outcome:
+def outcome_of(kind: Stage, error: BaseException) -> Outcome:
     """Return the outcome of a try that ended with an exception."""
     path = f"{type(error).__module__}.{type(error).__qualname__}"
     frames = error.__traceback__
@@ -203,11 +209,11 @@ class Scope(contextlib.ExitStack):
             await asyncio.wait([server])
 
 
-def run(store: JobStore, attempt: Attempt, scope: Scope, announce: Callable[[Call], object]) -> Outcome:
-    """Run a try. `announce` is called before the hooks start."""
+def run(store: JobStore, attempt: Attempt, scope: Scope, report: Reporter) -> Outcome:
+    """Run a try."""
     try:
         job = decoded(attempt.value)
-    except ValueError as error:
+    except (ValueError, RecursionError) as error:
         return outcome_of("given up", ValueError(f"the item {attempt.value[:200]!r} is not a job: {error}"))
     try:
         call: Call = scope.call_plain(lambda: store.prepare(attempt, job))
@@ -215,27 +221,28 @@ def run(store: JobStore, attempt: Attempt, scope: Scope, announce: Callable[[Cal
         return Outcome("unknown", str(error))
     if attempt.number > call.tries:
         return Outcome("given up", "its worker died or was disconnected")
-    announce(call)
-    return _run_call(store, attempt, call, scope)
+    return _run_call(store, attempt, call, scope, report)
 
 
-def _run_call(store: JobStore, attempt: Attempt, call: Call, scope: Scope) -> Outcome:
+def _run_call(store: JobStore, attempt: Attempt, call: Call, scope: Scope, report: Reporter) -> Outcome:
     process = os.getpid()
-    stage: Literal["not started", "failed", "given up"] = "not started"
+    stage: Stage = "not started"
+    if hooks := (*store.job_hooks, *call.hooks):
+        report(call, stage)
     try:
         with scope:
             scope.call(_current.set, RunningJob(attempt.job, call.task.name, attempt.number, call.tries))
             scope.callback(scope.call, _current.set, None)
-            for hook in (*store.job_hooks, *call.hooks):
+            for hook in hooks:
                 scope.enter(hook)
-            stage = "failed"
+            report(call, stage := "failed")
             try:
                 call.value = scope.call_task(call)
             except BaseException as error:
                 _exit_if_forked(process, error)
                 raise
             _exit_if_forked(process, SystemExit())
-            stage = "given up"  # a function that has returned is never called again
+            report(call, stage := "given up")  # a function that has returned is never called again
     except BaseException as error:  # noqa: BLE001 - even `SystemExit` only fails the try
         if stage != "given up" and (delay := postponement(error)) is not None:
             return Outcome("postponed", delay=delay)

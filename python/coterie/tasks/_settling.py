@@ -79,7 +79,7 @@ class Settler:
             if outcome.kind == "failed" and item.tries < task["tries"]:
                 item.give_back(delay=self._retry_delay, reason=outcome.reason)
             else:
-                self._fail(item, job, record, outcome.reason)
+                self._fail(item, record, outcome.reason, has_started=bool(task["tries"]))
         return outcome
 
     def _finish(self, item: WorkItem, attempt: Attempt, record: dict[str, Any], outcome: Outcome) -> None:
@@ -116,11 +116,12 @@ class Settler:
             with contextlib.suppress(RequestError):
                 self._store.keep("dropped", job, reason[:300].encode(errors="backslashreplace"))
 
-    def _fail(self, item: WorkItem, job: str, record: dict[str, Any], reason: str) -> None:
+    def _fail(self, item: WorkItem, record: dict[str, Any], reason: str, *, has_started: bool) -> None:
+        stored = stored_item_of(item)
         with contextlib.suppress(RequestError, *OUTAGES):  # the failure still has its reason
             self._store.reserve(len(trace := to_json(record)))
-            self._store.client.kv.put(self._store.key("trace", job), trace)
-        failure = stored_item_of(item)._replace(due=0.0).failed(reason)
+            self._store.client.kv.put(self._store.keys.traces + stored.name, trace)
+        failure = (stored if has_started else stored.untried()).failed(reason)
         item._end(Return(failure, has_failed=True))  # noqa: SLF001 - users cannot fail an item before its last try
 
     def _wait_for_obstacle(self, outcome: Outcome) -> float:

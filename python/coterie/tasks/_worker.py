@@ -168,7 +168,6 @@ class Worker:
 
     def _run(self, process: JobProcess, attempt: Attempt, on_start: Callable[[str, int], None]) -> Outcome:
         outcome = process.run(attempt, self._options.time_limit, on_start)
-        if not process.is_alive and (self._aborted.is_set() or outcome.kind == "not started"):
-            _log.warning("%s returns to the queue: %s", attempt.job, outcome.reason)
+        if not process.is_alive and self._aborted.is_set() and outcome.kind != "given up":
             return Outcome("postponed")
         return outcome

@@ -235,3 +235,21 @@ def test_a_worker_serves_all_queues_and_reports_what_ends_a_process(tmp_path, mo
         assert command("jobs", "backend_settings", "--retry", results[1].id) == 0
         assert misbehave.get_result(results[1].id).status == Status.READY
         assert len(Tasks("django.default.default", member).failures()) == 2
+
+
+def test_a_worker_sets_django_up_for_a_tasks_object_that_needs_models(tmp_path):
+    (tmp_path / "classic.py").write_text(
+        "from django.apps import apps\n"
+        "from coterie.tasks import Tasks\n"
+        "apps.get_models()\n"
+        "tasks = Tasks('classic')\n"
+        "tasks.task(lambda: apps.ready, name='ready')\n"
+    )
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(tmp_path), *sys.path])}
+    with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path / "data") as member:
+        job = Tasks("classic", member).task(lambda: None, name="ready").enqueue()
+        options = "--url", member.url, "--burst", "--concurrency", "1"
+        subprocess.run(
+            [sys.executable, "-m", "coterie", "worker", "classic", *options], env=environment, check=True
+        )
+        assert job.result(timeout=0) is True

@@ -27,7 +27,7 @@ from coterie._cluster.recipes.backlog import Layout, StoredItem, unchanged
 from coterie._cluster.recipes.results import Budget, size_of
 from coterie._cluster.recipes.synchronous.mirrors import delete_each
 from coterie._cluster.recipes.synchronous.queues import follower_of
-from coterie.exceptions import CompactedError, QuotaError, RequestError
+from coterie.exceptions import CompactedError, QuotaError, RequestError, StoppedError
 
 JobStatus = Literal["waiting", "running", "done", "failed", "canceled", "unknown"]
 Hook = Callable[[], object]
@@ -42,9 +42,10 @@ _DEFAULT_TRIES: int = inspect.signature(Client.queue).parameters["tries"].defaul
 _EXPIRING = "result", "dropped", "canceled", "history"
 # The fraction of the store's quota that jobs leave free, so that a backlog never raises the store's alarm.
 _RESERVE = 1 / 8
-# The free space is measured again after this many seconds, or after this fraction of it has been written.
-_MEASURE_INTERVAL = 1.0
+# The free space is measured again after a process has written this fraction of it, or at least some bytes in some time.
 _MEASURE_SHARE = 1 / 64
+_MEASURE_BYTES = 32_768
+_MEASURE_INTERVAL = 1.0
 # How many keys an eviction reads at once.
 _PAGE = 128
 
@@ -132,6 +133,8 @@ class JobStore:
     """The queue, the tasks and the results of one `Tasks` object."""
 
     keeps_history = False
+    #: The module, and its line, whose top-level code was running when the store was created.
+    origin = "__main__", 0
     process_hooks: tuple[Hook, ...] = ()
     job_hooks: tuple[Hook, ...] = ()
     #: Stands in for `put` in a job's process, if the worker's client cannot leave the worker.
@@ -161,6 +164,8 @@ class JobStore:
     @property
     def client(self) -> Client:
         """The client, which is chosen at its first use."""
+        if self.forward is not None:
+            raise StoppedError("the worker's client cannot leave its process, so its jobs can only enqueue")
         if test_client:
             return test_client[-1]
         if self._client is None:
@@ -254,8 +259,8 @@ class JobStore:
         """Count bytes that are about to be written. Raise `QuotaError` if the store is nearly full."""
         budget = self._budget
         self._written += size
-        room = budget.free - _RESERVE * self._quota
-        if self._written > room * _MEASURE_SHARE or time.monotonic() > budget.measured + _MEASURE_INTERVAL:
+        is_stale = self._written > _MEASURE_BYTES and time.monotonic() > budget.measured + _MEASURE_INTERVAL
+        if is_stale or self._written > (budget.free - _RESERVE * self._quota) * _MEASURE_SHARE:
             self._measure()
         if size > budget.free - _RESERVE * self._quota:
             raise QuotaError(
