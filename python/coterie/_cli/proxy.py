@@ -327,9 +327,7 @@ def _check(args: argparse.Namespace, backends: list[str]) -> None:
             "--secret-file and --tls-… are for a cluster, as in --to coterie://HOST:PORT/NAME; clients get --certificate"
         )
     encrypted = [each for each in comma_separated(backends) if each.startswith("https://")]
-    if args.server_name and not any(re.match(r"https://(\[|[\d.]+:)", each) for each in encrypted):
-        raise ConfigError("server_name: it is for https:// backends with an IP address, and there is none")
-    for name in ("authorities", "backend_alpn"):
+    for name in ("authorities", "server_name", "backend_alpn"):
         if getattr(args, name) and not encrypted:
             raise ConfigError(f"{name}: it is for backends with https:// addresses, and there is none")
 

@@ -14,6 +14,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
+from pathlib import Path
 from types import MappingProxyType
 from typing import Self, SupportsFloat
 
@@ -190,8 +191,8 @@ class Proxy(_coterie.Proxy):
         PEM file, or directory in OpenSSL's layout, with the certificate authorities of ``https://`` backends. By default,
         those that Python's :mod:`ssl` trusts. Certificates are always verified.
     server_name : str, optional
-        The server name for ``https://`` backends that are given by IP address. It is sent to these backends, and their
-        certificates must match it.
+        The name that the certificates of all ``https://`` backends must match. It is also sent to them (SNI). By default,
+        each backend's own host.
     backend_alpn : str, optional
         With `tcp`, the protocol to offer ``https://`` backends if the client offers none, such as ``h2`` for gRPC. A client
         without TLS never offers one.
@@ -464,7 +465,10 @@ def _refuse_for_tcp(tcp: bool, /, **settings: object) -> None:
 def _certificate(certificate: _Path | None, key: _Path | None) -> tuple[str, str] | None:
     if (certificate is None) != (key is None):
         raise ConfigError("`certificate` and `key` must be given together")
-    return None if certificate is None or key is None else (os.fspath(certificate), os.fspath(key))
+    if certificate is None or key is None:
+        return None
+    # The files are read again later, when the program may have another working directory.
+    return str(Path(certificate).absolute()), str(Path(key).absolute())
 
 
 def _authorities(given: _Path | None) -> list[str]:

@@ -130,10 +130,8 @@ impl Backend {
             if !self.address.starts_with("https://") {
                 return Ok(Stream::plain(stream));
             }
-            let host = match &dialer.settings.server_name {
-                Some(name) if !self.address.contains('@') => name,
-                _ => authority(&self.address).rsplit_once(':').unwrap_or_default().0,
-            };
+            let own_host = authority(&self.address).rsplit_once(':').unwrap_or_default().0;
+            let host = dialer.settings.server_name.as_deref().unwrap_or(own_host);
             Box::pin(dialer.secure(host, greeting.offered, stream)).await
         };
         within(dialer.settings.connect_timeout, "no connection in time", connecting).await

@@ -132,7 +132,7 @@ pub struct ProxySettings {
     /// The files and directories that hold the CA certificates. These are used to verify backends with
     /// `https://` addresses.
     pub authorities: Vec<PathBuf>,
-    /// The name expected in a backend's certificate, for backends that are configured by IP address.
+    /// The name that is sent to every TLS backend and expected in its certificate. By default, the backend's host.
     pub server_name: Option<String>,
     /// Whether `authorities` are loaded when the proxy starts. Otherwise they are loaded when a backend needs them.
     pub needs_authorities: bool,

@@ -4,7 +4,6 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
-use std::time::SystemTime;
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -26,10 +25,24 @@ pub struct CertificateFiles {
     pub key: PathBuf,
 }
 
-/// The proxy's certificate. It is read again when its file changes.
+/// The proxy's certificate. It is loaded again when the contents of its files change.
 pub(super) struct Identity {
-    files: Mutex<CertificateFiles>,
-    current: Mutex<(Option<SystemTime>, Arc<ServerConfig>)>,
+    source: Mutex<CertificateSource>,
+    config: Mutex<Arc<ServerConfig>>,
+}
+
+/// The files of a certificate, and what they contained when they were last read.
+struct CertificateSource {
+    files: CertificateFiles,
+    /// `None` if a file could not be read.
+    contents: Option<CertificatePem>,
+}
+
+/// The contents of [`CertificateFiles`].
+#[derive(Clone, PartialEq, Eq)]
+struct CertificatePem {
+    certificate: Vec<u8>,
+    key: Vec<u8>,
 }
 
 fn wrong(file: &Path, error: impl std::fmt::Display) -> io::Error {
@@ -43,17 +56,21 @@ fn read_pem(file: &Path) -> io::Result<Vec<u8>> {
 }
 
 impl CertificateFiles {
-    fn changed(&self) -> Option<SystemTime> {
-        let changed = |file| std::fs::metadata(file).and_then(|data| data.modified()).ok();
-        changed(&self.certificate).max(changed(&self.key))
+    fn read(&self) -> io::Result<CertificatePem> {
+        Ok(CertificatePem { certificate: read_pem(&self.certificate)?, key: read_pem(&self.key)? })
     }
 
-    fn config(&self) -> io::Result<Arc<ServerConfig>> {
-        let chain = CertificateDer::pem_slice_iter(&read_pem(&self.certificate)?)
+    /// Returns whether one of the files is a pipe or a device, which a second read could wait for forever.
+    fn has_special_file(&self) -> bool {
+        let is_special = |file: &Path| std::fs::metadata(file).is_ok_and(|data| !data.is_file());
+        is_special(&self.certificate) || is_special(&self.key)
+    }
+
+    fn config(&self, contents: &CertificatePem) -> io::Result<Arc<ServerConfig>> {
+        let chain = CertificateDer::pem_slice_iter(&contents.certificate)
             .collect::<Result<Vec<_>, _>>()
             .map_err(|error| wrong(&self.certificate, error))?;
-        let key =
-            PrivateKeyDer::from_pem_slice(&read_pem(&self.key)?).map_err(|error| wrong(&self.key, error))?;
+        let key = PrivateKeyDer::from_pem_slice(&contents.key).map_err(|error| wrong(&self.key, error))?;
         let mut config = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
@@ -84,34 +101,47 @@ fn provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
+impl CertificateSource {
+    fn load(files: CertificateFiles) -> io::Result<(Self, Arc<ServerConfig>)> {
+        let contents = files.read()?;
+        let config = files.config(&contents)?;
+        Ok((Self { files, contents: Some(contents) }, config))
+    }
+}
+
 impl Identity {
     pub(super) fn new(files: CertificateFiles) -> io::Result<Self> {
-        let current = Mutex::new((files.changed(), files.config()?));
-        Ok(Self { files: Mutex::new(files), current })
+        let (source, config) = CertificateSource::load(files)?;
+        Ok(Self { source: Mutex::new(source), config: Mutex::new(config) })
     }
 
-    /// Loads the certificate from `new`, which may name the same files as before.
-    pub(super) fn replace(&self, new: CertificateFiles) -> io::Result<()> {
-        let mut files = locked(&self.files);
-        let current = (new.changed(), new.config()?);
-        (*locked(&self.current), *files) = (current, new);
+    /// Loads the certificate from `files`, which may be the same files as before.
+    pub(super) fn replace(&self, files: CertificateFiles) -> io::Result<()> {
+        let mut source = locked(&self.source);
+        let (new_source, config) = CertificateSource::load(files)?;
+        *source = new_source;
+        *locked(&self.config) = config;
         Ok(())
     }
 
-    /// Reads the files again if they have changed. If they are invalid, the previous certificate stays in
-    /// use.
+    /// Loads the certificate again if its files have changed. If they are invalid, the previous certificate
+    /// stays in use.
     pub(super) fn refresh(&self) {
-        let files = locked(&self.files);
-        let changed = files.changed();
-        let mut current = locked(&self.current);
-        if changed == current.0 {
+        let mut source = locked(&self.source);
+        if source.files.has_special_file() {
+            return;
+        }
+        // Compare contents rather than modification times, because moving or copying a file may preserve its time.
+        let contents = source.files.read();
+        if contents.as_ref().ok() == source.contents.as_ref() {
             return;
         }
         // Record the change even if the files are unusable, so that the warning is logged only once per change.
-        current.0 = changed;
-        match files.config() {
+        source.contents = contents.as_ref().ok().cloned();
+        let files = &source.files;
+        match contents.and_then(|contents| files.config(&contents)) {
             Ok(config) => {
-                current.1 = config;
+                *locked(&self.config) = config;
                 tracing::info!(target: "coterie::proxy", "read the new certificate {}", files.certificate.display());
             }
             Err(error) => {
@@ -128,14 +158,14 @@ impl Identity {
         if first[0].is_ascii_uppercase() {
             return Ok(Stream::plain(stream));
         }
-        let acceptor = TlsAcceptor::from(Arc::clone(&locked(&self.current).1));
+        let acceptor = TlsAcceptor::from(Arc::clone(&locked(&self.config)));
         acceptor.accept(stream).await.map(Stream::secure)
     }
 
     /// Reads a client's `ClientHello`.
     pub(super) async fn hello(&self, stream: TcpStream) -> io::Result<StartedTls> {
         let handshake = Box::new(Box::pin(LazyConfigAcceptor::new(Acceptor::default(), stream)).await?);
-        Ok(StartedTls { handshake, config: Arc::clone(&locked(&self.current).1) })
+        Ok(StartedTls { handshake, config: Arc::clone(&locked(&self.config)) })
     }
 }
 

@@ -8,6 +8,7 @@ import itertools
 import os
 import re
 import select
+import shutil
 import signal
 import socket
 import ssl
@@ -281,6 +282,80 @@ def test_a_backend_with_an_ip_address_is_verified_by_name_against_a_directory(
         ):
             assert session.ask() == backend
     assert names[:2] == ["one.test", "two.test"]
+
+
+def test_the_server_name_replaces_the_name_of_a_backend(serve: Any, tmp_path: Path) -> None:
+    assert main(["certs", str(tmp_path / "certs"), "shop=shop.test", "own=localhost"]) == 0
+    options = {"server_name": "shop.test", "authorities": tmp_path / "certs/authority.pem"}
+    names = []
+    for owner in ("shop", "own"):
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(tmp_path / f"certs/{owner}.pem", tmp_path / f"certs/{owner}-key.pem")
+        context.sni_callback = lambda _socket, name, _context: names.append(name)
+        backend = serve(context)
+        named = backend.replace("127.0.0.1", "https://localhost")
+        with (
+            Proxy("127.0.0.1:0", [named], connect_timeout=TIMEOUT, **options) as proxy,
+            Session(proxy.address) as session,
+            pytest.raises(AssertionError, match="502") if owner == "own" else contextlib.nullcontext(),
+        ):
+            assert session.ask() == backend
+    assert set(names) == {"shop.test"}
+
+
+def serves(proxy: Proxy, certificate: Path) -> bool:
+    served = ssl.get_server_certificate(("127.0.0.1", int(proxy.address.rpartition(":")[2])), timeout=TIMEOUT)
+    return "".join(served.split()) in "".join(certificate.read_text().split())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("order", [(".pem", "-key.pem"), ("-key.pem", ".pem")], ids=["key last", "key first"])
+def test_a_renewed_certificate_is_served_whichever_file_arrives_first(
+    serve: Any, certificates: Path, caplog: pytest.LogCaptureFixture, order: tuple[str, str]
+) -> None:
+    def install(name: str, ending: str) -> None:
+        shutil.copy(certificates / f"{name}{ending}", certificates / "next")
+        os.utime(certificates / "next", (1e9, 1e9))
+        (certificates / "next").replace(certificates / f"site{ending}")
+
+    for ending in order:
+        install("one", ending)
+    files = {"certificate": certificates / "site.pem", "key": certificates / "site-key.pem"}
+    with Proxy("127.0.0.1:0", [serve()], **files) as proxy:
+        install("two", order[0])
+        eventually(lambda: "keeps the old certificate" in caplog.text)
+        assert serves(proxy, certificates / "one.pem")
+        install("two", order[1])
+        eventually(lambda: serves(proxy, certificates / "two.pem"))
+    assert caplog.text.count("keeps the old certificate") == 1
+
+
+@pytest.mark.slow
+def test_a_certificate_is_renewed_by_swapping_a_link_as_kubernetes_does(
+    serve: Any, certificates: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(certificates)
+    for name in ("one", "two"):
+        Path(name).mkdir()
+        for ending in (".pem", "-key.pem"):
+            os.utime(shutil.copy(f"{name}{ending}", f"{name}/site{ending}"), (1e9, 1e9))
+        Path(f"..{name}").symlink_to(name)
+    for file in ("site.pem", "site-key.pem"):
+        Path(file).symlink_to(f"..one/{file}")
+    with Proxy("127.0.0.1:0", [serve()], certificate="site.pem", key="site-key.pem") as proxy:
+        assert serves(proxy, certificates / "one.pem")
+        monkeypatch.chdir(certificates.parent)
+        (certificates / "..two").replace(certificates / "..one")
+        eventually(lambda: serves(proxy, certificates / "two.pem"))
+
+
+def test_a_key_from_a_pipe_is_read_only_once(serve: Any, certificates: Path) -> None:
+    pipe = certificates / "pipe"
+    os.mkfifo(pipe)
+    key = (certificates / "one-key.pem").read_bytes()
+    threading.Thread(target=pipe.write_bytes, args=(key,), daemon=True).start()
+    with Proxy("127.0.0.1:0", [serve()], certificate=certificates / "one.pem", key=pipe) as proxy:
+        assert serves(proxy, certificates / "one.pem")
 
 
 @pytest.mark.slow

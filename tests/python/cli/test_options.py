@@ -87,6 +87,6 @@ def test_an_option_of_the_proxy_becomes_its_argument(words: str, monkeypatch: py
     monkeypatch.setattr(Proxy, "__new__", refuse)
     monkeypatch.setattr("coterie._cli.proxy.log_to_stderr", lambda: None)
     monkeypatch.setattr("coterie._cli.proxy._raise_descriptor_limit", lambda _: None)
-    assert main(["proxy", "--listen", "127.0.0.1:1", "--to", "https://127.0.0.1:3", *words.split()]) == 130
+    assert main(["proxy", "--listen", "127.0.0.1:1", "--to", "https://localhost:3", *words.split()]) == 130
     name, value = PROXY[words]
     assert (given[name] if name in given else getattr(given["balancer"], name)) == value
