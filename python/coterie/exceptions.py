@@ -199,10 +199,9 @@ class OverloadedError(RequestError):
 
 
 class QuotaError(RequestError):
-    """The store is full and refuses new data until the alarm is cleared; nothing changed.
+    """The store is full and refuses new data until it has room again; nothing changed.
 
-    To free space, delete keys and `compact` the history, which counts toward the quota. Then `disarm` the
-    alarm. All three are methods of a client.
+    Delete keys, or raise the quota.
     """
 
 

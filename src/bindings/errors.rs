@@ -74,6 +74,10 @@ pub(super) fn failure(py: Python<'_>, failure: &ClientFailure) -> PyErr {
         ClientFailure::Refused(
             StoreRefusal::Compacted { revision } | StoreRefusal::RightsChanged { revision },
         ) => with_fields::<CompactedError>(py, &message, |fields| fields.set_item("revision", revision)),
+        ClientFailure::Refused(StoreRefusal::Malformed) => RequestError::new_err(format!(
+            "{message} for the members, or needs a later format: upgrade those that run an earlier release, and start \
+             none with a lower `format_version`"
+        )),
         ClientFailure::Rejected(_) | ClientFailure::Refused(_) => RequestError::new_err(message),
     }
 }

@@ -6,10 +6,18 @@ use bytes::Bytes;
 use coterie_macros::Wire;
 
 /// The newest version of the command semantics that this build supports.
-pub const SEMANTICS: u16 = 7;
+pub const SEMANTICS: u16 = 8;
 
 /// The first semantics version in which the store's quota is set through the log.
 pub const LOGGED_QUOTA_FROM: u16 = 5;
+
+/// The first semantics version in which the log has a time and the cluster an identity, keys have deadlines, and a
+/// full store recovers by itself.
+pub const DEADLINES_FROM: u16 = 8;
+
+/// How long the time of the log waits for a leader's clock that is behind it. If the clock is further behind, the
+/// time of the log runs on from where it stands.
+pub const CLOCK_SLACK: Milliseconds = 500;
 
 /// The format version of backups and single-piece snapshots. The layout has not changed since this version, and a
 /// low number lets more releases read the files. A newer semantics version may require a higher number.
@@ -17,6 +25,9 @@ pub const SNAPSHOT_LAYOUT: u16 = 4;
 
 /// The revision of the store, which grows with each change. An empty store is at revision 1.
 pub type Revision = u64;
+
+/// A time of a wall clock, in milliseconds since 1970.
+pub type Milliseconds = u64;
 
 /// The id of a lease. 0 means no lease.
 pub type LeaseId = u64;
@@ -36,9 +47,9 @@ pub struct LeaseTerms {
 }
 
 impl LeaseTerms {
-    /// The `home` of a lease that exists only to implement a key's TTL. No client holds such a lease. The
-    /// leader ends it as soon as that key is deleted or overwritten. Earlier releases treat this value as the
-    /// id of a member that never dies.
+    /// The `home` of a lease that only lets a key expire, which is how release 0.5.0 does that. No client holds
+    /// such a lease. The leader ends it as soon as that key is deleted or overwritten. Earlier releases treat this
+    /// value as the id of a member that never dies.
     pub const NO_HOLDER: u64 = u64::MAX;
 }
 

@@ -17,7 +17,7 @@ pub fn now() -> Instant {
     read(ClockId::Monotonic)
 }
 
-/// Returns the wall-clock time. It may jump, so use it only for timestamps that people read.
+/// Returns the wall-clock time. It may jump, so no lock depends on it.
 pub fn unix_time() -> Duration {
     read(ClockId::Realtime).since(Instant::ZERO)
 }
@@ -27,49 +27,23 @@ fn read(clock: ClockId) -> Instant {
     Instant::from_nanos((time.tv_sec as u64).wrapping_mul(1_000_000_000).wrapping_add(time.tv_nsec as u64))
 }
 
-#[cfg(target_os = "linux")]
-fn tcp_info(socket: RawFd) -> Option<libc::tcp_info> {
-    // SAFETY: the struct contains only integers, for which zero is valid.
-    let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
-    let mut size = size_of::<libc::tcp_info>() as libc::socklen_t;
-    // SAFETY: the kernel writes at most `size` bytes into `info`, even if the descriptor is invalid.
-    let done = unsafe {
-        libc::getsockopt(socket, libc::IPPROTO_TCP, libc::TCP_INFO, (&raw mut info).cast(), &raw mut size)
-    };
-    (done == 0).then_some(info)
+/// Notices when the wall clock has moved relative to [`now`].
+#[derive(Default)]
+pub(crate) struct WallClockWatch {
+    /// The wall-clock time at [`Instant::ZERO`], when that was last reported.
+    offset: Option<Duration>,
 }
 
-/// If the other end of this connection is gone, returns the time since its last packet. After an ordinary close,
-/// that packet is the FIN. After a reset it may be an earlier packet, because the kernel does not timestamp resets.
-#[cfg(target_os = "linux")]
-pub fn gone_for(socket: RawFd) -> Option<Duration> {
-    // The value is from the kernel's include/net/tcp_states.h.
-    const ESTABLISHED: u8 = 1;
-    let info = tcp_info(socket).filter(|info| info.tcpi_state != ESTABLISHED)?;
-    Some(Duration::from_millis(info.tcpi_last_ack_recv.into()))
-}
-
-/// Returns whether the other end was the first to close this connection, and did so without a reset.
-#[cfg(target_os = "linux")]
-pub fn has_received_fin(socket: RawFd) -> bool {
-    const CLOSE_WAIT: u8 = 8;
-    tcp_info(socket).is_some_and(|info| info.tcpi_state == CLOSE_WAIT)
-}
-
-/// Returns `false`, because only the Linux build inspects the state of a connection.
-#[cfg(not(target_os = "linux"))]
-pub const fn has_received_fin(_socket: RawFd) -> bool {
-    false
-}
-
-/// Returns `Some(Duration::ZERO)` if the other end of this connection is gone. Kernels other than Linux do
-/// not report how long ago that happened.
-#[cfg(not(target_os = "linux"))]
-pub fn gone_for(socket: RawFd) -> Option<Duration> {
-    let mut asked = libc::pollfd { fd: socket, events: 0, revents: 0 };
-    // SAFETY: the pointer refers to one valid `pollfd`, and the count is 1.
-    let count = unsafe { libc::poll(&raw mut asked, 1, 0) };
-    (count > 0 && asked.revents & (libc::POLLHUP | libc::POLLERR) != 0).then_some(Duration::ZERO)
+impl WallClockWatch {
+    /// Returns the wall-clock time at the recent instant `at`, unless it follows from the last one that was returned.
+    pub(crate) fn read_if_moved(&mut self, at: Instant) -> Option<Duration> {
+        let offset = unix_time().saturating_sub(now() - Instant::ZERO);
+        if self.offset.is_some_and(|before| before.abs_diff(offset) < Duration::from_millis(1)) {
+            return None;
+        }
+        self.offset = Some(offset);
+        Some(offset + (at - Instant::ZERO))
+    }
 }
 
 /// Makes a connection end with a TCP reset when it is closed. The descriptor must be open.

@@ -73,7 +73,7 @@ fn a_client_writes_and_reads_and_reconnects_to_the_leader() {
     assert_eq!(get(&client, "x").as_deref(), Some(&b"1"[..]));
     eventually("a connection to the leader", || {
         put(&client, "y", "2").expect("written");
-        (network.connection()?.member == leader).then_some(())
+        (network.member()? == leader).then_some(())
     });
 }
 
@@ -142,7 +142,7 @@ fn a_watch_resumes_after_a_reconnect_and_reports_each_event_once() {
             put(&client, &format!("w/{round}/{number}"), "1").expect("written");
         }
         // Kill the member to which the client is connected, and start it again.
-        let connected = network.connection().expect("a connection").member;
+        let connected = network.member().expect("a connection");
         let (name, _) = group.members.iter().find(|(_, member)| member.id() == connected).expect("a member");
         let name = name.clone();
         group.members.remove(&name).expect("it runs").kill();
@@ -186,7 +186,7 @@ fn a_lock_outlives_the_member_to_which_its_holder_was_connected() {
     let held = acquire(&client, "door", true).expect("free");
     eventually("a connection to the leader", || {
         put(&client, "y", "2").expect("written");
-        (network.connection()?.member == group.members[&leader].id()).then_some(())
+        (network.member()? == group.members[&leader].id()).then_some(())
     });
     group.kill(&leader);
     put(&client, "x", "1").expect("written");
@@ -224,14 +224,15 @@ fn an_unreachable_cluster_is_reported_as_unavailable_after_the_timeout() {
 #[test]
 fn an_oversized_command_is_refused_without_closing_the_connection() {
     let group = Group::start(1);
-    let (client, network) = connect(&group);
+    let (client, _) = connect(&group);
     put(&client, "k", "v").expect("written");
-    let connection = network.connection();
+    let accepted = || group.members.values().map(|member| member.status().network.accepted).sum::<u64>();
+    let before = accepted();
     for bytes in [9 << 20, 5 << 20, 2 << 20] {
         let refused = put(&client, "k", &"v".repeat(bytes));
         assert!(matches!(refused, Err(ClientFailure::Refused(_))), "{bytes} bytes: {refused:?}");
     }
-    assert_eq!(network.connection(), connection);
+    assert_eq!(accepted(), before);
 }
 
 #[test]

@@ -36,6 +36,7 @@ mod stored;
 #[path = "../stores/mod.rs"]
 mod stores;
 mod thesis;
+mod time;
 mod upgrade;
 mod wal;
 mod wire;

@@ -60,6 +60,7 @@ fn put_lease() -> impl Strategy<Value = PutLease> {
         3 => Just(PutLease::None),
         3 => (0u64..5).prop_map(PutLease::With),
         1 => Just(PutLease::Keep),
+        2 => (0u64..9).prop_map(Duration::from_secs).prop_map(PutLease::For),
     ]
 }
 
@@ -141,7 +142,7 @@ pub(crate) fn command() -> impl Strategy<Value = StoreCommand> {
             .prop_map(|(compares, success, failure)| StoreCommand::Transaction { compares, success, failure }),
         3 => (key(), option::of(expected()), option::weighted(0.8, value()), put_lease())
             .prop_map(|(key, expected, value, lease)| StoreCommand::CompareAndSwap { key, expected, value, lease }),
-        3 => (0u64..5, ttl, 0u64..3).prop_map(|(lease, ttl, home)| StoreCommand::Grant { lease, ttl, home }),
+        3 => (0u64..5, ttl, prop_oneof![0u64..3, Just(LeaseTerms::NO_HOLDER)]).prop_map(|(lease, ttl, home)| StoreCommand::Grant { lease, ttl, home }),
         2 => lease().prop_map(|lease| StoreCommand::Revoke { lease }),
         1 => (lease(), 0u64..3).prop_map(|(lease, home)| StoreCommand::Attach { lease, home }),
         1 => (0u64..60).prop_map(|revision| StoreCommand::Compact { revision }),
@@ -155,6 +156,7 @@ pub(crate) fn command() -> impl Strategy<Value = StoreCommand> {
         }),
         3 => (name(), lease()).prop_map(|(name, lease)| StoreCommand::Release { name, lease }),
         1 => Just(StoreCommand::Disarm),
+        1 => key().prop_map(StoreCommand::TimeToLive),
     ]
 }
 
@@ -191,16 +193,20 @@ enum Step {
     Restart,
     /// The store switches to later semantics.
     Upgrade(u16),
+    /// The leader's clock moves by so many milliseconds.
+    Clock(i64),
 }
 
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
-        20 => command().prop_map(Step::Command),
+        20 => command().prop_map(Step::Command).boxed(),
         2 => (lease(), any::<bool>()).prop_map(|(lease, late)| Step::Expire(lease, late)),
         6 => query().prop_map(Step::Query),
         3 => watch().prop_map(Step::Watch),
         1 => Just(Step::Restart),
         1 => (2..=SEMANTICS).prop_map(Step::Upgrade),
+        1 => Just(Step::Upgrade(SEMANTICS)),
+        4 => (-1_000i64..4_000).prop_map(Step::Clock),
     ]
 }
 
@@ -225,11 +231,19 @@ struct StoreAndModel {
     /// The waiting watches, each with its token.
     watches: Vec<(u64, WatchQuery)>,
     token: u64,
+    clock: u64,
 }
 
 impl StoreAndModel {
     fn new(limits: StoreLimits) -> Self {
-        Self { store: Store::new(limits), plain: Plain::new(limits), index: 0, watches: Vec::new(), token: 0 }
+        Self {
+            store: Store::new(limits),
+            plain: Plain::new(limits),
+            index: 0,
+            watches: Vec::new(),
+            token: 0,
+            clock: 1 << 40,
+        }
     }
 
     fn take(&mut self, step: Step) {
@@ -249,6 +263,10 @@ impl StoreAndModel {
                 assert!(self.store.upgrade(semantics));
                 self.plain.upgrade(semantics);
             }
+            Step::Clock(step) => {
+                self.clock = self.clock.saturating_add_signed(step);
+                self.check_overdue_keys();
+            }
             Step::Restart => {
                 let snapshot = self.store.snapshot();
                 let digest = self.store.digest();
@@ -257,6 +275,20 @@ impl StoreAndModel {
             }
         }
         self.compare();
+    }
+
+    /// Sets the clocks, and checks that the store has foreseen which reads that changes.
+    fn check_overdue_keys(&mut self) {
+        let keys = self.plain.state().keys().cloned().map(KeyRange::One).chain([KeyRange::all()]);
+        let queries = keys.map(|keys| StoreQuery::Range(RangeQuery::of(keys)));
+        let is_quiet = |query: &StoreQuery| !self.store.reads_overdue_key(query, self.clock);
+        let before: Vec<_> =
+            queries.filter(is_quiet).map(|query| (self.store.query(&query).reply, query)).collect();
+        self.store.set_clock(self.clock);
+        self.plain.set_clock(self.clock);
+        for (reply, query) in before {
+            assert_eq!(self.store.query(&query).reply, reply, "{query:?}");
+        }
     }
 
     fn command(&mut self, command: &StoreCommand) {

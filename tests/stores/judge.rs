@@ -303,6 +303,9 @@ impl Judge {
                 self.closed.insert(session);
             }
             Some(Entry::Quota(_)) => unreachable!("no simulated member reports a quota"),
+            Some(Entry::Clock(_) | Entry::Identify(_) | Entry::Query(_)) => {
+                unreachable!("these members have no wall clock, unlike those in rust/time.rs")
+            }
             Some(Entry::Open) | None => {}
         }
         Ok(())
@@ -427,12 +430,12 @@ impl Judge {
         }
     }
 
-    /// Records that the last connection of an attachment has closed. Its holder stops relying on the lease at
-    /// the same time as a real client would.
+    /// Records that the last connection of an attachment has closed. Its holder stops relying on the lease as late as
+    /// any does: a client of 0.5.0 does so after three quarters of the grace period.
     fn disconnected(&mut self, at: Instant, lease: LeaseId, attachment: Index) {
         self.touch(at, lease);
-        if let Some(cut_off) = replica::cut_off_at([self.grace.map(|grace| (at, grace))]) {
-            self.cut_off.entry(attachment).or_insert(cut_off);
+        if let Some(grace) = self.grace {
+            self.cut_off.entry(attachment).or_insert(at + grace / 4 * 3);
         }
     }
 

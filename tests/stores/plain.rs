@@ -32,6 +32,11 @@ pub struct Plain {
     /// The events of each revision. They are never deleted.
     events: BTreeMap<Revision, Vec<KeyEvent>>,
     leases: BTreeMap<LeaseId, LeaseTerms>,
+    /// The time of the log, and how far it is ahead of the leader's clock, in milliseconds.
+    time: u64,
+    lead: u64,
+    /// The deadlines of the leases without a holder.
+    deadlines: BTreeMap<LeaseId, u64>,
     /// The acquires that are waiting in a queue.
     waits: Vec<Wait>,
     woken: Vec<(CommandTicket, StoreAnswer)>,
@@ -50,6 +55,9 @@ const VERSION_WEIGHT: u64 = 64;
 const LEASE_WEIGHT: u64 = 128;
 const TICKET_WEIGHT: u64 = 64;
 
+/// What is added to a key's deadline to give the `lease` of its entry.
+const DEADLINE_MARK: u64 = 1 << 62;
+
 impl Plain {
     /// Returns an empty store.
     pub fn new(limits: StoreLimits) -> Self {
@@ -62,6 +70,9 @@ impl Plain {
             states: BTreeMap::from([(0, State::new()), (1, State::new())]),
             events: BTreeMap::new(),
             leases: BTreeMap::new(),
+            time: 0,
+            lead: 0,
+            deadlines: BTreeMap::new(),
             waits: Vec::new(),
             woken: Vec::new(),
         }
@@ -131,6 +142,28 @@ impl Plain {
         is_match
     }
 
+    /// Follows the leader's clock, and deletes what has expired.
+    pub fn set_clock(&mut self, now: u64) {
+        if self.semantics < 8 {
+            return;
+        }
+        if now + self.lead + 500 < self.time {
+            self.lead = self.time - now;
+        }
+        let is_first = self.time == 0;
+        self.time = self.time.max(now + self.lead);
+        for lease in self.leases.keys().copied().filter(|_| is_first).collect::<Vec<_>>() {
+            self.adopt(lease);
+        }
+        let mut next = self.state().clone();
+        next.retain(|_, entry| entry.lease < DEADLINE_MARK || entry.lease - DEADLINE_MARK > self.time);
+        self.commit(next);
+        let due = self.deadlines.iter().filter(|(_, deadline)| **deadline <= self.time);
+        for (_, lease) in due.map(|(lease, deadline)| (*deadline, *lease)).collect::<BTreeSet<_>>() {
+            self.expire(lease, self.leases[&lease].attachment);
+        }
+    }
+
     /// Answers a query. The answer to a watch contains all events, whatever their size.
     pub fn query(&self, query: &StoreQuery) -> StoreAnswer {
         let reply = match query {
@@ -149,6 +182,7 @@ impl Plain {
                 Ok(CommandOutcome::Leases(self.leases.keys().take(fit).copied().collect()))
             }
             StoreQuery::Watch(watch) => self.watch_answer(watch),
+            StoreQuery::Identity => Ok(CommandOutcome::Identity(0)),
             // The model cannot know the digest of the store.
             StoreQuery::Status => Err(StoreRefusal::Malformed),
         };
@@ -191,6 +225,9 @@ impl Plain {
         command: &StoreCommand,
         next: &mut State,
     ) -> Result<Option<CommandOutcome>, StoreRefusal> {
+        if self.semantics < 8 && has_ttl(command) {
+            return Err(StoreRefusal::Malformed);
+        }
         Ok(Some(match command {
             StoreCommand::Put(put) => self.one(&StoreOperation::Put(put.clone()), next)?,
             StoreCommand::Delete { keys, previous } => {
@@ -235,6 +272,7 @@ impl Plain {
                 }
                 if *revision > self.compacted {
                     self.compact(*revision);
+                    self.recover_after_compaction();
                 } else if self.semantics < 5 || *revision < self.revision {
                     return Err(StoreRefusal::Compacted { revision: self.compacted });
                 }
@@ -267,6 +305,13 @@ impl Plain {
                 }
                 self.alarm = false;
                 CommandOutcome::Disarmed
+            }
+            StoreCommand::TimeToLive(key) => {
+                let lease = next.get(key).map(|entry| entry.lease);
+                let own = lease.and_then(|lease| lease.checked_sub(DEADLINE_MARK));
+                let deadline = own.or_else(|| self.deadlines.get(&lease?).copied());
+                let left = deadline.map(|deadline| Duration::from_millis(deadline - self.time));
+                CommandOutcome::TimeToLive { exists: lease.is_some(), left }
             }
             StoreCommand::Claim { .. }
             | StoreCommand::TakeItem { .. }
@@ -350,6 +395,26 @@ impl Plain {
         self.states.retain(|other, _| *other >= revision);
     }
 
+    /// Whether a store of this size clears its alarm.
+    fn has_room(&self, bytes: u64) -> bool {
+        let StoreLimits { quota, request_bytes_max, .. } = self.limits;
+        self.semantics >= 8 && bytes + (quota / 16).min(request_bytes_max + LEASE_WEIGHT) <= quota
+    }
+
+    /// A store that is full only of the latest deletions adds an empty revision, and compacts that.
+    fn recover_after_compaction(&mut self) {
+        if self.compacted == self.revision && self.limits.quota < StoreLimits::default().quota {
+            let mut emptied = self.clone();
+            emptied.revision += 1;
+            emptied.states.insert(emptied.revision, self.state().clone());
+            emptied.compact(emptied.revision);
+            if !self.has_room(self.bytes()) && self.has_room(emptied.bytes()) {
+                *self = emptied;
+            }
+        }
+        self.alarm = self.alarm && !self.has_room(self.bytes());
+    }
+
     /// Returns each version of a key that the history must still contain: those visible at the compacted
     /// revision, and those written at or after it.
     fn versions(&self) -> Vec<KeyEntry> {
@@ -421,6 +486,9 @@ impl Plain {
                 if matches!(*lease, PutLease::With(lease) if lease != 0 && self.lease(lease).is_none()) {
                     return Err(StoreRefusal::LeaseNotFound);
                 }
+                if *lease == PutLease::For(Duration::ZERO) {
+                    return Err(StoreRefusal::BadTtl);
+                }
                 let keeps = value.is_none() || *lease == PutLease::Keep;
                 if keeps && !next.contains_key(key) { Err(StoreRefusal::KeyNotFound) } else { Ok(()) }
             }
@@ -451,10 +519,10 @@ impl Plain {
         }
         // No test comes near the default quota, and computing the size is slow.
         let full = limit < StoreLimits::default().quota && self.bytes() + bytes > limit;
+        self.alarm = self.alarm && !self.has_room(self.bytes());
         if !self.alarm && !full {
             return Ok(());
         }
-        // The quota alarm stays on until `Disarm`, even if there is room again.
         self.alarm = true;
         Err(StoreRefusal::Quota { limit })
     }
@@ -490,6 +558,7 @@ impl Plain {
                 PutLease::None => 0,
                 PutLease::With(lease) => lease,
                 PutLease::Keep => before.map_or(0, |entry| entry.lease),
+                PutLease::For(ttl) => DEADLINE_MARK + self.time + ttl.as_millis() as u64,
             },
         };
         next.insert(put.key.clone(), entry);
@@ -647,13 +716,23 @@ impl Plain {
             }
         }
         self.leases.insert(name, LeaseTerms { ttl, home, attachment: index });
+        self.adopt(name);
         Ok(CommandOutcome::Granted { lease: name, attachment: index })
+    }
+
+    /// Gives a lease a deadline if it has no holder, and the log has a time.
+    fn adopt(&mut self, lease: LeaseId) {
+        let LeaseTerms { ttl, home, .. } = self.leases[&lease];
+        if home == LeaseTerms::NO_HOLDER && self.time > 0 {
+            self.deadlines.insert(lease, self.time + ttl.as_millis() as u64);
+        }
     }
 
     fn revoke(&mut self, lease: LeaseId, next: &mut State) -> u64 {
         let before = next.len();
         next.retain(|_, entry| entry.lease != lease);
         self.leases.remove(&lease);
+        self.deadlines.remove(&lease);
         (before - next.len()) as u64
     }
 
@@ -873,6 +952,19 @@ pub(super) fn read_place(key: &[u8]) -> Option<(QueuePurpose, &[u8], &[u8])> {
         kinds.into_iter().find_map(|(kind, purpose)| Some((rest.strip_prefix(kind)?, purpose)))?;
     let end = rest.iter().rposition(|byte| *byte == 0)?;
     Some((purpose, &rest[..end], &rest[end + 1..]))
+}
+
+/// Returns whether a command sets or reads the time to live of a key.
+fn has_ttl(command: &StoreCommand) -> bool {
+    let expires =
+        |step: &StoreOperation| matches!(step, StoreOperation::Put(Put { lease: PutLease::For(_), .. }));
+    match command {
+        StoreCommand::Put(Put { lease, .. }) | StoreCommand::CompareAndSwap { lease, .. } => {
+            matches!(lease, PutLease::For(_))
+        }
+        StoreCommand::Transaction { success, failure, .. } => success.iter().chain(failure).any(expires),
+        _ => matches!(command, StoreCommand::TimeToLive(_)),
+    }
 }
 
 fn deletion(key: &Bytes, revision: Revision) -> KeyEntry {

@@ -23,8 +23,9 @@ use coterie_core::base::id::NodeId;
 use coterie_core::base::time::Instant;
 use coterie_core::replica::asks::{MemberChange, MemberRequest};
 use coterie_core::store::{
-    ComparedValue, EntryField, ItemRequest, KeyRange, LeaseId, LeaseTerms, Put, PutLease, QueuePurpose,
-    RangeQuery, ReadAt, Revision, Sort, SortDirection, StoreAnswer, StoreCommand, StoreQuery,
+    Compare, ComparedValue, Comparison, EntryField, ItemRequest, KeyRange, LeaseId, LeaseTerms, Put,
+    PutLease, QueuePurpose, RangeQuery, ReadAt, Revision, Sort, SortDirection, StoreAnswer, StoreCommand,
+    StoreOperation, StoreQuery,
 };
 use coterie_macros::shielded;
 use coterie_net::client::{
@@ -332,6 +333,37 @@ impl ClientCore {
         let lease = if lease == 0 { PutLease::None } else { PutLease::With(lease) };
         let put = Put { key: text(key)?, value: Some(bytes(value)?), lease, previous: false };
         self.command(how, &StoreCommand::Put(put), convert::revision)
+    }
+
+    /// Set a key that is deleted after ``ttl`` seconds, and return its revision.
+    fn put_expiring(
+        &self,
+        key: &Arg<'_>,
+        value: &Arg<'_>,
+        ttl: f64,
+        how: CallMode<'_>,
+    ) -> PyResult<Py<PyAny>> {
+        let put = Put { lease: convert::expiry(Some(ttl)), ..Put::new(text(key)?, bytes(value)?) };
+        self.command(how, &StoreCommand::Put(put), convert::revision)
+    }
+
+    /// Return the seconds until a key expires: infinity if it never does, and None if it does not exist.
+    fn time_to_live(&self, key: &Arg<'_>, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
+        self.command(how, &StoreCommand::TimeToLive(text(key)?), convert::time_to_live)
+    }
+
+    /// Let a key expire after ``ttl`` seconds, or never, and return whether it exists.
+    fn expire(&self, key: &Arg<'_>, ttl: Option<f64>, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
+        let key = text(key)?;
+        let exists = Compare {
+            keys: KeyRange::One(key.clone()),
+            is: Comparison::Greater,
+            expected: ComparedValue::Version(0),
+        };
+        let put = StoreOperation::Put(Put { key, value: None, lease: convert::expiry(ttl), previous: false });
+        let command =
+            StoreCommand::Transaction { compares: vec![exists], success: vec![put], failure: Vec::new() };
+        self.command(how, &command, convert::succeeded)
     }
 
     /// Set many keys, each in a revision of its own, and return the latest revision.

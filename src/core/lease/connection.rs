@@ -1,34 +1,59 @@
-//! The connections by which a client holds its leases.
+//! What the end of a connection says about the holder of a lease.
 //!
-//! When a connection closes, neither end knows why: the other end may have died, or the network or a proxy may
-//! have failed. So a client *attaches* to a lease through connections to two members. One connection carries its
-//! requests. The other is idle, and goes to a member called the *witness*. If the client cannot reach a second
-//! member, it uses a single connection.
+//! **Invariant.** When the members end a lease by themselves, its holder no longer relies on it.
 //!
-//! - Once the members see that the client has closed all these connections, they wait `grace` and end the lease.
-//! - The client stops relying on the lease a little earlier ([`cut_off_at`]), unless it has a new attachment by then.
+//! A holder relies on its lease until the time to live has passed since it sent its last confirmed renewal, whatever
+//! happens to its connections. The members may therefore end a lease earlier only if the holder has exited. Silence and
+//! timeouts do not show that. Nor does a TCP reset, which a firewall can send, nor anything on a connection through a
+//! proxy. What remains is an orderly close (a FIN) of a direct connection:
 //!
-//! So the client gives up first, provided that the two ends of a connection close at about the same time. And as long
-//! as one of the two members is running, the death of the other does not end any lease.
+//! - The kernel sends it when a process exits, unless the process has left bytes unread. So a holder keeps a second
+//!   connection, its *lifeline*, on which the member sends nothing.
+//! - A running holder never sends it. It ends a connection with a reset instead.
 //!
-//! In one case the client can tell why a connection closed: the member closed its end first, with no proxy in
-//! between. That member then has no evidence that the client died. So the attachment lasts for the lease's
-//! full time to live, even if all members die.
+//! The handshake tells both ends whether their connection is direct, and whether the other end follows these rules.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-use crate::base::time::Instant;
 use crate::state::LeaseId;
 
-/// Returns the time at which a client must stop relying on an attachment, or `None` while any of the attachment's
-/// connections is open. `closed` has one item per connection. The item is `None` for an open connection. For a
-/// closed one, it holds the closing time and the grace period of the member at the other end.
-pub fn cut_off_at(closed: impl IntoIterator<Item = Option<(Instant, Duration)>>) -> Option<Instant> {
-    // The last quarter of the grace period is a margin: the member may see the connection close before the
-    // client does, and the client's timestamp is coarse.
-    let end = |(at, grace): (Instant, Duration)| at + grace / 4 * 3;
-    closed.into_iter().try_fold(Instant::ZERO, |latest, closed| Some(latest.max(end(closed?))))
+/// How a connection has ended, as one end sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ConnectionEnd {
+    /// The other end has closed the connection in order, with a FIN.
+    Closed,
+    /// A reset has arrived.
+    Reset,
+    /// This end has given up: after a timeout, after bad data, or because it is stopping.
+    Abandoned,
+}
+
+/// What the two ends of a connection have learned in their handshake.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ConnectionTerms {
+    /// Whether both ends see the same local and remote addresses, which shows that no proxy is between them.
+    /// Releases before 0.5.0 do not report their addresses.
+    pub is_direct: bool,
+    /// Whether both ends know that a running holder ends its connections with a reset. Releases before 0.6.0 do not.
+    pub resets_while_running: bool,
+}
+
+impl ConnectionTerms {
+    /// Whether a holder may tie its leases to the connection, because the member never mistakes it for dead.
+    pub const fn may_hold(self) -> bool {
+        self.is_direct && self.resets_while_running
+    }
+
+    /// Whether a member that sees this end may end the leases that are tied to the connection.
+    pub const fn proves_exit(self, end: ConnectionEnd) -> bool {
+        self.is_direct
+            && match end {
+                ConnectionEnd::Closed => true,
+                // A client of 0.5.0 gives up its leases when it has lost its connections, unless it attaches again.
+                ConnectionEnd::Reset => !self.resets_while_running,
+                ConnectionEnd::Abandoned => false,
+            }
+    }
 }
 
 /// The leases that a client holds through one connection, each with the log index of its attachment.

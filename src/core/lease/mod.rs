@@ -7,14 +7,12 @@
 //!   evidence that the holder is dead ───────────► grace ──┘
 //! ```
 //!
-//! There are two kinds of evidence that a holder is dead. The first is that the holder has closed every
-//! connection by which it held the lease ([`connection`]). The second applies only to a holder inside a member's
-//! process: the member used to be reachable without a proxy, and its address now refuses connections. A member's
-//! death, restart or isolation says nothing about clients in other processes.
+//! [`connection`] says what counts as evidence. A member's death, restart or isolation says nothing about clients in
+//! other processes.
 //!
-//! The leader measures time by its own clock alone. A new leader grants each lease its full TTL again, because it
-//! cannot know which renewals the previous leader has confirmed. A leader that was suspended does the same, because no
-//! holder could renew meanwhile.
+//! The leader measures time by its own monotonic clock alone. A new leader grants each lease its full TTL again,
+//! because it cannot know which renewals the previous leader has confirmed. The time for which a leader was suspended
+//! does not count, because no holder could renew meanwhile.
 
 mod ages;
 mod connection;
@@ -23,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 pub(crate) use ages::RevisionAges;
-pub use connection::{ConnectionLeases, cut_off_at};
+pub use connection::{ConnectionEnd, ConnectionLeases, ConnectionTerms};
 
 use crate::base::id::NodeId;
 use crate::base::protocol::PeerLink;
@@ -46,14 +44,13 @@ pub(crate) struct LeaseTimes {
     ended_here: BTreeMap<LeaseId, u64>,
     /// Whether `ended_here` still has to be reported to the leader.
     pub(crate) unreported: bool,
-    /// For each lease whose holder has closed one of its two connections: the attachment, and whether the closed
-    /// connection was the one to this member.
+    /// For each lease whose holder, a client of 0.5.0, has closed one of its two connections: the attachment, and
+    /// whether the closed connection was the one to this member.
     half_closed: BTreeMap<LeaseId, (u64, bool)>,
     /// The members whose process has died, each with the commit index at that time. A lease that was attached after
     /// that index survives, because its holder may be in the member's restarted process.
     dead: BTreeMap<NodeId, u64>,
-    /// The longest time that each member's clients need to reconnect. It is non-zero only for members that run 0.4.0.
-    /// Such a member puts its own id in [`LeaseTerms::home`], so its clients can lose their leases when it dies.
+    /// How long the leases whose [`LeaseTerms::home`] is each member outlive it, if that is longer than `grace`.
     pub(crate) graces: BTreeMap<NodeId, Duration>,
     /// The time at which the latest outage ended, and the last log index at that time. Attachments are log
     /// indexes, so an attachment up to that index was made before the outage ended.
@@ -65,10 +62,15 @@ pub(crate) struct LeaseTimes {
 #[derive(Clone, Debug, Default, PartialEq)]
 struct LeaderCounts {
     term: Term,
+    /// How long the leader has been suspended in all. The times in `due` and `queue` are earlier by that much, so a
+    /// stall postpones all leases in one step.
+    stalled: Duration,
     due: BTreeMap<LeaseId, Instant>,
     queue: BTreeSet<(Instant, LeaseId)>,
     /// The leases whose expiry has been proposed.
     ending: BTreeSet<LeaseId>,
+    /// The leases that have had [`OUTAGE_GRACE`] since their last renewal. They do not get it again.
+    spared: BTreeSet<LeaseId>,
     /// The members whose process has died, each with the time at which the leases held in that process expire.
     lost: BTreeMap<NodeId, Instant>,
 }
@@ -164,15 +166,14 @@ impl LeaseTimes {
         }
     }
 
-    /// Records the end of an outage, during which no holder could renew or attach. Each lease gets its full
-    /// TTL again. If its attachment's log index is at most `last_index`, it also gets a longer grace period.
-    pub(crate) fn resume(&mut self, now: Instant, last_index: u64) {
+    /// Records the end of an outage, during which no holder could renew or attach. The time for which this member has
+    /// `stalled` does not count. A lease whose attachment's log index is at most `last_index` also gets a longer
+    /// grace period.
+    pub(crate) fn resume(&mut self, now: Instant, stalled: Duration, last_index: u64) {
         // A follower records the outage, too, because it may be elected in a moment.
         self.resumed = Some((now, last_index));
-        for (lease, terms) in self.terms.clone() {
-            if self.lead.as_ref().is_some_and(|lead| !lead.ending.contains(&lease)) {
-                self.count(now, lease, terms);
-            }
+        if let Some(lead) = &mut self.lead {
+            lead.stalled += stalled;
         }
     }
 
@@ -268,7 +269,6 @@ impl LeaseTimes {
 
     fn lose(&mut self, now: Instant, peer: NodeId) {
         if let (Some(lead), Some(grace)) = (&mut self.lead, self.grace) {
-            // The peer's clients may have been promised more than `grace` to reconnect to another member.
             let needed = self.graces.get(&peer).copied().unwrap_or_default();
             lead.lost.insert(peer, now + grace.max(needed));
         }
@@ -277,9 +277,9 @@ impl LeaseTimes {
     /// Returns the status of a lease by the leader's clock; `None` if this member does not lead.
     pub(crate) fn standing(&self, lease: LeaseId) -> Option<LeaseStatus> {
         let lead = self.lead.as_ref()?;
-        Some(match (self.terms.get(&lease), lead.due.get(&lease)) {
+        Some(match (self.terms.get(&lease), lead.due(lease)) {
             (Some(_), _) if lead.ending.contains(&lease) => LeaseStatus::Ending,
-            (Some(terms), Some(due)) => LeaseStatus::Alive(*terms, *due),
+            (Some(terms), Some(due)) => LeaseStatus::Alive(*terms, due),
             _ => LeaseStatus::Over,
         })
     }
@@ -295,8 +295,9 @@ impl LeaseTimes {
             && !ended
             // A proposed expiry may be committed at any moment, so no renewal can be promised any more.
             && !lead.ending.contains(&lease)
-            && lead.due.get(&lease).is_some_and(|due| *due < now + terms.ttl)
+            && lead.due(lease).is_some_and(|due| due < now + terms.ttl)
         {
+            lead.spared.remove(&lease);
             lead.set(lease, now + terms.ttl);
         }
     }
@@ -305,7 +306,7 @@ impl LeaseTimes {
     pub(crate) fn next_due(&self) -> Option<Instant> {
         let lead = self.lead.as_ref()?;
         let lost = lead.lost.values().min().copied();
-        lead.queue.first().map(|(due, _)| *due).into_iter().chain(lost).min()
+        lead.first().map(|(due, _)| due).into_iter().chain(lost).min()
     }
 
     /// Returns the leases that have expired, with their attachments. A call after `timeout` returns the same
@@ -323,13 +324,14 @@ impl LeaseTimes {
             }
         }
         let mut over = Vec::new();
-        while let Some(&(due, lease)) = lead.queue.first().filter(|(due, _)| *due <= now) {
-            lead.queue.remove(&(due, lease));
+        while let Some((_, lease)) = lead.first().filter(|(due, _)| *due <= now) {
+            lead.queue.pop_first();
             let Some(terms) = self.terms.get(&lease) else { continue };
             if let Some((resumed, last_index)) = self.resumed
                 && terms.attachment <= last_index
                 && let spared_until = resumed + OUTAGE_GRACE.min(terms.ttl)
                 && now < spared_until
+                && lead.spared.insert(lease)
             {
                 lead.set(lease, spared_until);
                 continue;
@@ -345,7 +347,17 @@ impl LeaseTimes {
 }
 
 impl LeaderCounts {
+    fn due(&self, lease: LeaseId) -> Option<Instant> {
+        self.due.get(&lease).map(|due| *due + self.stalled)
+    }
+
+    /// Returns the lease that is due first, with that time.
+    fn first(&self) -> Option<(Instant, LeaseId)> {
+        self.queue.first().map(|(due, lease)| (*due + self.stalled, *lease))
+    }
+
     fn set(&mut self, lease: LeaseId, due: Instant) {
+        let due = Instant::from_nanos(due.as_nanos().saturating_sub(self.stalled.as_nanos() as u64));
         if let Some(before) = self.due.insert(lease, due) {
             self.queue.remove(&(before, lease));
         }
@@ -353,7 +365,7 @@ impl LeaderCounts {
     }
 
     fn set_if_earlier(&mut self, lease: LeaseId, due: Instant) {
-        if self.due.get(&lease).is_none_or(|before| due < *before) {
+        if self.due(lease).is_none_or(|before| due < before) {
             self.set(lease, due);
         }
     }
@@ -363,6 +375,7 @@ impl LeaderCounts {
             self.queue.remove(&(due, lease));
         }
         self.ending.remove(&lease);
+        self.spared.remove(&lease);
     }
 }
 
@@ -415,17 +428,32 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_resumes_grants_the_full_ttl() {
+    fn the_time_of_a_stall_does_not_count() {
         let mut leases = leading();
-        leases.resume(at(60_000), 3);
+        leases.resume(at(60_000), Duration::from_secs(56), 3);
         assert_eq!(leases.take_due(at(60_000), AGAIN_AFTER), []);
-        assert_eq!(leases.next_due(), Some(at(70_000)));
+        assert_eq!(leases.next_due(), Some(at(66_000)));
+        leases.renew(at(61_000), 7);
+        assert_eq!(
+            leases.standing(7),
+            granted(7, 3).terms.map(|terms| LeaseStatus::Alive(terms, at(71_000)))
+        );
+    }
+
+    #[test]
+    fn frequent_stalls_keep_no_lease_forever() {
+        let mut leases = leading();
+        let has_expired = |second: &u64| {
+            leases.resume(at(1000 * second), Duration::from_millis(200), 3);
+            !leases.take_due(at(1000 * second), AGAIN_AFTER).is_empty()
+        };
+        assert_eq!((1..100).find(has_expired), Some(16));
     }
 
     #[test]
     fn only_holders_from_before_an_outage_have_a_longer_grace_after_it() {
         let mut leases = leading();
-        leases.resume(at(60_000), 3);
+        leases.resume(at(60_000), Duration::from_secs(56), 3);
         leases.note(at(60_000), false, vec![granted(8, 4)]);
         leases.link(at(60_000), (HOME, PeerLink::Refused), 4);
         assert_eq!(leases.take_due(at(60_030), TTL), [(8, 4)]);

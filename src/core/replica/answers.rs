@@ -131,7 +131,9 @@ fn fitting(replies: &[(RequestToken, ForwardReply)], bytes_max: usize) -> usize 
     let mut bytes = 0;
     let fits = replies.iter().take_while(|(_, reply)| {
         let before = bytes;
-        if let ForwardReply::Applied(EntryOutcome::Result { result, .. }) = reply {
+        if let ForwardReply::Applied(EntryOutcome::Result { result, .. } | EntryOutcome::Queried(result)) =
+            reply
+        {
             bytes += result.len();
         }
         before == 0 || bytes <= bytes_max
@@ -144,6 +146,7 @@ fn fitting(replies: &[(RequestToken, ForwardReply)], bytes_max: usize) -> usize 
 fn client_answer(outcome: EntryOutcome) -> Result<MemberAnswer, ReplicaError> {
     match outcome {
         EntryOutcome::Result { index, result } => Ok(MemberAnswer::Result { index, result }),
+        EntryOutcome::Queried(result) => Ok(MemberAnswer::Queried(result)),
         EntryOutcome::Opened(session) => Ok(MemberAnswer::Session(session)),
         EntryOutcome::Closed => Ok(MemberAnswer::Done),
         EntryOutcome::SessionExpired => Err(ReplicaError::SessionExpired),

@@ -86,7 +86,7 @@ pub enum MemberRequest {
         /// Whether to restart the lease's TTL.
         renew: bool,
     },
-    /// Tie a lease to this connection, the holder's only one. When the holder closes it, the member sends
+    /// Tie a lease to this connection. When the holder closes it, the member sends
     /// [`ReplicaRequest::Detached`] to its replica. Answered at once with [`MemberAnswer::Done`].
     #[tag(6)]
     Hold {
@@ -133,9 +133,8 @@ pub enum MemberRequest {
     /// Answered at once with [`MemberAnswer::Report`]. Needs frame version 4.
     #[tag(14)]
     Report(u64),
-    /// Like [`MemberRequest::Hold`], but for a holder that also has a second connection, called a witness
-    /// connection (see [`ReplicaRequest::HalfClosed`]). Members that do not support witness connections do
-    /// not understand this request.
+    /// Like [`MemberRequest::Hold`], but the lease ends only when a second connection has closed, too (see
+    /// [`ReplicaRequest::HalfClosed`]). Only clients of 0.5.0 send this request.
     #[tag(15)]
     HoldHalf {
         /// The lease that is held.
@@ -235,7 +234,7 @@ pub enum MemberAnswer {
 /// A member's own view of its status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Wire)]
 pub struct MemberStatus {
-    /// The cluster's id.
+    /// The cluster's random identity; a hash of its name until it has one.
     pub cluster: u64,
     /// The member's id.
     pub id: NodeId,

@@ -1,7 +1,7 @@
 //! The encoding of a replica's log entries.
 
 use super::{SessionId, SessionStamp};
-use crate::state::{LeaseId, Revision};
+use crate::state::{LeaseId, Milliseconds, Revision};
 
 /// The command in one log entry, which every member applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,6 +32,12 @@ pub enum LogCommand<'a> {
     /// Sets the store's size quota, in bytes. The leader proposes this only if all members support semantics
     /// version [`LOGGED_QUOTA_FROM`](crate::state::LOGGED_QUOTA_FROM).
     Quota(u64),
+    /// The time of the leader's wall clock.
+    Clock(Milliseconds),
+    /// Gives the cluster this identity, unless it has one.
+    Identify(u64),
+    /// A query whose answer depends on the leader's time.
+    Query(&'a [u8]),
 }
 
 /// The version of the encoding. A later version appears in a log only once every member supports it.
@@ -44,6 +50,9 @@ const EXPIRE: u8 = 4;
 const COMPACT: u8 = 5;
 const UPGRADE: u8 = 6;
 const QUOTA: u8 = 7;
+const CLOCK: u8 = 8;
+const IDENTIFY: u8 = 9;
+const QUERY: u8 = 10;
 
 /// The maximum size of an entry's header (version, kind and stamp), in bytes. Excludes the command itself.
 pub const HEADER_BYTES: usize = 2 + 3 * 8;
@@ -70,6 +79,9 @@ impl<'a> LogCommand<'a> {
             Self::Compact(revision) => write(COMPACT, &[revision], &[]),
             Self::Upgrade { semantics } => write(UPGRADE, &[], &semantics.to_le_bytes()),
             Self::Quota(bytes) => write(QUOTA, &[bytes], &[]),
+            Self::Clock(time) => write(CLOCK, &[time], &[]),
+            Self::Identify(identity) => write(IDENTIFY, &[identity], &[]),
+            Self::Query(query) => write(QUERY, &[], query),
         }
     }
 
@@ -90,6 +102,9 @@ impl<'a> LogCommand<'a> {
             (COMPACT, (&[revision], [])) => Self::Compact(word(revision)),
             (UPGRADE, ([], &[low, high])) => Self::Upgrade { semantics: u16::from_le_bytes([low, high]) },
             (QUOTA, (&[bytes], [])) => Self::Quota(word(bytes)),
+            (CLOCK, (&[time], [])) => Self::Clock(word(time)),
+            (IDENTIFY, (&[identity], [])) => Self::Identify(word(identity)),
+            (QUERY, _) => Self::Query(rest),
             _ => return None,
         })
     }
@@ -102,7 +117,7 @@ impl<'a> LogCommand<'a> {
 
     /// Whether a client may send this command. Only the leader proposes the other commands.
     pub const fn is_of_clients(&self) -> bool {
-        !matches!(self, Self::Expire { .. } | Self::Compact(_) | Self::Upgrade { .. } | Self::Quota(_))
+        matches!(self, Self::Plain(_) | Self::Stamped(..) | Self::Open | Self::Close(_) | Self::Query(_))
     }
 }
 
@@ -123,12 +138,17 @@ mod tests {
             LogCommand::Compact(8),
             LogCommand::Upgrade { semantics: 2 },
             LogCommand::Quota(1 << 40),
+            LogCommand::Clock(1 << 41),
+            LogCommand::Identify(7),
+            LogCommand::Query(b"get"),
         ] {
             let mut bytes = Vec::new();
             command.encode(&mut bytes);
             assert_eq!(LogCommand::decode(&bytes), Some(command));
             let kept = match command {
-                LogCommand::Plain(command) | LogCommand::Stamped(_, command) => command.len(),
+                LogCommand::Plain(command) | LogCommand::Stamped(_, command) | LogCommand::Query(command) => {
+                    command.len()
+                }
                 _ => 0,
             };
             assert!(bytes.len() - kept <= HEADER_BYTES);

@@ -1,6 +1,7 @@
 //! The state machine of a replica.
 
 mod leasing;
+mod timekeeping;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -8,6 +9,7 @@ use bytes::Bytes;
 
 use super::answers::{AnswerTracker, CommandSource, CommandWaiter, ForwardReplies};
 use super::asks::MemberStatus;
+use super::clock::WallClock;
 use super::forward_dedup::ForwardDedup;
 use super::pending::{CommandParcel, Forwards, GatheredCommands, Leader, Proposal, Proposals};
 use super::queries::{PendingQueries, PendingQuery};
@@ -26,7 +28,7 @@ use crate::raft::{
     Entries, Index, InvalidSetting, Raft, RaftAnswer, RaftError, RaftEvent, RaftRecord, RaftRequest,
     RaftRole, Snapshot, Term,
 };
-use crate::state::LeaseId;
+use crate::state::{DEADLINES_FROM, LeaseId};
 
 /// A member of a replicated state machine. Create a new `Replica` for each restart.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -52,6 +54,7 @@ pub struct Replica {
     renewals: Renewals,
     leases: LeaseTimes,
     ages: RevisionAges,
+    clock: WallClock,
     releases: MemberReleases,
 
     forwards: Forwards,
@@ -69,6 +72,7 @@ pub struct Replica {
     retry_at: Option<Instant>,
     lease_at: Option<Instant>,
     history_at: Option<Instant>,
+    clock_at: Option<Instant>,
     halted: Option<&'static str>,
     malformed_count: u64,
     /// A reusable buffer for encoding entries. Always empty between calls to the replica.
@@ -244,6 +248,8 @@ impl Protocol for Replica {
             ReplicaTimer::Retry if fires(&mut self.retry_at) => self.retry(now),
             ReplicaTimer::Lease if fires(&mut self.lease_at) => self.end_leases(now),
             ReplicaTimer::History if fires(&mut self.history_at) => self.forget_history(now),
+            // The flush that follows proposes the time.
+            ReplicaTimer::Clock => _ = fires(&mut self.clock_at),
             // The timer fired early or is out of date, so ignore it.
             ReplicaTimer::Deadline | ReplicaTimer::Retry | ReplicaTimer::Lease | ReplicaTimer::History => {}
         }
@@ -267,7 +273,8 @@ impl Protocol for Replica {
                 return self.take_command(now, id, LogCommand::Close(session), deadline, out);
             }
             ReplicaRequest::Query { query, consistency, deadline } => {
-                return self.take_query(now, PendingQuery { id, bytes: query, consistency, deadline }, out);
+                let query = PendingQuery { id, bytes: query, consistency, deadline, came: now };
+                return self.take_query(now, query, out);
             }
             ReplicaRequest::Lease { lease, renew, deadline } => {
                 if self.admit(now, id, 0, deadline, out) {
@@ -324,6 +331,11 @@ impl Protocol for Replica {
             ReplicaRequest::Quota { present, wanted } => self.releases.quota = Some((present, wanted)),
             ReplicaRequest::Met { member, semantics } => _ = self.releases.known.insert(member, semantics),
             ReplicaRequest::Grace { member, grace } => _ = self.leases.graces.insert(member, grace),
+            ReplicaRequest::WallClock(since_1970) => self.clock.set(now, since_1970),
+            ReplicaRequest::NextDeadline(deadline) => self.clock.next_deadline = deadline,
+            ReplicaRequest::Screened { token, query, is_overdue } => {
+                self.take_screened(token, query, is_overdue, out)
+            }
             ReplicaRequest::WorksBy(semantics) => self.releases.present = semantics,
             ReplicaRequest::Damaged(why) => self.halt(why, out),
         }
@@ -381,6 +393,7 @@ impl Protocol for Replica {
         self.answers.send_replies(self.settings.raft.message_bytes_max, out);
         self.arm_retry(now, out);
         self.arm_leases(out);
+        self.arm_clock(now, out);
     }
 }
 
@@ -500,7 +513,7 @@ impl Replica {
 
     /// Proposes or forwards all queued commands, if a leader is known.
     fn dispatch_commands(&mut self, now: Instant, out: &mut Outbox<Self>) {
-        if self.gathered.is_empty() {
+        if self.gathered.is_empty() && !self.is_clock_due(now) {
             return;
         }
         let route = self.route();
@@ -508,16 +521,20 @@ impl Replica {
         if self.answers.own > 0 || route != CommandRoute::Propose {
             self.refuse_unroutable(route, out);
         }
-        if route == CommandRoute::Wait {
-            return;
-        }
-        let Some(mut parcel) = self.gathered.seal() else { return };
-        if let CommandRoute::Forward(leader) = route {
-            while let Some(head) = parcel.split_head(self.settings.raft.message_bytes_max) {
-                out.send(leader.id, self.forwards.push(now, leader, head));
+        match route {
+            CommandRoute::Wait => {}
+            CommandRoute::Forward(leader) => {
+                let Some(mut parcel) = self.gathered.seal() else { return };
+                while let Some(head) = parcel.split_head(self.settings.raft.message_bytes_max) {
+                    out.send(leader.id, self.forwards.push(now, leader, head));
+                }
             }
-        } else {
-            self.propose(now, parcel, out);
+            CommandRoute::Propose => {
+                let preamble = self.take_preamble(now);
+                if let Some(parcel) = self.gathered.seal_behind(preamble) {
+                    self.propose(now, parcel, out);
+                }
+            }
         }
     }
 
@@ -583,6 +600,9 @@ impl Replica {
         }
         if let Some(semantics) = next {
             self.propose_own(&LogCommand::Upgrade { semantics });
+            if semantics >= DEADLINES_FROM {
+                self.propose_first_time(now);
+            }
         }
     }
 
@@ -603,6 +623,7 @@ impl Replica {
             return;
         }
         let Some(mut parcel) = self.proposals.remove(id) else { return };
+        self.clock.forget_written();
         let waits = matches!(error, RaftError::NotLeader { .. } | RaftError::Transferring { .. });
         for (command, waiter) in parcel.commands.iter().zip(&mut parcel.waiters) {
             // If the leader is changing, all commands wait for the next leader. A command whose earlier attempt may
@@ -799,7 +820,10 @@ impl Replica {
     fn hand_queries(&mut self, queries: Vec<PendingQuery>, out: &mut Outbox<Self>) {
         for query in queries {
             let token = self.queries.hand(&query);
-            out.notify(ReplicaEvent::Query { token, query: query.bytes });
+            out.notify(match self.clock.time_if_overdue(query.came) {
+                Some(time) => ReplicaEvent::Screen { token, query: query.bytes, time },
+                None => ReplicaEvent::Query { token, query: query.bytes },
+            });
         }
     }
 }

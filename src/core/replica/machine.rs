@@ -12,13 +12,15 @@ use crate::base::id::NodeId;
 use crate::base::protocol::Application;
 use crate::base::wire::{Decode, Encode, Malformed, WireReader};
 use crate::raft::{Entries, Index, Position, RaftEvent, RaftRequest, RunPayload, Snapshot, SnapshotId};
-use crate::state::{Deferrable, HistoryExcess, LeaseChange, LeaseId, Revision, SNAPSHOT_LAYOUT};
+use crate::state::{
+    Deferrable, HistoryExcess, LeaseChange, LeaseId, Milliseconds, Revision, SNAPSHOT_LAYOUT,
+};
 
 /// A deterministic state machine to replicate. An implementation reads no clock, draws no random numbers and
 /// depends on no hash order, so that all members that have applied the same commands have the same state.
 ///
-/// Only the first four methods are required. The others support blocking commands, leases, and the compaction
-/// of history.
+/// Only the first four methods are required. The others support blocking commands, leases, deadlines, and the
+/// compaction of history.
 pub trait StateMachine {
     /// Applies the command of the entry at `index`. The effect must be the same on every member, even for malformed
     /// bytes. If a later entry produces the result, [`StateMachine::take_woken`] returns it with `index`.
@@ -62,6 +64,23 @@ pub trait StateMachine {
 
     /// Sets the maximum size of the state, in bytes. Like `apply`, this is called when a log entry is applied.
     fn set_quota(&mut self, _bytes: u64) {}
+
+    /// Takes `identity` as that of the cluster, unless it has one. Like `apply`, this is called when a log entry is
+    /// applied.
+    fn identify(&mut self, _identity: u64) {}
+
+    /// Learns the time of the leader's wall clock. Like `apply`, this is called when a log entry is applied.
+    fn set_clock(&mut self, _now: Milliseconds) {}
+
+    /// Returns the time at which [`StateMachine::set_clock`] would next change the state.
+    fn next_deadline(&self) -> Option<Milliseconds> {
+        None
+    }
+
+    /// Returns whether the answer to a query may change if the clock is set to `now`.
+    fn reads_overdue_key(&self, _query: &Bytes, _now: Milliseconds) -> bool {
+        false
+    }
 
     /// Returns the version of the command semantics in use, or `None` if the machine is not versioned.
     fn semantics(&self) -> Option<u16> {
@@ -114,6 +133,8 @@ pub struct Machine<S> {
     noted: Revision,
     /// The version of the command semantics that was last reported to the replica.
     announced_semantics: Option<u16>,
+    /// The deadline that was last reported to the replica.
+    announced_deadline: Option<Milliseconds>,
     /// The history that should be dropped, as last reported to the replica.
     excess: HistoryExcess,
     damage: Option<&'static str>,
@@ -122,6 +143,9 @@ pub struct Machine<S> {
 /// The number of new revisions after which the machine reports its revision to the replica. The replica
 /// therefore tracks the age of the history only at this granularity.
 const NOTED_EVERY: Revision = 64;
+
+/// The token of the queries in the log. Those of other queries begin in the lower half of the range.
+const LOGGED_QUERY: RequestToken = RequestToken::MAX;
 
 /// The offset at which the checksummed bytes begin: after the version.
 const SUMMED_FROM: usize = size_of::<u16>();
@@ -138,6 +162,7 @@ impl<S: StateMachine> Machine<S> {
             snapshots,
             noted: 0,
             announced_semantics: None,
+            announced_deadline: None,
             excess: HistoryExcess::default(),
             damage: None,
         }
@@ -197,6 +222,10 @@ impl<S: StateMachine> Application<Replica> for Machine<S> {
                 Deferrable::Now(result) => vec![ReplicaRequest::Queried { token, result }],
                 Deferrable::Later => vec![ReplicaRequest::Held { token }],
             },
+            ReplicaEvent::Screen { token, query, time } => {
+                let is_overdue = self.state.reads_overdue_key(&query, time);
+                vec![ReplicaRequest::Screened { token, query, is_overdue }]
+            }
             ReplicaEvent::Forget(token) => {
                 self.state.forget(token);
                 Vec::new()
@@ -263,6 +292,7 @@ impl<S: StateMachine> Machine<S> {
         // Report lease changes before `Applied`, because the replica assumes that it knows the leases of all
         // applied entries.
         requests.extend(self.note(false));
+        requests.extend(self.report_deadline());
         requests.push(ReplicaRequest::Applied { through: last.index, outcomes });
         // Report `Woken` after `Applied`. A command may start and finish waiting within one batch, and the
         // replica learns that the command is waiting only from `Applied`.
@@ -314,8 +344,22 @@ impl<S: StateMachine> Machine<S> {
                 }
             }
             LogCommand::Quota(bytes) => self.state.set_quota(bytes),
+            LogCommand::Clock(now) => self.state.set_clock(now),
+            LogCommand::Identify(identity) => self.state.identify(identity),
+            LogCommand::Query(query) => return self.answer_logged(&entry.slice_ref(query)),
         }
         EntryOutcome::Nothing
+    }
+
+    /// Answers a query that has passed through the log. Such a query cannot wait for later changes.
+    fn answer_logged(&mut self, query: &Bytes) -> EntryOutcome {
+        match self.state.query(LOGGED_QUERY, query) {
+            Deferrable::Now(result) => EntryOutcome::Queried(result),
+            Deferrable::Later => {
+                self.state.forget(LOGGED_QUERY);
+                EntryOutcome::Malformed
+            }
+        }
     }
 
     /// Stores the deferred results that the last applied entry has produced. This runs after every entry, because the
@@ -376,6 +420,13 @@ impl<S: StateMachine> Machine<S> {
         Some(ReplicaRequest::WorksBy(semantics))
     }
 
+    /// Reports when the next key expires, if the replica does not know that yet.
+    fn report_deadline(&mut self) -> Option<ReplicaRequest> {
+        let deadline = self.state.next_deadline();
+        let before = std::mem::replace(&mut self.announced_deadline, deadline);
+        (deadline != before).then_some(ReplicaRequest::NextDeadline(deadline))
+    }
+
     fn make_snapshot(&mut self) -> Vec<ReplicaRequest> {
         let id = SnapshotId { last: self.applied, by: self.id };
         let bytes = self.to_snapshot();
@@ -416,6 +467,7 @@ impl<S: StateMachine> Machine<S> {
         }
         self.applied = snapshot.id.last;
         let mut requests: Vec<_> = self.report_semantics().into_iter().chain(self.note(true)).collect();
+        requests.extend(self.report_deadline());
         requests.push(ReplicaRequest::Applied { through: self.applied.index, outcomes: Vec::new() });
         requests.extend(self.watched());
         requests

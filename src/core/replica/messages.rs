@@ -8,7 +8,7 @@ use coterie_macros::Wire;
 use crate::base::id::{NodeId, RequestId};
 use crate::base::time::Instant;
 use crate::raft::{self, CommandBatch, Entries, Index, Term};
-use crate::state::{HistoryExcess, LeaseChange, LeaseId, Revision};
+use crate::state::{HistoryExcess, LeaseChange, LeaseId, Milliseconds, Revision};
 
 /// The id of a client's session: the index of the entry that opened it, so that ids are unique (thesis §6.3).
 pub type SessionId = Index;
@@ -87,8 +87,8 @@ pub enum ReplicaMessage {
     /// the connections that its attachment number identifies, without releasing the lease.
     #[tag(6)]
     Detached(Vec<(LeaseId, u64)>),
-    /// The holders of these leases have closed their connections to the sender. Each holder has a second connection, to
-    /// the receiver. Only members that support such second (witness) connections understand this message.
+    /// The holders of these leases have closed their connections to the sender. Each holder is a client of 0.5.0 with
+    /// a second connection, to the receiver. Members of earlier releases do not understand this message.
     #[tag(7)]
     HalfClosed(Vec<(LeaseId, u64)>),
     /// Asks the leader of `term` to transfer leadership. No reply is sent, because the sender will see who
@@ -200,6 +200,9 @@ pub enum EntryOutcome {
         /// The index at which the command was applied. For a duplicate, this is the index of the first attempt.
         ticket: Index,
     },
+    /// The answer to a query that has passed through the log.
+    #[tag(10)]
+    Queried(Bytes),
 }
 
 /// The timers of a member.
@@ -215,6 +218,8 @@ pub enum ReplicaTimer {
     Lease,
     /// Fires when a part of the history is old enough to be compacted.
     History,
+    /// Fires when a key expires.
+    Clock,
 }
 
 /// An event for the application. Events must be handled in order.
@@ -244,6 +249,15 @@ pub enum ReplicaEvent {
     /// Callers at this member are waiting for the commands at these indexes, but the replica may have missed
     /// their results. Answer with [`ReplicaRequest::Woken`] for those commands that are no longer blocked.
     Parked(Vec<Index>),
+    /// A key is overdue. Report with [`ReplicaRequest::Screened`] whether this query would read it.
+    Screen {
+        /// The token to return.
+        token: RequestToken,
+        /// The query.
+        query: Bytes,
+        /// When the query arrived, by this member's wall clock.
+        time: Milliseconds,
+    },
 }
 
 /// A request to a member, from clients or from its application.
@@ -293,9 +307,8 @@ pub enum ReplicaRequest {
         /// The time at which the caller gives up.
         deadline: Instant,
     },
-    /// The holder of a lease has disconnected from this member without releasing the lease, and has no other
-    /// connection. The lease ends unless the holder attaches to it again within
-    /// [`ReplicaSettings::grace`](super::ReplicaSettings::grace).
+    /// This member has [evidence](super::ConnectionTerms::proves_exit) that the holder of a lease is gone. The lease
+    /// ends after [`ReplicaSettings::grace`](super::ReplicaSettings::grace), unless it has a new attachment by then.
     Detached {
         /// The lease whose holder has disconnected.
         lease: LeaseId,
@@ -303,7 +316,7 @@ pub enum ReplicaRequest {
         /// holder has attached a newer connection since then.
         attachment: u64,
     },
-    /// A lease holder has closed its connection to this member, but still has a second connection. When that
+    /// A client of 0.5.0 has closed its connection to this member, but still has a second connection. When that
     /// one closes too, the leases are [detached](ReplicaRequest::Detached).
     HalfClosed {
         /// The member at the other end of the second connection.
@@ -344,12 +357,11 @@ pub enum ReplicaRequest {
         /// The newest version of the command semantics that the member supports.
         semantics: u16,
     },
-    /// A member has reported how long its clients need to reconnect. Only members that run release 0.4.0
-    /// report a nonzero time.
+    /// A member has reported how long the leases in its process outlive it.
     Grace {
         /// The member.
         member: NodeId,
-        /// The time to reconnect; used only if it is longer than
+        /// The time; used only if it is longer than
         /// [`ReplicaSettings::grace`](super::ReplicaSettings::grace).
         grace: Duration,
     },
@@ -375,5 +387,20 @@ pub enum ReplicaRequest {
         present: u64,
         /// The quota that this member proposes when it is the leader, in bytes.
         wanted: u64,
+    },
+    /// The member's wall clock now shows this time since 1970. Send this at the start, and whenever that clock has
+    /// jumped or drifted. Without it, no key expires while this member leads.
+    WallClock(Duration),
+    /// Reports when the application's next key expires. Send this before the [`ReplicaRequest::Applied`] that covers
+    /// the entries that changed that time.
+    NextDeadline(Option<Milliseconds>),
+    /// The answer to [`ReplicaEvent::Screen`].
+    Screened {
+        /// The token of the event.
+        token: RequestToken,
+        /// The query of the event.
+        query: Bytes,
+        /// Whether the query would read a key whose deadline has passed.
+        is_overdue: bool,
     },
 }

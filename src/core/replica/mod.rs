@@ -19,6 +19,9 @@
 //! leader confirms a renewal, it makes sure that it still leads. Any future leader is therefore elected after the
 //! renewal. That leader grants the full TTL again, so the lease lasts at least as long as promised.
 //!
+//! **Time.** The leader writes the time of its wall clock into the log, so that keys expire at the same entry on all
+//! members. A query that would read an overdue key passes through the log, too.
+//!
 //! **Releases.** The meaning of commands may change from one release to the next. A log entry switches the
 //! cluster to a new version of these semantics. The leader proposes that entry once every member, including
 //! learners, has reported that it supports the version.
@@ -36,6 +39,7 @@ macro_rules! mutant {
 
 mod answers;
 pub mod asks;
+mod clock;
 mod codec;
 mod core;
 mod forward_dedup;
@@ -64,4 +68,4 @@ pub use settings::ReplicaMutant;
 pub use settings::ReplicaSettings;
 pub use snapshot_store::SnapshotStore;
 
-pub use crate::lease::{ConnectionLeases, cut_off_at};
+pub use crate::lease::{ConnectionEnd, ConnectionLeases, ConnectionTerms};

@@ -12,7 +12,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use super::answers::{CommandSource, CommandWaiter};
-use super::{ForwardReply, ReplicaMessage, RequestToken};
+use super::{ForwardReply, LogCommand, ReplicaMessage, RequestToken};
 use crate::base::id::{NodeId, RequestId};
 use crate::base::time::Instant;
 use crate::raft::{CommandBatch, CommandBatchBuilder, Index, Run, Term};
@@ -68,6 +68,28 @@ impl GatheredCommands {
             self.retain_awaited();
         }
         (!self.is_empty()).then(|| self.take_all())
+    }
+
+    /// Like [`GatheredCommands::seal`], but puts entries in front for which nobody waits. They are never retried.
+    pub(super) fn seal_behind<'a>(
+        &mut self,
+        first: impl Iterator<Item = LogCommand<'a>>,
+    ) -> Option<CommandParcel> {
+        let rest = self.seal();
+        let mut entry = Vec::new();
+        for command in first {
+            entry.clear();
+            command.encode(&mut entry);
+            self.push(&entry, CommandWaiter::new(CommandSource::Gone, Instant::NEVER, false));
+        }
+        if self.is_empty() {
+            return rest;
+        }
+        if let Some(rest) = rest {
+            self.commands.extend(&rest.commands);
+            self.waiters.extend(rest.waiters);
+        }
+        Some(self.take_all())
     }
 
     fn retain_awaited(&mut self) {

@@ -16,6 +16,8 @@ pub(super) struct PendingQuery {
     pub(super) bytes: Bytes,
     pub(super) consistency: Consistency,
     pub(super) deadline: Instant,
+    /// When the query arrived.
+    pub(super) came: Instant,
 }
 
 /// A query that was handed to the application.
@@ -73,9 +75,14 @@ impl PendingQueries {
     /// Removes a query that the application has answered. Returns the client's request id, or `None` if the
     /// caller has given up or the token is unknown.
     pub(super) fn answered(&mut self, token: RequestToken) -> Option<RequestId> {
+        self.withdraw(token).map(|(id, _)| id)
+    }
+
+    /// Takes a query back from the application. Returns its request id and its deadline, if the caller still waits.
+    pub(super) fn withdraw(&mut self, token: RequestToken) -> Option<(RequestId, Instant)> {
         let handed = self.handed.remove(&token)?;
         self.held -= usize::from(handed.held);
-        Some(handed.id)
+        Some((handed.id, handed.deadline))
     }
 
     /// Returns the request id of a query that the application has yet to answer.

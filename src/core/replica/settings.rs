@@ -19,9 +19,7 @@ pub struct ReplicaSettings {
     /// The maximum total size, in bytes, of the commands that are waiting for a leader or for the leader's
     /// reply. Beyond this limit, commands are refused. Default 64 MiB.
     pub pending_bytes_max: usize,
-    /// How long a lease survives once its holder seems to be gone. This gives the holder time to attach
-    /// again. A holder seems to be gone if it has closed all its connections without releasing the lease, or
-    /// if it ran in the process of a member that has died. The lease never outlives its TTL. With `None`,
+    /// How long a lease survives the exit of its holder's process. The lease never outlives its TTL. With `None`,
     /// only the TTL applies. Default 30 ms.
     pub grace: Option<Duration>,
     /// The minimum time that a revision stays readable in the store's history. The store's limits may force

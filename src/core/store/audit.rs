@@ -99,7 +99,8 @@ impl AuditTrail {
         }
     }
 
-    /// Records that the current log entry deleted keys because their lease expired. Does nothing if it deleted none.
+    /// Records that the current log entry deleted keys because their lease expired; `lease` is 0 if their own
+    /// deadlines passed. Does nothing if it deleted none.
     pub(super) fn note_expiry(&mut self, lease: u64) {
         if !self.fields.is_empty() {
             self.note_number("expired", lease);

@@ -152,7 +152,7 @@ impl Store {
             StoreQuery::Lease(lease) => self.check_lease(self.served.id, *lease),
             // Only administrators may list the leases, because the list includes the leases of other users.
             StoreQuery::Leases => require(false, Right::Administer, &Bytes::new()),
-            StoreQuery::Status => Ok(()),
+            StoreQuery::Status | StoreQuery::Identity => Ok(()),
             StoreQuery::Watch(watch) if sees_queue(user, watch) => Ok(()),
             StoreQuery::Watch(watch) => check_reading(user, &watch.keys),
         };
@@ -221,6 +221,7 @@ impl Store {
             | StoreCommand::HeldItems { queue, .. } => {
                 check_change(user, &KeyRange::prefix(queue.clone()), true)
             }
+            StoreCommand::TimeToLive(key) => check_reading(user, &KeyRange::One(key.clone())),
             // Each put of a batch is checked when it is executed.
             StoreCommand::PutMany(_) => Ok(()),
             StoreCommand::Compact { .. } | StoreCommand::Disarm => require(false, Right::Administer, nothing),

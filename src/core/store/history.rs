@@ -208,10 +208,15 @@ impl StoreHistory {
         if key_ids.len() > 1 {
             // Snapshots do not store the order of a revision's changes. Sort the changes by key, so that their order
             // is the same on every member and after a restart.
-            key_ids.sort_by(|one, other| self.slot(*one).key.cmp(&self.slot(*other).key));
+            self.sort(key_ids);
         }
         self.log.extend(key_ids.iter().map(|&key_id| KeyChange { revision, key_id }));
         self.revision = revision;
+    }
+
+    /// Sorts ids in the order of their keys.
+    pub(super) fn sort(&self, key_ids: &mut [KeyId]) {
+        key_ids.sort_by(|one, other| self.slot(*one).key.cmp(&self.slot(*other).key));
     }
 
     /// Forgets the versions that no reader at `revision` or later needs. `revision` must lie between the

@@ -1,5 +1,4 @@
-//! Leases and their commands. When a lease ends, the keys attached to it are deleted. Expiry is handled in
-//! `replicated.rs`, which calls `revoke`.
+//! Leases and their commands. When a lease ends, the keys attached to it are deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,12 +6,16 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::callers::UserId;
+use super::deadlines::deadline_in;
 use super::history::fold;
-use super::{CommandOutcome, KeyRange, LeaseChange, LeaseId, LeaseTerms, Refusable, Store, StoreRefusal};
+use super::{
+    CommandOutcome, DEADLINES_FROM, KeyRange, LeaseChange, LeaseId, LeaseTerms, Milliseconds, Refusable,
+    Store, StoreRefusal,
+};
 use crate::raft::Index;
 
-/// The maximum time to live of a lease.
-const TTL_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
+/// The maximum time to live of a lease or a key.
+pub(super) const TTL_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
 /// The quota that a lease uses, in bytes. Its keys are counted separately.
 pub(super) const LEASE_WEIGHT: u64 = 128;
@@ -24,6 +27,8 @@ pub(super) struct StoreLease {
     pub(super) keys: BTreeSet<Bytes>,
     /// The user who created the lease.
     pub(super) owner: UserId,
+    /// When a lease without a holder ends, by the time of the log.
+    pub(super) deadline: Option<Milliseconds>,
 }
 
 /// All leases that have not ended.
@@ -54,16 +59,16 @@ pub(super) fn digest(all: &StoreLeases) -> u64 {
     all.iter().fold(0, |sum, (id, lease)| {
         let LeaseTerms { ttl, home, attachment } = lease.terms;
         // A lease without an owner has owner 0, so its digest is the same as in releases without lease owners.
-        [*id ^ lease.owner.0, ttl.as_nanos() as u64, home, attachment].into_iter().fold(sum, fold)
+        let words = [*id ^ lease.owner.0, ttl.as_nanos() as u64, home, attachment];
+        words.into_iter().chain(lease.deadline).fold(sum, fold)
     })
 }
 
 impl Store {
     pub(super) fn grant(&mut self, index: Index, mut lease: LeaseId, ttl: Duration, home: u64) -> Refusable {
-        if ttl.is_zero() || ttl > TTL_MAX {
-            return Err(StoreRefusal::BadTtl);
-        }
-        if self.leases.contains_key(&lease) {
+        Self::admit_ttl(ttl)?;
+        let is_reserved = self.semantics() >= DEADLINES_FROM && deadline_in(lease).is_some();
+        if is_reserved || self.leases.contains_key(&lease) {
             return Err(StoreRefusal::LeaseExists);
         }
         self.reserve_quota(LEASE_WEIGHT)?;
@@ -75,8 +80,13 @@ impl Store {
             }
         }
         let terms = LeaseTerms { ttl, home, attachment: index };
-        self.leases.insert(lease, StoreLease { terms, keys: BTreeSet::new(), owner: self.served.id });
-        self.lease_changes.push(LeaseChange { lease, terms: Some(terms) });
+        self.leases.insert(
+            lease,
+            StoreLease { terms, keys: BTreeSet::new(), owner: self.served.id, deadline: None },
+        );
+        if !self.adopt_lease(lease) {
+            self.lease_changes.push(LeaseChange { lease, terms: Some(terms) });
+        }
         Ok(CommandOutcome::Granted { lease, attachment: index })
     }
 
@@ -94,11 +104,30 @@ impl Store {
         // with `LeaseNotFound` rather than `Released`.
         let removed = self.leases.remove(&lease).ok_or(StoreRefusal::LeaseNotFound)?;
         self.lease_changes.push(LeaseChange { lease, terms: None });
+        if let Some(deadline) = removed.deadline {
+            self.deadlines.leases.remove(&(deadline, lease));
+        }
         let count = removed.keys.len() as u64;
         for key in removed.keys {
             self.delete(&KeyRange::One(key), false);
         }
         Ok(CommandOutcome::Revoked { count })
+    }
+
+    /// Ends a lease that has expired, if it exists.
+    pub(super) fn end_lease(&mut self, lease: LeaseId) {
+        if self.revoke(lease).is_ok() {
+            self.commit_expiry(lease);
+        }
+    }
+
+    /// Commits the deletion of the keys of an expired lease, or of keys without a lease if `lease` is 0.
+    pub(super) fn commit_expiry(&mut self, lease: LeaseId) {
+        // An expiry has no caller, so it gets an audit line only if the trail has already begun.
+        self.audit.is_recording = self.audit.head.line > 0;
+        self.commit();
+        self.audit.note_expiry(lease);
+        self.audit.finish(self.revision(), None);
     }
 
     pub(super) fn describe_lease(&self, lease: LeaseId) -> Refusable {

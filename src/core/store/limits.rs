@@ -6,7 +6,7 @@
 pub struct StoreLimits {
     /// The maximum size of all entries and their history together, in bytes. A command that would exceed it
     /// is refused and sets the alarm. From then on the store refuses commands that add data, until there is
-    /// room and a client disarms the alarm. Default 2 GiB.
+    /// room again. Default 2 GiB.
     pub quota: u64,
     /// The maximum size of a command, in bytes. Default 1.5 MiB.
     pub request_bytes_max: u64,

@@ -11,6 +11,7 @@ use bytes::Bytes;
 
 use super::audit::AuditTrail;
 use super::callers::{CallerHeader, ServedUser};
+use super::deadlines::Deadlines;
 use super::history::{StoreHistory, fold};
 use super::leases::{self, LEASE_WEIGHT, StoreLeases};
 use super::locks::LockQueues;
@@ -35,7 +36,10 @@ pub struct Store {
     pub(super) known: u16,
     pub(super) history: StoreHistory,
     pub(super) leases: StoreLeases,
+    pub(super) deadlines: Deadlines,
     pub(super) locks: LockQueues,
+    /// See [`Store::identity`].
+    pub(super) identity: u64,
     pub(super) alarm: bool,
     /// The parsed value of the key that holds the roles.
     pub(super) roles: Roles,
@@ -73,7 +77,9 @@ impl Store {
             known,
             history: StoreHistory::new(),
             leases: StoreLeases::default(),
+            deadlines: Deadlines::default(),
             locks: LockQueues::new(1),
+            identity: 0,
             alarm: false,
             roles: Roles::default(),
             served: ServedUser::default(),
@@ -106,6 +112,11 @@ impl Store {
     /// Returns the store's current semantics version, which determines what commands do.
     pub const fn semantics(&self) -> u16 {
         self.locks.semantics
+    }
+
+    /// Returns the random number that tells this cluster from all others, or 0 if it has none yet.
+    pub const fn identity(&self) -> u64 {
+        self.identity
     }
 
     /// Returns the entry of a key, if the key exists.
@@ -301,6 +312,7 @@ impl Store {
                 self.return_item((queue, name), *revision, header, *has_failed)
             }
             StoreCommand::HeldItems { queue, consumer } => self.held_items(queue, consumer),
+            StoreCommand::TimeToLive(key) => Ok(self.time_to_live(key)),
             // This arm is never reached, because `execute_as` splits a batch into single puts.
             StoreCommand::PutMany(_) => Err(StoreRefusal::Malformed),
         };
@@ -340,6 +352,7 @@ impl Store {
                 let fit = self.limits.answer_bytes_max as usize / size_of::<LeaseId>();
                 Ok(CommandOutcome::Leases(self.leases.keys().take(fit).copied().collect()))
             }
+            StoreQuery::Identity => Ok(CommandOutcome::Identity(self.identity)),
             StoreQuery::Status => Ok(CommandOutcome::Status(self.status())),
             StoreQuery::Watch(watch) => self.check_continuity(watch).and_then(|()| self.read_events(watch)),
         };

@@ -28,7 +28,8 @@ pub struct KeyEntry {
     pub mod_revision: Revision,
     /// How many times the key has been set since it was created. A new key has version 1.
     pub version: u64,
-    /// The lease to which the key is attached, or 0 if it has none.
+    /// The lease to which the key is attached, or 0 if it has none. For a key that [expires](PutLease::For), a
+    /// number that is the id of no lease.
     pub lease: LeaseId,
 }
 
@@ -142,9 +143,13 @@ pub enum PutLease {
     /// The key has this lease from now on. The lease must exist.
     #[tag(2)]
     With(LeaseId),
-    /// The key keeps its lease. The key must exist.
+    /// The key keeps its lease or its deadline. The key must exist.
     #[tag(3)]
     Keep,
+    /// The key has no lease, and is deleted after this time. Refused as malformed if the semantics version is below
+    /// [`DEADLINES_FROM`](super::DEADLINES_FROM).
+    #[tag(4)]
+    For(Duration),
 }
 
 /// One step of a transaction.
@@ -391,6 +396,11 @@ pub enum StoreCommand {
     /// [`BATCHES_FROM`](super::BATCHES_FROM).
     #[tag(17)]
     PutMany(Vec<(Bytes, Bytes)>),
+    /// Asks when a key expires. Although it changes nothing, it is a command rather than a query, because only the
+    /// log has the leader's time. Answered with [`CommandOutcome::TimeToLive`]. Refused as malformed if the semantics
+    /// version is below [`DEADLINES_FROM`](super::DEADLINES_FROM).
+    #[tag(18)]
+    TimeToLive(Bytes),
 }
 
 /// A consumer's request for an item. Times come from the consumer's clock, in microseconds since 1970.
@@ -453,6 +463,9 @@ pub enum StoreQuery {
     /// Watches a range of keys for changes. Answered with [`CommandOutcome::Events`], possibly much later.
     #[tag(6)]
     Watch(WatchQuery),
+    /// The cluster's identity. Answered with [`CommandOutcome::Identity`].
+    #[tag(7)]
+    Identity,
 }
 
 /// The kind of lock that a lease is queued for.
@@ -715,6 +728,17 @@ pub enum CommandOutcome {
     /// which is the answer's.
     #[tag(19)]
     Batch(Vec<(u64, PutFailure)>),
+    /// The remaining time of a key.
+    #[tag(20)]
+    TimeToLive {
+        /// Whether the key exists.
+        exists: bool,
+        /// The time until its deadline, if it has one.
+        left: Option<Duration>,
+    },
+    /// The random number that tells this cluster from all others, or 0 if it has none yet.
+    #[tag(21)]
+    Identity(u64),
 }
 
 /// Why a put of a batch has changed nothing.
@@ -757,11 +781,8 @@ pub enum StoreRefusal {
         /// The current revision.
         revision: Revision,
     },
-    /// The store is full, or the command would exceed its quota. To write again, delete keys, compact history
-    /// and disarm the alarm.
-    #[error(
-        "the store may hold at most {limit} bytes: delete keys and compact(), or raise the quota; then disarm()"
-    )]
+    /// The store is full, or the command would exceed its quota.
+    #[error("the store may hold at most {limit} bytes: delete keys, or raise the quota")]
     #[tag(4)]
     Quota {
         /// The store's quota, in bytes.
@@ -819,8 +840,8 @@ pub enum StoreRefusal {
     #[error("a lease with this id already exists")]
     #[tag(11)]
     LeaseExists,
-    /// The time to live of a lease is zero or too long.
-    #[error("a lease's time to live must be positive, and below a hundred years")]
+    /// The time to live of a lease or a key is zero or too long.
+    #[error("a time to live must be positive, and below a hundred years")]
     #[tag(12)]
     BadTtl,
     /// The new roles would take away the caller's own right to change the roles.
@@ -851,8 +872,16 @@ impl StoreCommand {
     /// Returns whether this command needs a semantics version above `semantics`. Such a command is refused as
     /// malformed, because earlier releases cannot decode it. Commands added in versions 2 to 5 are not
     /// checked here but during execution, as in the releases that added them.
-    pub(super) const fn is_too_new(&self, semantics: u16) -> bool {
+    pub(super) fn is_too_new(&self, semantics: u16) -> bool {
+        let expires =
+            |step: &StoreOperation| matches!(step, StoreOperation::Put(Put { lease: PutLease::For(_), .. }));
         match self {
+            Self::Put(Put { lease: PutLease::For(_), .. })
+            | Self::CompareAndSwap { lease: PutLease::For(_), .. }
+            | Self::TimeToLive(_) => semantics < super::DEADLINES_FROM,
+            Self::Transaction { success, failure, .. } => {
+                semantics < super::DEADLINES_FROM && success.iter().chain(failure).any(expires)
+            }
             Self::TakeItem { .. } | Self::ReturnItem { .. } | Self::HeldItems { .. } => {
                 semantics < super::ITEMS_FROM
             }
@@ -888,6 +917,11 @@ impl StoreQuery {
     /// Returns whether an encoded query asks for events. Reads only the query's tag.
     pub const fn is_watch(query: &[u8]) -> bool {
         matches!(query, [6, ..])
+    }
+
+    /// Returns whether an encoded query asks for the cluster's identity. Reads only the query's tag.
+    pub const fn is_identity(query: &[u8]) -> bool {
+        matches!(query, [7, ..])
     }
 }
 

@@ -14,7 +14,8 @@
 //!
 //! **Determinism.** The store reads no clock and uses no random numbers. The same commands at the same indexes give the
 //! same state on every member, which [`Store::digest`] can verify. Lease expiry and history retention are decided
-//! outside the store, and the decisions arrive as log entries.
+//! outside the store, and the decisions arrive as log entries. So does the [time](Store::set_clock) by which keys
+//! expire.
 //!
 //! **Semantics.** A committed command has the same effect on every member, whatever release the member runs.
 //! If a release changes the effect of commands, its new semantics are activated by an *upgrade* entry in the
@@ -55,6 +56,7 @@ macro_rules! mutant {
 mod audit;
 mod backup;
 mod callers;
+mod deadlines;
 mod history;
 mod leases;
 mod limits;
@@ -63,6 +65,7 @@ mod machine;
 mod messages;
 mod order;
 mod places;
+mod quota;
 mod replicated;
 mod roles;
 mod snapshot;
@@ -108,5 +111,6 @@ pub use roles::{ROLES_KEY, Right};
 pub use snapshot::PinnedSnapshot;
 
 pub use crate::state::{
-    Deferrable, HistoryExcess, LOGGED_QUOTA_FROM, LeaseChange, LeaseId, LeaseTerms, Revision, SEMANTICS,
+    DEADLINES_FROM, Deferrable, HistoryExcess, LOGGED_QUOTA_FROM, LeaseChange, LeaseId, LeaseTerms,
+    Milliseconds, Revision, SEMANTICS,
 };

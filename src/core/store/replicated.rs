@@ -2,17 +2,14 @@
 
 use bytes::Bytes;
 
-use super::{Deferrable, HistoryExcess, LOGGED_QUOTA_FROM, LeaseChange, LeaseId, Revision, SEMANTICS, Store};
-use crate::base::wire::{Encode, Malformed};
+use super::callers::CallerHeader;
+use super::{
+    DEADLINES_FROM, Deferrable, HistoryExcess, LeaseChange, LeaseId, Milliseconds, Revision, SEMANTICS,
+    Store, StoreQuery,
+};
+use crate::base::wire::{Decode, Encode, Malformed};
 use crate::raft::Index;
 use crate::replica::{RequestToken, StateMachine};
-
-/// Past versions may use at most `quota / HISTORY_PART` bytes.
-const HISTORY_PART: u64 = 8;
-
-/// Compaction of the latest `REVISIONS_RECENT` revisions is delayed if there is enough space, because watches
-/// may not have delivered their events yet.
-const REVISIONS_RECENT: u64 = 64;
 
 impl StateMachine for Store {
     fn apply(&mut self, index: Index, command: &Bytes) -> Deferrable {
@@ -40,13 +37,7 @@ impl StateMachine for Store {
         // If the lease's holder has reconnected since the leader proposed this expiry, `attachment` no longer
         // matches, and the holder keeps its lease.
         if self.lease(lease).is_some_and(|terms| terms.attachment == attachment || ignores) {
-            // `revoke` cannot fail here, because the lease exists.
-            let _ = self.revoke(lease);
-            // An expiry has no caller, so it gets an audit line only if the trail has already begun.
-            self.audit.is_recording = self.audit.head.line > 0;
-            self.commit();
-            self.audit.note_expiry(lease);
-            self.audit.finish(self.revision(), None);
+            self.end_lease(lease);
         }
     }
 
@@ -56,30 +47,33 @@ impl StateMachine for Store {
     }
 
     fn crowded(&self) -> Option<HistoryExcess> {
-        // `past` is the size of all past versions and deletions.
-        let (quota, past) = (self.limits.quota, self.history.bytes - self.history.live_bytes);
-        let bound = quota / HISTORY_PART;
-        // In semantics version 1, the store compacts itself after a fixed number of revisions.
-        if self.semantics() == 1 || past <= bound {
-            return None;
-        }
-        let (latest, compacted) = (self.revision(), self.compacted());
-        // In semantics versions before `LOGGED_QUOTA_FROM`, stop one revision short of the latest. Otherwise
-        // a client's request to compact at the latest revision would be refused as already compacted.
-        let last = latest - u64::from(self.semantics() < LOGGED_QUOTA_FROM);
-        // While the alarm is set nothing can be added, so the compaction is not urgent.
-        let room = if self.alarm { quota } else { quota.saturating_sub(self.bytes()) };
-        // The size of each revision is unknown, so compact the older half of the revisions. If that frees too
-        // little space, the next call compacts half of the rest. But if the history is about to fill the
-        // store, compact all of it.
-        let half = compacted + (latest - compacted).div_ceil(2);
-        let revision = if room < bound && past > quota / 2 { last } else { half.min(last) };
-        let can_wait = latest - revision < REVISIONS_RECENT && room >= 2 * bound;
-        (revision > compacted).then_some(HistoryExcess { revision, awaited: can_wait.then_some(latest) })
+        self.excess_history()
     }
 
     fn set_quota(&mut self, bytes: u64) {
         self.limits.quota = bytes;
+        self.recover();
+    }
+
+    fn identify(&mut self, identity: u64) {
+        if self.semantics() >= DEADLINES_FROM && self.identity == 0 {
+            self.identity = identity;
+        }
+    }
+
+    fn set_clock(&mut self, now: Milliseconds) {
+        Self::set_clock(self, now);
+    }
+
+    fn next_deadline(&self) -> Option<Milliseconds> {
+        Self::next_deadline(self)
+    }
+
+    fn reads_overdue_key(&self, query: &Bytes, now: Milliseconds) -> bool {
+        let query =
+            CallerHeader::split(query).map_or_else(|| query.clone(), |(_, rest)| query.slice_ref(rest));
+        StoreQuery::from_bytes(query, super::VERSION)
+            .is_ok_and(|query| Self::reads_overdue_key(self, &query, now))
     }
 
     fn upgrade(&mut self, semantics: u16) -> bool {
@@ -121,7 +115,8 @@ impl StateMachine for Store {
     }
 
     fn leases(&self) -> Vec<LeaseChange> {
-        self.leases().map(|(lease, terms)| LeaseChange { lease, terms: Some(terms) }).collect()
+        let timed = self.leases.iter().filter(|(_, lease)| lease.deadline.is_none());
+        timed.map(|(id, lease)| LeaseChange { lease: *id, terms: Some(lease.terms) }).collect()
     }
 
     fn revision(&self) -> Option<Revision> {

@@ -7,7 +7,8 @@
 //! ```text
 //!   header                 wire version, semantics (from wire version 2 on), revision, compacted, alarm,
 //!                          the history's digest, limits, leases, and the commands that wait for locks;
-//!                          from semantics 4 on, also the leases' owners and the head of the audit trail
+//!                          from semantics 4 on, also the leases' owners and the head of the audit trail;
+//!                          from 8 on, also the leases' deadlines, the cluster's identity and the time of the log
 //!   1, key, versions …     for each key, in order; the oldest version first
 //!   2, key, version        a version that a compaction removed while the snapshot was being written
 //!   0                      the end
@@ -18,12 +19,14 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::callers::UserId;
+use super::deadlines::{LogClock, deadline_in};
 use super::history::{HistoryPin, StoreHistory};
 use super::leases::StoreLease;
 use super::locks::LockQueues;
 use super::versions::{KeyHistory, KeyVersion};
 use super::{
-    AuditHead, CALLERS_FROM, CommandTicket, LeaseId, LeaseTerms, Revision, SEMANTICS, Store, StoreLimits,
+    AuditHead, CALLERS_FROM, CommandTicket, DEADLINES_FROM, KeyRange, LeaseId, LeaseTerms, Revision,
+    SEMANTICS, Store, StoreLimits,
 };
 use crate::base::wire::{Decode, Encode, Malformed, WireReader, write_count, write_range};
 use crate::replica::SnapshotPieces;
@@ -169,6 +172,13 @@ impl Store {
             if self.semantics() >= CALLERS_FROM {
                 lease.owner.0.encode(out);
             }
+            if self.semantics() >= DEADLINES_FROM {
+                lease.deadline.encode(out);
+            }
+        }
+        if self.semantics() >= DEADLINES_FROM {
+            self.identity.encode(out);
+            self.deadlines.clock.encode(out);
         }
         if self.semantics() >= CALLERS_FROM {
             self.audit.head.encode(out);
@@ -206,9 +216,18 @@ impl Store {
         for _ in 0..input.count(u64::SIZE_MIN + LeaseTerms::SIZE_MIN)? {
             let (id, terms) = (input.u64()?, LeaseTerms::decode(input)?);
             let owner = UserId(if semantics >= CALLERS_FROM { input.u64()? } else { 0 });
-            let lease = StoreLease { terms, keys: BTreeSet::new(), owner };
+            let deadline = if semantics >= DEADLINES_FROM { Option::decode(input)? } else { None };
+            store.deadlines.leases.extend(deadline.map(|deadline| (deadline, id)));
+            let lease = StoreLease { terms, keys: BTreeSet::new(), owner, deadline };
             if id == 0 || store.leases.insert(id, lease).is_some() {
                 return Err(input.malformed("a lease of its own before this"));
+            }
+        }
+        if semantics >= DEADLINES_FROM {
+            store.identity = input.u64()?;
+            store.deadlines.clock = LogClock::decode(input)?;
+            if !store.deadlines.clock.is_possible() {
+                return Err(input.malformed("a time that can be before this"));
             }
         }
         if semantics >= CALLERS_FROM {
@@ -240,11 +259,16 @@ impl Store {
         Ok(store)
     }
 
-    /// Rebuilds each lease's set of keys.
+    /// Rebuilds each lease's set of keys, and the index of deadlines.
     fn link_leases(&mut self, input: &WireReader) -> Result<(), Malformed> {
-        for slot in self.history.after(None).filter(|slot| slot.latest.lease() != 0) {
-            match self.leases.get_mut(&slot.latest.lease()) {
+        let has_deadlines = self.semantics() >= DEADLINES_FROM;
+        for key_id in self.history.present(&KeyRange::all()) {
+            let slot = self.history.slot(key_id);
+            let id = slot.latest.lease();
+            match self.leases.get_mut(&id) {
                 Some(lease) => _ = lease.keys.insert(slot.read_key()),
+                None if id == 0 => {}
+                None if has_deadlines && deadline_in(id).is_some() => self.deadlines.move_key(key_id, 0, id),
                 // With a planted bug, keys may outlive their leases.
                 #[cfg(feature = "mutants")]
                 None if self.limits.mutant.is_some() => {}

@@ -1,6 +1,6 @@
 //! Batches of puts: those of one `put_many`, and those of concurrent calls.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -10,6 +10,8 @@ use coterie_core::store::{
     CommandOutcome, OperationOutcome, Put, PutFailure, PutLease, Revision, StoreAnswer, StoreCommand,
     StoreRefusal,
 };
+use hashbrown::HashTable;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::calls::{CallHandler, CallResult, ClientInner, CommandQueue, PendingCommand};
 use super::{Client, ClientFailure, OnDone, now};
@@ -24,6 +26,9 @@ const DEADLINE_SPREAD: Duration = Duration::from_millis(5);
 /// How long a client waits before it asks again whether the members support batches.
 const ASK_AGAIN: Duration = Duration::from_secs(60);
 
+/// The keys and values of one command.
+type PutBatch = Vec<(Bytes, Bytes)>;
+
 /// Whether the members support [`StoreCommand::PutMany`].
 #[derive(Clone, Copy, Default)]
 pub(super) struct BatchSupport {
@@ -34,7 +39,8 @@ pub(super) struct BatchSupport {
 }
 
 impl Client {
-    /// Sets the keys, creating one revision per key. Passes the latest revision to `done`, or 0 if `items` is empty.
+    /// Sets the keys, creating one revision per item. A key that appears twice ends with its last value. Passes the
+    /// latest revision to `done`, or 0 if `items` is empty.
     /// If some items fail, the rest are still set, and `done` gets the error of the first failed item in `items`.
     pub fn put_many(&self, items: Vec<(Bytes, Bytes)>, timeout: Duration, done: impl OnDone<Revision>) {
         let (inner, deadline, done) = (Arc::clone(&self.inner), now() + timeout, Box::new(done));
@@ -76,7 +82,7 @@ impl ClientInner {
         }
     }
 
-    /// Sends all items concurrently, in batches of at most `bytes_max` bytes.
+    /// Sends the items in batches of at most `bytes_max` bytes.
     fn put_all(
         self: &Arc<Self>,
         items: Vec<(Bytes, Bytes)>,
@@ -84,30 +90,71 @@ impl ClientInner {
         deadline: Instant,
         done: CallHandler<Revision>,
     ) {
-        // Finish at once. An empty list sends no command, so there would be no answer to trigger `done`.
-        if items.is_empty() {
-            return done(Ok(0));
-        }
-        let outcome = Outcome { left: items.len(), revision: 0, failures: BTreeMap::new(), done: Some(done) };
-        let (outcome, mut items) = (Arc::new(Mutex::new(outcome)), items.into_iter().peekable());
-        for position in 0.. {
-            let Some(first) = items.next() else { return };
-            let mut bytes = weight(&first);
-            let mut fits = |item: &_| {
-                bytes += weight(item);
-                bytes <= bytes_max
-            };
-            let rest = std::iter::from_fn(|| items.next_if(&mut fits));
-            let batch: Vec<_> = std::iter::once(first).chain(rest).collect();
-            let (outcome, count) = (Arc::clone(&outcome), batch.len());
+        let waves = waves_of(batches_of(items, bytes_max));
+        self.put_next_wave(Outcome { waves, deadline, done: Some(done), ..Outcome::default() });
+    }
+
+    /// Sends the batches of the next wave concurrently. If none is left, reports the outcome.
+    fn put_next_wave(self: &Arc<Self>, mut outcome: Outcome) {
+        let Some(wave) = outcome.waves.pop_front() else { return outcome.report() };
+        let Outcome { sent, deadline, .. } = outcome;
+        outcome.sent += wave.len();
+        outcome.left = wave.len();
+        let outcome = Arc::new(Mutex::new(outcome));
+        for (position, batch) in (sent..).zip(wave) {
+            let count = batch.len();
             // A single item is sent as a plain put, which all members support and which has the usual size limit.
             let command = match <[_; 1]>::try_from(batch) {
                 Ok([(key, value)]) => StoreCommand::Put(Put::new(key, value)),
                 Err(batch) => StoreCommand::PutMany(batch),
             };
-            self.command(&command, deadline, move |answer| locked(&outcome).add(position, count, answer));
+            let this = Arc::clone(self);
+            let outcome = Arc::clone(&outcome);
+            self.command(&command, deadline, move |answer| {
+                let ended = locked(&outcome).add(position, count, answer);
+                if let Some(outcome) = ended {
+                    this.put_next_wave(outcome);
+                }
+            });
         }
     }
+}
+
+/// Splits items into batches of at most `bytes_max` bytes, or of one item.
+fn batches_of(items: Vec<(Bytes, Bytes)>, bytes_max: usize) -> impl Iterator<Item = PutBatch> {
+    let mut items = items.into_iter().peekable();
+    std::iter::from_fn(move || {
+        let first = items.next()?;
+        let mut bytes = weight(&first);
+        let mut fits = |item: &_| {
+            bytes += weight(item);
+            bytes <= bytes_max
+        };
+        let rest = std::iter::from_fn(|| items.next_if(&mut fits));
+        Some(std::iter::once(first).chain(rest).collect())
+    })
+}
+
+/// Groups consecutive batches into waves, so that no two batches of a wave set the same key. Batches that are sent
+/// together may take effect in any order, because some are sent again when the leader changes.
+fn waves_of(batches: impl Iterator<Item = PutBatch>) -> VecDeque<Vec<PutBatch>> {
+    let mut waves = VecDeque::<Vec<PutBatch>>::new();
+    // The hashes of the keys in the last wave. A collision only begins a wave too early.
+    let mut taken = HashTable::<u64>::new();
+    for batch in batches {
+        let hashes: Vec<u64> = batch.iter().map(|(key, _)| xxh3_64(key)).collect();
+        let repeats_key = hashes.iter().any(|hash| taken.find(*hash, |other| other == hash).is_some());
+        if let Some(wave) = waves.back_mut().filter(|_| !repeats_key) {
+            wave.push(batch);
+        } else {
+            waves.push_back(vec![batch]);
+            taken = HashTable::new();
+        }
+        for hash in hashes {
+            taken.entry(hash, |other| *other == hash, |other| *other).or_insert(hash);
+        }
+    }
+    waves
 }
 
 /// Returns the key and value of a put that a batch can hold.
@@ -165,8 +212,13 @@ const fn weight((key, value): &(Bytes, Bytes)) -> usize {
 }
 
 /// The combined result of many commands.
+#[derive(Default)]
 struct Outcome {
-    /// The number of items whose command has not been answered.
+    /// The waves that have not been sent.
+    waves: VecDeque<Vec<PutBatch>>,
+    deadline: Instant,
+    /// The number of commands that have been sent, and of those that have not been answered.
+    sent: usize,
     left: usize,
     revision: Revision,
     /// The failures so far, keyed by the index of the failed command.
@@ -175,14 +227,25 @@ struct Outcome {
 }
 
 impl Outcome {
-    /// Records the answer to a command that carried `count` items. Calls `done` after the last answer.
-    fn add(&mut self, position: usize, count: usize, answer: CallResult) {
+    /// Records the answer to a command that carried `count` items. After the last answer of a wave, returns itself.
+    fn add(&mut self, position: usize, count: usize, answer: CallResult) -> Option<Self> {
+        // Without an answer of the store, the batch may still take effect, and the next wave would have none either.
+        if answer
+            .as_ref()
+            .is_err_and(|failure| !matches!(failure, ClientFailure::Refused(_) | ClientFailure::Auth(_)))
+        {
+            self.waves.clear();
+        }
         match split(answer, count).try_fold(0, |_, answer| Ok(answer?.revision)) {
             Ok(revision) => self.revision = self.revision.max(revision),
             Err(failure) => _ = self.failures.insert(position, failure),
         }
-        self.left -= count;
-        if let Some(done) = self.done.take_if(|_| self.left == 0) {
+        self.left -= 1;
+        (self.left == 0).then(|| std::mem::take(self))
+    }
+
+    fn report(mut self) {
+        if let Some(done) = self.done {
             done(self.failures.pop_first().map_or(Ok(self.revision), |(_, failure)| Err(failure)));
         }
     }

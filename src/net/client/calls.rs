@@ -6,26 +6,26 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::base::id::NodeId;
 use coterie_core::base::time::Instant;
 use coterie_core::base::wire::{Decode, Encode};
 use coterie_core::replica::asks::{self, MemberRequest, MemberResult, ReplicaError};
 use coterie_core::replica::{Consistency, SessionId, SessionStamp};
-use coterie_core::store::{self, Put, RESTORED_BY, Revision, StoreAnswer, StoreCommand, StoreQuery};
+use coterie_core::store::{self, Put, Revision, StoreAnswer, StoreCommand, StoreQuery};
 
 use super::batches::{self, BatchSupport};
 use super::leases::LeaseRenewer;
 use super::stamps::Stamps;
-use super::transport::{MemberConnection, Transport};
+use super::transport::Transport;
 use super::{ClientFailure, WaitingCall, now};
 use crate::system::locked;
 
 /// The settings of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientSettings {
-    /// The members' [`grace`](coterie_core::replica::ReplicaSettings::grace) period. A client that loses all
-    /// its connections has slightly less than this long to attach its leases to a new one, or it treats them
-    /// as lost. A distant or busy client requests a longer period, unless this value is zero. With `None`,
-    /// the client relies on its leases until they expire by its own clock. Default 30 ms.
+    /// How long the client's leases outlive its process, if that is longer than the members' own
+    /// [`grace`](coterie_core::replica::ReplicaSettings::grace). With `None`, they last for their time to live.
+    /// Default 30 ms.
     pub grace: Option<Duration>,
 }
 
@@ -41,15 +41,15 @@ pub struct Client {
     pub(super) inner: Arc<ClientInner>,
 }
 
-/// The state shared by all handles to a client. The transport notifies it when the connection changes.
+/// The state shared by all handles to a client.
 pub struct ClientInner {
     pub(super) transport: Arc<dyn Transport>,
     pub(super) settings: ClientSettings,
     sessions: Mutex<ClientSessions>,
     pub(super) leases: Arc<LeaseRenewer>,
     closed: AtomicBool,
-    /// Whether the connected member runs Coterie's first release, which does not support newer request types.
-    pub(super) first_release: AtomicBool,
+    /// The latest member that did not support the request types that are newer than Coterie's first release.
+    first_release: Mutex<Option<NodeId>>,
     pub(super) batches: Mutex<BatchSupport>,
     /// The latest revision in any answer so far.
     seen: AtomicU64,
@@ -127,7 +127,8 @@ const SPAN_MAX: usize = 4096;
 /// earlier deadline than the command that triggered the request.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The maximum number of attempts for a command whose outcome is unknown or whose session has expired.
+/// How often a command is resent at once if its outcome is unknown or its session has expired. An unknown outcome is
+/// retried after that, too, but with pauses.
 const TRIES_MAX: u32 = 16;
 
 /// The initial and maximum back-off after an overloaded member refuses a command. The member has room again
@@ -147,7 +148,7 @@ impl Client {
             sessions: Mutex::default(),
             leases: Arc::default(),
             closed: AtomicBool::new(false),
-            first_release: AtomicBool::new(false),
+            first_release: Mutex::default(),
             batches: Mutex::default(),
             seen: AtomicU64::new(0),
             watches: AtomicU64::new(0),
@@ -250,12 +251,6 @@ impl ClientInner {
         self.closed.load(Ordering::Acquire)
     }
 
-    /// Returns the time at which the client must stop relying on the leases attached to `connection`, or `None` while
-    /// that connection is up.
-    pub(super) fn cut_off_at(&self, connection: MemberConnection) -> Option<Instant> {
-        self.transport.cut_off_at(connection, self.settings.grace?)
-    }
-
     /// Returns the failure that each call to a closed client gets.
     pub(super) fn stopped(&self) -> ClientFailure {
         ClientFailure::Stopped(self.why.get().map_or("the client is closed", |why| why).to_owned())
@@ -272,13 +267,15 @@ impl ClientInner {
 
     /// Whether to send only the request types that Coterie's first release supports.
     pub(super) fn is_of_first_release(&self) -> bool {
-        self.first_release.load(Ordering::Acquire)
+        // Another member may run a later release.
+        let member = *locked(&self.first_release);
+        member.is_some() && member == self.transport.member()
     }
 
     /// Restricts the client to the request types of Coterie's first release. Called when the connected member
     /// does not understand a newer request, or is not yet allowed to serve it.
     pub(super) fn assume_first_release(&self) {
-        self.first_release.store(true, Ordering::Release);
+        *locked(&self.first_release) = self.transport.member();
     }
 
     /// Submits a request, and keeps the client alive until `respond` has received the reply.
@@ -436,6 +433,8 @@ impl ClientInner {
         let failure = match reply {
             Ok(asks::MemberAnswer::Session(session)) => {
                 sessions.current = Some(Stamps::new(session));
+                // The session is valid only in this cluster, and each store has at least revision 1.
+                self.seen.fetch_max(1, Ordering::AcqRel);
                 drop(sessions);
                 return self.send_queued();
             }
@@ -472,12 +471,14 @@ impl ClientInner {
     }
 
     fn handle_reply(self: &Arc<Self>, stamp: SessionStamp, mut waiting: PendingCommand, reply: MemberResult) {
-        waiting.tries += 1;
+        waiting.tries = waiting.tries.saturating_add(1);
         let has_tries = waiting.tries < TRIES_MAX;
-        if reply == Err(ReplicaError::Unknown) && has_tries && waiting.deadline > now() && !self.is_closed() {
+        if reply == Err(ReplicaError::Unknown) && waiting.deadline > now() && !self.is_closed() {
             // Resending is safe, because the members use the session stamp to detect a duplicate command.
             waiting.uncertain = true;
-            return self.send_stamped(stamp, waiting);
+            let pause = BACKOFF_MAX.min(waiting.deadline - now());
+            let resend = move |inner: &Arc<Self>| inner.send_stamped(stamp, waiting);
+            return if has_tries { resend(self) } else { self.run_later(pause, resend) };
         }
         // Whatever the reply, this stamp is not used again. Any retry below gets a new stamp.
         self.mark_answered(stamp, reply == Err(ReplicaError::SessionExpired));
@@ -555,27 +556,13 @@ impl ClientInner {
         self.seen.load(Ordering::Acquire)
     }
 
-    /// Checks the cluster's current `revision` after a lost connection, before the transport sends any request.
-    ///
-    /// Returns `false`, and closes the client, if the cluster was rolled back or restored from a backup. Such a cluster
-    /// would answer as usual, but watches would miss events, and session ids could belong to other clients.
-    pub(super) fn knows(&self, revision: Revision) -> bool {
-        let seen = self.seen();
-        // A restore adds `RESTORED_BY` to the revision. Normal writes cannot add even half that much while a
-        // client reconnects, so a jump of that size means a restore.
-        if (seen..seen.saturating_add(RESTORED_BY / 2)).contains(&revision) {
-            return true;
-        }
-        let why = format!(
-            "the cluster was put back to another state: it is at revision {revision}, but this client \
-             has seen {seen}. What the client knows is no longer valid; connect anew"
-        );
-        // Neither revoke the leases nor end the sessions, because their ids may belong to other clients by now.
+    /// Closes the client, because its connection has led to another cluster. Each later call fails with `why`.
+    pub(super) fn abandon(&self, why: String) {
+        // Neither revoke the leases nor end the sessions, because their ids may belong to other clients there.
         if self.why.set(why).is_ok() && !self.closed.swap(true, Ordering::AcqRel) {
             self.leases.forget();
             self.transport.close();
         }
-        false
     }
 }
 
@@ -598,7 +585,7 @@ mod tests {
             self.0(ask, respond);
         }
 
-        fn connection(&self) -> Option<MemberConnection> {
+        fn member(&self) -> Option<NodeId> {
             None
         }
 
@@ -657,7 +644,7 @@ mod tests {
         // This delayed task simulates a command that is backing off from an overloaded member. A real
         // back-off lasts only milliseconds.
         client.inner.run_later(Duration::from_secs(3600), move |inner| _ = sender.send(inner.is_closed()));
-        assert!(!client.inner.knows(RESTORED_BY));
+        client.inner.abandon("restored".to_owned());
         assert_eq!(receiver.recv_timeout(Duration::from_secs(10)), Ok(true));
     }
 

@@ -2,8 +2,7 @@
 //!
 //! The client relies on a lease only while no member could have ended it. That period starts when the latest renewal
 //! is sent, and lasts for the time to live minus the maximum clock drift. A lease is also lost when a member reports
-//! that it has ended. Finally, a lease is *attached* to the client's connections. If they all end, the lease is lost
-//! unless the client attaches it to new connections in time ([`cut_off_at`](coterie_core::replica::cut_off_at)).
+//! that it has ended. Nothing that happens to a connection costs a lease.
 //!
 //! A lease that only keeps keys alive provides no mutual exclusion. The client keeps renewing it through any
 //! outage, and treats it as lost only when a member reports that it has ended.
@@ -12,7 +11,6 @@
 //! client's threads has run again.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
@@ -20,10 +18,9 @@ use bytes::Bytes;
 use coterie_core::base::time::Instant;
 use coterie_core::base::wire::Encode;
 use coterie_core::replica::asks::{MemberAnswer, MemberRequest, ReplicaError};
-use coterie_core::store::{CommandOutcome, LeaseId, StoreCommand, StoreRefusal};
+use coterie_core::store::{CommandOutcome, LeaseId, StoreCommand};
 
 use super::calls::ClientInner;
-use super::transport::MemberConnection;
 use super::{ClientFailure, Lost, OnDone, now};
 use crate::system::locked;
 
@@ -43,7 +40,6 @@ struct RenewerState {
     is_closed: bool,
     /// When the renewal thread wakes up, unless it is notified earlier.
     sleeps_until: Instant,
-    connection: Option<MemberConnection>,
     /// Delayed tasks, by the time when they are due and the order in which they were submitted.
     delayed_tasks: BTreeMap<(Instant, u64), DelayedTask>,
     delayed_count: u64,
@@ -62,12 +58,8 @@ pub(super) struct LeaseKind {
 #[derive(Default)]
 struct ClientLease {
     kind: LeaseKind,
-    /// The client's connection to which the lease is attached.
-    connection: Option<MemberConnection>,
-    /// The earliest time at which the members may end the lease. Set only after `connection` has ended.
-    cut_off_at: Option<Instant>,
-    /// The earliest time for the next attempt to attach the lease. `Instant::NEVER` while an attempt is in flight.
-    attach_at: Instant,
+    /// The log index of the grant, by which a member recognizes the lease.
+    attachment: u64,
     /// The earliest time at which a member could let the lease expire. `Instant::NEVER` if the lease outlasts outages.
     trusted_until: Instant,
     renew_at: Instant,
@@ -86,13 +78,6 @@ pub(super) struct LeaseUse {
     pub(super) outcome_unknown: bool,
     /// Set while the lock is held. It tells the holder when the lock is lost.
     pub(super) lost: Option<Arc<Lost>>,
-    /// A lock that was granted, but does not count as held until the lease is attached to the current connection.
-    granted: Option<GrantedLock>,
-}
-
-struct GrantedLock {
-    lost: Arc<Lost>,
-    done: OnConfirmed,
 }
 
 /// A handle to one lock's [`LeaseUse`] in a lease. Dropping the handle does not remove that entry.
@@ -102,9 +87,6 @@ pub(super) struct LeaseClaim {
     pub(super) lease: LeaseId,
     pub(super) name: Bytes,
 }
-
-/// The callback for a granted lock. It receives `true` once the lock is confirmed, or `false` if the lease is lost.
-type OnConfirmed = Box<dyn FnOnce(bool) + Send>;
 
 /// A lease is renewed after a third of its time to live, so that it survives the loss of one renewal.
 const RENEWALS: u32 = 3;
@@ -120,15 +102,11 @@ const IDLE_MAX: usize = 8;
 /// from a lease's time to live.
 const DRIFT_SHIFT: u32 = 7;
 
-/// The delay before a failed renewal or attachment is retried.
+/// The delay before a failed renewal is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The timeout of the request to revoke a lease.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The timeout of the command that attaches a lease. It is long because, after a member has died, the leader
-/// receives one such command for each affected lease.
-const ATTACH_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl ClientInner {
     /// Reserves a lease of this kind for `name`. Reuses a lease that is not already in use for `name`, or else requests
@@ -153,10 +131,8 @@ impl ClientInner {
             return done(Ok(id));
         }
         drop(state);
-        let is_connected = self.transport.connection().is_some();
-        self.transport.expect_leases();
         let grant = move |inner: &Arc<Self>| inner.grant(name, kind, deadline, done);
-        if is_connected {
+        if self.transport.member().is_some() {
             return grant(self);
         }
         // Wait for a connection first, because the time to live counts from when the lease is requested. Send
@@ -164,16 +140,17 @@ impl ClientInner {
         self.submit(deadline - now(), MemberRequest::Members, |inner, _| grant(inner));
     }
 
-    /// Requests a new lease, which is attached to the current connection and reserved for `name`.
+    /// Requests a new lease, which is reserved for `name`.
     fn grant(self: &Arc<Self>, name: Bytes, kind: LeaseKind, deadline: Instant, done: impl OnDone<LeaseId>) {
-        let command = StoreCommand::Grant { lease: 0, ttl: kind.ttl, home: self.transport.home() };
+        let home = self.settings.grace.map_or(0, |_| self.transport.home());
+        let command = StoreCommand::Grant { lease: 0, ttl: kind.ttl, home };
         let (asked, this) = (now(), Arc::clone(self));
         self.command(&command, deadline, move |answer| {
             done(match answer.map(|answer| answer.reply) {
                 Ok(CommandOutcome::Granted { lease, attachment }) => {
                     let mut granted = ClientLease {
                         kind,
-                        connection: this.transport.hold(lease, attachment),
+                        attachment,
                         trusted_until: if kind.outlasts_outages { Instant::NEVER } else { asked },
                         names: BTreeMap::from([(name, LeaseUse { count: 1, ..LeaseUse::default() })]),
                         ..ClientLease::default()
@@ -192,14 +169,14 @@ impl ClientInner {
         });
     }
 
-    fn add_lease(self: &Arc<Self>, id: LeaseId, mut lease: ClientLease) {
+    fn add_lease(self: &Arc<Self>, id: LeaseId, lease: ClientLease) {
+        let ClientLease { attachment, renew_at, .. } = lease;
         let mut state = locked(&self.leases.state);
-        // The connection may have changed or ended before the lease was registered here.
-        state.connection = self.transport.connection();
-        lease.check_connection(self);
-        let due = if lease.connection == state.connection { lease.renew_at } else { Instant::ZERO };
         state.leases.insert(id, lease);
-        self.wake_renewer_by(state, due);
+        self.wake_renewer_by(state, renew_at);
+        if self.settings.grace.is_some() {
+            self.transport.hold(id, attachment);
+        }
     }
 
     /// Runs `then` on the renewal thread after `pause`, or at once if the client closes. `then` must not block.
@@ -235,14 +212,10 @@ impl ClientInner {
         }
     }
 
-    /// Whether a lease is valid right now, according to the clock and the connection's state.
+    /// Whether a lease is valid right now.
     pub(super) fn lease_lives(&self, lease: LeaseId) -> bool {
         let mut state = locked(&self.leases.state);
-        let lives = state.leases.get_mut(&lease).is_some_and(|lease| {
-            // Check the connection now, because the transport's thread may not have run since the connection ended.
-            lease.check_connection(self);
-            !lease.is_over(now())
-        });
+        let lives = state.leases.get(&lease).is_some_and(|lease| self.trusts(lease));
         // Remove the lease, so that a late renewal cannot revive it after a caller was told that it is lost. The
         // renewal thread notifies the lease's other holders.
         if !lives && let Some(over) = state.leases.remove_entry(&lease) {
@@ -252,20 +225,9 @@ impl ClientInner {
         lives
     }
 
-    /// Called by the transport when its connection has changed or a socket has closed. Records the current connection,
-    /// so that the renewal thread attaches the leases to it. Also checks which earlier connections have ended.
-    pub(super) fn follow_transport(&self) {
-        // The new member may run a later release, so the client tries the newer requests again.
-        self.first_release.store(false, Ordering::Release);
-        let mut state = locked(&self.leases.state);
-        state.connection = self.transport.connection();
-        // Cache the result per connection, because most leases share a connection and each check costs a system call.
-        let mut known = BTreeMap::new();
-        for lease in state.leases.values_mut().filter(|lease| lease.cut_off_at.is_none()) {
-            let Some(connection) = lease.connection else { continue };
-            lease.cut_off_at = *known.entry(connection.number).or_insert_with(|| self.cut_off_at(connection));
-        }
-        self.leases.wake(state);
+    /// Whether no member can have ended a lease by itself.
+    fn trusts(&self, lease: &ClientLease) -> bool {
+        now() < lease.trusted_until && !self.transport.has_lost_home()
     }
 
     /// Runs the delayed tasks at once. Then uses `send` to revoke all leases, thereby releasing all locks.
@@ -295,27 +257,13 @@ impl Drop for ClientInner {
 }
 
 impl LeaseClaim {
-    /// Confirms the lock that a member has granted to the lease, and tells `done` whether the lock is held.
-    /// The lock counts as held only once the lease is attached to the current connection, because until then
-    /// the members may be about to end the lease.
-    pub(super) fn confirm(&self, lost: Arc<Lost>, done: OnConfirmed) {
+    /// Takes the lock that a member has granted to the lease. Returns `false` if the lease is lost already.
+    pub(super) fn confirm(&self, lost: &Arc<Lost>) -> bool {
         let mut state = locked(&self.inner.leases.state);
-        let (connection, is_closed) = (state.connection, state.is_closed);
-        let kept = state.leases.get_mut(&self.lease).filter(|_| !is_closed);
-        let attached =
-            kept.as_ref().is_some_and(|lease| connection.is_some() && lease.connection == connection);
-        match kept.and_then(|lease| lease.names.get_mut(&self.name)) {
-            Some(used) if !attached => {
-                // The callback runs when `attach` succeeds, or when the lease is lost.
-                used.granted = Some(GrantedLock { lost, done });
-                self.inner.leases.wake(state);
-            }
-            used => {
-                let is_held = used.map(|used| used.lost = Some(lost)).is_some();
-                drop(state);
-                done(is_held);
-            }
-        }
+        let is_closed = state.is_closed;
+        let lease = state.leases.get_mut(&self.lease).filter(|lease| !is_closed && self.inner.trusts(lease));
+        let used = lease.and_then(|lease| lease.names.get_mut(&self.name));
+        used.map(|used| used.lost = Some(Arc::clone(lost))).is_some()
     }
 
     /// Changes the lease's entry for the lock, unless the lease is lost.
@@ -370,11 +318,15 @@ impl LeaseRenewer {
         }
     }
 
-    /// Whether a lease is attached to this socket.
-    pub(super) fn relies_on(&self, socket: u64) -> bool {
-        let state = locked(&self.state);
-        let mut connections = state.leases.values().filter_map(|lease| lease.connection);
-        connections.any(|connection| connection.socket == socket || connection.witness == Some(socket))
+    /// Returns each lease with the log index of its grant.
+    pub(super) fn attachments(&self) -> Vec<(LeaseId, u64)> {
+        locked(&self.state).leases.iter().map(|(id, lease)| (*id, lease.attachment)).collect()
+    }
+
+    /// Removes all leases, because they can never be renewed again, and notifies the holders of their locks.
+    pub(super) fn lose_all(&self) {
+        let lost = std::mem::take(&mut locked(&self.state).leases);
+        lost.into_values().for_each(ClientLease::notify_lost);
     }
 
     /// Drops all leases without revoking them. Only the holders in this process are notified.
@@ -440,38 +392,10 @@ impl ClientLease {
         self.renew_at = asked + self.kind.ttl / RENEWALS;
     }
 
-    /// Asks the transport whether the lease's connection has ended.
-    fn check_connection(&mut self, inner: &ClientInner) {
-        self.cut_off_at = self.cut_off_at.or_else(|| inner.cut_off_at(self.connection?));
-    }
-
-    /// Whether the lease is lost. A disconnect counts as a loss only if the lease holds a lock. A lease that
-    /// is merely waiting for locks keeps its queue positions if it is reattached in time.
-    fn is_over(&self, time: Instant) -> bool {
-        let is_cut_off = self.cut_off_at.is_some_and(|at| at <= time) && !self.kind.outlasts_outages;
-        self.trusted_until <= time || is_cut_off && self.names.values().any(|used| used.lost.is_some())
-    }
-
-    /// Marks the granted locks as held, and returns their callbacks for the caller to run.
-    fn take_granted(&mut self) -> Vec<OnConfirmed> {
-        let granted = self.names.values_mut().filter_map(|used| {
-            let GrantedLock { lost, done } = used.granted.take()?;
-            used.lost = Some(lost);
-            Some(done)
-        });
-        granted.collect()
-    }
-
-    /// Reports the loss of the lease to the holders of its locks, and to callers that are waiting for a granted lock to
-    /// be confirmed.
+    /// Reports the loss of the lease to the holders of its locks.
     fn notify_lost(self) {
-        for used in self.names.into_values() {
-            if let Some(lost) = used.lost {
-                lost.lose();
-            }
-            if let Some(granted) = used.granted {
-                (granted.done)(false);
-            }
+        for lost in self.names.into_values().filter_map(|used| used.lost) {
+            lost.lose();
         }
     }
 }
@@ -481,7 +405,6 @@ impl ClientLease {
 struct LeaseActions {
     over: Vec<(LeaseId, ClientLease)>,
     renew: Vec<(LeaseId, Duration)>,
-    attach: Vec<LeaseId>,
     later: Vec<DelayedTask>,
     /// When the next action is due.
     next: Instant,
@@ -490,25 +413,12 @@ struct LeaseActions {
 impl RenewerState {
     fn take_actions(&mut self, time: Instant) -> LeaseActions {
         let mut over = std::mem::take(&mut self.over);
-        let ended = self.leases.iter().filter(|(_, lease)| lease.is_over(time));
+        let ended = self.leases.iter().filter(|(_, lease)| lease.trusted_until <= time);
         let ended: Vec<LeaseId> = ended.map(|(id, _)| *id).collect();
         over.extend(ended.iter().filter_map(|id| self.leases.remove_entry(id)));
         let mut actions = LeaseActions { over, next: Instant::NEVER, ..LeaseActions::default() };
         for (id, lease) in &mut self.leases {
             actions.at(lease.trusted_until);
-            // Wake up when the grace period ends, to notify the holders that the lease is lost.
-            if let Some(at) = lease.cut_off_at.filter(|at| *at > time) {
-                actions.at(at);
-            }
-            // Keep renewing a lease while it is being attached, because the `Attach` command may be queued
-            // behind commands with large values.
-            if self.connection.is_some() && lease.connection != self.connection {
-                if lease.attach_at <= time {
-                    lease.attach_at = Instant::NEVER;
-                    actions.attach.push(*id);
-                }
-                actions.at(lease.attach_at);
-            }
             if !lease.renewing {
                 // Leases that are nearly due are renewed together with the others, in one message.
                 if lease.renew_at <= time + lease.kind.ttl / TOGETHER {
@@ -537,7 +447,7 @@ impl LeaseActions {
     }
 
     const fn is_empty(&self) -> bool {
-        self.over.is_empty() && self.renew.is_empty() && self.attach.is_empty() && self.later.is_empty()
+        self.over.is_empty() && self.renew.is_empty() && self.later.is_empty()
     }
 
     fn run(self, inner: &Arc<ClientInner>) {
@@ -547,9 +457,6 @@ impl LeaseActions {
             // The members may still consider the lease valid. Revoke it, so that they free its locks now
             // instead of when it expires.
             inner.command(&StoreCommand::Revoke { lease }, until, drop);
-        }
-        for lease in self.attach {
-            attach(inner, lease);
         }
         for (lease, timeout) in self.renew {
             renew(inner, lease, timeout);
@@ -584,63 +491,4 @@ fn renew(inner: &Arc<ClientInner>, lease: LeaseId, timeout: Duration) {
             lost.check(inner);
         }
     });
-}
-
-/// Attaches a lease to a new connection of its holder, so that the members know which connection to watch.
-fn attach(inner: &Arc<ClientInner>, lease: LeaseId) {
-    let (asked, again) = (now(), Arc::clone(inner));
-    let command = StoreCommand::Attach { lease, home: inner.transport.home() };
-    inner.command(&command, asked + ATTACH_TIMEOUT, move |answer| {
-        let connection = match answer.map(|answer| answer.reply) {
-            Ok(CommandOutcome::Attached { attachment }) => Some(again.transport.hold(lease, attachment)),
-            Err(ClientFailure::Refused(StoreRefusal::LeaseNotFound)) => return again.leases.lose(lease),
-            _ => None,
-        };
-        let mut state = locked(&again.leases.state);
-        let current = again.transport.connection();
-        state.connection = current;
-        let Some(attached) = state.leases.get_mut(&lease) else { return };
-        let mut granted = Vec::new();
-        if let Some(connection) = connection {
-            // Losing the old connection can no longer end the lease. The members ignore an expiry request if
-            // it refers to an earlier attachment of the lease.
-            (attached.connection, attached.cut_off_at, attached.attach_at) = (connection, None, asked);
-            attached.check_connection(&again);
-            attached.extend(asked, attached.kind.ttl);
-            // If the connection has changed again, the granted locks wait for the next attachment.
-            if connection.is_some() && connection == current {
-                granted = attached.take_granted();
-            }
-        } else {
-            attached.attach_at = now() + RETRY_DELAY;
-        }
-        again.leases.wake(state);
-        for done in granted {
-            done(true);
-        }
-    });
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_lease_is_renewed_while_it_is_being_attached_to_a_new_connection() {
-        let connection = |number| Some(MemberConnection { number, ..MemberConnection::default() });
-        let at = |seconds| Instant::ZERO + Duration::from_secs(seconds);
-        let lease = ClientLease {
-            kind: LeaseKind { ttl: Duration::from_secs(9), outlasts_outages: false },
-            connection: connection(1),
-            trusted_until: at(9),
-            renew_at: at(3),
-            ..ClientLease::default()
-        };
-        let leases = BTreeMap::from([(7, lease)]);
-        let mut state = RenewerState { leases, connection: connection(2), ..RenewerState::default() };
-        let actions = state.take_actions(at(1));
-        assert_eq!((actions.attach, actions.renew), (vec![7], vec![]));
-        let actions = state.take_actions(at(3));
-        assert_eq!((actions.attach, actions.renew), (vec![], vec![(7, Duration::from_secs(6))]));
-    }
 }

@@ -5,15 +5,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
+use coterie_core::base::id::NodeId;
 use coterie_core::base::time::Instant;
 use coterie_core::replica::asks::{MemberRequest, MemberResult, ReplicaError};
-use coterie_core::store::{StoreAnswer, StoreQuery};
+use coterie_core::store::{Store, StoreAnswer, StoreQuery};
 
 use super::calls::ClientInner;
 use super::now;
-use super::transport::{AnswerHandler, MemberConnection, Transport};
+use super::transport::{AnswerHandler, Transport};
 use crate::node::Member;
-use crate::system::locked;
+use crate::system::{locked, unix_time};
 
 /// A client's [`Transport`] to a member in the same process.
 pub struct Local {
@@ -33,17 +34,22 @@ impl Transport for Local {
     }
 
     fn read(&self, query: &StoreQuery) -> Option<StoreAnswer> {
-        self.member.lease_read(|store| store.query(query))
+        let is_overdue = |store: &Store| {
+            store.next_deadline().is_some() && store.reads_overdue_key(query, unix_time().as_millis() as u64)
+        };
+        self.member.lease_read(|store| (!is_overdue(store)).then(|| store.query(query)))?
     }
 
-    fn connection(&self) -> Option<MemberConnection> {
-        // There is one connection, which lasts as long as the member.
-        let connection = MemberConnection { member: self.member.id(), ..MemberConnection::default() };
-        (!self.member.has_ended()).then_some(connection)
+    fn member(&self) -> Option<NodeId> {
+        Some(self.member.id())
     }
 
     fn home(&self) -> u64 {
         self.member.id().0
+    }
+
+    fn has_lost_home(&self) -> bool {
+        self.member.has_stopped_listening()
     }
 
     fn trouble(&self) -> Option<String> {
@@ -76,7 +82,7 @@ impl Local {
                 if local.member.wait(CHECK_INTERVAL) {
                     let observer = locked(&local.observer).take();
                     if let Some(observer) = observer.and_then(|observer| observer.upgrade()) {
-                        observer.follow_transport();
+                        observer.leases.lose_all();
                     }
                     return;
                 }

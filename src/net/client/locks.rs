@@ -71,7 +71,7 @@ const TRIES_RESET_AFTER: Duration = Duration::from_secs(1);
 /// The timeout of one request to release a lock or a place in its queue.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The delay before retrying a failed release, or a command that the members do not support yet.
+/// The delay before retrying a failed acquisition or release, or a command that the members do not support yet.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// How long the client retries a command that the members do not recognize, before it reports an error. A new
@@ -121,7 +121,7 @@ impl Acquisition {
         let kind = LeaseKind { ttl, outlasts_outages };
         self.inner.claim_lease(name.clone(), kind, self.deadline, move |lease| match lease {
             Ok(lease) => this.queue(lease),
-            Err(failure) => this.finish(Err(failure)),
+            Err(failure) => this.fail(failure),
         });
     }
 
@@ -193,7 +193,7 @@ impl Acquisition {
     fn answered(self: &Arc<Self>, lease: LeaseId, answer: CallResult) {
         let claim = self.claim(lease);
         match answer.map(|answer| answer.reply) {
-            Ok(CommandOutcome::Locked { key, token }) => self.granted(&claim, key, token),
+            Ok(CommandOutcome::Locked { key, token }) => self.granted(claim, key, token),
             // An operator has deleted the key of this client's queue entry, so the client joins the queue again.
             Ok(CommandOutcome::Released { .. }) => {
                 claim.leave();
@@ -209,12 +209,15 @@ impl Acquisition {
             Err(ClientFailure::Unknown) => {
                 claim.update(|used| used.outcome_unknown = true);
                 claim.give_back();
-                let is_closed = self.inner.is_closed();
-                self.finish(Err(if is_closed { self.inner.stopped() } else { ClientFailure::Unknown }));
+                self.fail(ClientFailure::Unknown);
             }
-            refused @ (Ok(CommandOutcome::Held { .. }) | Err(_)) => {
+            Ok(CommandOutcome::Held { .. }) => {
                 claim.leave();
-                self.finish(refused.map(|_| None));
+                self.finish(Ok(None));
+            }
+            Err(failure) => {
+                claim.leave();
+                self.fail(failure);
             }
             Ok(_) => {
                 claim.give_back();
@@ -224,21 +227,30 @@ impl Acquisition {
         }
     }
 
-    /// Handles a lock that the members have granted to this lease. The lock is held only if the lease is
-    /// still valid and attached to the current connection.
-    fn granted(self: &Arc<Self>, claim: &LeaseClaim, key: Bytes, token: Revision) {
+    /// Handles a lock that the members have granted to this lease. The lock is held only if the lease is still valid.
+    fn granted(self: &Arc<Self>, claim: LeaseClaim, key: Bytes, token: Revision) {
         let lost = Arc::new(Lost::new(&self.inner, claim.lease, key, token));
-        let (this, own, theirs) = (Arc::clone(self), claim.clone(), Arc::clone(&lost));
-        let confirmed = move |is_held| {
-            if is_held {
-                // If the acquisition was cancelled meanwhile, the lock is dropped here, which releases it.
-                this.finish(Ok(Some(HeldLock { claim: own, lost: theirs, kept: false })));
-            } else {
-                own.give_back();
-                this.begin_again();
-            }
-        };
-        claim.confirm(lost, Box::new(confirmed));
+        if claim.confirm(&lost) {
+            // If the acquisition was cancelled meanwhile, the lock is dropped here, which releases it.
+            self.finish(Ok(Some(HeldLock { claim, lost, kept: false })));
+        } else {
+            claim.give_back();
+            self.begin_again();
+        }
+    }
+
+    /// Ends the acquisition after a failure. A client that waits for the lock outlasts any outage, so it tries again.
+    fn fail(self: &Arc<Self>, failure: ClientFailure) {
+        let is_outage = matches!(failure, ClientFailure::Unavailable(_) | ClientFailure::Unknown);
+        if self.inner.is_closed() {
+            self.finish(Err(self.inner.stopped()));
+        } else if is_outage && self.acquire.wait && locked(&self.progress).done.is_some() {
+            let this = Arc::clone(self);
+            locked(&self.progress).lease = None;
+            self.inner.run_later(RETRY_DELAY, move |_| this.begin());
+        } else {
+            self.finish(Err(failure));
+        }
     }
 
     fn finish(&self, result: Result<Option<HeldLock>, ClientFailure>) {

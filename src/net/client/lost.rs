@@ -39,7 +39,7 @@ impl Lost {
         Self { inner: Arc::downgrade(inner), lease, key, token, ..Self::default() }
     }
 
-    /// Whether the lock is lost. This method checks the clock and the connection directly, so it does not
+    /// Whether the lock is lost. This method checks the clock directly, so it does not
     /// depend on another thread.
     pub fn is_lost(&self) -> bool {
         if !self.over.load(Ordering::Acquire) && !self.settled.load(Ordering::Acquire) {

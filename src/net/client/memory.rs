@@ -18,12 +18,12 @@ use coterie_core::replica::asks::{MemberAnswer, MemberInfo, MemberRequest, Membe
 use coterie_core::replica::{
     ConnectionLeases, Machine, Replica, ReplicaRequest, ReplicaSettings, SessionLimits, SnapshotStore,
 };
-use coterie_core::store::{Store, StoreLimits};
+use coterie_core::store::{LeaseId, Store, StoreLimits};
 use crossbeam_channel::{Receiver, SendError, Sender};
 
 use super::now;
-use super::transport::{AnswerHandler, MemberConnection, Transport};
-use crate::system::locked;
+use super::transport::{AnswerHandler, Transport};
+use crate::system::{WallClockWatch, locked};
 
 /// A member that runs in a thread of this process.
 pub struct MemoryMember {
@@ -133,8 +133,12 @@ impl Transport for MemoryConnection {
         }
     }
 
-    fn connection(&self) -> Option<MemberConnection> {
-        Some(MemberConnection { member: MEMBER, number: self.number, ..MemberConnection::default() })
+    fn member(&self) -> Option<NodeId> {
+        Some(MEMBER)
+    }
+
+    fn hold(&self, lease: LeaseId, attachment: u64) {
+        self.submit(Duration::from_secs(1), MemberRequest::Hold { lease, attachment }, Box::new(drop));
     }
 
     fn close(&self) {
@@ -161,6 +165,7 @@ struct MemoryDriver {
     responders: BTreeMap<RequestId, (u64, AnswerHandler)>,
     /// The leases of each connection.
     holds: BTreeMap<u64, ConnectionLeases>,
+    wall_clock: WallClockWatch,
 }
 
 impl MemoryDriver {
@@ -177,6 +182,7 @@ impl MemoryDriver {
             asked: RequestId(0),
             responders: BTreeMap::new(),
             holds: BTreeMap::new(),
+            wall_clock: WallClockWatch::default(),
         }
     }
 
@@ -260,6 +266,10 @@ impl MemoryDriver {
 
     /// Executes all tasks of the replica, after a batch of inputs.
     fn run_effects(&mut self, time: Instant) {
+        if let Some(since_1970) = self.wall_clock.read_if_moved(time) {
+            self.asked.0 += 1;
+            self.executor.request(time, self.asked, ReplicaRequest::WallClock(since_1970));
+        }
         while let Ok(Some(task)) = self.executor.next(time) {
             match task {
                 // There are no other members.

@@ -17,8 +17,8 @@
 //! **Leases.** The client's position in a lock's queue is tied to one of its leases, and ends with that
 //! lease. One lease can serve many locks. But two concurrent acquisitions of the same lock never share a
 //! lease, so two threads of one client exclude each other just as two clients do. A thread renews the leases,
-//! and no Python code can delay that thread. Each check for a lost lease reads the clock and the state of the
-//! connection. So the client detects a loss before any member can give the lock to another client.
+//! and no Python code can delay that thread. Each check for a lost lease reads the clock. So the client
+//! detects a loss before any member can give the lock to another client.
 //!
 //! **Sessions are not leases.** A session makes each command take effect once, and the members discard idle
 //! sessions. A lease shows that a process is alive. If locks depended on sessions, an idle holder would lose
@@ -46,7 +46,7 @@ pub use locks::{AcquireOptions, Acquisition, HeldLock};
 pub use lost::Lost;
 pub use memory::MemoryMember;
 pub use network::{ClientNetwork, Endpoints};
-pub use transport::{AnswerHandler, MemberConnection, Transport, WatchHandler};
+pub use transport::{AnswerHandler, Transport, WatchHandler};
 pub use turns::{WaitingCall, park};
 pub use watch::{EventBatch, Watcher};
 

@@ -11,21 +11,24 @@
 //! regularly asks the connected member who the leader is, and reconnects to the leader. The client also
 //! leaves a member that does not answer this leader query.
 //!
-//! A client that has leases keeps a second, idle connection to another member ([`witness`]), and switches to it when
-//! the first connection ends.
+//! No lease depends on a connection. A client that has leases keeps a second, idle one ([`lifeline`]) only so that
+//! the member notices when this process exits.
 
 mod connection;
 mod dialling;
+mod identity;
+mod lifeline;
 mod requests;
+mod search;
 mod shared;
-mod sockets;
-mod witness;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use coterie_core::base::id::NodeId;
 use coterie_core::base::random::Random;
 use coterie_core::base::time::Instant;
 use coterie_core::base::wire::Encode;
@@ -34,12 +37,11 @@ use coterie_core::store::{LeaseId, WatchQuery};
 use tokio::runtime::{Handle, Runtime};
 
 use self::connection::Disconnect;
+use self::identity::KnownCluster;
 use self::requests::{AnswerListener, WaitingRequest, weight};
 use self::shared::SharedConnection;
-use self::sockets::TrackedConnection;
-use self::witness::WitnessSearch;
 use super::calls::ClientInner;
-use super::transport::{AnswerHandler, MemberConnection, Transport, WatchHandler};
+use super::transport::{AnswerHandler, Transport, WatchHandler};
 use super::turns::Turns;
 use super::{WaitingCall, now};
 use crate::rpc::{self, CLIENT_PAYLOAD_MAX, Secret, Tls};
@@ -72,9 +74,6 @@ pub struct ClientNetwork {
     thread: Option<JoinHandle<()>>,
 }
 
-/// The initial timeout of an attempt to connect, including the handshake. It doubles whenever an attempt times out,
-/// so that the client also works with a slow network or machine.
-const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The extra time that the client waits after a request's deadline, so that the member's own timeout reply can arrive.
 const SLACK: Duration = Duration::from_millis(50);
 
@@ -154,22 +153,15 @@ impl Transport for ClientNetwork {
         self.shared.wakeup.notify_one();
     }
 
-    fn connection(&self) -> Option<MemberConnection> {
-        locked(&self.shared.sockets).current
+    fn member(&self) -> Option<NodeId> {
+        *locked(&self.shared.member)
     }
 
-    fn expect_leases(&self) {
-        if !self.is_inherited() && locked(&self.shared.sockets).expect_leases() {
+    fn hold(&self, lease: LeaseId, attachment: u64) {
+        locked(&self.shared.tied).hold(lease, attachment);
+        if !self.shared.has_leases.swap(true, Relaxed) {
             self.shared.wakeup.notify_one();
         }
-    }
-
-    fn hold(&self, lease: LeaseId, attachment: u64) -> Option<MemberConnection> {
-        locked(&self.shared.sockets).hold(lease, attachment)
-    }
-
-    fn cut_off_at(&self, connection: MemberConnection, grace: Duration) -> Option<Instant> {
-        locked(&self.shared.sockets).cut_off_at(connection, grace)
     }
 
     fn trouble(&self) -> Option<String> {
@@ -219,21 +211,16 @@ struct NetworkTask {
     watches: BTreeMap<u64, u64>,
     /// The request ids of closed watches. The member still has to be told to cancel them.
     unwanted: Vec<u64>,
-    /// Whether the client has ruled out a rollback of the cluster. While the client was disconnected, the
-    /// cluster may have been reset to a state older than what the client has seen.
-    is_known: bool,
+    cluster: KnownCluster,
+    /// The ids of the members, as the connected member has last listed them.
+    members: Vec<NodeId>,
     /// How many times in a row the member has reported that it knows of no leader.
     leaderless: u32,
-    /// The timeout of the next attempt to connect.
-    dial_timeout: Duration,
-    /// The longest recent round-trip time to a member.
-    round_trip: Duration,
     /// The recent response time of the connected member. If it is high, the client asks for the leader less often
-    /// and waits longer before switching members. Switching would resend all watches and leases to a busy leader.
+    /// and waits longer before switching members. Switching would resend all watches to a busy leader.
     lag: Duration,
     /// The addresses to dial. Those most likely to answer come first.
     addresses: Vec<String>,
-    search: WitnessSearch,
     random: Random,
 }
 
@@ -249,54 +236,41 @@ impl NetworkTask {
             next: MEMBERS_REQUEST_ID + 1,
             watches: BTreeMap::new(),
             unwanted: Vec::new(),
-            is_known: true,
+            cluster: KnownCluster::default(),
+            members: Vec::new(),
             leaderless: 0,
-            dial_timeout: DIAL_TIMEOUT,
-            round_trip: Duration::ZERO,
             lag: Duration::ZERO,
-            search: WitnessSearch::default(),
             // Seed from the clock, so that the clients on one machine do not all back off for the same time.
             random: Random::new(now().as_nanos()),
         }
     }
 
     async fn run(mut self) {
-        let mut next = None;
-        for number in 1.. {
-            if next.is_none() {
-                next = self
-                    .find_member(number == 1)
-                    .await
-                    .map(|line| TrackedConnection::new(line, &self.shared));
-            }
-            let Some(mut line) = next.take() else { break };
+        let mut next = self.find_member(true).await;
+        while let Some(mut line) = next {
             locked(&self.shared.trouble).connect();
-            self.search.restart();
+            *locked(&self.shared.member) = Some(line.agreement.hello.id);
             let disconnect = self.serve_connection(&mut line).await;
+            *locked(&self.shared.member) = None;
             locked(&self.shared.trouble).is_connected = false;
-            self.shared.publish(None, false);
-            match disconnect {
+            let address = line.address.clone();
+            drop(line);
+            next = match disconnect {
                 Disconnect::Closed => break,
                 Disconnect::Lost => {
-                    // The cluster may be restored from a backup while the client is disconnected, so check the
-                    // revision on the next connection. `Moved` needs no check, because the client stays connected.
-                    self.is_known = false;
+                    self.fail_unrepeatable_requests();
+                    self.cluster.is_doubted = true;
                     // The member may have stopped, so its address is dialled last.
-                    self.addresses.retain(|other| *other != line.open.address);
-                    self.addresses.push(line.open.address.clone());
-                    line.close();
-                    next = self.search.take_over().await;
+                    self.addresses.retain(|other| *other != address);
+                    self.addresses.push(address);
+                    self.find_member(false).await
                 }
-                Disconnect::Moved(leader) => {
-                    next = Some(TrackedConnection::new(*leader, &self.shared));
-                    tokio::spawn(line.linger());
+                Disconnect::Moved(line) => {
+                    self.fail_unrepeatable_requests();
+                    Some(*line)
                 }
-            }
-            self.fail_unrepeatable_requests();
+            };
         }
-        // Mark all sockets as closed, including the witness's, because its task ends together with this one.
-        locked(&self.shared.sockets).close_all();
-        self.shared.notify_observer();
         // Every request gets a reply, including those that are still in the inbox.
         let late = std::mem::take(&mut locked(&self.shared.inbox).asks);
         std::mem::take(&mut self.waiting).into_values().chain(late).for_each(WaitingRequest::stop);

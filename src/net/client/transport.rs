@@ -5,11 +5,9 @@ use std::time::Duration;
 use coterie_core::base::id::NodeId;
 use coterie_core::base::time::Instant;
 use coterie_core::replica::asks::{MemberRequest, MemberResult};
-use coterie_core::replica::cut_off_at;
 use coterie_core::store::{LeaseId, StoreAnswer, StoreQuery, WatchQuery};
 
 use super::calls::ClientInner;
-use super::now;
 use super::turns::{self, WaitingCall};
 
 /// The callback that receives the one reply to a request, on a thread of the transport. It must not block.
@@ -18,20 +16,6 @@ pub type AnswerHandler = Box<dyn FnOnce(MemberResult) + Send>;
 /// The callback that receives each reply to a watch, and returns whether it wants more. No reply follows an
 /// error. Like an [`AnswerHandler`], it runs on a thread of the transport and must not block.
 pub type WatchHandler = Box<dyn FnMut(MemberResult) -> bool + Send>;
-
-/// The connections that leases are attached to: one to a member, and perhaps an idle one to a second member,
-/// the witness.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct MemberConnection {
-    /// The member to which the client sends its requests.
-    pub member: NodeId,
-    /// A number that changes whenever one of the connections changes.
-    pub number: u64,
-    /// The transport's number for the socket to `member`.
-    pub socket: u64,
-    /// The transport's number for the socket to the witness.
-    pub witness: Option<u64>,
-}
 
 /// Carries a client's requests to a member, and switches to another member when necessary.
 pub trait Transport: Send + Sync {
@@ -66,38 +50,30 @@ pub trait Transport: Send + Sync {
         None
     }
 
-    /// Returns the current connection, if there is one to which leases can be attached.
-    fn connection(&self) -> Option<MemberConnection>;
+    /// Returns the member to which the client is connected, if any.
+    fn member(&self) -> Option<NodeId>;
 
     /// Returns the id of the member that runs in the same process as the client, or 0 if there is none. The client's
-    /// leases end with that process.
+    /// leases end with that member.
     fn home(&self) -> u64 {
         0
     }
 
-    /// Announces that the client is about to request a lease, so the transport may need a witness connection.
-    fn expect_leases(&self) {}
-
-    /// Ties a lease to the current connection, so that the members end the lease early when that connection
-    /// closes. Returns the connection. Call this method at most once for each `attachment` number.
-    fn hold(&self, lease: LeaseId, attachment: u64) -> Option<MemberConnection> {
-        self.submit(Duration::from_secs(1), MemberRequest::Hold { lease, attachment }, Box::new(|_| {}));
-        self.connection()
+    /// Whether the [home](Transport::home) member has stopped, so that its peers may take this process for dead. Must
+    /// not call into the client.
+    fn has_lost_home(&self) -> bool {
+        false
     }
 
-    /// Returns the time at which the client must stop relying on the leases attached to `connection`, or `None`
-    /// while that connection is up. `grace` is the members' configured grace period. Must not call into the client.
-    fn cut_off_at(&self, connection: MemberConnection, grace: Duration) -> Option<Instant> {
-        cut_off_at([(self.connection() != Some(connection)).then(|| (now(), grace))])
-    }
+    /// Asks the members to end a new lease as soon as they know that the client is gone.
+    fn hold(&self, _lease: LeaseId, _attachment: u64) {}
 
     /// Returns why the cluster is unavailable, if the transport knows a reason.
     fn trouble(&self) -> Option<String> {
         None
     }
 
-    /// Sets the observer: the client that is notified when the connection changes. The default implementation
-    /// does nothing, which suits a transport whose connection lasts as long as its client.
+    /// Sets the observer: the client that uses the transport. The default implementation does nothing.
     fn listen(&self, _observer: std::sync::Weak<ClientInner>) {}
 
     /// Polls `call` on this thread until it is ready or the deadline `until` passes. Returns whether it is

@@ -13,7 +13,7 @@ use coterie_core::base::wire::{Encode, Malformed};
 use coterie_core::replica::asks::{
     ASKS, AnswerEnvelope, MemberAnswer, MemberResult, REPLIES, ReplicaError, RequestEnvelope,
 };
-use coterie_core::replica::{ConnectionLeases, Replica};
+use coterie_core::replica::{ConnectionLeases, ConnectionTerms, Replica};
 use coterie_core::store::{Caller, LeaseId};
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -42,20 +42,21 @@ pub(super) struct ServedConnection {
     replies: Mutex<AnswerBatch>,
     /// See [`Agreement::reads_large_replies`].
     pub(super) reads_large_replies: bool,
+    pub(super) terms: ConnectionTerms,
     /// The leases that count towards the client's limit.
     pub(super) lease_count: Mutex<LeaseCount>,
     /// The number of requests that are waiting for a reply.
     waiting: AtomicUsize,
     /// Signals that replies were sent, so that there may be room for more requests.
     room: Notify,
-    /// The leases held over this connection, grouped by witness. A witness is another member to which the client
-    /// keeps a second connection for the same leases.
+    /// The leases that are tied to this connection. Those of a client of 0.5.0 are grouped by witness: another member,
+    /// to which it keeps a second connection for the same leases.
     pub(super) holds: Mutex<BTreeMap<Option<NodeId>, ConnectionLeases>>,
     /// The client's watches, keyed by the ids that the client gave them. Each value is the id of the watch's
     /// pending request to the replica.
     pub(super) watches: Mutex<BTreeMap<u64, RequestId>>,
     is_closed: AtomicBool,
-    /// The time that the client needs to reconnect, in nanoseconds. 0 means that the default grace period is enough.
+    /// The grace period that the client has asked for, in nanoseconds.
     grace: AtomicU64,
 }
 
@@ -79,8 +80,8 @@ const FRAME_BYTES_MAX: usize = 8 << 20;
 pub(super) const LARGE: usize = 64 << 10;
 /// The connection is closed when this many bytes of replies are queued, because the client is not reading.
 const OUT_BYTES_MAX: usize = 256 << 20;
-/// The longest time that a client is given to connect again.
-const GRACE_MAX: Duration = Duration::from_secs(3);
+/// The longest grace period, for which the member remembers a connection that has ended.
+const GRACE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 impl ServedConnection {
     pub(super) fn new(
@@ -88,9 +89,9 @@ impl ServedConnection {
         caller: Caller,
         peer_certificate: Option<PresentedCertificate>,
     ) -> Self {
-        let Agreement { version, reads_large_replies, .. } = *agreed;
+        let Agreement { version, reads_large_replies, terms, .. } = *agreed;
         let (out, parts) = (OutgoingBytes::new(OUT_BYTES_MAX), agreed.parts());
-        Self { caller, peer_certificate, out, version, parts, reads_large_replies, ..Self::default() }
+        Self { caller, peer_certificate, out, version, parts, reads_large_replies, terms, ..Self::default() }
     }
 
     /// Queues a reply until [`ServedConnection::send_replies`] is called. Returns whether it is the first in
@@ -204,8 +205,7 @@ impl ServedConnection {
         locked(&self.holds).values().flat_map(ConnectionLeases::iter).any(is_held)
     }
 
-    /// Returns the time that the client needs to reconnect, and resets it to zero. Zero means that the default
-    /// grace period is enough.
+    /// Returns the grace period that the client has asked for, and resets it to zero.
     pub(super) fn take_grace(&self) -> Duration {
         Duration::from_nanos(self.grace.swap(0, Relaxed))
     }
@@ -260,8 +260,8 @@ impl ServedConnection {
             end = exchange => end,
         };
         self.close();
-        let is_by_client = end.is_some_and(|end| end.is_by_other_end());
-        shared.inbox.push(MemberInput::Gone { connection: Arc::clone(self), is_by_client });
+        let has_exited = end.is_some_and(|end| self.terms.proves_exit(end.kind()));
+        shared.inbox.push(MemberInput::Gone { connection: Arc::clone(self), has_exited });
     }
 
     async fn receive(self: &Arc<Self>, receiving: &mut Receiving, shared: &MemberShared) -> UntilEnd {
@@ -286,7 +286,7 @@ impl ServedConnection {
 
     fn handle(self: &Arc<Self>, frame: Frame, inbox: &Inbox) -> Result<(), Malformed> {
         match frame.kind {
-            // A ping may say how long the client needs to reconnect. Grant that time, and tell the client so.
+            // A ping may ask for a grace period. Grant it, and tell the client so.
             PING => {
                 if let Ok(grace) = frame.decode().map(|needed| GRACE_MAX.min(needed)) {
                     self.grace.store(grace.as_nanos() as u64, Relaxed);

@@ -59,8 +59,8 @@ pub struct Config {
     /// The clocks of the members must not differ in speed by more than 10 %. All members must use the same
     /// value. `None`: no leases.
     pub read_lease: Option<Duration>,
-    /// How long a lease in the store lasts after its holder's connection has ended. With `None`, the lease lasts for
-    /// its time to live. Default 30 ms.
+    /// How long a lease in the store outlives its holder's process. With `None`, the lease lasts for its time to
+    /// live. Default 30 ms.
     pub grace: Option<Duration>,
     /// The minimum time for which a revision of the store stays readable. `None`: until a client compacts the
     /// history. Default 1 h.

@@ -45,11 +45,11 @@ use super::inbox::{MemberInput, RequestSource};
 use super::log::LogLevel;
 use super::network::MemberNetwork;
 use super::requests::{RequestKind, RequestTable, Subscription};
-use super::shared::{MemberPart, MemberShared};
+use super::shared::{MemberPart, MemberShared, Running};
 use super::snapshots::{self, SnapshotJob};
 use super::{Config, MemberFailure};
 use crate::rpc::{Hello, Priority};
-use crate::system::locked;
+use crate::system::{WallClockWatch, locked};
 
 /// The state of a member's thread.
 pub(super) struct Driver {
@@ -112,6 +112,7 @@ pub(super) struct MemberWork {
     /// The pending read, if any, whose answer tells the member that it has caught up.
     roles_probe: Option<RequestId>,
     outages: OutageWatch,
+    wall_clock: WallClockWatch,
     observations: Observations,
     quota: QuotaState,
     /// The time at which to write the pending lines of the audit trail.
@@ -143,6 +144,7 @@ impl Driver {
         records: Vec<RaftRecord>,
     ) -> Result<(), MemberFailure> {
         let listening = spawn_local(Rc::clone(&self.network).listen(listener));
+        let running = Running::new(&self.shared);
         spawn_local(Rc::clone(&self.network).keep_reloading());
         let mut alarm = ThreadAlarm::new();
         let mut batch = Vec::new();
@@ -156,8 +158,10 @@ impl Driver {
             self.shared.inbox.take(&mut batch);
             // Read the clock after taking the inputs, so that `now` is not earlier than any of them.
             self.work.now = clock::now();
+            self.follow_wall_clock();
+            self.notice_stall();
             batch.drain(..).for_each(|input| self.take(input));
-            self.notice_outage();
+            self.notice_leader();
             // Handle timers after the inputs. If this thread was paused, the inputs may include the leader's heartbeat,
             // which makes an election unnecessary.
             self.executor.expire(self.work.now);
@@ -181,6 +185,7 @@ impl Driver {
             clock::yield_to_ready_tasks().await;
             self.start_sync();
         }
+        drop(running);
         self.end();
         listening.abort();
         // After a graceful shutdown, allow time for the remaining queued data to be sent.
@@ -204,11 +209,22 @@ impl Driver {
         let (address, directory) = (self.network.address(), self.directory.path.display());
         self.log(LogLevel::Info, format!("starts at {address}, with the data in {directory}"));
         self.executor.start(now, random, records);
+        self.follow_wall_clock();
         self.begin_quota(self.with_machine(|machine| machine.state().limits().quota));
         self.run_effects();
         self.begin_forming();
         self.publish();
         self.start_sync();
+    }
+
+    fn follow_wall_clock(&mut self) {
+        if let Some(since_1970) = self.work.wall_clock.read_if_moved(self.work.now) {
+            self.executor.request(
+                self.work.now,
+                RequestId(INTERNAL_REQUEST),
+                ReplicaRequest::WallClock(since_1970),
+            );
+        }
     }
 
     fn take(&mut self, input: MemberInput) {
@@ -256,7 +272,7 @@ impl Driver {
             MemberInput::Snapshots(Ok(request)) => self.ask([ReplicaRequest::Raft(request)]),
             MemberInput::Snapshots(Err(failure)) => self.fail(failure),
             MemberInput::TooNew(snapshot, to) => self.warn_too_new(snapshot, to),
-            MemberInput::Gone { connection, is_by_client } => self.lose_client(connection, is_by_client),
+            MemberInput::Gone { connection, has_exited } => self.lose_client(connection, has_exited),
             MemberInput::Partition(peer) => self.network.cut(&peer),
             MemberInput::Heal => self.network.heal(),
             MemberInput::Close => self.begin_closing(),

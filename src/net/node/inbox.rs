@@ -67,9 +67,8 @@ pub(super) enum MemberInput {
     Snapshots(Result<RaftRequest, MemberFailure>),
     /// A member needs this snapshot but cannot read its version.
     TooNew(SnapshotId, NodeId),
-    /// A client's connection has ended. `is_by_client` is true if the client's side closed the connection. Otherwise
-    /// the client may still be alive.
-    Gone { connection: Arc<ServedConnection>, is_by_client: bool },
+    /// A client's connection has ended. Unless `has_exited` is true, the client may still be running.
+    Gone { connection: Arc<ServedConnection>, has_exited: bool },
     /// For tests: drop all messages to and from the peer with this name.
     Partition(String),
     /// For tests: end all partitions.

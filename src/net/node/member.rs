@@ -68,7 +68,8 @@ impl Member {
     /// threads. If the cluster has not been formed yet, the member waits for the other members.
     pub fn start(config: &Config) -> Result<Self, StartError> {
         let (replica, credentials) = config.check()?;
-        open_files::raise_limit(config.clients_max);
+        // Each client may have a lifeline besides its connection.
+        open_files::raise_limit(config.clients_max.saturating_mul(2));
         // Lock the directory before reading anything in it, and before binding the port.
         let directory = DataDirectory::open(&config.data_dir, config.segment_bytes)?;
         directory.check_superseded()?;
@@ -165,6 +166,11 @@ impl Member {
     /// Returns whether the member has ended.
     pub fn has_ended(&self) -> bool {
         self.is_inherited() || locked(&self.shared.outcome).is_some()
+    }
+
+    /// Returns whether the member has closed its port or is about to. Its peers may then end the leases in this process.
+    pub fn has_stopped_listening(&self) -> bool {
+        self.shared.has_stopped_listening.load(SeqCst)
     }
 
     /// Waits until the member has ended, at most for `timeout`. Returns whether it has ended.

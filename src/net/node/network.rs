@@ -22,7 +22,7 @@ use coterie_core::base::time::Instant;
 use coterie_core::base::wire::frame::{self, Frame};
 use coterie_core::base::wire::{Encode, Malformed, VERSION_MIN};
 use coterie_core::raft::Membership;
-use coterie_core::replica::ReplicaMessage;
+use coterie_core::replica::{ConnectionEnd, ReplicaMessage};
 use coterie_core::store::LOGGED_QUOTA_FROM;
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
@@ -70,9 +70,14 @@ pub(super) struct MemberNetwork {
     by_id: RefCell<BTreeMap<NodeId, Rc<DialledPeer>>>,
     /// For each peer, the signal that ends its latest incoming connection.
     incoming: RefCell<BTreeMap<NodeId, Rc<Notify>>>,
+    /// The peers whose latest incoming connection has ended as it does when their process exits.
+    hung_up: RefCell<BTreeSet<NodeId>>,
     handshakes: Cell<usize>,
     /// The connected clients, numbered in the order of their arrival.
     pub(super) clients: RefCell<BTreeMap<u64, Arc<ServedConnection>>>,
+    /// How many of `clients` are [lifelines](Hello::is_lifeline).
+    lifelines: Cell<usize>,
+    /// The sockets that this member has accepted.
     sockets: Rc<RefCell<BTreeSet<RawFd>>>,
     random: RefCell<Random>,
     /// This member's initial quota: the one in force at the start of its log.
@@ -147,6 +152,14 @@ struct KnownSocket {
     _mark: MarkedDescriptor,
 }
 
+impl KnownSocket {
+    fn new(sockets: Rc<RefCell<BTreeSet<RawFd>>>, stream: &TcpStream) -> Self {
+        let descriptor = stream.as_raw_fd();
+        sockets.borrow_mut().insert(descriptor);
+        Self { sockets, descriptor, _mark: MarkedDescriptor::of(stream) }
+    }
+}
+
 impl Drop for KnownSocket {
     fn drop(&mut self) {
         self.sockets.borrow_mut().remove(&self.descriptor);
@@ -190,8 +203,10 @@ impl MemberNetwork {
             peers: RefCell::default(),
             by_id: RefCell::default(),
             incoming: RefCell::default(),
+            hung_up: RefCell::default(),
             handshakes: Cell::new(0),
             clients: RefCell::default(),
+            lifelines: Cell::new(0),
             sockets: Rc::default(),
             random: RefCell::new(random),
             initial_quota: Cell::default(),
@@ -410,8 +425,8 @@ impl MemberNetwork {
             match outcome {
                 Ok(connection) if connection.agreement.hello.name == peer.name => {
                     (pause, refused, is_given) = (PAUSE_MIN, false, false);
-                    let Agreement { is_direct, hello, .. } = &connection.agreement;
-                    direct = is_direct.then(|| (address, hello.clone()));
+                    let Agreement { terms, hello, .. } = &connection.agreement;
+                    direct = terms.is_direct.then(|| (address, hello.clone()));
                     peer.trouble.take();
                     self.send_to_peer(&peer, connection).await;
                     if peer.out.is_closed() {
@@ -422,10 +437,14 @@ impl MemberNetwork {
                     note(LogLevel::Warning, &format!("the member {:?} answers there", agreement.hello.name));
                 }
                 Err(HandshakeError::Network(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
-                    // `PeerLink::Refused` means that the peer's process has ended. A refusal from a proxy does
-                    // not prove that, so report `Refused` only if the last connection was direct. Both
-                    // `Refused` and `Down` let the other members elect a leader without waiting for a timeout.
-                    let ended = direct.take_if(|(at, hello)| *at == address && !self.has_restarted(hello));
+                    // `PeerLink::Refused` means that the peer's process has ended. A refusal alone does not prove
+                    // that, because it may come from a proxy or a firewall. Both `Refused` and `Down` let the other
+                    // members elect a leader without waiting for a timeout.
+                    let ended = direct.take_if(|(at, hello)| {
+                        *at == address
+                            && self.hung_up.borrow().contains(&hello.id)
+                            && !self.has_restarted(hello)
+                    });
                     if let Some((_, hello)) = ended {
                         self.report(MemberInput::Link(hello.id, PeerLink::Refused));
                     } else if let Some(id) = peer.id.get().filter(|_| !refused) {
@@ -477,7 +496,7 @@ impl MemberNetwork {
         };
         let dialling = first.dial_or(fallback, |protection, secret| async move {
             let mut stream = in_time(HANDSHAKE_TIMEOUT, protection.connect(address)).await?;
-            let socket = self.register(stream.tcp());
+            let socket = KnownSocket::new(Rc::default(), stream.tcp());
             // Clone the hello, because other tasks may change it while this task waits.
             let own = self.own.borrow().clone();
             let agreement = dial_in(&mut stream, &own, self.config.format_version, secret.as_ref()).await?;
@@ -541,10 +560,9 @@ impl MemberNetwork {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            // Report a grace period of zero: the leases of this member's clients survive this member's death, so the
-            // clients need no extra time to reconnect. Omitting the value would not work, because a member of release
-            // 0.4.0 extends its own clients' grace period only if all its peers report a value.
-            out.push(Priority::Urgent, |out| ping(version, Some(Duration::ZERO), out));
+            // Always report a grace period, because a member of release 0.4.0 extends that of its own clients only if
+            // all its peers report one.
+            out.push(Priority::Urgent, |out| ping(version, Some(self.config.grace.unwrap_or_default()), out));
         }
     }
 
@@ -633,7 +651,7 @@ impl MemberNetwork {
     }
 
     async fn shake_hands(&self, stream: TcpStream) -> Result<AgreedConnection, HandshakeError> {
-        let (socket, room) = (self.register(&stream), room_for(&stream));
+        let (socket, room) = (KnownSocket::new(Rc::clone(&self.sockets), &stream), room_for(&stream));
         prepare(&stream)?;
         // Reload changed credentials here, as `introduce` does, so that the outcome is logged.
         self.reload_credentials();
@@ -675,8 +693,8 @@ impl MemberNetwork {
             return Some(HandshakeRefusal::Stopping);
         }
         if hello.party == ConnectionParty::Client {
-            let is_full =
-                self.clients.borrow().len() >= self.config.clients_max || room != ConnectionRoom::Anybody;
+            let count = if hello.is_lifeline() { self.lifelines.get() } else { self.client_count() };
+            let is_full = count >= self.config.clients_max || room != ConnectionRoom::Anybody;
             return is_full.then_some(HandshakeRefusal::Full);
         }
         let (members, address_book) = (self.members.borrow(), self.address_book.borrow());
@@ -699,7 +717,7 @@ impl MemberNetwork {
     async fn receive_from_peer(&self, mut connection: AgreedConnection) {
         let agreement = connection.agreement;
         self.note_version(&agreement);
-        let (id, version) = (agreement.hello.id, agreement.version);
+        let Agreement { hello: Hello { id, .. }, version, terms, .. } = agreement;
         // The peer is running, so this member can dial it without a further pause.
         if let Some(peer) = self.peers.borrow().get(&agreement.hello.name).filter(|peer| !peer.up.get()) {
             peer.redial.notify_one();
@@ -716,15 +734,23 @@ impl MemberNetwork {
         if let Some(before) = self.incoming.borrow_mut().insert(id, Rc::clone(&replaced)) {
             before.notify_one();
         }
-        tokio::select! {
-            () = replaced.notified() => {}
-            () = self.dismissal_of_peer(connection.certificate.as_ref()) => {}
-            Err(end) = self.take_frames(id, frames) => end.count(&self.shared.counters),
-        }
+        self.hung_up.borrow_mut().remove(&id);
+        let end = tokio::select! {
+            () = replaced.notified() => ConnectionEnd::Abandoned,
+            () = self.dismissal_of_peer(connection.certificate.as_ref()) => ConnectionEnd::Abandoned,
+            Err(end) = self.take_frames(id, frames) => {
+                end.count(&self.shared.counters);
+                end.kind()
+            }
+        };
         let mut latest = self.incoming.borrow_mut();
         // Report the peer as down only if no newer connection has replaced this one.
         if latest.get(&id).is_some_and(|latest| Rc::ptr_eq(latest, &replaced)) {
             latest.remove(&id);
+            // This member sends nothing on the connection, so the peer's exit always closes it in order.
+            if terms.is_direct && end == ConnectionEnd::Closed {
+                self.hung_up.borrow_mut().insert(id);
+            }
             self.report(MemberInput::Link(id, PeerLink::Down));
         }
     }
@@ -776,7 +802,9 @@ impl MemberNetwork {
 
     async fn serve_client(&self, mut connection: AgreedConnection, from: SocketAddr) {
         let caller = self.identify(&connection);
-        let client = format!("{} at {from}", caller.described());
+        let is_lifeline = connection.agreement.hello.is_lifeline();
+        let client =
+            format!("{}{} at {from}", if is_lifeline { "the lifeline of " } else { "" }, caller.described());
         self.log.write(LogLevel::Debug, format!("{client} has connected"));
         let own = self.tls.as_ref().map(Tls::owner);
         let (certificate, is_trusted) = (connection.certificate.as_ref(), caller.is_trusted);
@@ -784,12 +812,19 @@ impl MemberNetwork {
         let served = Arc::new(ServedConnection::new(&connection.agreement, caller, of_peer));
         let number = self.clients.borrow().last_key_value().map_or(0, |(last, _)| last + 1);
         self.clients.borrow_mut().insert(number, Arc::clone(&served));
+        self.lifelines.update(|count| count + usize::from(is_lifeline));
         let halves = (&mut connection.receiving, &mut connection.sending);
         // Disconnect a client that is no longer trusted as a member. It gets its current rights when it reconnects.
         let has_lost_trust = || is_trusted && self.has_roles() && !self.is_of_a_member(certificate);
         served.serve(halves, self.dismissal(certificate, has_lost_trust), &self.shared).await;
         self.clients.borrow_mut().remove(&number);
+        self.lifelines.update(|count| count - usize::from(is_lifeline));
         self.log.write(LogLevel::Debug, format!("{client} has left"));
+    }
+
+    /// Returns the number of connected clients.
+    pub(super) fn client_count(&self) -> usize {
+        self.clients.borrow().len() - self.lifelines.get()
     }
 
     /// Closes every connection. Queued data is still sent, if there is time.
@@ -798,8 +833,8 @@ impl MemberNetwork {
         self.peers.borrow().values().for_each(|peer| peer.out.close());
     }
 
-    /// Makes every connection end with a TCP reset. This mimics what happens when a process is killed while
-    /// its sockets have unread data.
+    /// Makes every accepted connection end with a TCP reset. This mimics what happens when a process is killed while
+    /// its sockets have unread data. The connections that it has dialled never have any.
     pub(super) fn reset(&self) {
         self.sockets.borrow().iter().copied().for_each(reset_on_close);
     }
@@ -807,11 +842,5 @@ impl MemberNetwork {
     /// Returns the address at which other members reach this one.
     pub(super) fn address(&self) -> String {
         self.own.borrow().address.clone()
-    }
-
-    fn register(&self, stream: &TcpStream) -> KnownSocket {
-        let descriptor = stream.as_raw_fd();
-        self.sockets.borrow_mut().insert(descriptor);
-        KnownSocket { sockets: Rc::clone(&self.sockets), descriptor, _mark: MarkedDescriptor::of(stream) }
     }
 }

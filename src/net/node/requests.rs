@@ -29,6 +29,8 @@ impl RequestKind {
         match request {
             MemberRequest::Command { command, .. } if StoreCommand::is_grant(command) => Self::Grant,
             MemberRequest::Command { command, .. } if !StoreCommand::is_acquire(command) => Self::Write,
+            // A client asks for this by itself, so it is not among the reads of its user.
+            MemberRequest::Query { query, .. } if StoreQuery::is_identity(query) => Self::Other,
             MemberRequest::Query { query, .. } if !StoreQuery::is_watch(query) => Self::Read,
             MemberRequest::Query { .. } | MemberRequest::Watch { .. } => Self::Watch,
             _ => Self::Other,

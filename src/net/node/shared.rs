@@ -1,7 +1,7 @@
 //! The state of a member that other threads can read: its store, its lease and its status.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst};
-use std::sync::{Condvar, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Condvar, Mutex, PoisonError, RwLock};
 
 use coterie_core::base::id::NodeId;
 use coterie_core::raft::{Index, Term};
@@ -69,11 +69,28 @@ pub(super) struct MemberShared {
     pub(super) pieces: AtomicUsize,
     /// Set when the member is about to end: all new connections are refused.
     pub(super) stopping: AtomicBool,
+    /// Set before the member closes its port, which its peers take for the death of this process.
+    pub(super) has_stopped_listening: AtomicBool,
     /// Set once a joining member is ready to accept connections from peers.
     pub(super) admits_peers: AtomicBool,
     /// The outcome of the member's run; `None` while it is running. `ended` signals that it has been set.
     pub(super) outcome: Mutex<Option<Result<(), MemberFailure>>>,
     pub(super) ended: Condvar,
+}
+
+/// Sets [`MemberShared::has_stopped_listening`] when it is dropped, also during a panic.
+pub(super) struct Running(Arc<MemberShared>);
+
+impl Running {
+    pub(super) fn new(shared: &Arc<MemberShared>) -> Self {
+        Self(Arc::clone(shared))
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.0.has_stopped_listening.store(true, SeqCst);
+    }
 }
 
 /// The leader's lease: until it expires, this member's store may be read without asking other members.
@@ -113,6 +130,7 @@ impl MemberShared {
             status: Mutex::new(status),
             pieces: AtomicUsize::new(0),
             stopping: AtomicBool::new(false),
+            has_stopped_listening: AtomicBool::new(false),
             admits_peers: AtomicBool::new(false),
             outcome: Mutex::default(),
             ended: Condvar::new(),

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie_core::base::id::NodeId;
 use coterie_core::base::wire::{Decode, Encode, Malformed, VERSION_MIN, WireReader};
+use coterie_core::replica::ConnectionTerms;
 use coterie_macros::Wire;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -40,7 +41,8 @@ pub struct Hello {
     pub address: String,
     /// Whether the member belongs to a cluster that is formed already.
     pub formed: bool,
-    /// Whether the member will be a learner (a non-voting member) when a new cluster is formed.
+    /// Whether the member will be a learner (a non-voting member) when a new cluster is formed. For a client: see
+    /// [`Hello::is_lifeline`].
     pub observes: bool,
     /// The members that this end knows, including itself.
     pub members: Vec<KnownMember>,
@@ -48,7 +50,6 @@ pub struct Hello {
 
 /// The result of a successful handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
 pub struct Agreement {
     /// The hello of the other end.
     pub hello: Hello,
@@ -60,12 +61,11 @@ pub struct Agreement {
     /// [`REPLY_PAYLOAD_MAX`](super::REPLY_PAYLOAD_MAX) bytes, and can receive watch events in pieces. Clients of
     /// earlier releases cannot.
     pub reads_large_replies: bool,
-    /// Whether the other end is a member that can be a *witness*: a second member that a client connects to, so
-    /// that the client's leases are attached to two connections. Members of earlier releases cannot be witnesses.
+    /// Whether the other end is a member that can be a *witness*: the second member to which a client of 0.5.0 ties
+    /// its leases. Members of earlier releases cannot be witnesses.
     pub can_witness: bool,
-    /// Whether both ends see the same local and remote addresses, which shows that no proxy is between them.
-    /// Earlier releases do not report their addresses.
-    pub is_direct: bool,
+    /// What the end of the connection says about a client.
+    pub terms: ConnectionTerms,
 }
 
 impl Agreement {
@@ -213,6 +213,7 @@ struct WireHello {
     can_witness: LaterField<bool>,
     /// See [`NetworkStream::route`].
     route: LaterField<Option<u32>>,
+    resets_while_running: LaterField<bool>,
 }
 
 /// A field that earlier releases do not send. If it is missing, it decodes as its default.
@@ -354,6 +355,7 @@ impl WireHello {
             reads_large_replies: LaterField(true),
             can_witness: LaterField(true),
             route: LaterField(route),
+            resets_while_running: LaterField(true),
         })
     }
 
@@ -377,7 +379,10 @@ impl WireHello {
             reads_parts: self.reads_parts.0,
             reads_large_replies: self.reads_large_replies.0,
             can_witness: self.can_witness.0,
-            is_direct: route.is_some() && route == self.route.0,
+            terms: ConnectionTerms {
+                is_direct: route.is_some() && route == self.route.0,
+                resets_while_running: self.resets_while_running.0,
+            },
         }
     }
 }
@@ -387,6 +392,11 @@ impl Hello {
     /// accepting end has a secret.
     pub fn user(&self) -> Option<&str> {
         self.name.strip_prefix(USER).filter(|_| self.party == ConnectionParty::Client)
+    }
+
+    /// Whether this is a client's second connection, which only shows that the client's process still runs.
+    pub fn is_lifeline(&self) -> bool {
+        self.party == ConnectionParty::Client && self.observes
     }
 
     /// Returns a copy of this hello without `members` and `address`, to send to an unauthenticated end.
@@ -490,7 +500,10 @@ mod tests {
             for (end, other) in ends.into_iter().zip(["b", "a"]) {
                 let agreed = end.expect("welcome");
                 assert!(agreed.reads_parts && agreed.reads_large_replies && agreed.can_witness);
-                assert_eq!((agreed.hello, agreed.version, agreed.is_direct), (hello(other), VERSION, true));
+                assert_eq!(
+                    (agreed.hello, agreed.version, agreed.terms.may_hold()),
+                    (hello(other), VERSION, true)
+                );
             }
         }
     }
@@ -557,9 +570,11 @@ mod tests {
     fn ends_of_earlier_releases_say_nothing_about_parts_and_get_none() {
         let mut sent = WireHello::new(hello("a"), VERSION, None, Some(7)).expect("random bytes").to_bytes();
         let read = |part| decode::<WireHello>(part).expect("a hello").agree(VERSION, Some(7));
-        assert!(read(sent.clone()).is_direct);
+        assert!(read(sent.clone()).terms.may_hold());
+        sent.truncate(sent.len() - 1);
+        assert!(read(sent.clone()).terms.is_direct && !read(sent.clone()).terms.may_hold());
         sent.truncate(sent.len() - 5);
-        assert!(read(sent.clone()).can_witness && !read(sent.clone()).is_direct);
+        assert!(read(sent.clone()).can_witness && !read(sent.clone()).terms.is_direct);
         sent.truncate(sent.len() - 1);
         assert!(read(sent.clone()).reads_large_replies && !read(sent.clone()).can_witness);
         sent.truncate(sent.len() - 1);

@@ -89,9 +89,8 @@ pub const PROGRESS_EVERY: Duration = Duration::from_millis(50);
 /// A connection counts as lost if it receives no bytes for this long.
 pub const SILENCE_MAX: Duration = Duration::from_secs(20);
 
-/// Writes a ping. `grace` is the time that clients need to reconnect after losing their connection. A client uses it
-/// to request a grace period, and the member echoes it to grant the request. Between members, it tells the leader how
-/// long to wait for the sender's clients if the sender dies. Releases before 0.4.0 neither send nor read `grace`.
+/// Writes a ping. `grace` is how long the leases in the sender's process are to outlive it. A member echoes the value of
+/// a client to grant it. Releases before 0.4.0 neither send nor read `grace`.
 pub fn ping(version: u16, grace: Option<Duration>, out: &mut Vec<u8>) {
     frame::write_in(version, PING, 0, out, |payload| grace.iter().for_each(|grace| grace.encode(payload)));
 }

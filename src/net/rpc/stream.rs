@@ -7,6 +7,7 @@ use bytes::BytesMut;
 use coterie_core::base::time::Instant;
 use coterie_core::base::wire::Malformed;
 use coterie_core::base::wire::frame::{self, BadFrame, Frame};
+use coterie_core::replica::ConnectionEnd;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::net::TcpStream;
 
@@ -70,6 +71,14 @@ impl NetworkStream {
                 (Box::new(receiving), Box::new(sending))
             }
         }
+    }
+
+    /// Like [`NetworkStream::split`], but dropping the sending half sends no FIN. So the connection can end with a
+    /// reset alone.
+    pub(crate) fn split_without_shutdown(self) -> (Receiving, Sending) {
+        let Self::Plain(stream) = self else { return self.split() };
+        let (receiving, sending) = tokio::io::split(stream);
+        (Box::new(receiving), Box::new(sending))
     }
 
     /// Returns the certificate of the other end; `None` unless both ends have presented one.
@@ -145,14 +154,17 @@ pub enum StreamEnd {
 pub(crate) type UntilEnd = Result<std::convert::Infallible, StreamEnd>;
 
 impl StreamEnd {
-    /// Whether the other end has closed the connection. A timeout does not count, because the other end may only be
-    /// unreachable.
-    pub fn is_by_other_end(&self) -> bool {
+    /// Returns how the connection has ended.
+    pub fn kind(&self) -> ConnectionEnd {
         use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
         match self {
-            Self::Closed => true,
-            Self::Network(error) => matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof),
-            Self::Bad(_) | Self::Malformed(_) | Self::Silent => false,
+            Self::Closed => ConnectionEnd::Closed,
+            // This is how TLS reports a FIN without its own closing message.
+            Self::Network(error) if error.kind() == UnexpectedEof => ConnectionEnd::Closed,
+            Self::Network(error) if matches!(error.kind(), BrokenPipe | ConnectionReset) => {
+                ConnectionEnd::Reset
+            }
+            _ => ConnectionEnd::Abandoned,
         }
     }
 

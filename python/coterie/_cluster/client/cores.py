@@ -24,8 +24,9 @@ from coterie.exceptions import OverloadedError, RequestError, UnavailableError, 
 
 #: A condition of a transaction: the property, the operator, the key, whether the key is a prefix, and the expected value.
 Compare = tuple[str, str, Key, bool, Value | int]
-#: A transaction step: ``("put", key, value)``, ``("get", key, is_prefix)`` or ``("delete", key, is_prefix)``.
-Step = tuple[str, Key, Value | bool]
+#: A transaction step: ``("put", key, value)``, ``("put", key, value, ttl)``, ``("get", key, is_prefix)`` or
+#: ``("delete", key, is_prefix)``.
+Step = tuple[str, Key, Value | bool] | tuple[str, Key, Value, float]
 #: Whether the conditions held, the result of each step, and the revision. The type of a result depends on its step: None
 #: for ``put``, a list of entries for ``get``, and the number of keys for ``delete``.
 TransactionReply = tuple[bool, list[Any], int]
@@ -40,6 +41,19 @@ PRESENT = ("", None, True, 1, False, True, False, None)
 STEPS_MAX = 128
 #: The errors of requests that may succeed if they are retried later.
 OUTAGES = (OverloadedError, UnavailableError, UnknownOutcomeError)
+
+
+def needs_later_format(error: RequestError) -> bool:
+    """Return whether the members have refused a request that they do not know."""
+    return str(error).startswith("the request is malformed")
+
+
+def swap_condition(key: Key, expected: Value | None, revision: int | None) -> Compare:
+    """Return the condition of `Core.compare_and_swap`."""
+    if expected is not None:
+        return "value", "==", key, False, expected
+    # A missing key has revision 0, so this condition can also require that the key does not exist.
+    return "mod_revision", "==", key, False, revision or 0
 
 
 class Capabilities(NamedTuple):
@@ -150,6 +164,15 @@ class Core(Protocol):
 
     def put(self, key: Key, value: Value, lease: int, timeout: float, /) -> int:
         """Set a key, and return the revision. Unless `lease` is 0, the key is deleted when that lease ends."""
+
+    def put_expiring(self, key: Key, value: Value, ttl: float, timeout: float, /) -> int:
+        """Set a key that is deleted after `ttl` seconds, and return the revision."""
+
+    def time_to_live(self, key: Key, timeout: float, /) -> float | None:
+        """Return the seconds until a key expires: infinity if it never does, and None if it does not exist."""
+
+    def expire(self, key: Key, ttl: float | None, timeout: float, /) -> bool:
+        """Let a key expire after `ttl` seconds, or never, and return whether it exists."""
 
     def put_many(self, items: Sequence[tuple[Key, Value]], timeout: float, /) -> int:
         """Set many keys, not atomically, and return the latest revision; 0 if there are no items."""

@@ -25,7 +25,7 @@ _Batch = list[RawEvent] | None
 # How many seconds a client keeps receiving responses to pending requests after it is closed.
 _LINGER = 1.0
 # The requests that change something on a backend's server.
-_CHANGES = ("put", "put_many", "delete", "compare_and_swap", "transaction")
+_CHANGES = ("put", "put_expiring", "expire", "put_many", "delete", "compare_and_swap", "transaction")
 
 
 class _Request(Generic[_P, _T]):
@@ -47,6 +47,9 @@ class _Requests:
     entry = _Request(cores.Core.entry)
     range = _Request(cores.Core.range)
     put = _Request(cores.Core.put)
+    put_expiring = _Request(cores.Core.put_expiring)
+    time_to_live = _Request(cores.Core.time_to_live)
+    expire = _Request(cores.Core.expire)
     put_many = _Request(cores.Core.put_many)
     delete = _Request(cores.Core.delete)
     compare_and_swap = _Request(cores.Core.compare_and_swap)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import Any, Literal, Self, TypeVar
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import whole_number
 from coterie._cluster.client.bases import Requester
 from coterie._cluster.client.cores import Compare, Step, TransactionReply
+from coterie._cluster.client.holds import checked_key_ttl
 from coterie._cluster.client.keys import chosen_keys, frozen
 from coterie._cluster.client.values import Entry, Key, TransactionResult, Value
 from coterie.exceptions import ConfigError
@@ -32,9 +34,12 @@ class Steps:
     def __init__(self) -> None:
         self._steps: list[Step] = []
 
-    def put(self, key: Key, value: Value) -> Self:
-        """Set a key."""
-        self._steps.append(("put", key, frozen(value)))
+    def put(self, key: Key, value: Value, *, ttl: float | timedelta | None = None) -> Self:
+        """Set a key. With `ttl`, it is deleted after that many seconds."""
+        if ttl is None:
+            self._steps.append(("put", key, frozen(value)))
+        else:
+            self._steps.append(("put", key, frozen(value), checked_key_ttl(ttl)))
         return self
 
     def delete(self, key: Key | None = None, *, prefix: Key | bool = False) -> Self:
@@ -111,7 +116,7 @@ class Conditional(Steps, Requester[_Core]):
         succeeded, raw_results, revision = reply
         steps = self._steps if succeeded else self._failure
         results: list[Entry | int | None] = []
-        for (kind, _, _), result in zip(steps, raw_results, strict=True):
+        for (kind, *_), result in zip(steps, raw_results, strict=True):
             if kind == "get":
                 results.append(Entry(*result[0]) if result else None)
             else:

@@ -41,7 +41,7 @@ class Entry(NamedTuple):
     version : int
         How many times the key was set since it was created, including the creation; 1 at first.
     lease : int
-        The lease with which the key expires; 0: none.
+        The lease with which the key expires, or another positive number for a key with a `ttl`; 0: none.
 
     Examples
     --------
@@ -270,7 +270,7 @@ class Status(NamedTuple):
         The number of keys in the store (including the keys of locks and elections), the number of leases, and the
         store's size in bytes.
     alarm : bool
-        Whether the store has reached its quota, so that it refuses new data until `disarm`.
+        Whether the store has reached its quota, so that it refuses new data until there is room again.
 
     Examples
     --------

@@ -91,8 +91,8 @@ class Member(Client):
         response from other members. All members must have the same value. Their clocks need not show the same time,
         but must run at the same speed to within a tenth.
     grace : float or None, default 0.03
-        Seconds that a client keeps its locks and leaderships after it has closed all its connections. With None,
-        locks are released only when their time to live has passed.
+        Seconds for which locks and leaderships outlive the process of their holder. With None, they last until their
+        time to live has passed.
     history : float or None, default 3600.0
         Seconds for which old revisions stay readable. They are discarded earlier if they exceed an eighth of `quota`.
         With None, revisions stay until a client compacts them.

@@ -21,6 +21,8 @@ _WARNED_DAYS = 30
 _SPARE = 4
 # A limit counts as nearly reached once usage exceeds this fraction of it.
 _NEARLY = 0.8
+# The first format in which a full store recovers by itself.
+_RECOVERS_FROM = 8
 # A disk counts as slow if several syncs in a row take `_SLOW_SYNC` seconds each, and as hanging if one sync takes
 # `_HANGING_SYNC` seconds.
 _SLOW_SYNC, _HANGING_SYNC = 0.2, 2.0
@@ -340,7 +342,10 @@ def _store(facts: Facts) -> Iterator[Finding]:
     size, alarm = facts.store.size, facts.store.alarm
     quota = min((report["quota"] for report in facts.reports), default=None)
     usage = f"the store has {size:,} " + (f"of the {quota:,} bytes of its quota" if quota else "bytes")
+    recovers = all(report["semantics"] >= _RECOVERS_FROM for report in facts.reports)
     if alarm and quota and size <= _NEARLY * quota:
+        if recovers:
+            return
         text = (
             f"{usage}, so it has room. But it was full, and refuses writes that add data until it is disarmed"
         )
@@ -350,8 +355,9 @@ def _store(facts: Facts) -> Iterator[Finding]:
         yield Finding(
             "store full",
             None,
-            f"{usage}, and is full: it refuses writes that add data. Raise the quota. Or delete keys and compact, which discards "
-            "their history, also for an archive that has not caught up. After either, call client.disarm()",
+            f"{usage}, and is full: it refuses writes that add data. Raise the quota, or delete keys. "
+            "A full store discards its history, also for an archive that has not caught up"
+            + ("" if recovers else ". After either, call client.compact() and client.disarm()"),
             f"coterie member NAME … --quota {2 * max(size, quota or 0)}  # restart the members one by one, if they have that much memory",
         )
     elif quota and size > _NEARLY * quota:

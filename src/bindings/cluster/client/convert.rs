@@ -12,7 +12,7 @@ use coterie_core::replica::MemberAnswer;
 use coterie_core::store::CommandOutcome::Done;
 use coterie_core::store::{
     CommandOutcome, Compare, ComparedValue, Comparison, EventKind, KeyEntry, KeyRange, LeaseId,
-    OperationOutcome, Put, RangeQuery, StoreAnswer, StoreOperation, WorkOffer,
+    OperationOutcome, Put, PutLease, RangeQuery, StoreAnswer, StoreOperation, WorkOffer,
 };
 use coterie_net::client::HeldLock;
 use pyo3::IntoPyObjectExt as _;
@@ -21,7 +21,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyByteArray, PyBytes, PyList, PyString};
 
 use super::handles::WatchedEvents;
-use super::{Arg, ClientHold, PyReply};
+use super::{Arg, ClientHold, PyReply, duration};
 use crate::errors;
 
 /// Reads a key or a name. A str is encoded as UTF-8.
@@ -78,14 +78,24 @@ pub(super) fn compare(compare: &Arg<'_>) -> PyResult<Compare> {
     Ok(Compare { keys: keys(&key, prefix)?, is, expected })
 }
 
-/// Reads an operation: `("put", key, value)`, `("delete", key, prefix)` or `("get", key, prefix)`.
+/// Reads an operation: `("put", key, value)`, `("put", key, value, ttl)`, `("delete", key, prefix)` or
+/// `("get", key, prefix)`.
 pub(super) fn operation(operation: &Arg<'_>) -> PyResult<StoreOperation> {
-    let (kind, key, rest): (String, Arg<'_>, Arg<'_>) = operation.extract()?;
+    let (kind, key, rest, ttl): (String, Arg<'_>, Arg<'_>, _) = if operation.len()? > 3 {
+        operation.extract()?
+    } else {
+        operation.extract().map(|(kind, key, rest)| (kind, key, rest, None))?
+    };
     Ok(match kind.as_str() {
-        "put" => StoreOperation::Put(Put::new(text(&key)?, bytes(&rest)?)),
+        "put" => StoreOperation::Put(Put { lease: expiry(ttl), ..Put::new(text(&key)?, bytes(&rest)?) }),
         "delete" => StoreOperation::Delete { keys: keys(&key, rest.extract()?)?, previous: false },
         _ => StoreOperation::Range(RangeQuery::of(keys(&key, rest.extract()?)?)),
     })
+}
+
+/// Reads the seconds after which a key expires, if it does.
+pub(super) fn expiry(ttl: Option<f64>) -> PutLease {
+    ttl.map_or(PutLease::None, |ttl| PutLease::For(duration(ttl)))
 }
 
 fn unexpected() -> PyErr {
@@ -147,6 +157,16 @@ pub(super) fn count(py: Python<'_>, answer: StoreAnswer) -> PyReply {
 pub(super) fn swapped(py: Python<'_>, answer: StoreAnswer) -> PyReply {
     let CommandOutcome::Swapped { swapped, .. } = answer.reply else { return Err(unexpected()) };
     swapped.into_py_any(py)
+}
+
+pub(super) fn succeeded(py: Python<'_>, answer: StoreAnswer) -> PyReply {
+    let CommandOutcome::Transaction { succeeded, .. } = answer.reply else { return Err(unexpected()) };
+    succeeded.into_py_any(py)
+}
+
+pub(super) fn time_to_live(py: Python<'_>, answer: StoreAnswer) -> PyReply {
+    let CommandOutcome::TimeToLive { exists, left } = answer.reply else { return Err(unexpected()) };
+    exists.then(|| left.map_or(f64::INFINITY, |left| left.as_secs_f64())).into_py_any(py)
 }
 
 pub(super) fn transaction(py: Python<'_>, answer: StoreAnswer) -> PyReply {

@@ -1,6 +1,8 @@
 //! The replica's lease handling. It tracks lease deadlines, responds to renewals and status queries, and
 //! proposes the log entries that end expired leases.
 
+use std::time::Duration;
+
 use super::super::answers::{CommandSource, LeaseReplies};
 use super::super::renewals::Renewal;
 use super::super::{LeaseReply, LogCommand, ReplicaMessage, ReplicaTimer, RequestToken};
@@ -30,11 +32,12 @@ impl Replica {
         !self.leases.is_empty()
     }
 
-    /// Gives lease holders time to reconnect after an outage. The code that drives the replica must detect
-    /// the outage and call this method. Deadlines only move later, so the lease timer need not be reset.
-    pub fn resume_leases(&mut self, now: Instant) {
+    /// Gives lease holders time to reconnect after an outage, during which this member did not run for `stalled`.
+    /// The code that drives the replica must detect the outage and call this method. Deadlines only move later, so
+    /// the lease timer need not be reset.
+    pub fn resume_leases(&mut self, now: Instant, stalled: Duration) {
+        self.leases.resume(now, stalled, self.raft.last().index);
         self.update_leadership(now);
-        self.leases.resume(now, self.raft.last().index);
     }
 
     /// Accepts the lease requests of a peer's clients.

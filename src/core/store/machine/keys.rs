@@ -1,4 +1,4 @@
-//! Writes: transactions and their steps, the quota, and the commit of a revision.
+//! Writes: transactions and their steps, and the commit of a revision.
 
 use std::collections::BTreeSet;
 
@@ -109,11 +109,12 @@ impl Store {
         if self.semantics() > 1 && is_place(&put.key) {
             return self.admit_roles(put);
         }
-        if let PutLease::With(lease) = put.lease
-            && lease != 0
-            && !self.leases.contains_key(&lease)
-        {
-            return Err(StoreRefusal::LeaseNotFound);
+        match put.lease {
+            PutLease::With(lease) if lease != 0 && !self.leases.contains_key(&lease) => {
+                return Err(StoreRefusal::LeaseNotFound);
+            }
+            PutLease::For(ttl) => Self::admit_ttl(ttl)?,
+            _ => {}
         }
         let keeps = put.value.is_none() || put.lease == PutLease::Keep;
         if keeps && self.history.get(&put.key).is_none() {
@@ -154,20 +155,6 @@ impl Store {
         if is_exempt { 0 } else { bytes as u64 + LEASE_WEIGHT }
     }
 
-    /// Checks that `bytes` more bytes fit within the quota. If they do not, sets the alarm and returns a refusal.
-    pub(in crate::store) fn reserve_quota(&mut self, bytes: u64) -> Refusable<()> {
-        let limit = self.limits.quota;
-        // Deletions and reads are allowed even while the alarm is set: deleting is how a full store regains
-        // space.
-        if bytes == 0 || (!self.alarm && self.bytes() + bytes <= limit) {
-            return Ok(());
-        }
-        // The alarm stays set until a client disarms it. Otherwise a full store would accept or refuse a write
-        // depending on whether a deletion happened to precede it.
-        self.alarm = true;
-        Err(StoreRefusal::Quota { limit })
-    }
-
     #[inline]
     fn put(&mut self, put: &Put) -> OperationOutcome {
         // Most puts do not need the current entry, so they skip this lookup.
@@ -178,6 +165,7 @@ impl Store {
             PutLease::None => 0,
             PutLease::With(lease) => lease,
             PutLease::Keep => entry.as_ref().map_or(0, |entry| entry.lease),
+            PutLease::For(ttl) => self.deadlines.field_for(ttl),
         };
         self.set(&put.key, value, lease);
         OperationOutcome::Put { previous: entry.filter(|_| put.previous) }
@@ -190,14 +178,15 @@ impl Store {
         let (key_id, before) = self.history.put(self.revision() + 1, key, value, lease);
         self.changed_keys.push(key_id);
         if before != lease {
+            // Before the upgrade, a lease may have an id that looks like a deadline.
+            let deadline = if self.leases.contains_key(&lease) { 0 } else { lease };
+            self.deadlines.move_key(key_id, before, deadline);
             let before = if mutant!(self, KeyOfTwoLeases) { 0 } else { before };
             self.lease_changes.extend(move_key(&mut self.leases, key, before, lease));
         }
     }
 
     pub(in crate::store) fn delete(&mut self, keys: &KeyRange, previous: bool) -> OperationOutcome {
-        let revision = self.revision() + 1;
-        let mut entries = Vec::new();
         // A single key is looked up in the hash table, which is faster than searching the sorted keys.
         let key_ids: Vec<KeyId> = if let KeyRange::One(key) = keys {
             let key_id = self.history.find(key);
@@ -207,18 +196,23 @@ impl Store {
             // lock queues does not disable the roles.
             self.present_ids(keys).filter(|key_id| *self.history.slot(*key_id).key != *ROLES_KEY).collect()
         };
-        for &key_id in &key_ids {
+        let slots = key_ids.iter().filter(|_| previous).map(|key_id| self.history.slot(*key_id));
+        let entries = slots.map(|slot| slot.latest.entry(&slot.key)).collect();
+        self.delete_slots(&key_ids);
+        OperationOutcome::Deleted { count: key_ids.len() as u64, previous: entries }
+    }
+
+    /// Deletes existing keys.
+    pub(in crate::store) fn delete_slots(&mut self, key_ids: &[KeyId]) {
+        for &key_id in key_ids {
             let slot = self.history.slot(key_id);
-            if previous {
-                entries.push(slot.latest.entry(&slot.key));
-            }
+            let lease = slot.latest.lease();
             // Detach the key from its lease. Otherwise a recreated key would be deleted when the old lease ends.
-            self.lease_changes.extend(move_key(&mut self.leases, &slot.key, slot.latest.lease(), 0));
+            self.lease_changes.extend(move_key(&mut self.leases, &slot.key, lease, 0));
+            self.deadlines.move_key(key_id, lease, 0);
         }
-        self.history.delete(revision, &key_ids);
-        let count = key_ids.len() as u64;
+        self.history.delete(self.revision() + 1, key_ids);
         self.changed_keys.extend(key_ids);
-        OperationOutcome::Deleted { count, previous: entries }
     }
 
     /// Makes all changes of the command visible, in one new revision.
@@ -287,15 +281,8 @@ impl Store {
             let answer = self.advance_watch(token);
             self.watched.extend(answer.map(|answer| (token, answer)));
         }
+        self.recover_after_compaction();
         Ok(CommandOutcome::Compacted { revision })
-    }
-
-    pub(super) fn disarm(&mut self) -> Refusable {
-        if self.bytes() >= self.limits.quota {
-            return Err(StoreRefusal::Quota { limit: self.limits.quota });
-        }
-        self.alarm = false;
-        Ok(CommandOutcome::Disarmed)
     }
 
     fn holds(&self, compare: &Compare) -> bool {

@@ -1,20 +1,20 @@
 //! Serves the connection to one member: exchanges frames, detects silence, and follows the leader.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use bytes::Bytes;
 use coterie_core::base::time::Instant;
 use coterie_core::base::wire::{Decode, Encode, WireReader, frame};
-use coterie_core::replica::Consistency;
 use coterie_core::replica::asks::{
     ASKS, AnswerEnvelope, MEMBERS_REQUEST_ID, MemberAnswer, MemberRequest, MemberResult, REPLIES,
     RequestEnvelope,
 };
-use coterie_core::store::{self, RangeQuery, StoreAnswer, StoreQuery};
 
-use super::dialling::{DialFuture, OpenConnection, dial};
-use super::sockets::TrackedConnection;
+use super::dialling::OpenConnection;
+use super::identity::{ClusterCheck, IDENTITY_REQUEST_ID};
+use super::lifeline::Lifeline;
+use super::search::{MemberSearch, Wanted};
 use super::{NetworkTask, SLACK, sleep_until};
 use crate::rpc::{self, Counters, FrameReader, Hello, OutgoingBytes, Priority, Sending};
 use crate::system::{locked, now};
@@ -36,18 +36,11 @@ const LOOK_MAX: Duration = Duration::from_secs(5);
 /// The pause before the client leaves a member that is stopping, or repeats a request that the member could
 /// not answer yet.
 const STOPPING: Duration = Duration::from_millis(10);
-/// An upper bound on the round trips that a client needs to reconnect and attach its leases.
-const RECONNECT_ROUNDS: u32 = 16;
-/// How long members keep a disconnected client's leases by default. The client asks for a grace period only
-/// if it needs a longer one.
-const GRACE_DEFAULT: Duration = Duration::from_millis(30);
 /// The maximum number of bytes that wait to be written to a connection.
 const OUT_BYTES_MAX: usize = 256 << 20;
-/// The id of the client's own request for the cluster's current revision.
-const REVISION_REQUEST_ID: u64 = u64::MAX;
 
 /// Decodes the replies in a frame. Returns `None` if the frame is malformed.
-pub(super) fn replies_in(frame: frame::Frame) -> Option<Vec<AnswerEnvelope>> {
+fn replies_in(frame: frame::Frame) -> Option<Vec<AnswerEnvelope>> {
     Vec::decode(&mut WireReader::new(frame.payload, frame.version)).ok()
 }
 
@@ -68,21 +61,18 @@ impl NetworkTask {
         clippy::too_many_lines,
         reason = "one loop waits for everything that can happen to a connection"
     )]
-    pub(super) async fn serve_connection(&mut self, line: &mut TrackedConnection) -> Disconnect {
-        let TrackedConnection { socket, open } = line;
-        self.lag = open.handshake.min(LAG_MAX);
-        let OpenConnection { address: here, agreement, receiving, sending, .. } = open;
-        let (hello, out) = (&agreement.hello, Arc::clone(&socket.out));
+    pub(super) async fn serve_connection(&mut self, line: &mut OpenConnection) -> Disconnect {
+        self.lag = line.handshake.min(LAG_MAX);
+        let OpenConnection { address: here, agreement, socket, receiving, sending, .. } = line;
+        let hello = &agreement.hello;
+        let out = Arc::new(ConnectionWriter::new(agreement.version));
         let shared = Arc::clone(&self.shared);
         let writing = out.run(sending, agreement.parts(), &shared.counters);
         tokio::pin!(writing);
         let mut frames = FrameReader::new(receiving, rpc::REPLY_PAYLOAD_MAX, agreement.version);
-        // A client that has not seen any revision yet need not check whether the cluster was rolled back.
-        self.is_known |= shared.observer().is_none_or(|heard| heard.seen() == 0);
-        if self.is_known {
+        self.cluster.connect(shared.seen());
+        if !self.cluster.is_doubted {
             self.send_all(&out);
-        } else {
-            out.ask_for_history();
         }
         // When the client last checked whether to send a leader query.
         let mut looked = Instant::ZERO;
@@ -91,14 +81,13 @@ impl NetworkTask {
         // Set while a leader query is unanswered. Holds the time when the query was sent, or when bytes last arrived if
         // that is later.
         let mut asked: Option<Instant> = None;
-        // When the last leader query was sent, and the grace period that the client has requested.
-        let (mut sent, mut requested_grace) = (Instant::ZERO, Duration::ZERO);
-        // An attempt to connect to the member to which the client wants to move.
-        let mut moving: Option<DialFuture> = None;
-        // Whether `moving` was started because the member is silent, rather than to follow the leader.
-        let mut is_suspect = false;
-        // Set on a new connection and whenever a caller wakes the task. Cleared when a leader query is due.
-        // If it is false and no request is pending, the client is idle and sends no leader queries.
+        // When the last leader query was sent.
+        let mut sent = Instant::ZERO;
+        let mut search = MemberSearch::default();
+        // Set once the client's leases are tied to this connection.
+        let mut tied = None;
+        // Set on a new connection, with each ping, and whenever a caller wakes the task. Cleared when a leader query is
+        // due. If it is false and no answer is awaited, the client is idle and sends no leader queries.
         let mut fresh = true;
         // Whether the member has answered that it is stopping.
         let mut stopping = false;
@@ -113,33 +102,43 @@ impl NetworkTask {
                 return Disconnect::Lost;
             }
             let time = now();
-            if !socket.runs_on_time(time) {
-                return Disconnect::Lost;
-            }
-            let search = self.choose_sockets(time, socket.number, here, agreement);
-            let is_idle = !fresh && self.waiting.is_empty();
-            if !is_idle && looked + self.look_every(fresh || asked.is_some(), time) <= time {
-                if moving.is_none() && asked.is_some_and(|asked| time - asked > self.silence_max(asked)) {
-                    // The member may just be slow, and leases are safe while the connection lasts. So keep
-                    // this connection until another member has answered.
-                    moving = Some(self.dial_first(&self.other_addresses(here), |_| true));
-                    is_suspect = true;
-                }
-                (fresh, looked) = (false, time);
-                if asked.is_none() {
-                    (asked, sent) = (Some(time), time);
-                    out.ask(MEMBERS_REQUEST_ID, SILENT, MemberRequest::Members);
-                }
+            if tied.is_none()
+                && shared.has_leases.load(Relaxed)
+                && agreement.terms.may_hold()
+                && !self.cluster.is_doubted
+            {
+                let lifeline =
+                    Lifeline::start(Arc::clone(&self.endpoints), here.clone(), hello.id, Arc::clone(&shared));
+                tied = Some((shared.tie(*socket, &out), lifeline));
             }
             if ping <= time {
                 ping = time + rpc::PING_EVERY;
                 out.ping(None);
+                // So an idle client learns of new members, and notices a dead connection.
+                fresh |= self.waiting.is_empty();
+                self.cluster.ask_again();
             }
-            let look = looked + self.look_every(asked.is_some(), time);
+            self.cluster.ask_if_needed(&out, || shared.seen());
+            let is_idle = !fresh && asked.is_none() && self.waiting.is_empty();
+            if !is_idle && looked + self.look_every(fresh || asked.is_some(), time) <= time {
+                if asked.is_some_and(|asked| time - asked > self.silence_max(asked)) {
+                    // The member may just be slow, so keep this connection until another one is established.
+                    let addresses = self.addresses_to_leave(here);
+                    search.look_for(Wanted::Any, &self.endpoints, &addresses);
+                }
+                fresh = false;
+                looked = time;
+                if asked.is_none() {
+                    asked = Some(time);
+                    sent = time;
+                    out.ask(MEMBERS_REQUEST_ID, SILENT, MemberRequest::Members);
+                }
+            }
+            let look = looked + self.look_every(fresh || asked.is_some(), time);
             // Wake up for the next leader query (`look`) even if no request is pending. Otherwise the next
             // request would have to move the timer earlier, which costs a system call.
-            let wake = if self.waiting.is_empty() && look <= time { ping } else { look.min(ping) };
-            let wake = self.next_deadline(wake.min(search).min(corked_until.unwrap_or(Instant::NEVER)));
+            let wake = if is_idle && look <= time { ping } else { look.min(ping) };
+            let wake = self.next_deadline(wake.min(corked_until.unwrap_or(Instant::NEVER)));
             tokio::select! {
                 () = &mut writing => return Disconnect::Lost,
                 // The read has practically no timeout, because the leader query detects a silent member.
@@ -150,20 +149,19 @@ impl NetworkTask {
                     // Restart the silence timer. The answer to the leader query may be queued behind a large reply, or
                     // the member may still be receiving a large request.
                     asked = asked.map(|_| now());
-                    // The member is alive, so stop searching for a replacement. Do not cancel a move to the leader.
-                    if std::mem::take(&mut is_suspect) {
-                        moving = None;
+                    if search.wanted == Some(Wanted::Any) {
+                        search.stop();
                     }
                 }
                 () = shared.wakeup.notified() => fresh = true,
                 () = sleep_until(wake) => {}
-                dialled = poll(&mut self.search.dialling) => self.take_witness(dialled),
-                moved = poll(&mut moving) => {
-                    (moving, is_suspect) = (None, false);
-                    match moved {
-                        Ok(line) if self.may_move() => return Disconnect::Moved(Box::new(line)),
-                        Ok(_) => {}
-                        Err(error) => self.note_slow_dial(&error),
+                line = search.found(), if search.wanted.is_some() => {
+                    if self.may_move() {
+                        // A member that the present one has just listed belongs to the same cluster.
+                        let is_listed = search.wanted != Some(Wanted::Any) && self.members.contains(&line.agreement.hello.id);
+                        self.cluster.is_doubted |= !is_listed;
+                        self.leaderless = 0;
+                        return Disconnect::Moved(Box::new(line));
                     }
                 }
             }
@@ -172,8 +170,8 @@ impl NetworkTask {
                     Ok(Some(frame)) if frame.kind == REPLIES => {
                         let Some(replies) = replies_in(frame) else { return Disconnect::Lost };
                         for AnswerEnvelope { id, reply } in replies {
-                            if id == REVISION_REQUEST_ID {
-                                if !self.handle_revision(&out, reply).await {
+                            if id == IDENTITY_REQUEST_ID {
+                                if !self.handle_identity(&out, reply).await {
                                     return Disconnect::Closed;
                                 }
                             } else if id == MEMBERS_REQUEST_ID {
@@ -181,32 +179,30 @@ impl NetworkTask {
                                 let is_closing = asked.take().is_none();
                                 if !is_closing {
                                     self.lag = ((now() - sent) * 2).max(self.lag / 2).min(LAG_MAX);
-                                    self.ask_for_grace(&out, now() - sent, &mut requested_grace);
                                 }
-                                self.search.note_members(hello.id, &reply);
-                                if moving.is_none() {
-                                    // A move would resend a large value that is in flight, so during an upload the
-                                    // client moves only if the member is shutting down.
-                                    let leader = self.leader_elsewhere(hello, reply);
-                                    moving =
-                                        leader.filter(|_| is_closing || self.uploading_since().is_none());
+                                // A move would resend a large value that is in flight, so during an upload the
+                                // client moves only if the member is shutting down.
+                                let better = self.better_member(here, hello, reply);
+                                match better.filter(|_| is_closing || self.uploading_since().is_none()) {
+                                    Some((wanted, addresses)) => {
+                                        search.look_for(wanted, &self.endpoints, &addresses)
+                                    }
+                                    None => search.stop(),
                                 }
                             } else {
                                 stopping |= !self.answer(id, reply);
                             }
                         }
                     }
-                    Ok(Some(frame)) if frame.kind == rpc::PING => socket.note_grace(frame),
+                    Ok(Some(frame)) if frame.kind == rpc::PING => {}
                     Ok(Some(_)) | Err(_) => return Disconnect::Lost,
                     Ok(None) => break,
                 }
             }
             corked_until = shared.corked_until();
-            // Hold back new requests until a rollback of the cluster is ruled out. After a rollback, the
-            // sessions and leases that the requests refer to might belong to other clients.
             let first = self.next;
             if corked_until.is_none() && !self.take_asks() {
-                if self.is_known {
+                if !self.cluster.is_doubted {
                     // The client is closing. Allow a moment to send the requests that were already submitted.
                     self.send(&out, first..self.next);
                     out.out.close();
@@ -214,27 +210,30 @@ impl NetworkTask {
                 }
                 return Disconnect::Closed;
             }
-            if self.is_known {
+            if !self.cluster.is_doubted {
                 self.send(&out, first..self.next);
             }
             self.expire();
         }
     }
 
-    /// Handles the member's reply about the current revision. If the cluster has the history that this client has seen,
-    /// sends all waiting requests. If the reply is inconclusive, asks again. Returns `false` if the history differs.
-    async fn handle_revision(&mut self, out: &ConnectionWriter, reply: MemberResult) -> bool {
-        if let Ok(MemberAnswer::Queried(answer)) = reply
-            && let Ok(answer) = StoreAnswer::from_bytes(answer, store::VERSION)
-        {
-            if self.shared.observer().is_some_and(|observer| !observer.knows(answer.revision)) {
+    /// Handles the member's answer about its cluster. If the client knows that cluster, sends the requests that it has
+    /// held back. Otherwise closes the client, and returns `false`.
+    async fn handle_identity(&mut self, out: &ConnectionWriter, reply: MemberResult) -> bool {
+        let was_doubted = self.cluster.is_doubted;
+        match self.cluster.compare(reply, self.shared.seen()) {
+            ClusterCheck::Same if was_doubted => self.send_all(out),
+            ClusterCheck::Unknown if was_doubted => {
+                tokio::time::sleep(STOPPING).await;
+                self.cluster.ask_again();
+            }
+            ClusterCheck::Same | ClusterCheck::Unknown => {}
+            ClusterCheck::Other(why) => {
+                if let Some(client) = self.shared.observer() {
+                    client.abandon(why);
+                }
                 return false;
             }
-            self.is_known = true;
-            self.send_all(out);
-        } else {
-            tokio::time::sleep(STOPPING).await;
-            out.ask_for_history();
         }
         true
     }
@@ -247,66 +246,43 @@ impl NetworkTask {
         (waited.max(self.lag) / 2).clamp(LOOK_EVERY, LOOK_MAX)
     }
 
-    /// Learns the members' addresses from `reply`, and returns a connection attempt if the client should move. If
-    /// another member is the leader, the attempt goes to that leader. If the member has reported no leader twice in a
-    /// row, the attempt goes to any other address.
-    fn leader_elsewhere(&mut self, here: &Hello, reply: MemberResult) -> Option<DialFuture> {
+    /// Learns the members from the `reply` of the member at `address`. If the client should move, returns to which
+    /// member, and where to look for it.
+    fn better_member(
+        &mut self,
+        address: &str,
+        here: &Hello,
+        reply: MemberResult,
+    ) -> Option<(Wanted, Vec<String>)> {
         let Ok(MemberAnswer::Members { leader, members, .. }) = reply else { return None };
         if self.endpoints.stays {
             return None;
         }
+        self.members = members.iter().map(|member| member.id).collect();
         let known = members.iter().filter(|member| !member.address.is_empty());
         let addresses: Vec<String> = known.map(|member| member.address.clone()).collect();
         // On its first start, a member lists no members while it waits for the others. Keep the known addresses in that
         // case.
         if !addresses.is_empty() {
-            self.addresses = addresses;
+            self.learn_addresses(addresses);
         }
-        let address = match leader {
-            Some(leader) if leader == here.id => {
-                self.leaderless = 0;
-                locked(&self.shared.trouble).leaderless = None;
-                return None;
-            }
-            Some(leader) => members.into_iter().find(|member| member.id == leader)?.address,
+        let Some(leader) = leader else {
+            self.leaderless += 1;
+            let missing = if members.is_empty() {
+                "waits for the other members: at the first start all of them must run"
+            } else {
+                "knows of no leader: a majority of the members must run"
+            };
+            locked(&self.shared.trouble).leaderless = Some(format!("{} {missing}", here.address));
             // The first report of no leader may mean that an election is in progress. A second report may
             // mean that the majority has a leader, but this member is cut off from it.
-            None => {
-                self.leaderless += 1;
-                let missing = if members.is_empty() {
-                    "waits for the other members: at the first start all of them must run"
-                } else {
-                    "knows of no leader: a majority of the members must run"
-                };
-                locked(&self.shared.trouble).leaderless = Some(format!("{} {missing}", here.address));
-                if self.leaderless < 2 {
-                    return None;
-                }
-                // Pick a random address, because a fixed choice might always hit a dead member.
-                let others = self.other_addresses(&here.address);
-                others.get(self.random.below(others.len().max(1) as u64) as usize)?.clone()
-            }
+            return (self.leaderless > 1)
+                .then(|| (Wanted::OtherThan(here.id), self.addresses_to_leave(address)));
         };
-        if address.is_empty() || address == here.address {
-            return None;
-        }
         self.leaderless = 0;
-        let (endpoints, timeout) = (Arc::clone(&self.endpoints), self.dial_timeout);
-        Some(Box::pin(async move { dial(&endpoints, &address, timeout).await }))
-    }
-
-    /// Asks the member for a grace period that lets the client reconnect before its leases end. Reconnecting takes
-    /// several round trips, and these are slow if the member is far away or a machine is busy.
-    fn ask_for_grace(&mut self, out: &ConnectionWriter, round_trip: Duration, requested: &mut Duration) {
-        // Raise the estimate fast and lower it slowly, because too short a grace period can make the client lose locks.
-        self.round_trip = round_trip.max(self.round_trip * 7 / 8);
-        let needed = self.round_trip * RECONNECT_ROUNDS;
-        let needed = if needed > GRACE_DEFAULT { needed } else { Duration::ZERO };
-        // Round trips vary, and small changes are not worth a message.
-        if needed.abs_diff(*requested) > *requested / 4 {
-            *requested = needed;
-            out.ping(Some(needed));
-        }
+        locked(&self.shared.trouble).leaderless = None;
+        let leader = members.into_iter().find(|member| member.id == leader && member.id != here.id)?;
+        (!leader.address.is_empty()).then(|| (Wanted::Leader(leader.id), vec![leader.address]))
     }
 
     /// Returns how long the current member may stay silent before the client looks for another one. `heard`
@@ -350,25 +326,7 @@ impl ConnectionWriter {
         self.write(Priority::Urgent, &[RequestEnvelope { id, timeout, ask }]);
     }
 
-    /// Asks for the cluster's current revision, confirmed by a quorum or by the leader's lease.
-    fn ask_for_history(&self) {
-        // Any query will do, because each answer names the revision. This one returns no data.
-        let range = RangeQuery { count_only: true, ..RangeQuery::one(Bytes::from_static(b"\0")) };
-        let query = StoreQuery::Range(range).to_bytes();
-        let ask = MemberRequest::Query { query, consistency: Consistency::Lease };
-        // Lease renewals are blocked until this answer arrives, so use a timeout that is long enough for a busy leader.
-        self.ask(REVISION_REQUEST_ID, LOOK_MAX, ask);
-    }
-
     pub(super) fn ping(&self, grace: Option<Duration>) {
         self.out.push(Priority::Urgent, |out| rpc::ping(self.version, grace, out));
-    }
-}
-
-/// Awaits `future` if there is one; otherwise waits forever.
-async fn poll<F: Future + Unpin>(future: &mut Option<F>) -> F::Output {
-    match future {
-        Some(future) => future.await,
-        None => std::future::pending().await,
     }
 }

@@ -1,7 +1,7 @@
 //! Connects to a member: dials all endpoints at once, and backs off while none answers.
 
+use std::collections::BTreeSet;
 use std::os::fd::{AsRawFd, RawFd};
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,8 +18,11 @@ use crate::rpc::{
 };
 use crate::system::{locked, now};
 
-/// The upper bound of [`NetworkTask::dial_timeout`].
-const DIAL_MAX: Duration = Duration::from_secs(8);
+/// How long the client waits for an address before it dials again. The earlier attempt goes on, because the network or
+/// the member may only be slow. But if packets were lost, TCP would wait longer and longer to resend them.
+pub(super) const ROUND: Duration = Duration::from_secs(1);
+/// The timeout of an attempt to connect, including the handshake.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(8);
 /// The delay between dialling one endpoint and dialling the next.
 const STAGGER: Duration = Duration::from_millis(4);
 /// The initial and the maximum back-off after all endpoints have failed.
@@ -42,58 +45,98 @@ pub(super) struct OpenConnection {
     _mark: MarkedDescriptor,
 }
 
-/// An in-progress attempt to connect.
-pub(super) type DialFuture = Pin<Box<dyn Future<Output = Result<OpenConnection, HandshakeError>> + Send>>;
+/// What a client uses a connection for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Requests,
+    Lifeline,
+}
+
+/// A connection, or an address with the reason why none was made.
+type Dialled = Result<OpenConnection, (String, HandshakeError)>;
+
+/// Attempts to connect that are in progress. Dropping the value ends them.
+#[derive(Default)]
+pub(super) struct Attempts(JoinSet<Dialled>);
+
+impl Attempts {
+    /// Dials these addresses, each [`STAGGER`] after the previous one.
+    pub(super) fn start(&mut self, endpoints: &Arc<Endpoints>, addresses: &[String]) {
+        for (position, address) in addresses.iter().cloned().enumerate() {
+            let endpoints = Arc::clone(endpoints);
+            self.0.spawn(async move {
+                if position > 0 {
+                    tokio::time::sleep(STAGGER * position as u32).await;
+                }
+                dial(&endpoints, &address, Purpose::Requests).await.map_err(|error| (address, error))
+            });
+        }
+    }
+
+    /// Waits until the next attempt ends. If there is none, waits forever.
+    pub(super) async fn next(&mut self) -> Dialled {
+        while let Some(ended) = self.0.join_next().await {
+            if let Ok(dialled) = ended {
+                return dialled;
+            }
+        }
+        std::future::pending().await
+    }
+}
 
 impl NetworkTask {
-    /// Dials all endpoints until one answers. Returns `None` if the client is closed.
+    /// Dials all addresses until one answers. Returns `None` if the client is closed.
     pub(super) async fn find_member(&mut self, is_first: bool) -> Option<OpenConnection> {
+        let mut attempts = Attempts::default();
         let mut pause = PAUSE_MIN;
         loop {
-            let (mut refusals, mut full) = (0, 0);
-            let mut why = String::new();
-            let mut dialling = self.dial_all(&self.addresses);
-            while let Some(dialled) = self.await_offline(dialling.join_next()).await? {
-                match dialled {
+            attempts.start(&self.endpoints, &self.addresses);
+            let until = tokio::time::Instant::now() + ROUND;
+            let mut silent: BTreeSet<String> = self.addresses.iter().cloned().collect();
+            let mut errors = Vec::new();
+            while !silent.is_empty() {
+                match self.await_offline(tokio::time::timeout_at(until, attempts.next())).await? {
                     Ok(Ok(line)) => return Some(line),
-                    Ok(Err((address, error))) => {
-                        self.note_slow_dial(&error);
+                    Ok(Err((address, error))) if silent.remove(&address) => {
                         locked(&self.shared.trouble).unreached.insert(address, error.to_string());
-                        full += usize::from(matches!(error, HandshakeError::ByPeer(HandshakeRefusal::Full)));
-                        if error.is_permanent() {
-                            refusals += 1;
-                            why = error.to_string();
-                        }
+                        errors.push(error);
                     }
-                    Err(_) => {}
+                    Ok(Err(_)) => {}
+                    Err(_) => {
+                        let late = std::mem::take(&mut silent).into_iter();
+                        let late = late.map(|address| (address, HandshakeError::TooSlow.to_string()));
+                        locked(&self.shared.trouble).unreached.extend(late);
+                        errors.push(HandshakeError::TooSlow);
+                    }
                 }
             }
-            // A single member may be misconfigured, so the client gives up only if all members refuse it.
-            if refusals == self.addresses.len() {
-                self.give_up_all(&ReplicaError::Unauthorized(why));
-            } else if is_first && self.waits && full == self.addresses.len() {
-                // All members have reached their limit of clients. That is an error only for the first connection. A
-                // client that was connected before waits for a free slot instead, so that its watches continue.
-                self.give_up_all(&ReplicaError::Overloaded { limit: CLIENTS_LIMIT.into() });
-            } else if self.waits {
-                let first = self.waiting.first_key_value();
-                if first.is_some_and(|(_, pending)| now() - pending.asked > LOGGED_AFTER) {
-                    self.shared.log_unreached();
-                }
-            } else {
-                self.give_up_all(&ReplicaError::TimedOut);
-            }
-            // Addresses learned from the members may have replaced those that the user gave. Try the user's addresses
-            // again too, because the learned addresses may be gone for good.
-            for address in &self.endpoints.addresses {
-                if !self.addresses.contains(address) {
-                    self.addresses.push(address.clone());
-                }
-            }
+            self.report_unreached(&errors, is_first);
             // Add jitter, so that the clients of a failed member do not all dial at the same moment.
             let wait = pause / 2 + Duration::from_nanos(self.random.below(pause.as_nanos() as u64));
             pause = (pause * 2).min(PAUSE_MAX);
             self.await_offline(tokio::time::sleep(wait)).await?;
+        }
+    }
+
+    /// Fails the waiting requests if it is no use dialling again, after all addresses have failed with these errors.
+    fn report_unreached(&mut self, errors: &[HandshakeError], is_first: bool) {
+        let is_full =
+            |error: &HandshakeError| matches!(error, HandshakeError::ByPeer(HandshakeRefusal::Full));
+        // A single member may be misconfigured, so the client gives up only if all members refuse it.
+        if errors.iter().all(HandshakeError::is_permanent) {
+            let why = errors.last().map(ToString::to_string).unwrap_or_default();
+            self.give_up_all(&ReplicaError::Unauthorized(why));
+        } else if is_first && self.waits && errors.iter().all(is_full) {
+            // All members have reached their limit of clients. That is an error only for the first connection. A
+            // client that was connected before waits for a free slot instead, so that its watches continue.
+            self.give_up_all(&ReplicaError::Overloaded { limit: CLIENTS_LIMIT.into() });
+        } else if self.waits {
+            let first = self.waiting.first_key_value();
+            if first.is_some_and(|(_, pending)| now() - pending.asked > LOGGED_AFTER) {
+                self.shared.log_unreached();
+            }
+        } else {
+            self.give_up_all(&ReplicaError::TimedOut);
         }
     }
 
@@ -113,61 +156,32 @@ impl NetworkTask {
         None
     }
 
-    pub(super) fn note_slow_dial(&mut self, error: &HandshakeError) {
-        if matches!(error, HandshakeError::TooSlow) {
-            self.dial_timeout = (self.dial_timeout * 2).min(DIAL_MAX);
-        }
-    }
-
-    /// Dials these addresses, each [`STAGGER`] after the previous one. It does not wait for one attempt to finish
-    /// before starting the next, because there may be only milliseconds to attach the leases to a new connection.
-    fn dial_all(&self, addresses: &[String]) -> JoinSet<Result<OpenConnection, (String, HandshakeError)>> {
-        let mut dialling = JoinSet::new();
-        for (position, address) in addresses.iter().cloned().enumerate() {
-            let (endpoints, timeout) = (Arc::clone(&self.endpoints), self.dial_timeout);
-            dialling.spawn(async move {
-                if position > 0 {
-                    tokio::time::sleep(STAGGER * position as u32).await;
-                }
-                dial(&endpoints, &address, timeout).await.map_err(|error| (address, error))
-            });
-        }
-        dialling
-    }
-
-    /// Returns the known addresses except `here`.
-    pub(super) fn other_addresses(&self, here: &str) -> Vec<String> {
-        self.addresses.iter().filter(|address| *address != here).cloned().collect()
-    }
-
-    /// Dials these addresses, and resolves to the first established connection that satisfies `is_wanted`.
-    pub(super) fn dial_first(
-        &self,
-        addresses: &[String],
-        is_wanted: impl Fn(&Agreement) -> bool + Send + 'static,
-    ) -> DialFuture {
-        let mut dialling = self.dial_all(addresses);
-        Box::pin(async move {
-            let mut failure = None;
-            while let Some(dialled) = dialling.join_next().await {
-                match dialled {
-                    Ok(Ok(line)) if is_wanted(&line.agreement) => return Ok(line),
-                    // Prefer `TooSlow` to other errors, so that the caller allows more time for the next attempt.
-                    Ok(Err((_, error))) if !matches!(failure, Some(HandshakeError::TooSlow)) => {
-                        failure = Some(error);
-                    }
-                    _ => {}
-                }
+    /// Replaces the addresses that the members advertise. Those that the user gave stay, because the client may be able
+    /// to reach no others.
+    pub(super) fn learn_addresses(&mut self, mut advertised: Vec<String>) {
+        for given in &self.endpoints.addresses {
+            if !advertised.contains(given) {
+                advertised.push(given.clone());
             }
-            Err(failure.unwrap_or(HandshakeError::Network(std::io::ErrorKind::NotFound.into())))
-        })
+        }
+        self.addresses = advertised;
+    }
+
+    /// Returns the known addresses in a random rotation, with `here` last. It is included because a load balancer may
+    /// lead to another member next time.
+    pub(super) fn addresses_to_leave(&mut self, here: &str) -> Vec<String> {
+        let mut addresses: Vec<String> = self.addresses.iter().filter(|it| *it != here).cloned().collect();
+        let first = self.random.below(addresses.len().max(1) as u64);
+        addresses.rotate_left(first as usize);
+        addresses.push(here.to_owned());
+        addresses
     }
 }
 
 pub(super) async fn dial(
     endpoints: &Endpoints,
     address: &str,
-    timeout: Duration,
+    purpose: Purpose,
 ) -> Result<OpenConnection, HandshakeError> {
     if let Some(secret) = &endpoints.secret {
         // If the secret cannot be reloaded, keep the previous one. The members refuse it if it is out of date.
@@ -187,14 +201,14 @@ pub(super) async fn dial(
             name: String::new(),
             address: String::new(),
             formed: false,
-            observes: false,
+            observes: purpose == Purpose::Lifeline,
             members: Vec::new(),
         };
         let agreement = rpc::dial_in(&mut stream, &own, VERSION, secret.as_ref()).await?;
         let (address, socket) = (address.to_owned(), stream.tcp().as_raw_fd());
-        let (receiving, sending) = stream.split();
+        let (receiving, sending) = stream.split_without_shutdown();
         let handshake = now() - begun;
         Ok(OpenConnection { address, agreement, socket, handshake, receiving, sending, _mark: mark })
     });
-    tokio::time::timeout(timeout, reach).await.unwrap_or(Err(HandshakeError::TooSlow))
+    tokio::time::timeout(DIAL_TIMEOUT, reach).await.unwrap_or(Err(HandshakeError::TooSlow))
 }

@@ -2,17 +2,19 @@
 //! connection.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use coterie_core::base::id::NodeId;
 use coterie_core::base::time::Instant;
 use coterie_core::replica::asks::MemberRequest;
+use coterie_core::store::Revision;
 use tokio::sync::Notify;
 
+use super::lifeline::TiedConnections;
 use super::requests::{AnswerListener, WaitingRequest};
-use super::sockets::Sockets;
 use crate::client::calls::ClientInner;
-use crate::client::transport::MemberConnection;
 use crate::rpc::Counters;
 use crate::system::{locked, now};
 
@@ -23,7 +25,11 @@ const CORK_MAX: Duration = Duration::from_millis(1);
 pub(super) struct SharedConnection {
     pub(super) inbox: Mutex<RequestInbox>,
     pub(super) wakeup: Notify,
-    pub(super) sockets: Mutex<Sockets>,
+    /// The member to which the client is connected.
+    pub(super) member: Mutex<Option<NodeId>>,
+    /// Whether the client has had a lease that is to end with this process.
+    pub(super) has_leases: AtomicBool,
+    pub(super) tied: Mutex<TiedConnections>,
     pub(super) trouble: Mutex<ConnectionTrouble>,
     pub(super) observer: Mutex<Option<Weak<ClientInner>>>,
     pub(super) counters: Counters,
@@ -77,19 +83,9 @@ impl SharedConnection {
         Some(oldest + CORK_MAX).filter(|until| inbox.is_corked && !inbox.closed && now() < *until)
     }
 
-    /// Calls [`Sockets::choose`], and notifies the client (the observer) if the chosen sockets have changed.
-    pub(super) fn publish(&self, chosen: Option<MemberConnection>, awaits_witness: bool) {
-        // Call the observer without holding the lock on the sockets, because the observer reads the sockets.
-        let has_changed = locked(&self.sockets).choose(chosen, awaits_witness);
-        if has_changed {
-            self.notify_observer();
-        }
-    }
-
-    pub(super) fn notify_observer(&self) {
-        if let Some(observer) = self.observer() {
-            observer.follow_transport();
-        }
+    /// Returns the latest revision that the client has seen, or 0 if it knows nothing of its cluster yet.
+    pub(super) fn seen(&self) -> Revision {
+        self.observer().map_or(0, |client| client.seen())
     }
 
     /// Logs a warning for each address at which no member was reached, once per address.

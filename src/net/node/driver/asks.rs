@@ -8,8 +8,8 @@ use coterie_core::base::time::Instant;
 use coterie_core::base::wire::Decode;
 use coterie_core::raft::{MembershipChange, RaftError, RaftRequest, RaftRole};
 use coterie_core::replica::asks::{
-    LEASES_LIMIT, MemberAnswer, MemberChange, MemberInfo, MemberRequest, MemberResult, ReplicaError,
-    WATCHES_LIMIT,
+    LEASES_LIMIT, MemberAnswer, MemberChange, MemberInfo, MemberRequest, MemberResult, MemberStatus,
+    ReplicaError, WATCHES_LIMIT,
 };
 use coterie_core::replica::{ReplicaMessage, ReplicaRequest};
 use coterie_core::store::{self, CommandOutcome, StoreAnswer, StoreCommand};
@@ -150,7 +150,7 @@ impl Driver {
             MemberAnswer::Done
         };
         Some(match *ask {
-            MemberRequest::Status => MemberAnswer::Status(self.replica().status(&self.config.name)),
+            MemberRequest::Status => MemberAnswer::Status(self.status()),
             MemberRequest::Members => self.members(),
             MemberRequest::Report(first) => MemberAnswer::Report(self.report(self.caller_of(asker), first)),
             MemberRequest::Hold { lease, attachment } => hold(lease, attachment, None),
@@ -158,6 +158,12 @@ impl Driver {
             MemberRequest::Unwatch(_) => MemberAnswer::Done,
             _ => return None,
         })
+    }
+
+    fn status(&self) -> MemberStatus {
+        let status = self.replica().status(&self.config.name);
+        let identity = self.with_machine(|machine| machine.state().identity());
+        MemberStatus { cluster: if identity == 0 { status.cluster } else { identity }, ..status }
     }
 
     /// Returns the members and their leader, as far as this member knows.
@@ -235,16 +241,16 @@ impl Driver {
         ))
     }
 
-    /// Handles the end of a client's connection and abandons its requests. If the client closed the connection, also
+    /// Handles the end of a client's connection and abandons its requests. If the client has exited, also
     /// reports its leases as detached, so that they may end.
-    pub(super) fn lose_client(&mut self, connection: Arc<ServedConnection>, is_by_client: bool) {
+    pub(super) fn lose_client(&mut self, connection: Arc<ServedConnection>, has_exited: bool) {
         let theirs =
             |asker: &RequestSource| asker.connection().is_some_and(|whose| Arc::ptr_eq(whose, &connection));
         for held in &mut self.work.held {
             held.requests.retain(|(asker, ..)| !theirs(asker));
         }
         self.work.abandoned.extend(self.work.requests.of(theirs));
-        if !is_by_client {
+        if !has_exited || locked(&connection.holds).is_empty() {
             return;
         }
         // Once the leases are reported as detached, the leader ends them after the default grace period. If this
@@ -255,7 +261,7 @@ impl Driver {
             let network = Rc::clone(&self.network);
             tokio::task::spawn_local(async move {
                 tokio::time::sleep(wait).await;
-                network.report(MemberInput::Gone { connection, is_by_client });
+                network.report(MemberInput::Gone { connection, has_exited });
             });
             return;
         }

@@ -20,7 +20,7 @@ use crate::rpc::Priority;
 pub(super) enum ClosingStage {
     /// The leadership is being transferred to another member.
     HandingOver { request: RequestId, until: Instant },
-    /// The clients are moving their leases to the leader, because a lease ends soon after its connection closes.
+    /// Clients of earlier releases are moving to the leader, because they lose their leases with their connections.
     /// They are told to move in rounds: `round` is the number of the next one, and `again` is when it is due. `left`
     /// is the number of clients that still hold leases over a connection to this member.
     MovingClients { until: Instant, again: Instant, left: usize, round: usize },
@@ -141,11 +141,12 @@ impl Driver {
     }
 
     /// Tells the next group of clients which member is the leader, so that they move to it. Returns the
-    /// number of clients left to move: those that still hold a lease through this member.
+    /// number of clients left to move: those that would lose a lease with their connection to this member.
     fn move_clients(&self, round: usize) -> usize {
         let (clients, replica) = (self.network.clients.borrow(), self.replica());
-        let (holders, others): (Vec<_>, Vec<_>) =
-            clients.values().partition(|client| client.holds_any(replica));
+        let (holders, others): (Vec<_>, Vec<_>) = clients
+            .values()
+            .partition(|client| !client.terms.resets_while_running && client.holds_any(replica));
         let left = holders.len();
         // If this member is connected to no peer, it has no other member to send its clients to.
         if left == 0 || self.network.connected().is_empty() {

@@ -1,6 +1,8 @@
 //! Detects the end of an outage, a period in which no client could renew a lease. An outage occurs when this
 //! member is suspended, or when the cluster has no leader for longer than the election timeout.
 
+use std::time::Duration;
+
 use coterie_core::base::time::Instant;
 
 use super::Driver;
@@ -22,20 +24,29 @@ impl Driver {
         self.work.outages.last_round.map(|at| at + self.config.election_timeout / 2)
     }
 
-    /// Detects the end of an outage. Must be called before the round's timers fire, because they would expire the
-    /// leases.
-    pub(super) fn notice_outage(&mut self) {
-        // A pause counts as an outage if it exceeds the election timeout. A leader that paused for that long
-        // would be replaced, and a change of leader resets every lease's time to live just as an outage does.
-        let (now, limit) = (self.work.now, self.config.election_timeout);
-        let OutageWatch { last_round, leaderless_limit } = self.work.outages;
-        let has_paused = last_round.is_some_and(|at| now.since(at) > limit);
+    /// Detects that this member was suspended. Must be called before the round's inputs, which belong to the time
+    /// after the stall.
+    pub(super) fn notice_stall(&mut self) {
+        // The first election timeout of each pause counts as usual. So leases expire even if all rounds are slow.
+        let now = self.work.now;
+        let pause = self.work.outages.last_round.map_or(Duration::ZERO, |at| now.since(at));
+        let stalled = pause.saturating_sub(self.config.election_timeout);
+        if !stalled.is_zero() {
+            self.executor.protocol.resume_leases(now, stalled);
+        }
+    }
+
+    /// Detects the end of a period without a leader. Must be called before the round's timers fire, because they
+    /// would expire the leases.
+    pub(super) fn notice_leader(&mut self) {
+        let now = self.work.now;
+        let limit = self.work.outages.leaderless_limit;
         let has_leader = self.replica().raft().leader().is_some();
-        if has_paused || (has_leader && now > leaderless_limit) {
-            self.executor.protocol.resume_leases(now);
+        if has_leader && now > limit {
+            self.executor.protocol.resume_leases(now, Duration::ZERO);
         }
         self.work.outages.leaderless_limit =
-            if has_leader { Instant::NEVER } else { leaderless_limit.min(now + limit) };
+            if has_leader { Instant::NEVER } else { limit.min(now + self.config.election_timeout) };
     }
 
     /// Updates `last_round` at the end of a round.

@@ -130,7 +130,7 @@ impl Driver {
             "files": open_files(),
             "files_max": soft_limit(),
             "resident_bytes": resident_bytes(),
-            "connections": self.network.clients.borrow().len(),
+            "connections": self.network.client_count(),
             "watches": watches,
             "latency": seen.latency(),
             "quota": quota,

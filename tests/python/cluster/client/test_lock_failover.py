@@ -1,9 +1,10 @@
-"""A lock ends early only when its holder has closed its connections, and never because a member has died."""
+"""A lock ends early only when its holder has exited, and never because a member or a connection has failed."""
 
 from __future__ import annotations
 
 import contextlib
 import select
+import signal
 import socket
 import subprocess
 import sys
@@ -14,62 +15,40 @@ from pathlib import Path
 
 import pytest
 from ports import free_ports
-from waiting import TIMEOUT, eventually, refusing_address
+from waiting import TIMEOUT, eventually, refusing_address, state_of
 
 import coterie
-from coterie._cluster.member import reports
 
 # No lease of these tests expires.
 TTL = 100 * TIMEOUT
 SECRET = b"s" * 32
 
 
-def connections(member: coterie.Member) -> int:
-    report = reports.report(member._core, TIMEOUT)
-    assert report is not None
-    return int(report["connections"])
-
-
-def settle(client: coterie.client.Client, members: list[coterie.Member]) -> None:
-    """Wait until the client's lease is attached to connections to two of these members."""
-    eventually(lambda: client.status() and sum(connections(member) > 0 for member in members) >= 2)
-    # A lock is granted only to a lease that is attached to the current connections.
-    with client.lock("settle", ttl=TTL):
-        pass
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("offset", [0, 1, 2])
-def test_the_crash_of_any_member_costs_no_lock_even_without_time_to_reconnect(offset: int) -> None:
+def test_the_crash_of_any_member_costs_no_lock(offset: int) -> None:
     with (
         coterie.Cluster(3, timeout=TIMEOUT) as cluster,
         coterie.connect(cluster.url, secret=cluster.secret, timeout=TIMEOUT, grace=0) as client,
         client.lock("job", ttl=TTL) as lock,
     ):
         victim = (cluster.wait_for_leader(TIMEOUT) + offset) % 3
-        settle(client, [cluster.member(number) for number in range(3)])
         cluster.kill(victim)
-        survivors = [cluster.member(number) for number in range(3) if number != victim]
-        settle(client, survivors)
-        assert not survivors[0].lock("job").acquire(blocking=False)
+        assert client.kv.get(lock.key) is not None
+        assert not cluster.member((victim + 1) % 3).lock("job").acquire(timeout=0.2)
         assert not lock.lost.is_set()
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells which end has closed first")
-def test_the_crash_of_all_members_costs_no_lock() -> None:
+@pytest.mark.parametrize("processes", [False, True])
+def test_the_crash_of_all_members_costs_no_lock(processes: bool) -> None:
     with (
-        # In processes, because a member in a thread resets its connections when it is killed.
-        coterie.Cluster(3, processes=True, timeout=TIMEOUT) as cluster,
+        coterie.Cluster(3, processes=processes, timeout=TIMEOUT) as cluster,
         coterie.connect(cluster.url, secret=cluster.secret, timeout=TIMEOUT, grace=0) as client,
         cluster.connect(timeout=TIMEOUT) as rival,
         client.lock("job", ttl=TTL) as lock,
     ):
-        time.sleep(
-            1
-        )  # the members read the client's last messages: a killed process resets a socket with unread data
-        # Isolated first, so that the lease stays with its connections, as if all crashed at the same moment.
-        for step in (cluster.isolate, cluster.kill, cluster.restart):
+        for step in (cluster.kill, cluster.restart):
             for number in range(3):
                 step(number)
             assert not lock.lost.is_set()
@@ -78,21 +57,79 @@ def test_the_crash_of_all_members_costs_no_lock() -> None:
         assert not lock.lost.is_set()
 
 
-@pytest.mark.slow
-def test_the_lock_of_a_killed_client_is_free_long_before_it_expires() -> None:
-    with coterie.Cluster(3, timeout=TIMEOUT) as cluster:
-        code = f"""
-import coterie
-client = coterie.connect({cluster.url!r}, secret={cluster.secret!r}, timeout={TIMEOUT})
+@contextlib.contextmanager
+def holder_process(
+    cluster: coterie.Cluster, then: str = "input()", **options: object
+) -> Iterator[subprocess.Popen[str]]:
+    """Start a process that acquires the lock "job" and then runs a statement."""
+    code = f"""
+import coterie, threading
+client = coterie.connect({cluster.url!r}, secret={cluster.secret!r}, timeout={TIMEOUT}, **{options!r})
 client.lock("job", ttl={TTL}).acquire()
-input("held\\n")
+print("held", flush=True)
+{then}
 """
-        command = [sys.executable, "-c", code]
-        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as holder:
-            assert holder.stdout is not None
+    with subprocess.Popen(
+        [sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    ) as holder:
+        try:
             assert holder.stdout.readline() == "held\n"
+            yield holder
+        finally:
             holder.kill()
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+@pytest.mark.parametrize("size", [1, 3])
+def test_the_lock_of_a_killed_client_is_free_long_before_it_expires(size: int) -> None:
+    with coterie.Cluster(size, timeout=TIMEOUT) as cluster, holder_process(cluster) as holder:
+        holder.kill()
         assert cluster.member(0).lock("job").acquire(timeout=TIMEOUT)
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_the_lock_of_a_client_that_dies_with_unread_answers_is_free_at_once() -> None:
+    watching = "watch = client.watch('news'); client.kv['ready'] = ''; input()"
+    with coterie.Cluster(1, timeout=TIMEOUT) as cluster, holder_process(cluster, watching) as holder:
+        member = cluster.member(0)
+        eventually(lambda: "ready" in member.kv and member._status()["network"]["accepted"] >= 2)
+        time.sleep(0.5)  # the lifeline's handshake ends
+        holder.send_signal(signal.SIGSTOP)
+        eventually(lambda: state_of(holder.pid) == "T")
+        member.kv["news"] = "unread"
+        member.kv["news"] = "sent by now"
+        holder.kill()
+        assert member.lock("job").acquire(timeout=TIMEOUT)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("of_members", "of_client"), [(0.03, None), (0.03, TTL), (None, 0.03), (TTL, 0.03)])
+def test_the_longer_grace_counts_for_a_killed_client(
+    of_members: float | None, of_client: float | None
+) -> None:
+    with coterie.Cluster(1, timeout=TIMEOUT, grace=of_members) as cluster:
+        with holder_process(cluster, grace=of_client) as holder:
+            holder.kill()
+        assert not cluster.member(0).lock("job").acquire(timeout=0.5)
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_a_client_that_leaves_a_paused_member_is_not_taken_for_dead() -> None:
+    with (
+        coterie.Cluster(3, processes=True, timeout=TIMEOUT) as cluster,
+        cluster.connect(timeout=TIMEOUT) as client,
+        client.lock("job", ttl=TTL) as lock,
+    ):
+        paused = client.status().name
+        cluster.pause(paused)
+        client.kv["color"] = "green"
+        cluster.resume(paused)
+        client.members.transfer(paused)
+        assert not client.lock("job").acquire(timeout=0.5)
+        assert not lock.lost.is_set()
 
 
 @pytest.mark.slow
@@ -116,7 +153,6 @@ class Forwarder:
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
         self._port, self._others, self._marked = port, dict[socket.socket, socket.socket](), 0
-        self.accepts = True
         self.is_cut = self._is_closed = False
         self._thread = threading.Thread(target=self._run)
         self._thread.start()
@@ -142,7 +178,7 @@ class Forwarder:
     def _accept(self, listener: socket.socket) -> None:
         outer = listener.accept()[0]
         with contextlib.suppress(OSError):
-            if self.accepts and not self.is_cut:
+            if not self.is_cut:
                 inner = socket.create_connection(("127.0.0.1", self._port))
                 self._others |= {outer: inner, inner: outer}
                 return
@@ -179,35 +215,21 @@ def forwarded(tmp_path: Path) -> Iterator[dict[coterie.Member, Forwarder]]:
 
 
 @pytest.mark.slow
-def test_a_holder_that_loses_all_connections_gives_up_before_the_next_one_gets_the_lock(
+@pytest.mark.ci
+def test_a_holder_keeps_its_lock_when_a_forwarder_closes_all_its_connections(
     forwarded: dict[coterie.Member, Forwarder],
 ) -> None:
     member = next(iter(forwarded))
-    with coterie.connect(member.url, secret=SECRET, timeout=TIMEOUT) as client:
-        lock = client.lock("job", ttl=TTL)
-        lock.acquire()
-        settle(client, [*forwarded])
+    with (
+        coterie.connect(member.url, secret=SECRET, timeout=TIMEOUT) as client,
+        client.lock("job", ttl=TTL) as lock,
+    ):
         for forwarder in forwarded.values():
             forwarder.is_cut = True
-        assert member.lock("job").acquire(timeout=TIMEOUT)
-        assert lock.lost.is_set()
-
-
-@pytest.mark.slow
-def test_a_holder_goes_on_through_its_witness_while_no_handshake_completes(
-    forwarded: dict[coterie.Member, Forwarder],
-) -> None:
-    leader = next(member for member in forwarded if member.name == member.wait_for_leader(TIMEOUT))
-    with coterie.connect(f"coterie://{forwarded[leader].address}", secret=SECRET, timeout=TIMEOUT) as client:
-        lock = client.lock("job", ttl=TTL)
-        lock.acquire()
-        settle(client, [*forwarded])
+        assert not member.lock("job").acquire(timeout=1)
         for forwarder in forwarded.values():
-            forwarder.accepts = False
-        forwarded[leader].is_cut = True
-        eventually(lambda: connections(leader) == 0)
+            forwarder.is_cut = False
         assert client.kv.get(lock.key) is not None
-        assert not lock.lost.is_set()
 
 
 @pytest.mark.slow
@@ -240,3 +262,13 @@ def test_the_lock_of_a_killed_member_is_free_long_before_it_expires(offset: int)
             assert other.kv.get(lock.key) is not None
         cluster.kill(victim)
         assert others[0].lock("job").acquire(timeout=TIMEOUT)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("grace", [0.03, 5, None])
+def test_a_member_that_stops_has_lost_its_locks_before_another_gets_them(grace: float | None) -> None:
+    with coterie.Cluster(3, timeout=TIMEOUT, grace=grace) as cluster:
+        lock = cluster.member(0).lock("job", ttl=TTL)
+        lock.acquire()
+        cluster.kill(0)
+        assert lock.lost.is_set()

@@ -605,8 +605,8 @@ def fill(member: Member) -> None:
         member.kv[f"key {number}"] = b"x" * 1000
 
 
-def test_a_full_store_accepts_writes_once_it_has_room_and_is_disarmed(tmp_path: Path) -> None:
-    with Member("a", listen="127.0.0.1:0", data_dir=tmp_path, quota=20_000) as member:
+def test_a_full_store_of_format_7_accepts_writes_once_it_has_room_and_is_disarmed(tmp_path: Path) -> None:
+    with Member("a", listen="127.0.0.1:0", data_dir=tmp_path, quota=20_000, format_version=7) as member:
         with pytest.raises(QuotaError):
             fill(member)
         member.kv.delete("key ", prefix=True)

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from filling import fill_store
 from ports import free_ports
 from waiting import TIMEOUT, eventually
 
@@ -39,6 +40,7 @@ def fill(member: Member) -> dict[bytes, tuple[bytes, int]]:
     with contextlib.suppress(QuotaError):
         for number in range(10):
             member.kv[f"large/{number}"] = VALUE
+    fill_store(member.kv)
     with pytest.raises(QuotaError):
         member.kv["balance"] = "refused"
     return contents(member)
@@ -258,3 +260,39 @@ def test_history_is_discarded_before_it_fills_the_store(tmp_path: Path, deleted:
         for _ in range(150):
             member.kv["one"] = VALUE
         assert [entry.version for entry in member.kv.range("")] == [150]
+
+
+def accepts_writes(member):
+    with contextlib.suppress(QuotaError):
+        return member.kv.put("more", "accepted")
+    return False
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [0, 1000])
+def test_a_full_store_recovers_by_itself_when_a_tenth_of_its_keys_is_deleted(tmp_path, size):
+    with start(tmp_path, quota=200_000) as member:
+        with pytest.raises(QuotaError):
+            member.kv.put_many({f"{number % 10}/{number}": bytes(size) for number in range(5000)})
+        assert not accepts_writes(member)
+        member.kv.delete(prefix="0/")
+        eventually(lambda: not member.status().alarm)
+        assert accepts_writes(member)
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_a_full_store_recovers_by_itself_when_its_keys_expire(tmp_path):
+    with start(tmp_path, quota=100_000) as member:
+        member.kv.put("large", bytes(10_000), ttl=2)
+        fill_store(member.kv)
+        assert not accepts_writes(member)
+        eventually(lambda: accepts_writes(member))
+
+
+def test_a_write_that_is_too_large_for_the_room_does_not_stop_the_others(tmp_path):
+    with start(tmp_path, quota=100_000) as member:
+        with pytest.raises(QuotaError):
+            member.kv["large"] = bytes(100_000)
+        assert accepts_writes(member)
+        assert not member.status().alarm

@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
+from filling import fill_store
 from waiting import TIMEOUT, eventually
 
 import coterie
@@ -216,8 +217,7 @@ def test_the_call_after_a_failure_stores_its_result(client: Client) -> None:
 
 def test_a_full_store_leaves_no_result_that_others_cannot_invalidate() -> None:
     with coterie.Cluster(1, quota=1 << 20) as cluster, cluster.connect(timeout=30) as client:
-        with pytest.raises(coterie.QuotaError):
-            client.kv["much"] = bytes(1_100_000)
+        fill_store(client.kv)
         numbers = iter(range(9))
         number = client.cached("numbers", ttl=600)(lambda: next(numbers))
         assert [number(), number()] == [0, 1]

@@ -29,7 +29,9 @@ class Context(NamedTuple):
 
     def status(self, timeout: float) -> Status:
         """Return the status of the cluster."""
-        return status_of(self.core.member_status(timeout), self.core.store_status(timeout))
+        # The store comes first, because the member has caught up once it has answered for the store.
+        store = self.core.store_status(timeout)
+        return status_of(self.core.member_status(timeout), store)
 
 
 class BaseClient(ClientState[Core, Lock]):

@@ -12,12 +12,12 @@ from typing import Any, SupportsIndex, TypeVar, overload
 from coterie._cluster.client.arguments import whole_number
 from coterie._cluster.client.bases import Requester
 from coterie._cluster.client.connections import Origin, origin_of
-from coterie._cluster.client.cores import Core
+from coterie._cluster.client.cores import Core, Step, needs_later_format, swap_condition
 from coterie._cluster.client.holds import checked_key_ttl
 from coterie._cluster.client.keys import chosen_keys, keys_after, pairs_of, range_arguments
 from coterie._cluster.client.synchronous.transactions import Transaction
 from coterie._cluster.client.values import Entries, Entry, Key, Value
-from coterie.exceptions import CoterieError, RequestError
+from coterie.exceptions import ConfigError, CoterieError, RequestError
 
 _T = TypeVar("_T")
 
@@ -58,7 +58,7 @@ class KeyValue(Requester[Core]):
             write of the key replaces that limit. None: the key stays. ZooKeeper and Redis refuse it with
             `RequestError`.
         timeout
-            Seconds for each request. With `ttl`, there are two.
+            Seconds.
 
         Examples
         --------
@@ -69,12 +69,18 @@ class KeyValue(Requester[Core]):
         b'1234'
         """
         wait = self._wait(timeout)
-        if ttl is not None:
-            return self._put_expiring(key, value, checked_key_ttl(ttl), wait)
-        return self._core.put(key, value, 0, wait)
+        if ttl is None:
+            return self._core.put(key, value, 0, wait)
+        seconds = checked_key_ttl(ttl)
+        try:
+            return self._core.put_expiring(key, value, seconds, wait)
+        except RequestError as error:
+            if not needs_later_format(error):
+                raise
+        return self._put_with_lease(key, value, seconds, wait)
 
-    def _put_expiring(self, key: Key, value: Value, ttl: float, wait: float) -> int:
-        """Set a key with its own lease, which is never renewed and outlives the client's connection."""
+    def _put_with_lease(self, key: Key, value: Value, ttl: float, wait: float) -> int:
+        """Let a key expire on members below format 8: by a lease of its own, which is never renewed."""
         began = time.monotonic()
         lease = self._core.grant(ttl, wait)
         try:
@@ -85,7 +91,35 @@ class KeyValue(Requester[Core]):
                 self._core.revoke(lease, wait)
             if spent < ttl:
                 raise
-            return self._put_expiring(key, value, 2 * spent, wait)  # retry: the lease may have expired
+            return self._put_with_lease(key, value, 2 * spent, wait)  # retry: the lease may have expired
+
+    def ttl(self, key: Key, *, timeout: float | None = None) -> float | None:
+        """Return the seconds until a key expires: `math.inf` if it never does, and None if it does not exist.
+
+        Examples
+        --------
+        >>> import coterie
+        >>> with coterie.connect("memory:") as client:
+        ...     _ = client.kv.put("code", "1234", ttl=3600)
+        ...     print(0 < client.kv.ttl("code") <= 3600, client.kv.ttl("other"))
+        True None
+        """
+        return self._core.time_to_live(key, self._wait(timeout))
+
+    def expire(self, key: Key, ttl: float | timedelta | None, *, timeout: float | None = None) -> bool:
+        """Let a key expire `ttl` seconds from now, or never if `ttl` is None. Return whether the key exists.
+
+        The key keeps its value. It gets a new revision, which watches report as a put.
+
+        Examples
+        --------
+        >>> import coterie
+        >>> with coterie.connect("memory:") as client:
+        ...     _ = client.kv.put("sessions/7", "cart", ttl=60)
+        ...     print(client.kv.expire("sessions/7", 3600), client.kv.ttl("sessions/7") > 60)
+        True True
+        """
+        return self._core.expire(key, None if ttl is None else checked_key_ttl(ttl), self._wait(timeout))
 
     def put_many(
         self, items: Mapping[Any, Value] | Iterable[tuple[Key, Value]], *, timeout: float | None = None
@@ -183,7 +217,13 @@ class KeyValue(Requester[Core]):
         return self._core.delete(*chosen_keys(key, prefix), self._wait(timeout))
 
     def compare_and_swap(
-        self, key: Key, expected: Value | Entry | None, value: Value | None, *, timeout: float | None = None
+        self,
+        key: Key,
+        expected: Value | Entry | None,
+        value: Value | None,
+        *,
+        ttl: float | timedelta | None = None,
+        timeout: float | None = None,
     ) -> bool:
         """Set a key to `value` (None: delete the key) if it is as expected, and return whether it was.
 
@@ -196,11 +236,29 @@ class KeyValue(Requester[Core]):
             entry was read; or None, if the key must not exist.
         value
             The new value.
+        ttl
+            Seconds after which the key is deleted, as for `put`.
         timeout
             Seconds.
+
+        Examples
+        --------
+        >>> import coterie
+        >>> with coterie.connect("memory:") as client:
+        ...     for _ in range(2):  # only if the key is absent
+        ...         print(client.kv.compare_and_swap("seen/event-7", None, "", ttl=60))
+        True
+        False
         """
         known, revision = (None, expected.mod_revision) if isinstance(expected, Entry) else (expected, None)
-        return self._core.compare_and_swap(key, known, revision, value, self._wait(timeout))
+        wait = self._wait(timeout)
+        if ttl is None:
+            return self._core.compare_and_swap(key, known, revision, value, wait)
+        if value is None:
+            raise ConfigError("a key that is deleted cannot expire: give a value, or no ttl")
+        put: Step = ("put", key, value, checked_key_ttl(ttl))
+        succeeded, _, _ = self._core.transaction([swap_condition(key, known, revision)], [put], [], wait)
+        return succeeded
 
     def transaction(self) -> Transaction:
         """Return an empty transaction, to which conditions and steps are added before `commit`."""

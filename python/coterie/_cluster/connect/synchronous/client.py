@@ -79,10 +79,8 @@ def connect(
         Seconds that each request may take, unless you pass a `timeout` to the method. Waiting for a lock has
         a separate limit.
     grace
-        If all connections are lost, a lock counts as lost within this many seconds. Use the same value as the members'
-        `grace`, after which they release the locks of a disconnected client. If reconnecting takes longer, the client
-        and the members agree on a longer time, unless `grace` is 0. With None, a lock is lost only when its `ttl`
-        expires.
+        Seconds for which the client's locks outlive its process, if that is longer than the members' own `grace`.
+        With None, they last until their `ttl` has passed.
     cluster
         The cluster's name.
     secret
@@ -571,6 +569,8 @@ class Client(BaseClient):
 
     def disarm(self, *, timeout: float | None = None) -> None:
         """Clear the out-of-space alarm, so that a store that has reached its quota accepts new data again.
+
+        From format 8 on, the store does that by itself once it has enough room.
 
         Raises
         ------

@@ -1,0 +1,102 @@
+//! The quota, the alarm of a full store, and how much history has to go to make room.
+
+use super::leases::LEASE_WEIGHT;
+use super::{
+    CommandOutcome, DEADLINES_FROM, HistoryExcess, LOGGED_QUOTA_FROM, Refusable, Store, StoreRefusal,
+};
+
+/// Past versions may use at most `quota / HISTORY_PART` bytes.
+const HISTORY_PART: u64 = 8;
+
+/// A full store needs room for the largest command to recover, but at most `quota / RECOVERY_PART` bytes.
+const RECOVERY_PART: u64 = 16;
+
+/// Compaction of the latest `REVISIONS_RECENT` revisions is delayed if there is enough space, because watches
+/// may not have delivered their events yet.
+const REVISIONS_RECENT: u64 = 64;
+
+impl Store {
+    /// Checks that `bytes` more bytes fit within the quota. If they do not, sets the alarm and returns a refusal.
+    pub(super) fn reserve_quota(&mut self, bytes: u64) -> Refusable<()> {
+        let limit = self.limits.quota;
+        // Deletions and reads are allowed even while the alarm is set: deleting is how a full store regains
+        // space.
+        if bytes == 0 {
+            return Ok(());
+        }
+        self.recover();
+        if !self.alarm && self.bytes() + bytes <= limit {
+            return Ok(());
+        }
+        // The alarm stays set until there is room for more than a small write. Otherwise small writes would use up
+        // each byte that becomes free, and large ones would never succeed.
+        self.alarm = true;
+        Err(StoreRefusal::Quota { limit })
+    }
+
+    pub(super) fn disarm(&mut self) -> Refusable {
+        if self.bytes() >= self.limits.quota {
+            return Err(StoreRefusal::Quota { limit: self.limits.quota });
+        }
+        self.alarm = false;
+        Ok(CommandOutcome::Disarmed)
+    }
+
+    /// Clears the alarm if the store has room again.
+    #[inline]
+    pub(super) fn recover(&mut self) {
+        self.alarm = self.alarm && !self.recovers_without(0);
+    }
+
+    /// Like [`Store::recover`]. If only the deletions of the latest revision are in the way, discards them first.
+    pub(super) fn recover_after_compaction(&mut self) {
+        if self.compacted() == self.revision() && self.is_full_of_history() {
+            // A compaction keeps the deletions of its own revision for watches, and a full store gets no later one.
+            let revision = self.revision() + 1;
+            self.history.commit(revision, &mut []);
+            self.history.compact(revision, false);
+        }
+        self.recover();
+    }
+
+    /// Whether the store would have enough room to clear the alarm if it were smaller by `bytes`.
+    fn recovers_without(&self, bytes: u64) -> bool {
+        let quota = self.limits.quota;
+        let needed = (quota / RECOVERY_PART).min(self.limits.request_bytes_max.saturating_add(LEASE_WEIGHT));
+        self.semantics() >= DEADLINES_FROM && self.bytes() - bytes + needed <= quota
+    }
+
+    /// Whether the store is full, and would recover without its history.
+    fn is_full_of_history(&self) -> bool {
+        !self.recovers_without(0) && self.recovers_without(self.past_bytes())
+    }
+
+    /// Returns the size of all past versions and deletions.
+    const fn past_bytes(&self) -> u64 {
+        self.history.bytes - self.history.live_bytes
+    }
+
+    /// Returns which part of the history should be dropped to free space, if any.
+    pub(super) fn excess_history(&self) -> Option<HistoryExcess> {
+        let quota = self.limits.quota;
+        let past = self.past_bytes();
+        let bound = if self.alarm && self.is_full_of_history() { 0 } else { quota / HISTORY_PART };
+        // In semantics version 1, the store compacts itself after a fixed number of revisions.
+        if self.semantics() == 1 || past <= bound {
+            return None;
+        }
+        let (latest, compacted) = (self.revision(), self.compacted());
+        // In semantics versions before `LOGGED_QUOTA_FROM`, stop one revision short of the latest. Otherwise
+        // a client's request to compact at the latest revision would be refused as already compacted.
+        let last = latest - u64::from(self.semantics() < LOGGED_QUOTA_FROM);
+        // While the alarm is set nothing can be added, so the compaction is not urgent.
+        let room = if self.alarm { quota } else { quota.saturating_sub(self.bytes()) };
+        // The size of each revision is unknown, so compact the older half of the revisions. If that frees too
+        // little space, the next call compacts half of the rest. But if the history is about to fill the
+        // store, compact all of it.
+        let half = compacted + (latest - compacted).div_ceil(2);
+        let revision = if room < bound && past > quota / 2 { last } else { half.min(last) };
+        let can_wait = latest - revision < REVISIONS_RECENT && room >= 2 * bound;
+        (revision > compacted).then_some(HistoryExcess { revision, awaited: can_wait.then_some(latest) })
+    }
+}

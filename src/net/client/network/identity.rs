@@ -1,0 +1,93 @@
+//! Makes sure that a new connection leads to the cluster that the client knows.
+//!
+//! While the client was disconnected, the cluster may have been restored from a backup, or replaced by a new one. It
+//! would answer as usual, but watches would miss events, and the ids of the client's sessions and leases could belong
+//! to other clients. So the client sends nothing else until it has compared the identity and the revision.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use coterie_core::base::wire::{Decode, Encode};
+use coterie_core::replica::Consistency;
+use coterie_core::replica::asks::{MemberAnswer, MemberRequest, MemberResult};
+use coterie_core::store::{
+    self, CommandOutcome, DEADLINES_FROM, RESTORED_BY, RangeQuery, Revision, StoreAnswer, StoreQuery,
+};
+
+use super::connection::ConnectionWriter;
+
+/// The id of the client's own request for the cluster's identity and revision.
+pub(super) const IDENTITY_REQUEST_ID: u64 = u64::MAX;
+/// The timeout of that request. Lease renewals wait for the answer, so it must be long enough for a busy leader.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What a client knows about its cluster.
+#[derive(Default)]
+pub(super) struct KnownCluster {
+    /// The cluster's identity, or 0 while the client has learned none.
+    identity: u64,
+    /// Whether the present connection may lead to another cluster.
+    pub(super) is_doubted: bool,
+    /// Whether the client has asked on the present connection, since its last ping.
+    has_asked: bool,
+}
+
+/// What the answer to the request for the identity shows.
+pub(super) enum ClusterCheck {
+    /// It is the cluster that the client knows.
+    Same,
+    /// No majority has answered.
+    Unknown,
+    /// It is another cluster, or another state of it. The text says so to the user.
+    Other(String),
+}
+
+impl KnownCluster {
+    /// Notes a new connection. `seen` is the latest revision that the client has seen, or 0 if it knows nothing yet.
+    pub(super) fn connect(&mut self, seen: Revision) {
+        self.is_doubted &= seen > 0;
+        self.has_asked = false;
+    }
+
+    /// Lets the client ask again. A cluster gets its identity only when all members have been upgraded.
+    pub(super) const fn ask_again(&mut self) {
+        self.has_asked = false;
+    }
+
+    /// Asks for the identity and the revision, if the client has to compare or to learn them.
+    pub(super) fn ask_if_needed(&mut self, out: &ConnectionWriter, seen: impl FnOnce() -> Revision) {
+        let has_identity = out.version >= DEADLINES_FROM;
+        if self.has_asked || !(self.is_doubted || has_identity && self.identity == 0 && seen() > 0) {
+            return;
+        }
+        self.has_asked = true;
+        // Each answer names the revision. For earlier releases, this query returns nothing else.
+        let range = RangeQuery { count_only: true, ..RangeQuery::one(Bytes::from_static(b"\0")) };
+        let query = if has_identity { StoreQuery::Identity } else { StoreQuery::Range(range) };
+        let ask = MemberRequest::Query { query: query.to_bytes(), consistency: Consistency::Lease };
+        out.ask(IDENTITY_REQUEST_ID, TIMEOUT, ask);
+    }
+
+    /// Handles the member's answer.
+    pub(super) fn compare(&mut self, reply: MemberResult, seen: Revision) -> ClusterCheck {
+        let Ok(MemberAnswer::Queried(answer)) = reply else { return ClusterCheck::Unknown };
+        let Ok(StoreAnswer { revision, reply }) = StoreAnswer::from_bytes(answer, store::VERSION) else {
+            return ClusterCheck::Unknown;
+        };
+        let identity = if let CommandOutcome::Identity(identity) = reply { identity } else { 0 };
+        // A restore adds `RESTORED_BY` to the revision. Normal writes cannot add even half that much while a
+        // client reconnects, so a jump of that size means a restore.
+        let continues = (seen..seen.saturating_add(RESTORED_BY / 2)).contains(&revision);
+        if self.is_doubted && !(continues && [0, identity].contains(&self.identity)) {
+            return ClusterCheck::Other(format!(
+                "the cluster was put back to another state, or replaced by a new one: it has the identity \
+                 {identity:016x} and revision {revision}, but this client has seen {:016x} and revision {seen}. What \
+                 the client knows is no longer valid; connect anew",
+                self.identity
+            ));
+        }
+        self.identity = identity;
+        self.is_doubted = false;
+        ClusterCheck::Same
+    }
+}
