@@ -222,7 +222,7 @@ def members() -> Output:
         while len(waits) < count and not any(writer.done() for writer in writers):
             time.sleep(0.005)
 
-    with Cluster(3, processes=True, grace=1.0) as cluster, cluster.connect(timeout=WRITE_TIMEOUT) as client:
+    with Cluster(3, processes=True) as cluster, cluster.connect(timeout=WRITE_TIMEOUT) as client:
         with client.lock("printer") as lock, ThreadPoolExecutor(WRITERS) as threads:
             writers = [threads.submit(write, writer) for writer in range(WRITERS)]
             try:

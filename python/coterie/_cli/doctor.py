@@ -38,7 +38,7 @@ With --json, each finding has one of these faults:
 - separate clusters: A member belongs to another cluster. It may have the only copy of some writes.
 - removed: A removed member is still running.
 - changed address: The cluster looks for a member at its old address.
-- store full: The store has reached its quota, or has room again but is waiting for disarm.
+- store full: The store has reached its quota, or is in a format below 8 and waits for disarm.
 - store nearly full, disk nearly full, few file descriptors, behind: A member is close to a limit, or lags
   behind the leader.
 - certificate expires: A certificate expires within 30 days. The doctor checks the members' certificates, its

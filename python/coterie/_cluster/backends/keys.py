@@ -6,15 +6,17 @@ from abc import abstractmethod
 from collections.abc import Sequence
 
 from coterie._cluster.backends.core import EXPIRING_KEYS, Backend, key_range, value_bytes
-from coterie._cluster.client.cores import STEPS_MAX, Compare, TransactionReply
+from coterie._cluster.client.cores import (
+    STEPS_MAX,
+    Compare,
+    PlainStep,
+    Step,
+    TransactionReply,
+    swap_condition,
+)
 from coterie._cluster.client.keys import encoded
 from coterie._cluster.client.values import Key, Value
 from coterie.exceptions import RequestError
-
-#: A transaction step without a time to live.
-PlainStep = tuple[str, Key, Value | bool]
-#: Such a step, or ``("put", key, value, ttl)``.
-AnyStep = PlainStep | tuple[str, Key, Value, float]
 
 
 class TooLargeError(RequestError):
@@ -41,8 +43,8 @@ class Keys(Backend):
     def _commit_expiring(
         self,
         _compares: Sequence[Compare],
-        _success: Sequence[AnyStep],
-        _failure: Sequence[AnyStep],
+        _success: Sequence[Step],
+        _failure: Sequence[Step],
         _timeout: float,
         /,
     ) -> TransactionReply:
@@ -111,18 +113,15 @@ class Keys(Backend):
     def compare_and_swap(
         self, key: Key, expected: Value | None, revision: int | None, value: Value | None, timeout: float
     ) -> bool:
-        # A missing key has revision 0, so this condition can also require that the key does not exist.
-        compare: Compare = ("mod_revision", "==", key, False, revision or 0)
-        if expected is not None:
-            compare = ("value", "==", key, False, expected)
+        compare = swap_condition(key, expected, revision)
         step: PlainStep = ("delete", key, False) if value is None else ("put", key, value)
         return self._commit([compare], [step], [], timeout)[0]
 
     def transaction(
         self,
         compares: Sequence[Compare],
-        success: Sequence[AnyStep],
-        failure: Sequence[AnyStep],
+        success: Sequence[Step],
+        failure: Sequence[Step],
         timeout: float,
     ) -> TransactionReply:
         """Run a user's transaction, with the same limits on conditions and steps as Coterie's members have."""
@@ -136,6 +135,6 @@ class Keys(Backend):
         return self._commit(compares, without_ttl(success), without_ttl(failure), timeout)
 
 
-def without_ttl(steps: Sequence[AnyStep]) -> list[PlainStep]:
+def without_ttl(steps: Sequence[Step]) -> list[PlainStep]:
     """Return the steps without their times to live."""
     return [step[:3] for step in steps]

@@ -11,8 +11,9 @@ from collections.abc import Iterable, Sequence
 from math import inf
 
 from coterie._cluster.backends.core import BackendWatch, covered, is_within, now, value_bytes
-from coterie._cluster.backends.keys import Keys, PlainStep
+from coterie._cluster.backends.keys import Keys
 from coterie._cluster.backends.server import Server
+from coterie._cluster.client.cores import PlainStep
 from coterie._cluster.client.keys import encoded
 from coterie._cluster.client.threads import first_revision
 from coterie._cluster.client.values import Key, RawEntry, RawEvent, Value

@@ -24,9 +24,10 @@ from coterie.exceptions import OverloadedError, RequestError, UnavailableError, 
 
 #: A condition of a transaction: the property, the operator, the key, whether the key is a prefix, and the expected value.
 Compare = tuple[str, str, Key, bool, Value | int]
-#: A transaction step: ``("put", key, value)``, ``("put", key, value, ttl)``, ``("get", key, is_prefix)`` or
-#: ``("delete", key, is_prefix)``.
-Step = tuple[str, Key, Value | bool] | tuple[str, Key, Value, float]
+#: A transaction step: ``("put", key, value)``, ``("get", key, is_prefix)`` or ``("delete", key, is_prefix)``.
+PlainStep = tuple[str, Key, Value | bool]
+#: Such a step, or ``("put", key, value, ttl)``.
+Step = PlainStep | tuple[str, Key, Value, float]
 #: Whether the conditions held, the result of each step, and the revision. The type of a result depends on its step: None
 #: for ``put``, a list of entries for ``get``, and the number of keys for ``delete``.
 TransactionReply = tuple[bool, list[Any], int]

@@ -20,9 +20,9 @@ from coterie._cluster.backends.etcd.keys import EtcdKeys, transaction_question, 
 from coterie._cluster.backends.etcd.server import Json, text_of
 from coterie._cluster.backends.etcd.statuses import LeaseExistsError, LeaseNotFoundError
 from coterie._cluster.backends.etcd.watch import decode_entry
-from coterie._cluster.backends.keys import AnyStep, without_ttl
+from coterie._cluster.backends.keys import without_ttl
 from coterie._cluster.backends.renewals import CLOSE_TIMEOUT, Cleanups
-from coterie._cluster.client.cores import OUTAGES, Compare, TransactionReply
+from coterie._cluster.client.cores import OUTAGES, Compare, Step, TransactionReply
 from coterie._cluster.client.keys import encoded
 from coterie._cluster.client.values import Entry, Key, Value
 from coterie.exceptions import CoterieError, QuotaError, RequestError, UnavailableError
@@ -100,8 +100,8 @@ class EtcdExpiringKeys(EtcdKeys):
     def _commit_expiring(
         self,
         compares: Sequence[Compare],
-        success: Sequence[AnyStep],
-        failure: Sequence[AnyStep],
+        success: Sequence[Step],
+        failure: Sequence[Step],
         timeout: float,
         /,
     ) -> TransactionReply:
@@ -174,7 +174,7 @@ class EtcdExpiringKeys(EtcdKeys):
             self.cleanups.add(functools.partial(self.revoke, lease))
 
 
-def _groups(question: Json, branch: str, steps: Sequence[AnyStep]) -> Iterable[_Group]:
+def _groups(question: Json, branch: str, steps: Sequence[Step]) -> Iterable[_Group]:
     """Return the groups of the steps in one branch of a request."""
     groups: dict[int, _Group] = {}
     for step, request in zip(steps, question[branch], strict=True):

@@ -8,9 +8,9 @@ from typing import Any
 from coterie._cluster.backends.core import covered, key_range, now, value_bytes
 from coterie._cluster.backends.etcd.server import EtcdServer, Json, text_of
 from coterie._cluster.backends.etcd.watch import EtcdWatch, decode_entry
-from coterie._cluster.backends.keys import Keys, PlainStep
+from coterie._cluster.backends.keys import Keys
 from coterie._cluster.backends.records import condition
-from coterie._cluster.client.cores import PRESENT, Compare, RangeReply, TransactionReply
+from coterie._cluster.client.cores import PRESENT, Compare, PlainStep, RangeReply, TransactionReply
 from coterie._cluster.client.keys import encoded
 from coterie._cluster.client.values import Key, RawEntry, Value
 from coterie.exceptions import AuthError, CompactedError

@@ -13,11 +13,10 @@ from collections.abc import Sequence
 from typing import Any
 
 from coterie._cluster.backends.core import key_range, now, value_bytes
-from coterie._cluster.backends.keys import PlainStep
 from coterie._cluster.backends.records import RecordKeys, check_steps, condition, decode_record
 from coterie._cluster.backends.redis.server import BLOCK_MAX, EMPTY_WRITE, RedisServer
 from coterie._cluster.backends.server import LARGE, NoAnswer
-from coterie._cluster.client.cores import Compare, RangeReply, TransactionReply
+from coterie._cluster.client.cores import Compare, PlainStep, RangeReply, TransactionReply
 from coterie._cluster.client.keys import encoded
 from coterie._cluster.client.values import Key, RawEntry
 from coterie.exceptions import RequestError, UnknownOutcomeError

@@ -11,10 +11,10 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import Future
 
 from coterie._cluster.backends.core import is_within, key_range, now, value_bytes
-from coterie._cluster.backends.keys import PlainStep, TooLargeError
+from coterie._cluster.backends.keys import TooLargeError
 from coterie._cluster.backends.records import Change, Condition, decode_record, packed
 from coterie._cluster.backends.renewals import Background
-from coterie._cluster.client.cores import TransactionReply
+from coterie._cluster.client.cores import PlainStep, TransactionReply
 from coterie._cluster.client.keys import encoded
 from coterie._cluster.client.values import Entry, Key, RawEntry, Value
 from coterie.exceptions import RequestError, UnknownOutcomeError

@@ -20,11 +20,11 @@ from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from coterie._cluster.backends.core import is_within, key_range, now
-from coterie._cluster.backends.keys import PlainStep, TooLargeError
+from coterie._cluster.backends.keys import TooLargeError
 from coterie._cluster.backends.records import RecordKeys, check_steps, condition, decode_record
 from coterie._cluster.backends.zookeeper.batch import BYTES_PER_KEY, Batch, Commits, Transaction, check_size
 from coterie._cluster.backends.zookeeper.server import Pending, ZookeeperServer, name_of, node_of
-from coterie._cluster.client.cores import Compare, RangeReply, TransactionReply
+from coterie._cluster.client.cores import Compare, PlainStep, RangeReply, TransactionReply
 from coterie._cluster.client.keys import encoded
 from coterie._cluster.client.values import Key, RawEntry
 from coterie.exceptions import RequestError, UnavailableError, UnknownOutcomeError
