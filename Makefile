@@ -182,7 +182,7 @@ tour: wheel
 $(DIST)/.built: $(SOURCES) | $(VENV)/.builder
 	@scripts/requirements.sh $(BIN)/python $(CARGO)
 	rm -rf $(DIST)
-	@echo "Building the wheel takes some minutes. The last step takes half of that time."
+	@echo "Building the wheel takes some minutes."
 	$(BIN)/python scripts/progress.py $(BIN)/maturin build --release --locked --interpreter $(BIN)/python --out $(DIST)
 	@touch $@
 
@@ -454,7 +454,7 @@ test-source: $(VENV)/.builder ## test `pip install` of the last commit, from a g
 wheels: $(VENV)/.cross ## in wheelhouse/: wheels for Linux on x86-64 and ARM and for Apple silicon, and the sdist
 	rm -rf wheelhouse
 	for target in x86_64-unknown-linux-gnu aarch64-unknown-linux-gnu aarch64-apple-darwin; do \
-		scripts/cross.sh $(BIN) maturin build --quiet --release --locked --zig --target $$target --out wheelhouse || exit; \
+		CARGO_PROFILE_RELEASE_LTO=thin scripts/cross.sh $(BIN) maturin build --quiet --release --locked --zig --target $$target --out wheelhouse || exit; \
 	done
 	$(BIN)/maturin sdist --out wheelhouse
 

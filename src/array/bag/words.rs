@@ -44,6 +44,7 @@ const BLOCK: usize = 64;
 
 /// Returns a bit mask of the bytes that may begin a whitespace character. The search does not branch at each space,
 /// so the CPU need not predict how long the words are.
+#[inline]
 fn marks(block: &[u8]) -> u64 {
     if let Ok(block) = <&[u8; BLOCK]>::try_from(block)
         && block.is_ascii()
@@ -65,6 +66,7 @@ fn marks(block: &[u8]) -> u64 {
 
 /// If a whitespace character begins at the marked byte `at`, returns its length in bytes. As in Python's
 /// `str.isspace`, whitespace means Unicode whitespace plus four control characters.
+#[inline]
 fn space_length(text: &str, at: usize) -> Option<usize> {
     if text.as_bytes()[at].is_ascii() {
         return Some(1);
