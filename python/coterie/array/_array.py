@@ -14,7 +14,7 @@ import numpy as np
 
 from coterie._engine import layers
 from coterie.array import standard
-from coterie.array._core import base, chunking, earlier, running
+from coterie.array._core import base, chunking, earlier, foreign, running
 from coterie.array._core.earlier import also_accepts
 from coterie.array._core.masks import has_mask, is_masked
 from coterie.array._core.resolver import boxed
@@ -376,12 +376,13 @@ class Array(base.BaseArray):
     # ── Elements ─────────────────────────────────────────────────────────────────────────────────────────────────────
 
     def __getitem__(self, key: object) -> Array:
-        key = mask_rules.plain(dask.converted(key))
+        key = mask_rules.plain(foreign.admit_all(key))
         return mask_rules.get(self, key) if is_masked(self) else indexing.get(self, key)
 
     def __setitem__(self, key: object, value: Any) -> None:
+        value = value if self.dtype.hasobject and not foreign.is_lazy(value) else foreign.admit(value)
         put = mask_rules.put if is_masked(self) or has_mask(value) else indexing.put
-        base.assign(self, put(self, mask_rules.plain(dask.converted(key)), value))
+        base.assign(self, put(self, mask_rules.plain(foreign.admit_all(key)), value))
 
     def __iter__(self) -> Iterator[Array]:
         for index in range(len(self)):
@@ -639,7 +640,7 @@ class Array(base.BaseArray):
         if any(type(one).__module__ in ("dask.blockwise", "dask.layers") for one in args):
             # `dask.array.store` passes arguments that differ for each block, and only Dask can evaluate them.
             return self.to_dask_array().map_blocks(func, *args, **settings)
-        return blocks.map_blocks(func, self, *map(dask.ours, args), **settings)
+        return blocks.map_blocks(func, self, *args, **settings)
 
     @also_accepts(earlier.map_overlap)
     def map_overlap(

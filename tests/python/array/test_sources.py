@@ -709,7 +709,7 @@ def test_delayed_objects_may_be_masked_and_lengths_of_dask_unknown() -> None:
     x = dask.arange(-5.0, 5, chunks=3)
     assert da.from_dask(x[x > 0]).sum().compute() == 10
     y = dask.ma.masked_less(x, 3)[x > 0]
-    with pytest.raises(TypeError, match="has masked elements"):
+    with pytest.raises(TypeError, match="gave masked elements"):
         da.from_dask(y).compute()
     y = y.map_blocks(np.ma.asarray, meta=np.ma.empty((0,) * y.ndim, y.dtype))
     assert da.from_dask(y).compute().tolist() == [None, None, 3, 4]

@@ -111,20 +111,22 @@ def is_same(one: BaseArray, other: BaseArray) -> bool:
     return first.node.is_same(second.node)
 
 
-def map_arrays(change: Callable[[Any], object], thing: Any, kind: type | None = None) -> Any:
+def map_arrays(
+    change: Callable[[Any], object], thing: Any, matches: Callable[[Any], bool] | None = None
+) -> Any:
     """Replace each array in `thing` with `change(array)`, also inside nested lists, tuples and dicts.
 
-    If `kind` is given, objects of that type are replaced instead of arrays.
+    If `matches` is given, the objects that it accepts are replaced instead of arrays.
     """
-    if isinstance(thing, kind or Array):
+    if isinstance(thing, Array) if matches is None else matches(thing):
         return change(thing)
     # Subclasses are left alone, since their constructors may take other arguments.
     if type(thing) in (list, tuple):
-        return type(thing)(map_arrays(change, one, kind) for one in thing)
+        return type(thing)(map_arrays(change, one, matches) for one in thing)
     if isinstance(thing, tuple) and hasattr(thing, "_make"):  # a named tuple
-        return thing._make(map_arrays(change, one, kind) for one in thing)
+        return thing._make(map_arrays(change, one, matches) for one in thing)
     if type(thing) is dict:
-        return {name: map_arrays(change, one, kind) for name, one in thing.items()}
+        return {name: map_arrays(change, one, matches) for name, one in thing.items()}
     return thing
 
 

@@ -13,7 +13,7 @@ from coterie.array._core import chunking, stored
 from coterie.array._core.base import Array, from_node, known_shape, state_of
 from coterie.array._core.expressions import Block, BlockFunction, Call, Region, View, last_operation
 from coterie.array._core.masks import is_masked, refuse_mask
-from coterie.array._core.sources import Reader
+from coterie.array._core.sources import Reader, check_plain, check_unmasked, exact
 from coterie.array._core.threads import inside, this_thread
 from coterie.array._core.types import Chunks, DType, DTypeLike, Function, NDArray, Span
 from coterie.exceptions import InternalError
@@ -53,6 +53,21 @@ def check_width(dtype: DType, name: str) -> None:
     """Reject a string dtype without a width, because the engine allocates memory before it sees the elements."""
     if dtype.kind in "SU" and not dtype.itemsize:
         raise TypeError(f"{name} needs the width of its text; say dtype='{dtype.kind}20', for example")
+
+
+def joined(blocks: NDArray, dtype: DType, name: str) -> tuple[NDArray, Chunks | int]:
+    """Join a grid of blocks whose lengths were not known in advance; return the elements and their chunks."""
+    for index in np.ndindex(blocks.shape):
+        check_plain(blocks[index], f"the result of {name}")
+        check_unmasked(blocks[index], dtype, name)
+        blocks[index] = np.asarray(blocks[index])
+    elements: NDArray = np.block(blocks.tolist())
+    is_fixed = not dtype.hasobject and not is_open(dtype)
+    elements = exact(elements, dtype, name) if is_fixed else elements.astype(dtype, copy=False)
+    if any(block.ndim != blocks.ndim for block in blocks.flat):
+        return elements, -1
+    edges = (np.moveaxis(blocks, axis, -1)[(0,) * (blocks.ndim - 1)] for axis in range(blocks.ndim))
+    return elements, tuple(tuple(block.shape[axis] for block in edge) for axis, edge in enumerate(edges))
 
 
 def wrap(function: OnBlocks, name: str, inputs: Sequence[DType], dtype: DType) -> BlockFunction:

@@ -19,6 +19,7 @@ from typing import Any, TypeVar, cast
 import numpy as np
 
 from coterie.array._core.base import arrays_in, is_unresolved
+from coterie.array._core.foreign import admit_all
 from coterie.array._core.inference import call_on_ones, describe
 from coterie.array._core.masks import is_masked, refuse_mask
 from coterie.array._core.selection import before_selection
@@ -40,6 +41,7 @@ def like(numpy_function: Function, elementwise: bool = False) -> Callable[[_F], 
     def decorate(function: _F) -> _F:
         @functools.wraps(function)
         def either(*args: object, **kwargs: object) -> object:
+            args, kwargs = admit_all((args, kwargs))
             if not is_unresolved((args, kwargs)):
                 return function(*args, **kwargs)
             result = push_down(either, args, kwargs) if elementwise else None

@@ -51,8 +51,8 @@ class BlockFunction:
     has_passes = False
     #: The reader that the function calls, if it reads from a file or another object.
     reader: Reader | None = None
-    #: If the function computes a whole Dask array, this is that array.
-    dask_array: object = None
+    #: The delayed objects among the function's arguments, as `dask_graphs.Argument`.
+    delayed: Sequence[Any] = ()
     #: The default cluster for computing the function's result.
     home: Home | None = None
     #: Set only if the function reads from an object store or a web server. The engine tests whether this attribute

@@ -113,6 +113,10 @@ class Resolver:
                 self._forget(one)
         return self._resolved[unresolved]
 
+    def waiting(self) -> list[Unresolved]:
+        """Return the steps that this computation is known to need, and that have not been resolved."""
+        return [one for one, uses in self._uses.items() if uses > 0 and one not in self._resolved]
+
     def _forget(self, unresolved: Unresolved) -> None:
         self._uses[unresolved] -= 1
         if not self._uses[unresolved]:

@@ -11,6 +11,7 @@ import os
 import re
 import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -20,8 +21,16 @@ from coterie._coterie import ArrayBlock, ArrayNode, array_compute, array_explain
 from coterie._engine import choice
 from coterie._pool import cpus, progress as bars
 from coterie._pool.progress import Watcher
-from coterie.array._core import calls, dask_settings, homes
-from coterie.array._core.base import Array, assign, from_node, is_unresolved, map_arrays, with_chunks
+from coterie.array._core import calls, dask_graphs, dask_settings, foreign, homes
+from coterie.array._core.base import (
+    Array,
+    arrays_in,
+    assign,
+    from_node,
+    is_unresolved,
+    map_arrays,
+    with_chunks,
+)
 from coterie.array._core.calls import node
 from coterie.array._core.expressions import functions_in, operations_of
 from coterie.array._core.masks import Masked, parts_of
@@ -155,9 +164,11 @@ def compute(
     if traverse and not all(isinstance(one, Array) for one in args):
         # This recurses only once, because the inner call passes nothing but arrays.
         again = functools.partial(compute, memory_limit=memory_limit, progress=progress, engine=engine)
+        if arrays_in(args):
+            args = map_arrays(foreign.admit, args, _has_numpy_chunks)
         results = replaced(lambda arrays: again(*arrays, **local, **options), args)
         # Like `dask.compute`, also compute Dask collections and xarray objects.
-        return tuple(one.compute() if hasattr(type(one), "__dask_graph__") else one for one in results)
+        return _with_others_computed(results)
     workers = thread_count(**local)
     remote = engine_for(args, engine, scheduler)
     scheduling = choice.scheduling(remote, options)
@@ -190,13 +201,30 @@ def compute(
     return _results(args, run, {**local, "memory_limit": memory_limit})
 
 
+def _has_numpy_chunks(thing: Any) -> bool:
+    return foreign.is_dask_array(thing) and type(thing._meta) is np.ndarray  # noqa: SLF001 - it has no public name
+
+
+def _with_others_computed(args: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Let Dask compute its delayed objects together, and let other lazy objects compute themselves."""
+    delayed = [one for one in args if foreign.is_delayed(one) or foreign.is_dask_array(one)]
+    # Dask returns results in the wrong order if collections of several kinds alternate.
+    delayed.sort(key=foreign.is_delayed)
+    values = (
+        dict(zip(map(id, delayed), import_module("dask").compute(*delayed), strict=True)) if delayed else {}
+    )
+    args = tuple(values.get(id(one), one) for one in args)
+    return tuple(one.compute() if hasattr(type(one), "__dask_graph__") else one for one in args)
+
+
 def _results(args: Sequence[object], run: _Run, settings: _Settings) -> tuple[Any, ...]:
     """Replace the arrays among the arguments by their elements; `run` computes expressions."""
     # Compute elements and masks together, because a mask is usually derived from the elements.
     arrays = _without_masks([one for one in args if isinstance(one, Array)])
     # Resolve the arrays first, because the engine has to know all shapes before it plans the computation.
     resolved = _resolver(settings).resolve_all(arrays) if is_unresolved(arrays) else arrays
-    blocks = iter(run([node(one) for one in resolved if isinstance(one, Array)]))
+    nodes = [node(one) for one in resolved if isinstance(one, Array)]
+    blocks = iter(run(dask_graphs.connected(nodes, settings.get("engine"))))
     elements = (calls.as_numpy(next(blocks), x.dtype) if isinstance(x, Array) else x for x in resolved)
     # Return a 0-dimensional result as a scalar, as NumPy's reductions do.
     values = (one if one.ndim else one[()] for one in elements)
@@ -260,7 +288,7 @@ def _persist_remotely(arrays: list[Array], engine: Engine, progress: bool | Watc
         resolved = _resolver({"engine": engine}).resolve_all(_without_masks(arrays))
         plain = [one if isinstance(one, Array) else from_numpy(one, -1) for one in resolved]
         expressions = [node(one) for one in plain if not is_unresolved(one)]
-        nodes = iter(cluster.persist(expressions, engine, progress))
+        nodes = iter(cluster.persist(dask_graphs.connected(expressions, engine), engine, progress))
     parts = (one if is_unresolved(one) else from_node(next(nodes), one.chunks, one.dtype) for one in plain)
 
     def rebuilt(array: Array) -> Array:
@@ -299,7 +327,7 @@ def persist(*args: object, **settings: Any) -> tuple[Any, ...]:
                 return _persist_remotely(arrays, engine, settings.get("progress", False))
         return _in_memory(arrays, settings)
 
-    return replaced(kept, args)
+    return replaced(kept, map_arrays(foreign.admit, args, _has_numpy_chunks))
 
 
 def load(arrays: list[Array], reason: str, **settings: Any) -> list[Array]:

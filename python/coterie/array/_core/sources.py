@@ -15,8 +15,9 @@ from typing import Any
 import numpy as np
 
 from coterie._base.contexts import contextmanager
+from coterie.array._core.base import Array
 from coterie.array._core.portable import Portable
-from coterie.array._core.stored import library_lock, lock_of, with_lock
+from coterie.array._core.stored import is_from, library_lock, lock_of, with_lock
 from coterie.array._core.types import DType, NDArray
 
 # The value for a missing element, for each kind of dtype that has one.
@@ -42,15 +43,51 @@ def holding(lock: Any) -> Iterator[None]:
             yield
 
 
+def check_plain(thing: Any, what: str = "an input") -> None:
+    """Raise TypeError for an array whose elements would mean something else in a plain NumPy array."""
+    if type(thing) is np.ndarray or isinstance(thing, Array):
+        return
+    if isinstance(thing, np.ma.MaskedArray):
+        thing = np.ma.getdata(thing)
+    elif is_from(thing, "xarray.core.dataarray", "xarray.core.variable"):
+        thing = getattr(thing, "variable", thing)._data  # noqa: SLF001 - `data` would read a file
+    if (remedy := _remedy(thing)) is not None:
+        kind = f"{type(thing).__module__.partition('.')[0]}.{type(thing).__name__}"
+        raise TypeError(f"{what} is a {kind}, but chunks can only be plain NumPy arrays; {remedy}")
+
+
+def _remedy(thing: object) -> str | None:
+    """Return what to use in place of an array that cannot be a chunk; None for any other object."""
+    kind: Any = type(thing)
+    if hasattr(kind, "to_value") or (hasattr(kind, "magnitude") and hasattr(kind, "units")):
+        return "use the numbers in a unit of your choice: x.to_value(unit), or with pint x.m_as(unit)"
+    if hasattr(kind, "nnz"):
+        return "make each chunk dense, by toarray() or todense(), or keep the array in dask.array"
+    if isinstance(thing, np.matrix):
+        return "use np.asarray(x), and @ for the matrix product"
+    is_subclass = isinstance(thing, np.ndarray)
+    if is_subclass and kind.__array_ufunc__ is not np.ndarray.__array_ufunc__:
+        return "use np.asarray(x) if the numbers mean the same without the subclass"
+    # A table with a method `field` of its own, as in FITS files, decodes its columns when they are accessed.
+    if is_subclass and getattr(kind, "field", np.recarray.field) is not np.recarray.field:
+        return "use one column at a time, as in x['name']"
+    return None
+
+
+def check_unmasked(block: object, dtype: DType, name: str) -> None:
+    """Raise TypeError if a block has masked elements, whose mask would be lost."""
+    if np.ma.is_masked(block):
+        raise TypeError(
+            f"{name} gave masked elements, which were not promised; fill them, or say meta=np.ma.empty(0, {str(dtype)!r})"
+        )
+
+
 def exact(block: NDArray, dtype: DType, name: str) -> NDArray:
     """Convert a block from a user's function or file to the promised dtype, but raise an error if that changes values.
 
     Floats may be rounded.
     """
-    if np.ma.is_masked(block):
-        raise TypeError(
-            f"{name} gave masked elements, which were not promised; fill them, or say meta=np.ma.empty(0, {str(dtype)!r})"
-        )
+    check_unmasked(block, dtype, name)
     if block.dtype == dtype:
         return block
     with np.errstate(all="ignore"):
@@ -63,6 +100,27 @@ def exact(block: NDArray, dtype: DType, name: str) -> NDArray:
             f"say dtype={str(block.dtype)!r} (in apply_ufunc: output_dtypes=), or for a file meta=np.empty(0, {str(block.dtype)!r})"
         )
     return converted
+
+
+# The advice in the error for a block of the wrong shape.
+REMEDY = (
+    "chunks= says how large blocks are when a function changes that, and drop_axis= and new_axis= which axes it "
+    "removes and adds"
+)
+
+
+def fitting(block: Any, shape: tuple[int, ...], name: str, remedy: str = REMEDY) -> NDArray:
+    """Reshape a block that a function returned to the declared shape. Only axes of length one may differ."""
+    check_plain(block, f"the result of {name}")
+    # A traced function returns a lazy array, which must not be computed.
+    block = block if isinstance(block, Array) else np.asanyarray(block)
+    if block.shape == shape:
+        return block
+    if [length for length in block.shape if length != 1] != [length for length in shape if length != 1]:
+        raise ValueError(
+            f"{name} gave an array of shape {block.shape} for a block that should have the shape {shape}; {remedy}"
+        )
+    return block.reshape(shape)
 
 
 def takes(function: Any, name: str) -> bool:
@@ -130,6 +188,7 @@ class Reader:
                     f"reading {self._name} gives {type(block).__name__}, and chunks can only be NumPy arrays; "
                     "leave out asarray=False to convert them"
                 )
+            check_plain(block, f"a part of {self._name}")
             # Hold the locks during the conversion, because a lazy object does not read its file until now.
             block = block if isinstance(block, np.ndarray) else np.asarray(block)
         shape = tuple(end - start for start, end in region)

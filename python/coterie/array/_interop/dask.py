@@ -25,20 +25,17 @@ import numpy as np
 
 from coterie._engine import layers
 from coterie._engine.scope import default_client, has_default_client, is_future, is_instance
-from coterie.array._core import calls, chunking, running
-from coterie.array._core.base import Array, from_node, is_same, is_unresolved, state_of
+from coterie.array._core import calls, chunking, dask_graphs, foreign, running
+from coterie.array._core.base import Array, is_same, is_unresolved, state_of
 from coterie.array._core.expressions import Block, Call, Fold, Operation, Scan, operations_of
 from coterie.array._core.homes import Persisted
 from coterie.array._core.masks import is_masked, parts_of
 from coterie.array._core.resolver import boxed
-from coterie.array._core.sources import exact
+from coterie.array._core.sources import check_plain
 from coterie.array._core.threads import inside, this_thread
-from coterie.array._core.types import DType, DTypeLike, NDArray, Shape
-from coterie.array._core.unresolved import AwaitsElements, promise
-from coterie.array._interop import dask_tasks
+from coterie.array._core.types import DTypeLike, NDArray
 from coterie.array._routines import creation
-from coterie.array._routines.blocks import blockwise, call_blocks, fitting, promised
-from coterie.array._routines.masking import make
+from coterie.array._routines.blocks import blockwise, call_blocks, promised
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
@@ -76,81 +73,15 @@ def array_expr_enabled() -> bool:
 def from_dask(x: Any) -> Array:
     """Return an array that reads its chunks from an array of Dask, when they are needed.
 
+    Every function converts Dask's arrays in this way. A task that several chunks need runs once in each computation.
     If a length is not known, Dask computes all chunks together, so they have to fit into memory.
-
-    Otherwise each chunk is computed separately, so a task that several chunks need runs several times. If
-    such tasks are slow or random, persist the array in Dask first.
 
     >>> import dask.array
     >>> da.from_dask(dask.array.ones((4, 4), chunks=2)).sum().compute()
     np.float64(16.0)
     """
-
-    def read(source: Any, part: tuple[slice, ...]) -> object:
-        # The engine's other threads are busy with other chunks, so Dask must not start threads of its own.
-        return source[part].compute(scheduler=dask_tasks.ALONE)
-
-    if isinstance(x, Array):  # our arrays also pass for Dask arrays
-        return x.copy()
-    if isinstance(x._meta, np.ma.MaskedArray):  # noqa: SLF001 - Dask has no public name for it
-        ma = import_module("dask.array.ma")
-        return make(from_dask(ma.getdata(x)), from_dask(ma.getmaskarray(x)))
-    if math.isnan(x.size):
-        return promise(AwaitsElements(functools.partial(_unmasked, x), (), {}), x.chunks, x.dtype)
-    if x.size and default_client() is not None and layers.needs_futures(x):
-        futures = x.persist().dask
-        values = [futures[x.name, *block] for block in np.ndindex(x.numblocks)]
-        if (held := _on_cluster(values, x.chunks, x.dtype)) is not None:
-            return held
-    if not x.dtype.hasobject and any(map(_has_whole_task, x.dask.layers.values())):
-        # If the array were read chunk by chunk, the task that computes the whole array would run again for each chunk.
-        whole = calls.whole(x.compute, "from_dask", [], x.chunks, x.dtype)
-        calls.function_of(whole).dask_array = x  # tells a write which files the array reads
-        return whole
-    return creation.from_array(x, x.chunks, getitem=read)
-
-
-def _on_cluster(futures: Sequence[Future], chunks: Sequence[Shape], dtype: DType) -> Array | None:
-    """Return an array whose chunks are the values of futures, and stay on their cluster; None if that is not possible."""
-    if not all(map(is_future, futures)):
-        return None
-    is_known = all(length > 0 for parts in chunks for length in parts) and not calls.is_open(dtype)
-    if not is_known or dtype.hasobject or futures[0].client.asynchronous:
-        return None
-    from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - it loads the pool
-
-    grid, check = [chunking.cuts(parts) for parts in chunks], functools.partial(_checked, dtype)
-    return from_node(cluster.of_futures(futures, grid, dtype, check), tuple(chunks), dtype)
-
-
-def _checked(dtype: DType, value: object, shape: tuple[int, ...]) -> NDArray:
-    return exact(fitting(value, shape, "a future"), dtype, "a future")
-
-
-def ours(value: object) -> Any:
-    """Convert a Dask array to a Coterie array, and return anything else unchanged."""
-    return from_dask(value) if is_array_class(type(value)) else value
-
-
-def converted(key: object) -> Any:
-    """Convert the arrays of Dask in an index."""
-    return tuple(map(converted, key)) if type(key) is tuple else ours(key)
-
-
-def _has_whole_task(layer: object) -> bool:
-    tasks = getattr(layer, "mapping", None)
-    return isinstance(tasks, _Tasks) and tasks.is_shared
-
-
-def _unmasked(x: Any) -> object:
-    """Compute a Dask array; raise an error if it has masked elements that its metadata does not declare."""
-    elements = x.compute()
-    if np.ma.is_masked(elements):
-        raise TypeError(
-            "the array of Dask has masked elements, but does not say so; pass x.map_blocks(np.ma.asarray, "
-            "meta=np.ma.empty((0,) * x.ndim, x.dtype))"
-        )
-    return elements
+    # Our arrays also pass for Dask arrays.
+    return x.copy() if isinstance(x, Array) else foreign.from_dask(x)
 
 
 def from_delayed(
@@ -173,31 +104,23 @@ def from_delayed(
     """
     if dtype is None and meta is None:
         raise ValueError("from_delayed() needs the argument dtype=, as the object is not computed yet")
-    kind = promised(meta.dtype if dtype is None else dtype, [meta])
+    kind = np.dtype(meta.dtype if dtype is None else dtype)
+    check_plain(meta, "meta=")
     value = layers.started(value)
-    source = dask_tasks.Source(value) if hasattr(value, "dask") and hasattr(value, "key") else None
-
-    def call(_block: Block, blocks: list[NDArray], /) -> object:
-        if source is not None:
-            return source.compute(int(blocks[0]))
-        # An object without `compute` is a future.
-        return value.compute(scheduler=dask_tasks.ALONE) if hasattr(value, "compute") else value.result()
-
-    chunks = [(length,) for length in shape]
-    if not isinstance(meta, np.ma.MaskedArray) and (held := _on_cluster([value], chunks, kind)) is not None:
+    chunks = tuple((length,) for length in shape)
+    is_graph = hasattr(value, "dask") and hasattr(value, "key")
+    if isinstance(meta, np.ma.MaskedArray):
+        if is_graph:
+            return from_dask(import_module("dask.array").from_delayed(value, tuple(shape), kind, meta))
+    elif is_graph:
+        return foreign.from_graph(value, chunks, kind, "from_delayed")
+    elif (held := foreign.from_futures([value], chunks, kind)) is not None:
         return held
-    # The call's only input is the ID of the running computation. Results of shared tasks are stored under that ID.
-    inputs = [(dask_tasks.computation(), ())]
-    if any(map(math.isnan, shape)) or kind.hasobject or calls.is_open(kind) or kind.names:
-        return call_blocks(call, "from_delayed", inputs, range(len(shape)), chunks, kind)
 
-    def first(block: Block, blocks: list[NDArray], /) -> NDArray:
-        return np.expand_dims(fitting(call(block, blocks), tuple(shape), "from_delayed"), 0)
+    def call(_block: Block, _blocks: list[NDArray], /) -> object:
+        return value.compute() if hasattr(value, "compute") else value.result()
 
-    # The engine computes a single-block array before everything else, and keeps it in memory. To avoid that,
-    # make the delayed object the first of two blocks. It is then computed on demand, in parallel with other
-    # objects, and dropped afterwards. The second block is never requested.
-    return call_blocks(first, "from_delayed", inputs, range(len(shape) + 1), [(1, 1), *chunks], kind)[0]
+    return call_blocks(call, "from_delayed", [], range(len(shape)), chunks, promised(kind, [meta]))
 
 
 def to_delayed(x: Array, optimize_graph: bool = True) -> NDArray:  # noqa: ARG001 - dask's parameter
@@ -218,7 +141,9 @@ def _shares_work(x: Array) -> bool:
     if (node := state_of(x).node) is None:
         masked = parts_of(x)
         return masked is None or _shares_work(masked.data) or _shares_work(masked.mask)
-    return any(_is_shared(operation, x.ndim) for operation in operations_of(node))
+    operations = operations_of(node)
+    graph = dask_graphs.graph_of(operations)
+    return bool(graph and graph.has_shared_tasks) or any(_is_shared(one, x.ndim) for one in operations)
 
 
 def _is_shared(operation: Operation, ndim: int) -> bool:
@@ -226,7 +151,7 @@ def _is_shared(operation: Operation, ndim: int) -> bool:
         # A result with fewer axes than the final array is broadcast, so several chunks depend on it.
         return operation.reduced.count(False) < ndim
     if isinstance(operation, Call) and not operation.is_elastic:
-        is_large = any(spans for _, spans in operation.inputs) or operation.function.dask_array is not None
+        is_large = any(spans for _, spans in operation.inputs)
         return is_large and all(len(cuts) == 2 for cuts in operation.cuts)
     return isinstance(operation, Scan)
 
@@ -252,11 +177,6 @@ def _meta(x: Array) -> NDArray:
 
 def _of_tasks(x: Array) -> object:
     return import_module("dask.array").Array(tasks(x), token(x), x.chunks, meta=_meta(x))
-
-
-def is_array_class(kind: type) -> bool:
-    """Whether a class is that of Dask's arrays."""
-    return kind.__name__ == "Array" and kind.__module__.startswith("dask.array")
 
 
 def to_dask_dataframe(x: Array, columns: object = None, index: object = None, meta: object = None) -> Any:
@@ -506,7 +426,7 @@ def _rebuilt(
     value: object
     if is_future(first):
         futures = [results[name, *block] for block in np.ndindex(x.numblocks)]
-        if not is_masked(x) and (held := _on_cluster(futures, x.chunks, x.dtype)) is not None:
+        if not is_masked(x) and (held := foreign.from_futures(futures, x.chunks, x.dtype)) is not None:
             return held
         value = types.SimpleNamespace(result=lambda: _joined(each(lambda key: results[key].result())))
     elif rename:

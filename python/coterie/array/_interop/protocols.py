@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from coterie.array import linalg
-from coterie.array._core import calls, running
+from coterie.array._core import calls, foreign, running
 from coterie.array._core.base import Array, assign, is_unresolved, map_arrays
 from coterie.array._core.dispatch import IMPLEMENTATIONS, dispatch
 from coterie.array._core.threads import this_thread
@@ -278,7 +278,7 @@ def function(
     """
     # Let Dask handle a call that involves Dask arrays. For other libraries' arrays, let NumPy try their library next.
     if not all(issubclass(one, (Array, np.ndarray)) for one in types):
-        is_dask = all(issubclass(one, (Array, np.ndarray)) or dask.is_array_class(one) for one in types)
+        is_dask = all(issubclass(one, (Array, np.ndarray)) or foreign.is_dask_class(one) for one in types)
         convert = functools.partial(map_arrays, dask.to_dask_array)
         return function(*convert(args), **convert(kwargs)) if is_dask else NotImplemented
     given = signature(function).bind(*args, **kwargs)

@@ -17,10 +17,10 @@ from xarray.namedarray.parallelcompat import ChunkManagerEntrypoint
 
 import coterie.array as da
 from coterie.array import core
-from coterie.array._core import calls, chunking, memory
+from coterie.array._core import calls, chunking, foreign, memory
 from coterie.array._core.types import AxisLike, Chunks, ChunksLike, DTypeLike, NDArray
 from coterie.array._core.unresolved import AwaitsLengths, promise
-from coterie.array._interop import dask, xarray_hooks
+from coterie.array._interop import xarray_hooks
 from coterie.array._routines import scans
 from coterie.array._routines.products import one_thread
 from coterie.array.reductions import cumreduction
@@ -98,7 +98,7 @@ def _warn_without_dask() -> None:
 
 def _converting(function: Callable[..., object]) -> Callable[..., Any]:
     """Return a method that calls `function` after converting the Dask arrays among its positional arguments."""
-    return lambda _self, *args, **settings: function(*map(dask.ours, args), **settings)
+    return lambda _self, *args, **settings: function(*foreign.admit_lazy(args), **settings)
 
 
 class ChunkManager(ChunkManagerEntrypoint[Any]):
@@ -130,7 +130,7 @@ class ChunkManager(ChunkManagerEntrypoint[Any]):
     def from_array(self, data: Any, chunks: ChunksLike, **settings: Any) -> da.Array:
         _warn_without_dask()
         xarray_hooks.install()
-        if dask.is_array_class(type(data)):
+        if foreign.is_dask_array(data):
             return da.from_dask(data).rechunk(chunks)
         settings.setdefault("copy", memory.needs_copy(data))
         return da.from_array(data, chunks, **settings)
@@ -138,7 +138,7 @@ class ChunkManager(ChunkManagerEntrypoint[Any]):
     def map_blocks(self, func: Callable[..., object], *args: Any, **settings: Any) -> da.Array:
         if getattr(func, "__name__", None) == "_access_through_series":
             return _date_field(func, *args, **settings)
-        return da.map_blocks(func, *map(dask.ours, args), **settings)
+        return da.map_blocks(func, *args, **settings)
 
     def shuffle(self, x: da.Array, indexer: list[list[int]], axis: int, chunks: Any) -> da.Array:
         return da.shuffle(x, indexer, axis, chunks or "auto")
@@ -174,7 +174,9 @@ class ChunkManager(ChunkManagerEntrypoint[Any]):
 
     def store(self, sources: Any, targets: Any, **settings: Any) -> Any:
         settings.pop("flush", None)  # nothing is buffered here
-        sources = [sources] if (is_single := isinstance(sources, da.Array)) else list(map(dask.ours, sources))
+        sources = (
+            [sources] if (is_single := isinstance(sources, da.Array)) else foreign.admit_lazy(list(sources))
+        )
         targets = [targets] if is_single else targets
         written = da.store(sources, targets, **settings)
         if settings.get("compute", True):

@@ -22,6 +22,7 @@ from typing import Any
 
 import numpy as np
 
+from coterie.array._core import foreign
 from coterie.array._core.base import Array
 from coterie.array._interop import dask
 from coterie.array._io import locations
@@ -103,7 +104,7 @@ def _chunk_manager(choose: _Function, /, *arrays: Any) -> object:
 
     Dask's manager also accepts our arrays, and xarray raises an error if two managers match.
     """
-    chunked = [one for one in arrays if isinstance(one, Array) or dask.is_array_class(type(one))]
+    chunked = [one for one in arrays if isinstance(one, Array) or foreign.is_dask_array(one)]
     # An unknown size (nan) counts as the largest. If the sizes are equal, our array wins.
     sizes = [(one.size if one.size >= 0 else np.inf, isinstance(one, Array)) for one in chunked]
     if sizes and max(sizes)[1]:
@@ -145,7 +146,7 @@ def _check_indexers(check: _Function, /, variable: object, key: Sequence[Any]) -
 
 def _of_one_kind(operands: Sequence[object]) -> Sequence[object]:
     """Leave an operation to Dask if any operand is a Dask array, such as the result of `xarray.map_blocks`."""
-    if any(dask.is_array_class(type(one)) for one in operands):
+    if any(foreign.is_dask_array(one) for one in operands):
         return tuple(dask.to_dask_array(one) if isinstance(one, Array) else one for one in operands)
     return operands
 

@@ -13,6 +13,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from coterie.array._core import dask_graphs
 from coterie.array._core.base import Array
 from coterie.array._core.calls import node
 from coterie.array._core.expressions import functions_in, operations_of
@@ -87,14 +88,14 @@ def _sources(x: object) -> Iterator[object]:
             continue
         seen[id(array)] = array
         for function in functions_in(operations_of(*map(node, resolved_inputs(array)))):
-            source: Any = function.dask_array if function.reader is None else function.reader.source
-            if is_from(source, "dask"):
+            if isinstance(function, dask_graphs.Chunks):
+                source = function.collection
                 stack += _own_arrays(source)
                 # A graph layer that holds a single value is one of the Dask array's data sources.
                 layers = [one for one in source.dask.layers.values() if _array_of(one) is None]
                 yield from (one for layer in layers if len(layer) == 1 for one in layer.values())
-            elif source is not None:
-                yield source
+            elif function.reader is not None:
+                yield function.reader.source
 
 
 def _own_arrays(x: object) -> list[Array]:

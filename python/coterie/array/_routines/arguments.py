@@ -90,7 +90,7 @@ def template_of(thing: object) -> Callable[[Sequence[object]], Any]:
 
     def filled(values: Sequence[object]) -> Any:
         remaining = iter(values)
-        return map_arrays(lambda _: next(remaining), template, _Gap)
+        return map_arrays(lambda _: next(remaining), template, lambda one: type(one) is _Gap)
 
     return filled
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import math
 import operator
-import sys
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from itertools import pairwise
 from typing import Any, SupportsIndex
@@ -13,14 +12,15 @@ from typing import Any, SupportsIndex
 import numpy as np
 
 from coterie._coterie import ArrayNode
-from coterie.array._core import calls, chunking, running, tracing
+from coterie.array._core import calls, chunking, foreign, running, tracing
 from coterie.array._core.base import Array, arrays_in, from_node, is_unresolved, known_shape, map_arrays
 from coterie.array._core.calls import node
+from coterie.array._core.dask_graphs import Argument
 from coterie.array._core.expressions import Block, BlockSpan, Region
 from coterie.array._core.homes import Home
 from coterie.array._core.masks import MASKED, has_mask, is_masked, with_mask
 from coterie.array._core.selection import selection_of
-from coterie.array._core.sources import exact, takes
+from coterie.array._core.sources import exact, fitting, takes
 from coterie.array._core.threads import inside
 from coterie.array._core.types import ArrayLike, Chunks, DType, DTypeLike, NDArray, Shape
 from coterie.array._core.unresolved import AwaitsBlocks, promise
@@ -88,10 +88,19 @@ def _trial(function: Callable[..., object], args: Sequence[object], kwargs: _Nam
         return np.ma.MaskedArray(sample, False) if _any_has_mask([array]) else sample
 
     plain = [small(arg) if isinstance(arg, Blocks) else arg for arg in args]
-    plain, named = map_arrays(small, [plain, kwargs])
+    plain, named = _with_values(map_arrays(small, [plain, kwargs]))
     # Suppress warnings: the samples are zeros, so a division or a logarithm would warn even if the real data is fine.
     with np.errstate(all="ignore"):
         return function(*plain, **named)
+
+
+def _is_delayed(thing: object) -> bool:
+    return type(thing) is Argument
+
+
+def _with_values(arguments: object) -> Any:
+    """Replace the delayed objects among arguments by their values."""
+    return map_arrays(operator.attrgetter("value"), arguments, _is_delayed)
 
 
 def name_of(function: object) -> str:
@@ -139,7 +148,7 @@ def blockwise(
     >>> da.blockwise(np.add.outer, "ij", x, "i", x, "j", dtype=int).compute()[3]
     array([3, 4, 5, 6])
     """
-    args, kwargs = _fetched((args, kwargs))
+    args, kwargs = foreign.admit_lazy((args, kwargs))
     pairs = list(zip(args[::2], args[1::2], strict=True))
     pairs = [(elementwise.asarray(arg) if letters is not None else arg, letters) for arg, letters in pairs]
     lengths = lengths_of(pairs, align_arrays)
@@ -249,7 +258,10 @@ def call_blocks(
     # Arrays inside the constant arguments also become inputs, so that they are computed once, not once per
     # block. They must come after the chunked inputs, because `call` relies on that order.
     constants = [[arg if letters is None else None for arg, letters in pairs], kwargs or {}]
+    constants = foreign.admit_lazy(constants)
     whole, with_whole = arrays_in(constants), template_of(constants)
+    delayed: list[Argument] = []
+    map_arrays(delayed.append, constants, _is_delayed)
     first_whole = len(chunked)  # `call` may be pickled, so it must not refer to the arrays
     arrays = [array.array if isinstance(array, Blocks) else array for array, _ in chunked] + whole
     spans += [[None] * array.ndim for array in whole]
@@ -258,6 +270,8 @@ def call_blocks(
     def call(block: Block, blocks: Sequence[NDArray | Array]) -> object:
         remaining = iter(blocks)
         others, named = with_whole(blocks[first_whole:])
+        if delayed:
+            others, named = _with_values([others, named])
         given = [
             other if cuts is None else _listed(next(remaining), cuts)
             for cuts, other in zip(lists, others, strict=True)
@@ -284,7 +298,9 @@ def call_blocks(
     # A user's function may modify its blocks, so it must get copies, not a source's own memory. Only a traced
     # function may borrow that memory, because `Traced` copies the blocks itself if it falls back to a real call.
     cuts = [chunking.cuts(parts) for parts in chunks]
-    adapted.stays_here, adapted.home = stays_here, home
+    adapted.stays_here = stays_here
+    adapted.home = home
+    adapted.delayed = delayed
     expression = ArrayNode.call(
         adapted, name, inputs, [cut[-1] for cut in cuts], dtype.str, cuts, elastic=False, borrows=is_traced
     )
@@ -318,9 +334,12 @@ def _after_inputs(function: _Function, pairs: Pairs, again: Callable[..., Array]
                 counted = from_node(ArrayNode.memory(whole), parts, whole.dtype)
         known[position] = counted, letters
 
+    def is_block(thing: object) -> bool:
+        return isinstance(thing, np.ndarray)
+
     def call(block: Block, blocks: list[object], /, **named: object) -> object:
         for position, elements in objects.items():
-            blocks[position] = map_arrays(functools.partial(_taken, elements), blocks[position], np.ndarray)
+            blocks[position] = map_arrays(functools.partial(_taken, elements), blocks[position], is_block)
         return function(block, blocks, **named)
 
     # No input is unresolved any more, so `call_blocks` does not come back to this function.
@@ -359,26 +378,6 @@ def _spans(array: Array | Blocks, letters: Letters, out_ind: Letters, chunks: _C
     return spans
 
 
-# The advice in the error for a block of the wrong shape.
-REMEDY = (
-    "chunks= says how large blocks are when a function changes that, and drop_axis= and new_axis= which axes it "
-    "removes and adds"
-)
-
-
-def fitting(block: Any, shape: tuple[int, ...], name: str, remedy: str = REMEDY) -> NDArray:
-    """Reshape a block that a function returned to the declared shape. Only axes of length one may differ."""
-    # A traced function returns a lazy array, which must not be computed.
-    block = block if isinstance(block, Array) else np.asanyarray(block)
-    if block.shape == shape:
-        return block
-    if [length for length in block.shape if length != 1] != [length for length in shape if length != 1]:
-        raise ValueError(
-            f"{name} gave an array of shape {block.shape} for a block that should have the shape {shape}; {remedy}"
-        )
-    return block.reshape(shape)
-
-
 def _list_cuts(array: Array, letters: Letters, out_ind: Letters) -> list[tuple[int, list[int]]]:
     """Return the axes that the result lacks, in reverse order, each with its inner chunk boundaries."""
     axes = [axis for axis, letter in enumerate(letters) if letter not in out_ind]
@@ -409,7 +408,7 @@ def _collected(
         results = np.empty(blocks, object)
 
         def keep(block: Block, _region: Region, given: list[NDArray]) -> NDArray:
-            results[block] = np.asarray(call(block, given))
+            results[block] = call(block, given)
             # The engine is used only for its threads. The real result is stored above, so return a dummy element.
             return np.zeros((1,) * len(block), bool)
 
@@ -425,21 +424,9 @@ def _collected(
 
             for block, result in cluster.each_block(call, name, inputs, dtypes, blocks, engine):
                 results[block] = result
-        joined: NDArray = np.block(results.tolist())
-        # `astype` would silently truncate fixed-width text, so convert such text with `exact` instead.
-        is_text = dtype.kind in "SU" and not calls.is_open(dtype)
-        joined = exact(joined, dtype, name) if is_text else joined.astype(dtype, copy=False)
-        return joined, _chunks_of(results)
+        return calls.joined(results, dtype, name)
 
     return promise(AwaitsBlocks(compute), chunks, dtype)
-
-
-def _chunks_of(blocks: NDArray) -> Chunks | int:
-    """Return the chunks of joined blocks; -1, for a single chunk, if they do not have the promised number of axes."""
-    if any(block.ndim != blocks.ndim for block in blocks.flat):
-        return -1
-    edges = (np.moveaxis(blocks, axis, -1)[(0,) * (blocks.ndim - 1)] for axis in range(blocks.ndim))
-    return tuple(tuple(block.shape[axis] for block in edge) for axis, edge in enumerate(edges))
 
 
 def map_blocks(
@@ -488,23 +475,9 @@ def map_blocks(
     >>> da.arange(6, chunks=3).map_blocks(lambda block: block - block.mean()).compute()
     array([-1.,  0.,  1., -1.,  0.,  1.])
     """
-    args, kwargs = _fetched((args, kwargs))
-    # Convert Dask arrays among the arguments, so that they are passed block by block too.
-    args = tuple(
-        elementwise.asarray(arg).rechunk(arg.chunks) if type(arg).__module__ == "dask.array.core" else arg
-        for arg in args
-    )
+    args, kwargs = foreign.admit_lazy((args, kwargs))
     settings = {"dtype": dtype, "chunks": chunks, "drop_axis": drop_axis, "new_axis": new_axis, "meta": meta}
     return Plan(func, *args, enforce_ndim=enforce_ndim, **settings, **kwargs).array()
-
-
-def _fetched(arguments: object) -> Any:
-    """Replace Dask's delayed objects and futures among arguments by their values, which Dask would pass."""
-    delayed = getattr(sys.modules.get("dask.delayed"), "Delayed", None)
-    future = getattr(sys.modules.get("distributed"), "Future", None)
-    for kind, method in ((delayed, "compute"), (future, "result")):
-        arguments = arguments if kind is None else map_arrays(operator.methodcaller(method), arguments, kind)
-    return arguments
 
 
 class Plan:

@@ -10,13 +10,12 @@ from typing import Any, TypedDict, Unpack
 import numpy as np
 
 from coterie._coterie import ArrayNode
-from coterie.array._core import calls, chunking, earlier
-from coterie.array._core.base import Array, from_node, known_shape, with_chunks
+from coterie.array._core import calls, chunking, earlier, foreign
+from coterie.array._core.base import Array, arrays_in, from_node, known_shape, with_chunks
 from coterie.array._core.dispatch import like
 from coterie.array._core.memory import from_numpy
-from coterie.array._core.sources import Reader, dtype_of
-from coterie.array._core.types import ArrayLike, ChunksLike, DType, DTypeLike, ShapeLike
-from coterie.array._core.unresolved import AwaitsElements, promise
+from coterie.array._core.sources import check_plain
+from coterie.array._core.types import ArrayLike, ChunksLike, DType, DTypeLike, NDArray, ShapeLike
 from coterie.array._routines import elementwise, shapes
 from coterie.array._routines.arguments import as_shape
 
@@ -490,43 +489,26 @@ def from_array(
     """
     if isinstance(x, Array):
         raise ValueError("x is already a chunked array; use x.rechunk() to change its chunks")  # noqa: TRY004 - dask raises this type
+    if foreign.is_lazy(x) or foreign.is_delayed(x):
+        x = foreign.admit(x)
+        return x if isinstance(chunks, str) and chunks == "auto" else x.rechunk(chunks)
+    if getitem is None:
+        check_plain(x)
     if isinstance(x, np.ma.MaskedArray):
         return from_numpy(x, chunks, copy)
     if not isinstance(meta, np.ndarray | np.generic | None):
         raise TypeError(
             f"meta= must be a NumPy array, not {type(meta).__name__}: chunks can only be NumPy arrays"
         )
-    if getattr(x, "chunks", None) is not None and isinstance(getattr(x, "data", None), Array):
-        # `x` is an xarray object that holds a chunked array.
-        return x.data if isinstance(chunks, str) and chunks == "auto" else x.data.rechunk(chunks)
-    x = _with_elements(x)
+    x = x if foreign.is_source(x) else _elements(x)
     # With `lock` or `getitem`, even a NumPy array has to be read like a file.
     if isinstance(x, np.ndarray) and not lock and getitem is None:
         return from_numpy(x, chunks, copy)
-    shape = tuple(map(int, x.shape))
-    dtype = x.dtype if isinstance(x, np.ndarray) else dtype_of(x) if meta is None else np.dtype(meta.dtype)
-    chunks = chunking.of_source(x, chunks, shape, dtype)
-    read = Reader(x, dtype, lock, getitem, asarray)
-    if dtype.hasobject:
-        everything = tuple((0, length) for length in shape)
-        return promise(AwaitsElements(lambda: read(everything), (), {}), chunks, dtype)
-    return from_node(calls.reading(read, chunks), chunks, dtype)
+    dtype = None if meta is None or isinstance(x, np.ndarray) else np.dtype(meta.dtype)
+    return foreign.from_source(x, chunks, dtype, lock, getitem, asarray)
 
 
-def _with_elements(x: Any) -> Any:
-    """Return a source unchanged if it can be read in parts, and otherwise convert it to a NumPy array."""
-    if hasattr(x, "shape") and x.shape is None:
-        raise ValueError("the data set is empty: it has a dtype, but neither a shape nor elements")
-    try:
-        np.dtype(x.dtype)
-        # Do not treat a pandas object as a source. It is already in memory, and is indexed by label, not by position.
-        is_source = hasattr(x, "shape") and hasattr(x, "__getitem__")
-        is_source = is_source and (hasattr(x, "chunks") or not hasattr(x, "to_numpy"))
-    except (AttributeError, TypeError):
-        is_source = False
-    # Exclude NumPy's scalars. They also have a shape and a dtype, and would otherwise be read like a file.
-    if is_source and not isinstance(x, np.generic):
-        return x
+def _elements(x: Any) -> NDArray:
     elements = np.asarray(x)
     if elements.dtype == object and elements.ndim == 0 and getattr(x, "shape", None):
         raise TypeError(
@@ -551,15 +533,20 @@ def asarray(
     coterie.array<shape=(3,), dtype=int64, chunksize=(3,)>
     """
     check("asarray", Named, layout)
-    if isinstance(a, (list, tuple)) and any(isinstance(one, Array) for one in a):
+    if isinstance(a, np.matrix):
+        a = np.asarray(a)  # the caller asks for this conversion
+    # A source is left to `from_array`, which reads it in the chunks that the caller asks for.
+    elif foreign.is_lazy(a) or not foreign.is_source(a):
+        a = foreign.admit_all(a)
+    if isinstance(a, (list, tuple)) and arrays_in(a):
         a = shapes.stack(a)  # np.asarray() would compute the lazy arrays in the list
     if isinstance(a, Array):
         result = a if chunks is None else a.rechunk(chunks)
         result = result.copy() if copy else result
     else:
-        is_source = hasattr(a, "shape") and hasattr(a, "dtype") and not isinstance(a, np.generic)
-        source = a if is_source else np.asarray(a, dtype, copy=copy)
-        result = from_array(source, -1 if chunks is None else chunks, copy=bool(copy))
+        has_elements = hasattr(a, "shape") and hasattr(a, "dtype") and not isinstance(a, np.generic)
+        source = a if has_elements else np.asarray(a, dtype, copy=copy)
+        result = from_array(source, "auto" if chunks is None else chunks, copy=bool(copy))
     if copy is False and dtype is not None and result.dtype != dtype:
         raise ValueError(
             f"copy=False is not possible: the elements have to be converted to {np.dtype(dtype)}"

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from coterie._coterie import ArrayNode
-from coterie.array._core import calls, chunking
+from coterie.array._core import calls, chunking, foreign
 from coterie.array._core.base import Array, from_node, is_unresolved
 from coterie.array._core.calls import node
 from coterie.array._core.dispatch import IMPLEMENTATIONS, MASK_RULES, dispatch, like, push_down
@@ -47,7 +47,7 @@ def is_operand(thing: object) -> bool:
 
 def asarray(thing: object, dtype: DTypeLike | None = None) -> Array:
     """Convert any object that NumPy accepts to a chunked array. As in Dask, memory is copied, except a mapped file."""
-    if isinstance(thing, Array):
+    if isinstance(thing := foreign.admit(thing), Array):
         return thing if dtype is None else astype(thing, dtype)
     # Pass lists to the public `asarray`, which stacks the lazy arrays in them instead of computing them.
     if dtype is not None or isinstance(thing, (list, tuple)):
@@ -327,6 +327,7 @@ def where(condition: ArrayLike, x: object = None, y: object = None) -> Any:
     >>> da.where(x > 1, x, -x).compute()
     array([ 0, -1,  2,  3])
     """
+    condition, x, y = map(foreign.admit, (condition, x, y))
     if (x is None) != (y is None):
         raise ValueError("either both or neither of x and y should be given")
     if x is None:

@@ -14,10 +14,11 @@ import numpy as np
 from coterie.array._core import calls, chunking
 from coterie.array._core.base import Array, known_shape
 from coterie.array._core.expressions import Block
+from coterie.array._core.sources import fitting
 from coterie.array._core.types import ArrayLike, DType, NDArray, Shape
 from coterie.array._routines import elementwise, shapes
 from coterie.array._routines.arguments import as_shape, of_block
-from coterie.array._routines.blocks import aligned, call_blocks, fitting, lengths_of, name_of
+from coterie.array._routines.blocks import aligned, call_blocks, lengths_of, name_of
 
 __all__ = ["apply_gufunc", "as_gufunc", "gufunc"]
 

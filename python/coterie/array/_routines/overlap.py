@@ -9,12 +9,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from coterie.array._core import chunking
+from coterie.array._core import chunking, foreign
 from coterie.array._core.base import Array, known_shape
+from coterie.array._core.sources import REMEDY, fitting
 from coterie.array._core.types import NDArray, Shape
 from coterie.array._routines import elementwise, padding
 from coterie.array._routines.arguments import axis_of, of_block
-from coterie.array._routines.blocks import REMEDY, Blocks, Plan, aligned, fitting, lengths_of
+from coterie.array._routines.blocks import Blocks, Plan, aligned, lengths_of
 
 __all__ = ["map_overlap"]
 
@@ -97,7 +98,7 @@ def map_overlap(
     >>> x.map_overlap(lambda b: b + np.roll(b, 1), depth=1, boundary=0).compute()
     array([0, 1, 3, 5, 7, 9])
     """
-    if isinstance(func, Array) and args and callable(args[0]):
+    if (isinstance(func, Array) or foreign.is_dask_array(func)) and args and callable(args[0]):
         # Old Dask programs pass the array first, then the function, and then the settings.
         func, args, given = args[0], (func,), args[1:]
         depth, boundary, trim = (*given, *(depth, boundary, trim)[len(given) :])
@@ -110,7 +111,7 @@ def map_overlap(
     settings = zip(arrays, depths, boundaries, strict=True)
     borders = [borders_of(deep, edge, array.ndim) for array, deep, edge in settings]
     arrays = _aligned(arrays, borders, align_arrays, allow_rechunk)
-    plan = Plan(func, *map(_widened, arrays, borders), **kwargs)
+    plan = Plan(func, *map(_widened, arrays, borders), **foreign.admit_lazy(kwargs))
     # Trim by the borders of the first array of maximal `ndim`. `plan.letters` counts axes from the end.
     most = max(range(len(arrays)), key=lambda index: arrays[index].ndim)
     edges = dict(enumerate(reversed(borders[most])))

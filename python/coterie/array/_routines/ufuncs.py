@@ -7,6 +7,8 @@ from typing import Any
 
 import numpy as np
 
+from coterie.array._core.foreign import admit, admit_all
+
 __all__ = [
     "Ufunc", "abs", "absolute", "add", "arccos", "arccosh", "arcsin", "arcsinh", "arctan", "arctan2",
     "arctanh", "bitwise_and", "bitwise_not", "bitwise_or", "bitwise_xor", "cbrt", "ceil", "conjugate",
@@ -42,11 +44,11 @@ class Ufunc:
         self.__doc__ = f"Apply :data:`numpy.{name}` lazily.\n\n>>> lazy = da.{name}({ones})"
 
     def __call__(self, *args: Any, **settings: Any) -> Any:
-        return self._ufunc(*args, **settings)  # which calls Array.__array_ufunc__
+        return self._ufunc(*map(admit, args), **admit_all(settings))  # which calls Array.__array_ufunc__
 
     def outer(self, first: Any, second: Any, **settings: Any) -> Any:
         """Apply the ufunc to each pair of an element of `first` and an element of `second`."""
-        return self._ufunc.outer(first, second, **settings)
+        return self._ufunc.outer(admit(first), admit(second), **admit_all(settings))
 
     def __getattr__(self, name: str) -> Any:
         # `copy` and `pickle` look up private attributes before `_ufunc` is set, which would recurse forever.

@@ -1,0 +1,192 @@
+"""Running Dask's task graphs as inputs of the engine. A task that several inputs need runs once in a computation."""
+
+from __future__ import annotations
+
+import collections
+import functools
+import itertools
+import threading
+import warnings
+import weakref
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from importlib import import_module
+from typing import Any
+
+from coterie._coterie import ArrayNode
+from coterie.array._core.expressions import Block, BlockFunction, Call, Operation, flattened, functions_in
+from coterie.array._core.portable import Portable
+from coterie.array._core.threads import inside
+from coterie.array._core.types import NDArray
+
+# Programs without any of these objects need not search their expressions.
+_alive: weakref.WeakSet[object] = weakref.WeakSet()
+
+
+class Chunks(BlockFunction):
+    """Gives the engine the chunks of a Dask array, or the value of a delayed object as a single chunk."""
+
+    def __init__(self, collection: Any, convert: Callable[[object, Block], NDArray]) -> None:
+        self.collection = collection
+        self.convert = convert
+        #: The computation that this copy of the function belongs to. Without one, each chunk is computed on its own.
+        self.run: _Run | None = None
+        _alive.add(self)
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return Chunks, (Portable(self.collection), self.convert)
+
+    def __call__(self, block: Block, *_: object) -> NDArray:
+        is_delayed = hasattr(type(self.collection), "key")
+        key = self.collection.key if is_delayed else (self.collection.name, *block[: self.collection.ndim])
+        run = self.run or _Run(Graph([self.collection], [key]))
+        # The other CPUs are busy with other chunks, so a computation inside a task uses only this thread.
+        with inside(deep=True):
+            return self.convert(run.get(key), block)
+
+
+class Argument:
+    """A delayed object among the arguments of a user's function."""
+
+    def __init__(self, collection: Any) -> None:
+        self.collection = collection
+        _alive.add(self)
+
+    def __getstate__(self) -> dict[str, object]:
+        return {"value": self.value}
+
+    @functools.cached_property
+    def value(self) -> object:
+        """The computed object. Each computation sets it anew."""
+        return self.collection.compute()
+
+
+def keys_of(collection: Any) -> list[Hashable]:
+    """Return the keys of the tasks that give the chunks of a Dask collection, in C order."""
+    return list(import_module("dask.core").flatten(collection.__dask_keys__()))
+
+
+def merged(inputs: Iterable[Any], keys: list[Hashable]) -> Any:
+    """Return one graph that computes these keys of several Dask collections."""
+    graphs = import_module("dask.highlevelgraph").HighLevelGraph
+    # Optimize all graphs as one. Separately, a shared task would be fused into each of its users.
+    return import_module("dask.array").Array.__dask_optimize__(
+        graphs.merge(*(one.dask for one in inputs)), keys
+    )
+
+
+class Graph:
+    """The tasks that some keys need, and how often the result of each is used."""
+
+    def __init__(self, inputs: Iterable[Any], keys: list[Hashable]) -> None:
+        specs = import_module("dask._task_spec")
+        self.tasks: Mapping[Hashable, Any] = specs.convert_legacy_graph(dict(merged(inputs, keys)))
+        needed = (key for task in self.tasks.values() for key in task.dependencies)
+        self.uses = collections.Counter(itertools.chain(keys, needed))
+        shared = (self.tasks.get(key) for key, count in self.uses.items() if count > 1)
+        self.has_shared_tasks = not all(isinstance(task, specs.DataNode) for task in shared)
+
+
+class _Run:
+    """One computation of a graph, by whichever threads ask for its keys. A result is kept until its last use."""
+
+    def __init__(self, graph: Graph) -> None:
+        self._graph = graph
+        self._changed = threading.Condition()
+        self._started: set[Hashable] = set()
+        self._finished: set[Hashable] = set()
+        self._results: dict[Hashable, object] = {}
+        self._used: collections.Counter[Hashable] = collections.Counter()
+        self._error: BaseException | None = None
+
+    def get(self, key: Hashable) -> object:
+        """Return the result of a task."""
+        # First run what needs no waiting, so that threads which need the same tasks divide them.
+        blocked = [one for one in self._unfinished(key) if not self._try(one)]
+        for one in blocked:
+            self._try(one)
+            with self._changed:
+                while one not in self._finished:
+                    if self._error is not None:
+                        raise self._error
+                    self._changed.wait()
+        with self._changed:
+            if key in self._results:
+                return self._take(key)
+        return _Run(self._graph).get(key)  # the engine asks for a chunk again after its last use
+
+    def _unfinished(self, key: Hashable) -> list[Hashable]:
+        """Return a task and those that it still needs, each after its inputs."""
+        order, seen, stack = [], set(), [(key, False)]
+        while stack:
+            one, has_inputs = stack.pop()
+            if has_inputs:
+                order.append(one)
+            elif one not in seen and one not in self._finished:
+                seen.add(one)
+                stack.append((one, True))
+                stack += [(needed, False) for needed in self._graph.tasks[one].dependencies]
+        return order
+
+    def _try(self, key: Hashable) -> bool:
+        """Run a task, unless another thread has started it or an input is missing; return whether it has finished."""
+        task = self._graph.tasks[key]
+        with self._changed:
+            if key in self._started or not self._finished.issuperset(task.dependencies):
+                return key in self._finished
+            self._started.add(key)
+            inputs = {one: self._take(one) for one in task.dependencies}
+        try:
+            self._results[key] = task(inputs)
+            self._finished.add(key)
+        except BaseException as error:
+            self._error = error
+            raise
+        finally:
+            with self._changed:
+                self._changed.notify_all()
+        return True
+
+    def _take(self, key: Hashable) -> object:
+        self._used[key] += 1
+        return self._results[key] if self._used[key] < self._graph.uses[key] else self._results.pop(key)
+
+
+def graph_of(operations: Sequence[Operation]) -> Graph | None:
+    """Return the graph of all inputs from Dask that operations have; None if they have none."""
+    functions = functions_in(operations)
+    inputs = [one.collection for one in functions if isinstance(one, Chunks)]
+    inputs += [one.collection for function in functions for one in function.delayed]
+    return Graph(inputs, [key for one in inputs for key in keys_of(one)]) if inputs else None
+
+
+def connected(nodes: Sequence[ArrayNode], engine: Any = None) -> list[ArrayNode]:
+    """Return expressions whose inputs from Dask belong to one new computation, which runs on `engine` or here."""
+    operations, results = flattened(nodes) if _alive else ([], [])
+    if (graph := graph_of(operations)) is None:
+        return list(nodes)
+    run = _Run(graph)
+    for argument in (one for function in functions_in(operations) for one in function.delayed):
+        argument.value = run.get(argument.collection.key)
+    if engine is not None:
+        # Workers compute each chunk on its own, which is right only if the chunks share no task.
+        has_chunks = any(isinstance(one, Chunks) for one in functions_in(operations))
+        if not (has_chunks and graph.has_shared_tasks):
+            return list(nodes)
+        if not engine.is_local:
+            warnings.warn(_STAYS_HERE, RuntimeWarning, stacklevel=1)
+    built: list[ArrayNode] = []
+    for one in operations:
+        if isinstance(one, Call) and isinstance(one.function, Chunks):
+            function = Chunks(one.function.collection, one.function.convert)
+            function.run = run
+            function.stays_here = True
+            built.append(one._replace(function=function).build(built))
+        else:
+            built.append(one.build(built))
+    return [built[slot] for slot in results]
+
+
+_STAYS_HERE = (
+    "the chunks of an input from Dask share a task, so this process computes them and all that depends on them. To "
+    "use the workers, call persist() on that input first"
+)

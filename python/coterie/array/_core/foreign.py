@@ -1,0 +1,234 @@
+"""The one entrance for data from other libraries: `admit`.
+
+    Dask's arrays and data frames            stay lazy, keep their chunks, and are computed together
+    xarray objects with chunks               give their arrays
+    Zarr, HDF5 and similar arrays            are read lazily, in multiples of their stored chunks
+    units, sparse arrays, some subclasses    are refused with the remedy (see `sources.check_plain`)
+    delayed objects                          are refused where an array is needed, because their shape is unknown
+
+Everything else, such as numbers, lists, NumPy arrays and pandas objects, is left to NumPy.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+import weakref
+from collections.abc import Callable, Sequence
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from coterie._coterie import ArrayNode
+from coterie._engine import layers
+from coterie._engine.scope import default_client, is_future, is_instance
+from coterie.array._core import calls, chunking, dask_graphs, stored
+from coterie.array._core.base import Array, from_node, map_arrays
+from coterie.array._core.expressions import Block
+from coterie.array._core.masks import Masked
+from coterie.array._core.memory import from_numpy
+from coterie.array._core.resolver import Resolver, Unresolved
+from coterie.array._core.sources import Reader, check_plain, dtype_of, exact, fitting
+from coterie.array._core.types import Chunks, ChunksLike, DType, NDArray, Shape
+from coterie.array._core.unresolved import AwaitsElements, promise
+
+if TYPE_CHECKING:
+    from distributed import Future
+
+_FAMILIAR = frozenset({np.ndarray, int, float, complex, bool, str, slice, type(None), list, tuple, dict})
+# An HDF5 or netCDF operand of up to this many bytes is read at once, so that its file may be closed afterwards.
+_SMALL = 1 << 20
+
+
+def admit(thing: Any) -> Any:
+    """Return a chunked array for data that is lazy or stored, and anything else unchanged.
+
+    Raises
+    ------
+    TypeError
+        The elements would lose their meaning in a NumPy array, or the shape is unknown.
+    """
+    if type(thing) in _FAMILIAR or isinstance(thing, (Array, np.generic, type)):
+        return thing
+    if is_delayed(thing):
+        raise TypeError("a delayed object has no shape and dtype; pass da.from_delayed(value, shape, dtype)")
+    if is_lazy(thing):
+        return admit(thing.data) if stored.is_from(thing, "xarray") else from_dask(thing)
+    check_plain(thing)
+    if isinstance(thing, np.ndarray) or stored.is_from(thing, "xarray") or not is_source(thing):
+        return thing
+    array = from_source(thing)
+    is_small = stored.lock_of(thing) is stored.library_lock and array.nbytes <= _SMALL
+    return from_numpy(np.asarray(array), array.chunks) if is_small else array
+
+
+def admit_all(things: Any) -> Any:
+    """Apply `admit` to arguments, also inside nested lists, tuples and dicts."""
+    if type(things) in (list, tuple):
+        return type(things)([admit_all(one) for one in things])
+    if type(things) is dict:
+        return {name: admit_all(one) for name, one in things.items()}
+    return admit(things)
+
+
+def admit_lazy(things: Any) -> Any:
+    """Convert only what Dask would compute among the arguments for a user's function, which gets the rest unchanged."""
+
+    def convert(thing: Any) -> object:
+        if is_delayed(thing) and not is_future(thing := layers.started(thing)):
+            return dask_graphs.Argument(thing)
+        return thing.result() if is_future(thing) else from_dask(thing)
+
+    def is_dasks(thing: object) -> bool:
+        return is_dask_array(thing) or is_delayed(thing) or is_future(thing)
+
+    return map_arrays(convert, things, is_dasks)
+
+
+def is_delayed(thing: object) -> bool:
+    """Whether an object is one of Dask's delayed objects."""
+    return type(thing) not in _FAMILIAR and is_instance(thing, "dask.delayed.Delayed")
+
+
+def is_dask_array(thing: object) -> bool:
+    """Whether an object is a Dask array. Unlike `isinstance`, this is false for our arrays."""
+    return type(thing) not in _FAMILIAR and is_dask_class(type(thing))
+
+
+def is_dask_class(kind: type) -> bool:
+    """Whether a class is that of Dask's arrays, or derives from it."""
+    return any(one.__name__ == "Array" and one.__module__.startswith("dask.array") for one in kind.__mro__)
+
+
+def is_lazy(thing: Any) -> bool:
+    """Whether an object is an array or a data frame of Dask, or an xarray object that holds a chunked array."""
+    if stored.is_from(thing, "xarray"):
+        return hasattr(type(thing), "data") and getattr(thing, "chunks", None) is not None
+    return is_dask_array(thing) or stored.is_from(thing, "dask.dataframe")
+
+
+# ── Files and other sources ──────────────────────────────────────────────────────────────────────────────────────────
+
+
+def is_source(thing: Any) -> bool:
+    """Whether an object can be read in parts, by slices."""
+    if (
+        not hasattr(type(thing), "__getitem__")
+        or isinstance(thing, np.generic)
+        or not hasattr(thing, "shape")
+    ):
+        return False
+    if thing.shape is None:
+        raise ValueError("the data set is empty: it has a dtype, but neither a shape nor elements")
+    try:
+        np.dtype(thing.dtype)
+    except (AttributeError, TypeError):
+        return False
+    # A pandas object is already in memory, and is indexed by label, not by position.
+    return hasattr(thing, "chunks") or not hasattr(thing, "to_numpy")
+
+
+def from_source(
+    source: Any,
+    chunks: ChunksLike = "auto",
+    dtype: DType | None = None,
+    lock: object = False,
+    getitem: Callable[..., object] | None = None,
+    asarray: bool | None = None,
+) -> Array:
+    """Return an array that reads the parts of a source when they are needed."""
+    shape = tuple(map(int, source.shape))
+    dtype = dtype_of(source) if dtype is None else dtype
+    chunks = chunking.of_source(source, chunks, shape, dtype)
+    read = Reader(source, dtype, lock, getitem, asarray)
+    if dtype.hasobject:
+        everything = tuple((0, length) for length in shape)
+        return promise(AwaitsElements(lambda: read(everything), (), {}), chunks, dtype)
+    return from_node(calls.reading(read, chunks), chunks, dtype)
+
+
+# ── Dask ─────────────────────────────────────────────────────────────────────────────────────────────────────────────
+
+
+def from_dask(x: Any) -> Array:
+    """Convert an array or a data frame of Dask."""
+    # Dask's arrays can be changed in place, and a later assignment must not change the result.
+    x = x.copy() if is_dask_array(x) else x.to_dask_array()
+    meta = x._meta  # noqa: SLF001 - Dask has no public name for it
+    check_plain(meta)
+    if isinstance(meta, np.ma.MaskedArray):
+        ma = import_module("dask.array.ma")
+        return promise(Masked(from_dask(ma.getdata(x)), from_dask(ma.getmaskarray(x))), x.chunks, x.dtype)
+    if x.size > 0 and default_client() is not None and layers.needs_futures(x):
+        futures = x.persist().dask
+        held = from_futures([futures[key] for key in dask_graphs.keys_of(x)], x.chunks, x.dtype)
+        return promise(_Blocks(x, x.chunks, x.dtype, "Dask"), x.chunks, x.dtype) if held is None else held
+    return from_graph(x, x.chunks, x.dtype, "Dask")
+
+
+def from_graph(collection: Any, chunks: Chunks, dtype: DType, name: str) -> Array:
+    """Return an array whose chunks are the results of a Dask array or a delayed object. Errors mention `name`."""
+    shape = list(map(sum, chunks))
+    if any(map(math.isnan, shape)) or dtype.hasobject or calls.is_open(dtype):
+        return promise(_Blocks(collection, chunks, dtype, name), chunks, dtype)
+    # The engine computes an array of one block before everything else, and keeps it in memory. So make it the first of
+    # two blocks along an extra axis. It is then computed on demand, in parallel with others, and dropped afterwards.
+    is_single = all(len(parts) == 1 for parts in chunks)
+    blocks = (*chunks, (1, 1)) if is_single else chunks
+    function = dask_graphs.Chunks(collection, functools.partial(_as_block, blocks, dtype, name))
+    cuts = [chunking.cuts(parts) for parts in blocks]
+    node = ArrayNode.call(function, name, [], [cut[-1] for cut in cuts], dtype.str, cuts, False, False)
+    if is_single:
+        node = node.view(shape, [*((axis, 0, 1) for axis in range(len(shape))), 0])
+    return from_node(node, chunks, dtype)
+
+
+def _as_block(chunks: Chunks, dtype: DType, name: str, value: object, block: Block) -> NDArray:
+    shape = tuple(parts[index] for parts, index in zip(chunks, block, strict=True))
+    return _checked(dtype, name, value, shape)
+
+
+def _checked(dtype: DType, name: str, value: object, shape: tuple[int, ...]) -> NDArray:
+    return np.asarray(exact(fitting(value, shape, name), dtype, name))
+
+
+def from_futures(futures: Sequence[Future], chunks: Sequence[Shape], dtype: DType) -> Array | None:
+    """Return an array whose chunks are the values of futures, and stay on their cluster; None if that is not possible."""
+    if not all(map(is_future, futures)):
+        return None
+    is_known = all(length > 0 for parts in chunks for length in parts) and not calls.is_open(dtype)
+    if not is_known or dtype.hasobject or futures[0].client.asynchronous:
+        return None
+    from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - it loads the pool
+
+    grid = [chunking.cuts(parts) for parts in chunks]
+    check = functools.partial(_checked, dtype, "a future")
+    return from_node(cluster.of_futures(futures, grid, dtype, check), tuple(chunks), dtype)
+
+
+class _Blocks(Unresolved):
+    """Chunks of unknown size in bytes. Dask's scheduler computes those of all such inputs together."""
+
+    def __init__(self, collection: Any, chunks: Chunks, dtype: DType, name: str) -> None:
+        super().__init__()
+        self.collection = collection
+        self._counts = tuple(map(len, chunks))
+        self._dtype = dtype
+        self._name = name
+
+    def step(self, resolver: Resolver) -> Array:
+        computed = _computed.setdefault(resolver, {})
+        if self not in computed:
+            steps = {self, *(one for one in resolver.waiting() if isinstance(one, _Blocks))} - computed.keys()
+            inputs = [one.collection for one in steps]
+            keys = [dask_graphs.keys_of(one) for one in inputs]
+            get = import_module("dask.base").get_scheduler() or layers.threaded_scheduler(None)
+            results = get(dask_graphs.merged(inputs, [key for own in keys for key in own]), keys)
+            computed.update(zip(steps, results, strict=True))
+        blocks = np.fromiter(computed.pop(self), object).reshape(self._counts)
+        return resolver.keep_result(*calls.joined(blocks, self._dtype, self._name))
+
+
+# For each running computation, the chunks that Dask has computed for steps that are still to come.
+_computed: weakref.WeakKeyDictionary[Resolver, dict[_Blocks, Sequence[object]]] = weakref.WeakKeyDictionary()
