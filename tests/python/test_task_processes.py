@@ -426,3 +426,12 @@ def test_work_runs_tasks_that_an_import_does_not_provide(shop, source, program):
     job = shop.enqueue("abs", -1)
     assert shop.launch(sys.executable, "-B", "-c", program).wait(TIMEOUT) == 0, shop.read("log")
     assert job.result(timeout=0) == 1
+
+
+@pytest.mark.slow
+def test_a_process_that_hangs_at_its_start_does_not_hold_up_a_stop(shop):
+    shop.write("tasks.around_process(lambda: note('connecting') or wait_for('never'))")
+    worker = shop.start()
+    eventually(shop.read)
+    worker.terminate()
+    assert worker.wait(TIMEOUT) == 0

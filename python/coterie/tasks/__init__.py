@@ -5,22 +5,28 @@
 # A job's process: `_child` is its main function, and `_running` calls the hooks and the task.
 # `_draining` runs jobs in the process of a test, and `_django` is the backend for `django.tasks`.
 
-from importlib import import_module as _import_module
+from importlib import import_module
+from typing import TYPE_CHECKING
 
-from coterie._base import exports as _exports
+from coterie._base import exports
 from coterie.tasks._api import Failure, Job, Task, Tasks
 from coterie.tasks._running import Postpone, RunningJob, current_job
 
 __all__ = ["Failure", "Job", "Postpone", "RunningJob", "Task", "Tasks", "current_job"]
 
-_exports.publish_classes(__name__)
+exports.publish_classes(__name__)
 
 
-def __getattr__(name: str) -> object:
+def _load(name: str) -> object:
     # `__all__` omits the backend, because it can be imported only where Django is installed.
     if name == "DjangoBackend":
-        return _import_module("coterie.tasks._django").DjangoBackend
+        return import_module("coterie.tasks._django").DjangoBackend
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+# `__getattr__` is hidden from type checkers, because it would make them accept any misspelled name.
+if not TYPE_CHECKING:
+    __getattr__ = _load
 
 
 def __dir__() -> list[str]:

@@ -166,8 +166,9 @@ class _DjangoScope(_TestScope):
 
 
 async def _within(limit: float, coroutine: Coroutine[Any, Any, object]) -> object:
+    timeout = asyncio.timeout(limit)
     try:
-        async with asyncio.timeout(limit) as timeout:
+        async with timeout:
             return await coroutine
     except TimeoutError as error:
         if timeout.expired():

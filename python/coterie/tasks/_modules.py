@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 import sys
 import traceback
+from dataclasses import dataclass
 from importlib import import_module
 from importlib.util import find_spec
 from types import FrameType, ModuleType
-from typing import NamedTuple
 
 from coterie._cluster.connect.jobs import JobStore
 
@@ -19,7 +19,8 @@ class HasStore:
     _store: JobStore
 
 
-class Home(NamedTuple):
+@dataclass
+class Home:
     """The module and the name of a `Tasks` object. Calling it imports the object's store."""
 
     module: str

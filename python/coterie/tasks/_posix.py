@@ -99,7 +99,7 @@ def close_in_forks(descriptor: int) -> None:
     """Keep a descriptor from all children of this process, so that the other end notices this process's death."""
     os.set_inheritable(descriptor, False)
     remaining = [descriptor]
-    os.register_at_fork(after_in_child=lambda: remaining and os.close(remaining.pop()))
+    os.register_at_fork(after_in_child=lambda: os.close(remaining.pop()) if remaining else None)
 
 
 def kill_group(pid: int) -> None:

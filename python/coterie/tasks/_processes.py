@@ -69,11 +69,17 @@ class JobProcess:
             process.start()
         return process
 
-    def prepare(self) -> str:
+    def prepare(self, stopping: threading.Event) -> str:
         """Wait until the process has imported the tasks and run its hooks. Return why it could not, or ""."""
         try:
             self._connection.send(self._plan)
-            kind, outcome = self._receive(inf)
+            # An import or a hook may hang, which must not hold up a stop.
+            while not (self._poll.poll(100) or stopping.is_set()):
+                pass
+            kind, outcome = self._receive(time.monotonic() + _EXIT_TIMEOUT if stopping.is_set() else inf)
+        except TimeoutError:
+            self._end(0)
+            return "the worker has stopped"
         except (EOFError, OSError):
             return str(self._death())
         if kind == "ready":

@@ -175,7 +175,7 @@ class Scope(contextlib.ExitStack):
         if isinstance(manager, contextlib.AbstractContextManager):
             start, end = manager.__enter__, manager.__exit__
         elif isinstance(manager, contextlib.AbstractAsyncContextManager):
-            start, end = manager.__aenter__, manager.__aexit__  # type: ignore[assignment]
+            start, end = manager.__aenter__, manager.__aexit__
         else:
             return
         self.call(start)

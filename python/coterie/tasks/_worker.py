@@ -129,7 +129,7 @@ class Worker:
                 self._processes.add(process := JobProcess(source.store, source.plan))
             try:
                 # The process starts before a job is taken, so that a failed start costs no job a try.
-                problem = process.prepare()
+                problem = process.prepare(self._stopping)
                 if not problem and not self._consume(source, process):
                     return
             finally:
