@@ -324,7 +324,7 @@ def test_results_give_way_to_newer_ones(tasks):
 
 
 @pytest.mark.slow
-def test_neither_a_backlog_nor_its_results_raise_the_alarm_of_the_store(tmp_path):
+def test_neither_a_backlog_nor_its_results_fill_the_store(tmp_path):
     with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path, quota=4_000_000) as member:
         tasks = Tasks("pages", member)
         echo = tasks.task(lambda page: page)

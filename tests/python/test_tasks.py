@@ -194,6 +194,17 @@ def test_a_result_expires(tasks: Tasks) -> None:
     eventually(lambda: job.status() == "unknown")
 
 
+@pytest.mark.slow
+def test_results_and_cancellations_take_no_leases() -> None:
+    with coterie.Cluster(1, leases_max=5) as cluster, cluster.connect() as client:
+        tasks = Tasks("many", client)
+        task = tasks.task(abs)
+        assert all(task.enqueue(number).cancel() for number in range(10))
+        jobs = [task.enqueue(-number) for number in range(10)]
+        tasks.work(concurrency=1, burst=True)
+        assert [job.result(timeout=0) for job in jobs] == list(range(10))
+
+
 def test_all_workers_together_enqueue_one_job_in_each_period(
     tasks: Tasks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -225,7 +236,7 @@ def test_jobs_finish_in_a_full_store(member: coterie.Member) -> None:
     tasks = Tasks("shop", member)
     job = tasks.task(abs).enqueue(1)
     with pytest.raises(coterie.QuotaError):
-        member.kv["much"] = bytes(1_100_000)
+        [member.kv.put(f"much/{number}", bytes(30_000)) for number in range(40)]
     tasks.work(concurrency=1, burst=True)
     assert job.status() == "unknown"
 
@@ -371,6 +382,7 @@ def test_the_command_says_what_is_wrong_with_its_module(tmp_path: Path, words: s
         assert process.returncode == 1
 
 
+@pytest.mark.slow
 def test_ctrl_c_leaves_no_lock_of_the_worker_held(tasks: Tasks) -> None:
     nap = tasks.task(name="nap")(lambda: time.sleep(0.02))
 

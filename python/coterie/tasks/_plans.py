@@ -201,9 +201,8 @@ def _script() -> tuple[set[str], int]:
         is_guard = isinstance(node, ast.If) and "__name__" in ast.unparse(node.test)
         if is_guard and node.lineno <= lines[-1] <= (node.end_lineno or 0):
             before = symtable.symtable("\n".join(source.split("\n")[: node.lineno - 1]), "", "exec")
-            return {each.get_name() for each in before.get_symbols() if each.is_local()} & vars(
-                main
-            ).keys(), node.lineno
+            names = {each.get_name() for each in before.get_symbols() if each.is_local()}
+            return names & vars(main).keys(), node.lineno
     return set(), 0
 
 

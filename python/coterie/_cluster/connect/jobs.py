@@ -40,7 +40,7 @@ test_client: list[Client] = []
 DEFAULT_BUDGET = "256 MiB"
 _DEFAULT_TRIES: int = inspect.signature(Client.queue).parameters["tries"].default
 _EXPIRING = "result", "dropped", "canceled", "history"
-# The fraction of the store's quota that jobs leave free, so that a backlog never raises the store's alarm.
+# The fraction of the store's quota that jobs leave free, so that a backlog leaves room for locks and other keys.
 _RESERVE = 1 / 8
 # The free space is measured again after a process has written this fraction of it, or at least some bytes in some time.
 _MEASURE_SHARE = 1 / 64
