@@ -10,7 +10,7 @@ import sys
 
 import coterie
 
-# Modules that need pytest, joblib, NumPy, scikit-learn, httpx, requests, Dask, Ray or kazoo.
+# Modules that need pytest, joblib, NumPy, scikit-learn, httpx, requests, Dask, Ray, kazoo or Django.
 OPTIONAL = (
     "coterie.testing._plugin",
     "coterie.joblib",
@@ -21,6 +21,7 @@ OPTIONAL = (
     "coterie._engine.dask",
     "coterie._engine.ray",
     "coterie._cluster.backends.zookeeper.session",
+    "coterie.tasks._django",
 )
 
 
