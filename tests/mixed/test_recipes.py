@@ -7,27 +7,24 @@ the timing.
 
 from __future__ import annotations
 
-import ast
 import contextlib
 import itertools
 import os
 import random
 import shutil
 import socket
-import subprocess
 import sys
 from pathlib import Path
-from typing import Any
 
 import pytest
+from interpreters import Interpreter
 
 FIRST = int(os.environ.get("COTERIE_MODEL_SEED") or 0)
 SEEDS = range(FIRST, FIRST + int(os.environ.get("COTERIE_MODEL_SEEDS") or 1))
 STEPS, TRIES = 120, 3
 
-# Evaluates each line of its input, and prints the result.
 PROGRAM = """
-import copy, sys
+import copy
 import coterie, coterie.client
 from coterie._cluster.recipes import replicas
 replicas.COMMANDS_MIN = 8
@@ -44,36 +41,16 @@ class Ledger:
 
 def in_cents(prices, version):
     return {name: 100 * price for name, price in prices.items()}
-
-for line in sys.stdin:
-    print(repr(eval(line)), flush=True)
 """
 
 
-class Process:
+class Process(Interpreter):
     """A Python with one of the two releases of Coterie."""
 
     def __init__(self, python: str, directory: Path) -> None:
-        self.python, self.fee, self.taken = python, 0, list[bytes]()
-        pipe = subprocess.PIPE
-        self.process = subprocess.Popen(
-            [python, "-c", PROGRAM], stdin=pipe, stdout=pipe, text=True, cwd=directory
-        )
-
-    def __call__(self, expression: str) -> Any:
-        print(expression, file=self.process.stdin, flush=True)
-        answer = self.process.stdout.readline()
-        assert answer, f"{self.python} has failed at {expression}"
-        return ast.literal_eval(answer)
-
-    def assign(self, **expressions: object) -> None:
-        for name, expression in expressions.items():
-            self(f"globals().update({name}={expression})")
-
-    def kill(self) -> None:
-        if self.process.returncode is None:
-            self.process.kill()
-            self.process.communicate()
+        super().__init__(python, directory, PROGRAM)
+        self.fee = 0
+        self.taken: list[bytes] = []
 
 
 class Run:

@@ -1,0 +1,116 @@
+"""Replaces the members of a release one by one, while clients of both versions hold locks and keys expire.
+
+`make test-mixed` runs it. `COTERIE_PYTHON_BEFORE` names a Python with the release.
+"""
+
+import contextlib
+import os
+import shutil
+import socket
+import sys
+import time
+
+import pytest
+from interpreters import Interpreter
+from waiting import eventually
+
+NAMES = "abc"
+HOUR = 3600
+
+
+class Deployment:
+    """Three members, which start on the release."""
+
+    def __init__(self, directory, stack):
+        self.directory = directory
+        self.stack = stack
+        self.release = os.environ["COTERIE_PYTHON_BEFORE"]
+        with contextlib.ExitStack() as sockets:
+            servers = [sockets.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in NAMES]
+            addresses = [f"127.0.0.1:{server.getsockname()[1]}" for server in servers]
+        self.peers = dict(zip(NAMES, addresses, strict=True))
+        self.members = {name: self.member(name, self.release) for name in NAMES}
+
+    def start(self, python):
+        interpreter = Interpreter(python, self.directory)
+        self.stack.callback(interpreter.kill)
+        return interpreter
+
+    def member(self, name, python):
+        member = self.start(python)
+        options = f"listen={self.peers[name]!r}, peers={self.peers}, data_dir={name!r}"
+        member.assign(member=f"coterie.Member({name!r}, {options})")
+        return member
+
+    def client(self, python):
+        client = self.start(python)
+        client.assign(client=f"coterie.connect('coterie://{','.join(self.peers.values())}', timeout=30)")
+        return client
+
+    def upgrade(self, name):
+        self.members[name]("member.close()")
+        self.members[name].kill()
+        self.members[name] = self.member(name, sys.executable)
+        self.members[name]("member.kv.get('ready')")
+
+
+@pytest.fixture
+def deployment(tmp_path):
+    with contextlib.ExitStack() as stack:
+        stack.callback(shutil.rmtree, tmp_path)  # the members reserve hundreds of megabytes
+        deployment = Deployment(tmp_path, stack)
+        if deployment.members["a"]("coterie.__version__").startswith("0.4."):
+            pytest.skip("keys expire, and locks outlast their members, since 0.5.0")
+        yield deployment
+
+
+def test_locks_are_held_throughout(deployment):
+    holders = {"old": deployment.client(deployment.release), "new": deployment.client(sys.executable)}
+    rival = deployment.client(sys.executable)
+    for name, holder in holders.items():
+        holder.assign(lock=f"client.lock({name!r}, ttl=120)")
+        assert holder("bool(lock.acquire())")
+    tokens = {name: holder("lock.token") for name, holder in holders.items()}
+
+    for member in NAMES:
+        deployment.upgrade(member)
+        for name, holder in holders.items():
+            assert holder("client.kv.get('ready'), lock.lost.is_set()") == (None, False)
+            assert holder("lock.token") == tokens[name]
+            assert not rival(f"bool(client.lock({name!r}).acquire(blocking=False))")
+
+    for name, holder in holders.items():
+        holder.kill()
+        rival.assign(lock=f"client.lock({name!r})")
+        assert rival("bool(lock.acquire(timeout=60))"), "a dead holder's lock does not wait for its ttl"
+        assert rival("lock.token") > tokens[name]
+
+
+def test_expiring_keys_keep_a_deadline(deployment):
+    writers = {"old": deployment.client(deployment.release), "new": deployment.client(sys.executable)}
+    reader = writers["new"]
+    long_lived = []
+    short_lived = []
+
+    def write(stage):
+        for name, writer in writers.items():
+            long_lived.append(f"long/{name}/{stage}")
+            short_lived.append(f"short/{name}/{stage}")
+            writer(f"client.kv.put({long_lived[-1]!r}, 'value', ttl={HOUR})")
+            writer(f"client.kv.put({short_lived[-1]!r}, 'value', ttl=5)")
+
+    started = time.monotonic()
+    write("before")
+    for member in NAMES:
+        deployment.upgrade(member)
+        for writer in writers.values():  # a read is retried until the client has found a member
+            writer("client.kv.get('ready')")
+        write(member)
+
+    eventually(lambda: all(reader(f"client.kv.get({key!r})") is None for key in short_lived))
+    for key in long_lived:
+        assert reader(f"client.kv.get({key!r})") == b"value"
+        remaining = reader(f"client.kv.ttl({key!r})")
+        assert HOUR - (time.monotonic() - started) - 1 <= remaining <= HOUR
+        reader(f"client.kv.delete({key!r})")
+    eventually(lambda: reader("client.status().leases") == 0, "a deleted key has left its lease behind")
