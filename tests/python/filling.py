@@ -17,3 +17,9 @@ def fill_store(kv, largest=1 << 20):
             while True:
                 kv[f"{PREFIX}{next(numbers)}"] = bytes(size)
         size //= 4
+
+
+def make_room(client):
+    """Discard the keys of `fill_store`, and their history."""
+    client.kv.delete(prefix=PREFIX)
+    client.compact(client.status().revision)

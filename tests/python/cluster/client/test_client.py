@@ -73,8 +73,8 @@ def test_a_key_outlives_its_client_until_its_ttl_is_over(cluster: coterie.Cluste
 
 
 @pytest.mark.slow
-def test_a_key_that_is_written_again_or_deleted_leaves_no_lease_behind() -> None:
-    with coterie.Cluster(3, timeout=TIMEOUT) as cluster, cluster.connect(timeout=TIMEOUT) as client:
+def test_in_format_7_a_key_that_is_written_again_or_deleted_leaves_no_lease_behind(tmp_path) -> None:
+    with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path, format_version=7) as client:
         for number in range(20):
             for key in ("refreshed", "kept", "deleted"):
                 client.kv.put(key, str(number), ttl=6000 + number)

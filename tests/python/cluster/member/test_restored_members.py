@@ -242,7 +242,7 @@ def test_restored_members_name_the_missing_ones_and_the_way_to_go_on_without_the
 
 
 @pytest.mark.slow
-def test_a_restore_above_the_quota_is_reported_until_the_store_has_room_and_is_disarmed(
+def test_a_restore_above_the_quota_is_reported_until_the_store_has_room(
     restores: Restores, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with restores.start("old") as old:
@@ -268,11 +268,22 @@ def test_a_restore_above_the_quota_is_reported_until_the_store_has_room_and_is_d
             with pytest.raises(coterie.QuotaError):
                 refused()
     with restores.start("a", quota=10 * quota) as member:
-        with pytest.raises(coterie.QuotaError, match=str(10 * quota)):
-            member.kv["x"] = "1"
-        assert advice().endswith('connect(URL).disarm()"')
-        member.disarm()
+        eventually(lambda: not member.status().alarm)
+        member.kv["x"] = "1"
         assert restores.ask("status", "a", "--check") == 0
+        assert "the store is full" not in capsys.readouterr().out
+
+
+def test_the_doctor_advises_to_disarm_a_store_of_format_7(
+    restores: Restores, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with restores.start("a", quota=10_000, format_version=7) as member:
+        with pytest.raises(coterie.QuotaError):
+            member.kv["large"] = bytes(20_000)
+        restores.ask("doctor", "a", "--json")
+    findings = json.loads(capsys.readouterr().out)["findings"]
+    [command] = [finding["command"] for finding in findings if finding["fault"] == "store full"]
+    assert command.endswith('connect(URL).disarm()"')
 
 
 def test_the_doctor_names_the_format_that_holds_back_a_new_quota(

@@ -19,6 +19,7 @@ from types import SimpleNamespace
 from urllib.request import urlopen
 
 import pytest
+from filling import fill_store
 from waiting import TIMEOUT, eventually
 
 import coterie
@@ -456,8 +457,7 @@ def test_a_standby_waits_and_takes_over_while_the_store_is_full(tmp_path: Path) 
         "a", listen="127.0.0.1:0", data_dir=tmp_path / "a", secret=SECRET, quota=10_000
     ) as member:
         member.kv.put_many({"one": "1", "two": "2"})
-        with pytest.raises(coterie.QuotaError):
-            member.kv["large"] = bytes(20_000)
+        fill_store(member.kv, largest=4096)
         first, standby = Archive(tmp_path, member), Archive(tmp_path, member)
         first.start()
         try:

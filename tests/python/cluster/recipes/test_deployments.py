@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from filling import fill_store, make_room
 from programs import output_of
 from waiting import eventually
 
@@ -527,12 +528,11 @@ def test_after_a_migration_the_old_classes_and_attributes_can_go(
 def test_in_a_full_store_a_migration_is_stored_later(caplog: pytest.LogCaptureFixture) -> None:
     with coterie.Cluster(1, quota=100_000) as cluster, cluster.connect(timeout=30) as client:
         client.object("prices", dict)["tea"] = 3
-        with pytest.raises(coterie.QuotaError):
-            client.kv["much"] = bytes(100_000)
+        fill_store(client.kv)
         with client.object("prices", dict, version=1, migrate=to_cents) as prices:
             assert prices == {"tea": 300}
             assert "migration of 'prices' is not stored" in caplog.text
-            client.disarm()
+            make_room(client)
         assert client.object("prices", dict, version=1) == {"tea": 300}
 
 

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from filling import fill_store, make_room
 
 import coterie
 import coterie.aio
@@ -208,8 +209,8 @@ class Run:
             "calls are not saved",
             lambda: not any(each.ledger._follower.log.has_unsaved_calls() for each in self.processes),
         )
-        with pytest.raises(coterie.QuotaError):
-            await process.client.kv.put("much", bytes(QUOTA))
+        await self.compact(process)  # or the member would make room by discarding history
+        await asyncio.to_thread(fill_store, self.member.kv)
         for call in (
             process.jobs.put("refused"),
             process.ledger.book(1),
@@ -219,7 +220,7 @@ class Run:
                 await call
         if job := await self.take(process):
             await self.finish(process, job, None)
-        await process.client.disarm()
+        await asyncio.to_thread(make_room, self.member)
 
     # The object, and the small recipes
 
