@@ -29,7 +29,7 @@
 # `tests/python/test_imports.py` checks every runtime import against both tables, even imports inside functions.
 #
 #   __main__
-#   _cli  ml                                                      the commands; estimators on arrays
+#   _cli  _xarray  ml                                             the commands; entry points; estimators on arrays
 #   aio  array  bag  client  joblib  metrics  tasks  testing  textbook
 #   _engine                                                       where work runs; graphs on Dask and Ray
 #   _cluster  _pool  check  sim

@@ -19,14 +19,19 @@ The examples of all functions start with this import:
 np.float64(2000000.0)
 """
 
-# ruff: noqa: F403 - each module says in its `__all__` what is public
+# ruff: noqa: F403 - NumPy is checked first; each module says in its `__all__` what is public
 
 try:
-    import numpy as _  # noqa: F401, ICN001 - the first import, so that its absence is explained
+    import numpy as _  # noqa: ICN001 - the first import, so that its absence is explained
 except ModuleNotFoundError as error:
     if error.name != "numpy":
         raise
     raise ModuleNotFoundError("coterie.array needs NumPy: pip install numpy", name="numpy") from error
+if not hasattr(_, "__array_namespace_info__"):
+    raise ModuleNotFoundError(
+        f"coterie.array needs NumPy 2.1.1 or later, not {_.__version__}: pip install --upgrade numpy",
+        name="numpy",
+    )
 
 from numpy import (
     __array_namespace_info__ as __array_namespace_info__,

@@ -163,7 +163,7 @@ def qr(a: ArrayLike, *, mode: str = "reduced") -> _QRResult:
     """
     if mode not in ("reduced", "complete"):
         raise ValueError(f"mode must be 'reduced' or 'complete', not {mode!r}; for R alone, use qr(a).R")
-    if is_unresolved(elementwise.asarray(a)):
+    if is_unresolved(a := elementwise.asarray(a)):
         return _QRResult(*dispatch(qr, a, mode=mode))
     a = _matrix(a)
     if mode == "complete":
@@ -249,7 +249,7 @@ def svd(a: ArrayLike, coerce_signs: bool = True, full_matrices: bool = False) ->
     >>> s.compute()
     array([4., 3.])
     """
-    if is_unresolved(elementwise.asarray(a)):
+    if is_unresolved(a := elementwise.asarray(a)):
         return _SVDResult(*dispatch(svd, a, coerce_signs, full_matrices))
     a = _matrix(a)
     rows, columns = known_shape(a)[-2:]
@@ -688,6 +688,6 @@ def vector_norm(
         return norm(x, ord, axis, keepdims)
     axes = axes_of(axis, x.ndim)
     others = [one for one in range(x.ndim) if one not in axes]
-    shape = [*(x.shape[one] for one in others), math.prod(x.shape[one] for one in axes)]
+    shape = [*(x.shape[one] for one in others), math.prod(known_shape(x)[one] for one in axes)]
     norms = norm(x.transpose([*others, *axes]).reshape(shape), ord, -1)
     return norms.reshape([1 if one in axes else n for one, n in enumerate(x.shape)]) if keepdims else norms

@@ -26,7 +26,7 @@ def __dir__() -> list[str]:
 
 
 def _same(block: NDArray) -> NDArray:
-    return block.copy()
+    return block  # `map_overlap` can tell from the code that a trial call is harmless
 
 
 def overlap(x: ArrayLike, depth: object, boundary: object, *, allow_rechunk: bool = True) -> Array:

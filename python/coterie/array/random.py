@@ -26,6 +26,7 @@ from coterie._coterie import ArrayNode
 from coterie.array._core import calls, chunking, earlier
 from coterie.array._core.base import Array, arrays_in, from_node, known_shape, with_chunks
 from coterie.array._core.expressions import Region
+from coterie.array._core.foreign import admit
 from coterie.array._core.types import ArrayLike, ChunksLike, DType, DTypeLike, NDArray, ShapeLike
 from coterie.array._routines.arguments import as_shape, key_along, template_of
 from coterie.array._routines.elementwise import asarray, astype, broadcast
@@ -171,7 +172,7 @@ class Generator:
         self, loc: Any = 0.0, scale: Any = 1.0, size: _Size = None, chunks: ChunksLike = "auto"
     ) -> Array:
         """Draw from the normal distribution with mean `loc` and standard deviation `scale`."""
-        if not isinstance(scale, Array) and np.any(np.less(scale, 0)):
+        if not isinstance(scale := admit(scale), Array) and np.any(np.less(scale, 0)):
             raise ValueError("scale < 0")
         loc, scale = (one if np.ndim(one) == 0 else asarray(one) for one in (loc, scale))
         return self._draw("normal", _shape(size, loc, scale), chunks) * scale + loc
@@ -241,7 +242,7 @@ class Generator:
         weights = [] if p is None else [asarray(p)]
         if weights and weights[0].shape != (length,):
             raise ValueError("a and p must have same size")
-        if weights and not isinstance(p, Array):
+        if weights and not isinstance(admit(p), Array):
             # Make a trial call, so that NumPy rejects invalid weights now.
             self._numpy((), draw).choice(length, 0, replace=replace, p=np.asarray(p))
 
@@ -275,7 +276,7 @@ class Generator:
             parameters = tuple(np.asarray(one).copy()[()] for one in parameters)
             inner, shape = (len(parameters[0 if name.endswith("hypergeometric") else 1]),), _shape(size)
         else:
-            parameters = tuple(asarray(one) if np.ndim(one) else one for one in parameters)
+            parameters = tuple(asarray(one) if np.ndim(one) else admit(one) for one in parameters)
             shape = _shape(size, *parameters)
         arrays, with_blocks = arrays_in(parameters), template_of(parameters)
         if not arrays:

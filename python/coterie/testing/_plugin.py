@@ -48,7 +48,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     """Check the options, and store them where `coterie.testing` reads them."""
-    before, root = _options.current, config.rootpath
+    before = _options.current
+    root = Path(
+        str(getattr(config, "rootpath", None) or vars(config)["rootdir"])
+    )  # `rootdir` is for pytest 6.0
     _before.append(before)
     names = "seed", "seeds", "shrink", "artefacts"
     seed, seeds, shrink, artefacts = (config.getoption(f"--coterie-{name}") for name in names)

@@ -26,6 +26,7 @@ from typing import Any, NamedTuple
 from unittest import mock
 
 import array_operations
+import dask.array
 import numpy as np
 from array_operations import HELPERS, OPERATIONS, SOURCES, WORDS, File
 
@@ -294,6 +295,8 @@ ACCEPTED = {
     "longer than the whole axis": "dask refuses such an overlap, too",
     "'float' object cannot be interpreted as an integer": "open: out= of unknown length should say that it is",
 }
+# Steps that would make Dask compute, and assignments by a mask, which keep the chunks of their target.
+OTHER_CHUNKS = r"persist|stored|stacked|compute_chunk_sizes|\[\{mask\}\] \+?="
 # Results with more elements or chunks would only take time.
 MAX_ELEMENTS = 200_000
 MAX_CHUNKS = 200
@@ -361,7 +364,29 @@ class Program:
             raise MismatchError(f"the shape {actual.shape} instead of {wanted.shape}", steps, x)
         if actual.dtype.newbyteorder("=") != wanted.dtype.newbyteorder("="):
             raise MismatchError(f"the dtype {actual.dtype} instead of {wanted.dtype}", steps, x)
+        self._compare_chunks(step, steps)
         self.steps, self.values[step.target] = steps, wanted
+
+    def _compare_chunks(self, step: Step, steps: list[Step]) -> None:
+        """Raise an error if Dask can run a step, and gives its result other chunks."""
+        if not step.operands or re.search(OTHER_CHUNKS, step.entry):
+            return
+        names = {**self._names, "da": dask.array}
+        for name in step.operands:
+            x = name.replace("v", "x")
+            if not names[x].size > 0:
+                return
+            names[x] = dask.array.from_array(self.values[name], names[x].chunks, name=False)
+        x = step.target.replace("v", "x")
+        try:
+            self._run(step.line("x"), names)
+            chunks = names[x].chunks
+        except Exception:
+            return
+        is_usual = all(length > 0 for parts in chunks for length in parts)
+        ours = self._names[x]
+        if is_usual and names[x].shape == ours.shape and chunks != ours.chunks:
+            raise MismatchError(f"the chunks {ours.chunks} instead of Dask's {chunks}", steps, f"{x}.chunks")
 
     def _run_numpys(self, step: Step) -> tuple[Step, Exception | None]:
         """Run NumPy's line; return the step with an array as its result, and the error that NumPy has raised."""

@@ -441,7 +441,7 @@ def test_settings_that_no_scheduler_has_are_refused(settings: dict[str, Any]) ->
 def test_messages_about_blocks_name_arguments_that_the_function_has() -> None:
     x = da.ones((10, 6), chunks=(5, 6))
     with pytest.raises(ValueError, match="trim=False"):
-        x.map_overlap(lambda block: block[1:-1, 1:-1], depth=1, dtype=float).compute()
+        x.map_overlap(lambda block: block[1:-1, 1:-1], depth=1, dtype=float).sum().compute()
     with pytest.raises(ValueError, match="output_sizes="):
         da.apply_gufunc(lambda block: block, "(i)->()", x, output_dtypes=float).compute()
     with pytest.raises(ValueError, match="signature: 'i->'"):

@@ -43,9 +43,13 @@ def test_chunks_are_those_of_dask(row: str) -> None:
     assert ours == theirs
 
 
-def test_a_shift_keeps_the_chunks() -> None:
-    x = da.ones((23, 17), chunks=(5, 4))
-    assert da.roll(x, (3, -1), axis=(0, 1)).chunks == x.chunks
+def test_automatic_chunks_of_an_array_with_chunks_are_those_of_dask() -> None:
+    for chunks in [(1, 40), (7, 3), ((5, 30, 25), 40)]:
+        for limit in (16, 500, 3000):
+            ours, theirs = (one.ones((60, 40), chunks=chunks) for one in (da, dask))
+            assert (
+                ours.rechunk(block_size_limit=limit).chunks == theirs.rechunk(block_size_limit=limit).chunks
+            )
 
 
 def both(array: Any, chunks: Any) -> tuple[Any, da.Array]:
@@ -82,7 +86,7 @@ def test_functions_may_change_the_shape_of_blocks() -> None:
     ]
     assert x.map_blocks(lambda block: block[..., None], new_axis=2, dtype=int).shape == (3, 4, 1)
     with pytest.raises(ValueError, match=r"gave an array of shape \(1, 2\).*chunks= says"):
-        x.map_blocks(lambda block: block[:, :2], dtype=int).compute()
+        x.map_blocks(lambda block: block[:, :2], dtype=int).sum().compute()
     with pytest.raises(ValueError, match="say it with dtype="):
         x.map_blocks(lambda block: block[:, 3])
     # The lengths of the blocks may be unknown until they are computed.

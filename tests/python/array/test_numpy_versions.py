@@ -43,10 +43,53 @@ def test_functions_that_skip_nan_treat_nat_as_numpy_does(name, array):
         assert_as_in_numpy(f"np.nan{name}({array}{arguments})")
 
 
-def test_a_cumulative_sum_skips_nat_before_it_converts_time_spans():
-    spans = ARRAYS["spans"]
-    actual = da.nancumsum(da.from_array(spans, 2), dtype=np.int64).compute()
-    np.testing.assert_array_equal(actual[:2], np.nancumsum(spans).astype(np.int64)[:2])
+@pytest.mark.parametrize("name", ["sum", "mean", "prod", "cumsum", "nansum", "nancumsum"])
+def test_a_dtype_that_would_convert_time_spans_is_refused(name):
+    for array, dtype in [("spans", "i8"), ("spans", "m8[s]"), ("small", "m8[s]")]:
+        with pytest.raises(TypeError, match="astype"):
+            getattr(da, name)(da.from_array(ARRAYS[array], 2), dtype=dtype)
+
+
+@pytest.mark.parametrize(
+    "expression",
+    """
+    np.sum(spans[:1, ::2], dtype="m8") ; np.append(single, 1.5) ; np.take(single, [True, False])
+    np.concatenate([single, 1.5], axis=None) ; np.concatenate([small, 1000], axis=None)
+    np.clip(small, 1.5, np.float32(2)) ; np.clip(small, 1000, 2.5e3) ; np.clip(unsigned, np.int8(1), np.float16(2))
+    np.select([small > 1], [small], 1000) ; np.select([small > 1], [-1], unsigned)
+    np.insert(single, [False, True, True], [7, 8]) ; np.insert(single, small > 1, 0) ; np.insert(single, [1.5], 0)
+    small.__setitem__(0, np.int64(1000)) ; small.__setitem__(slice(2), np.float64("nan"))
+    """.strip()
+    .replace("\n    ", " ; ")
+    .split(" ; "),
+)
+def test_scalars_and_masks_follow_the_rules_of_numpy(expression):
+    assert_as_in_numpy(expression)
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        "arange(0, 1, np.inf)",
+        "arange(0, -1, np.inf)",
+        "linspace(np.inf, np.inf, 3)",
+        "linspace(0, 5e-324, 4)",
+    ],
+)
+@pytest.mark.filterwarnings("ignore")
+def test_ranges_with_extreme_arguments_are_those_of_numpy(call):
+    np.testing.assert_array_equal(eval(f"da.{call}").compute(), eval(f"np.{call}"), strict=True)
+
+
+@pytest.mark.skipif(not hasattr(np, "minmax"), reason="needs NumPy 2.6")
+def test_minmax_is_lazy_and_takes_out():
+    x = da.arange(6.0, chunks=2).reshape(2, 3)
+    least, greatest = np.minmax(x, axis=0, initial=(1, 4))
+    assert [one.tolist() for one in da.compute(least, greatest)] == [[0, 1, 1], [4, 4, 5]]
+    assert isinstance(least, da.Array)
+    out = np.zeros(2), np.zeros(2)
+    np.minmax(x, 1, out)
+    assert np.array(out).tolist() == [[0, 3], [2, 5]]
 
 
 @pytest.mark.parametrize(

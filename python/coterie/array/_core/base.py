@@ -31,6 +31,8 @@ class State:
     token: str | None = None
     #: If this array consists of sliding windows over another one: that array, and each window's axis and length.
     windows: tuple[Array, list[tuple[int, int]]] | None = None
+    #: Whether this is the direct result of `map_blocks` or a similar function; see `misfits`.
+    is_mapped: bool = False
 
 
 class BaseArray:
@@ -101,6 +103,7 @@ def assign(array: BaseArray, other: BaseArray) -> None:
     # Clear `token` and `windows`, which describe the old elements. Otherwise Dask would mistake this array for the old
     # one, and a reduction would read the old windows.
     state.token = state.windows = None
+    state.is_mapped = False
 
 
 def is_same(one: BaseArray, other: BaseArray) -> bool:

@@ -13,7 +13,7 @@ from coterie.array._core import chunking, stored
 from coterie.array._core.base import Array, from_node, known_shape, state_of
 from coterie.array._core.expressions import Block, BlockFunction, Call, Region, View, last_operation
 from coterie.array._core.masks import is_masked, refuse_mask
-from coterie.array._core.sources import Reader, check_plain, check_unmasked, exact
+from coterie.array._core.sources import Reader, check_plain, check_unmasked, declared
 from coterie.array._core.threads import inside, this_thread
 from coterie.array._core.types import Chunks, DType, DTypeLike, Function, NDArray, Span
 from coterie.exceptions import InternalError
@@ -61,9 +61,13 @@ def joined(blocks: NDArray, dtype: DType, name: str) -> tuple[NDArray, Chunks | 
         check_plain(blocks[index], f"the result of {name}")
         check_unmasked(blocks[index], dtype, name)
         blocks[index] = np.asarray(blocks[index])
+    # An empty block often has the default dtype, which must not widen the others.
+    first = next((one for one in blocks.flat if one.size), blocks.flat[0])
+    for index in np.ndindex(blocks.shape):
+        blocks[index] = blocks[index] if blocks[index].size else np.empty(blocks[index].shape, first.dtype)
     elements: NDArray = np.block(blocks.tolist())
     is_fixed = not dtype.hasobject and not is_open(dtype)
-    elements = exact(elements, dtype, name) if is_fixed else elements.astype(dtype, copy=False)
+    elements = declared(elements, dtype, name) if is_fixed else elements.astype(dtype, copy=False)
     if any(block.ndim != blocks.ndim for block in blocks.flat):
         return elements, -1
     edges = (np.moveaxis(blocks, axis, -1)[(0,) * (blocks.ndim - 1)] for axis in range(blocks.ndim))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate, pairwise
 from numbers import Integral, Number, Real
@@ -118,7 +119,7 @@ def _specs_by_axis(chunks: Any, ndim: int) -> list[Any]:
 
 
 def _fill(specs: list[Any], shape: Sequence[int], dtype: DType, target: int, previous: Chunks | None) -> None:
-    """Replace each string in `specs`, such as "auto", by a length, so that a chunk has about `target` bytes.
+    """Replace each string in `specs`, such as "auto", as Dask does, so that a chunk has about `target` bytes.
 
     All "auto" axes get the same length or, with `previous`, the same multiple of their median chunk in `previous`.
     """
@@ -126,17 +127,56 @@ def _fill(specs: list[Any], shape: Sequence[int], dtype: DType, target: int, pre
     given = (spec for spec in specs if not isinstance(spec, str))
     fixed = math.prod(max(spec) if isinstance(spec, Iterable) else spec for spec in given)
     elements = max(target, 1) / max(dtype.itemsize, 1)
-    steps = {axis: 1 if previous is None else max(int(np.median(previous[axis])), 1) for axis in free}
+    steps = {axis: 1 if previous is None else max(float(np.median(previous[axis])), 1) for axis in free}
+    if previous is not None and elements / max(fixed, 1) < math.prod(steps.values()):
+        _shrink(specs, steps, elements / max(fixed, 1), previous)
+        return
     while free:
         times = (elements / max(fixed, 1) / math.prod(steps[axis] for axis in free)) ** (1 / len(free))
         # An axis that is shorter than its target chunk length becomes one chunk. The next round divides the
         # remaining size budget among the other axes.
         short = [axis for axis in free if shape[axis] < times * steps[axis]]
         for axis in short or free:
-            length = int(times) * steps[axis] if times >= 1 else int(times * steps[axis])
-            specs[axis] = shape[axis] if short else max(length, 1)
-            fixed *= max(specs[axis], 1)
+            length = times * steps[axis]
+            if short:
+                specs[axis] = shape[axis]
+                fixed *= max(shape[axis], 1)
+            elif previous is None:
+                specs[axis] = max(int(length), 1)
+            elif max(previous[axis]) > length * TOLERANCE ** (1 / len(free)):
+                specs[axis] = _rounded(length, previous[axis])
+            else:
+                specs[axis] = _grouped(previous[axis], length)
         free = [axis for axis in free if axis not in short] if short else []
+
+
+def _shrink(specs: list[Any], lengths: dict[int, float], elements: float, previous: Chunks) -> None:
+    """Scale the chunk lengths of some axes alike, until rounding them leaves a chunk of `elements` unchanged."""
+    free, last = list(lengths), None
+    while free and (factor := elements / math.prod(lengths.values())) != last:
+        times, last = factor ** (1 / len(free)), factor
+        for axis in free.copy():
+            length = lengths[axis] * times
+            specs[axis] = lengths[axis] = _rounded(length, previous[axis])
+            if not 1 <= length <= sum(previous[axis]):
+                free.remove(axis)
+
+
+def _rounded(length: float, previous: Shape) -> int:
+    """Round a chunk length down: to a multiple of the usual length of the previous chunks, if it is longer."""
+    usual, count = Counter(previous).most_common(1)[0]
+    unit = usual if usual > 1 and 2 * count >= len(previous) else sum(previous)
+    return max(int(length if length <= unit or not unit else length // unit * unit), 1)
+
+
+def _grouped(chunks: Shape, limit: float) -> Shape:
+    """Join neighbouring chunks as long as their length stays within a limit."""
+    lengths = [0]
+    for length in chunks:
+        if lengths[-1] and lengths[-1] + length > limit:
+            lengths.append(0)
+        lengths[-1] += length
+    return tuple(lengths)
 
 
 def common(candidates: Iterable[Shape]) -> Shape:
@@ -177,56 +217,6 @@ def joined(chunks: Chunks, size: int) -> Chunks:
             # If this axis is now a single chunk and there is still `room`, join chunks along the previous axis too.
             room //= len(parts)
     return tuple(result)
-
-
-def selected(chunks: Shape, chosen: range) -> tuple[int, ...]:
-    """Return how many elements of a slice come from each chunk, in the slice's order; zeros are left out."""
-    ascending = chosen if chosen.step > 0 else chosen[::-1]
-    # For each chunk boundary, the number of the slice's elements that come before it.
-    before = [len(range(ascending.start, min(cut, ascending.stop), ascending.step)) for cut in cuts(chunks)]
-    counts = [end - start for start, end in pairwise(before) if end > start]
-    return tuple(counts if chosen.step > 0 else counts[::-1]) or (0,)
-
-
-def taken(chunks: Shape, count: int) -> tuple[int, ...]:
-    """Return chunks for `count` elements picked by index: about as long as the mean chunk of their source."""
-    if not count:
-        return (0,)
-    size = max(sum(chunks) // len(chunks), 1)
-    result = list(uniform(count, size))
-    # A short remainder joins the chunk before it, under the same conditions as in Dask's `take`.
-    limit = int(sum(chunks) / len(chunks) * TOLERANCE)
-    if len(result) > 1 and size <= limit / TOLERANCE and size + result[-1] <= limit:
-        result[-2:] = [result[-2] + result[-1]]
-    return tuple(result)
-
-
-def reshaped(chunks: Chunks, shape: Sequence[int], merges: bool = True) -> Chunks:
-    """Return the chunks after a change of shape.
-
-    Leading and trailing axes that keep their length keep their chunks. The other axes are divided into about as many
-    chunks as before. If leading axes are merged into one axis and `merges` is false, each of their rows keeps its
-    chunks.
-    """
-    old, new = list(map(sum, chunks)), list(shape)
-    lost = len(old) - len(new)
-    if not merges and all(old) and 0 < lost < len(old) and old[lost + 1 :] == new[1:]:
-        return (chunks[lost] * math.prod(old[:lost]), *chunks[lost + 1 :])
-    # Count how many leading axes and how many trailing axes keep their length.
-    first = last = 0
-    while first < min(len(old), len(new)) and old[first] == new[first]:
-        first += 1
-    while last < min(len(old), len(new)) - first and old[-1 - last] == new[-1 - last]:
-        last += 1
-    middle = new[first : len(new) - last]
-    # The old chunks are usually not rectangular in the new shape, so preserve only how many there are.
-    blocks = math.prod(len(parts) for parts in chunks[first : len(chunks) - last])
-    # Split the first axis that has more than one element.
-    divided = next((axis for axis, length in enumerate(middle) if length > 1), 0)
-    parts: list[tuple[int, ...]] = [(length,) for length in middle]
-    if middle:
-        parts[divided] = uniform(middle[divided], max(-(-middle[divided] // blocks), 1))
-    return (*chunks[:first], *parts, *chunks[len(chunks) - last :])
 
 
 def stored_chunks(thing: object) -> Shape | None:

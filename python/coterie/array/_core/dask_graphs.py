@@ -13,7 +13,15 @@ from importlib import import_module
 from typing import Any
 
 from coterie._coterie import ArrayNode
-from coterie.array._core.expressions import Block, BlockFunction, Call, Operation, flattened, functions_in
+from coterie.array._core.expressions import (
+    Block,
+    BlockFunction,
+    Call,
+    Operation,
+    flattened,
+    functions_in,
+    with_replaced,
+)
 from coterie.array._core.portable import Portable
 from coterie.array._core.threads import inside
 from coterie.array._core.types import NDArray
@@ -34,6 +42,13 @@ class Chunks(BlockFunction):
 
     def __reduce__(self) -> tuple[object, ...]:
         return Chunks, (Portable(self.collection), self.convert)
+
+    def bound(self, run: _Run) -> Chunks:
+        """Return a copy that takes its chunks from a computation in this process."""
+        function = Chunks(self.collection, self.convert)
+        function.run = run
+        function.stays_here = True
+        return function
 
     def __call__(self, block: Block, *_: object) -> NDArray:
         is_delayed = hasattr(type(self.collection), "key")
@@ -174,16 +189,12 @@ def connected(nodes: Sequence[ArrayNode], engine: Any = None) -> list[ArrayNode]
             return list(nodes)
         if not engine.is_local:
             warnings.warn(_STAYS_HERE, RuntimeWarning, stacklevel=1)
-    built: list[ArrayNode] = []
-    for one in operations:
-        if isinstance(one, Call) and isinstance(one.function, Chunks):
-            function = Chunks(one.function.collection, one.function.convert)
-            function.run = run
-            function.stays_here = True
-            built.append(one._replace(function=function).build(built))
-        else:
-            built.append(one.build(built))
-    return [built[slot] for slot in results]
+    bound = {
+        slot: one._replace(function=one.function.bound(run))
+        for slot, one in enumerate(operations)
+        if isinstance(one, Call) and isinstance(one.function, Chunks)
+    }
+    return with_replaced(operations, results, bound)
 
 
 _STAYS_HERE = (

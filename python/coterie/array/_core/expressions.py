@@ -51,6 +51,8 @@ class BlockFunction:
     has_passes = False
     #: The reader that the function calls, if it reads from a file or another object.
     reader: Reader | None = None
+    #: Whether the blocks come straight from a user's function, which may not keep to the declared shapes.
+    is_users = False
     #: The delayed objects among the function's arguments, as `dask_graphs.Argument`.
     delayed: Sequence[Any] = ()
     #: The default cluster for computing the function's result.
@@ -200,6 +202,16 @@ def flattened(nodes: Sequence[ArrayNode]) -> tuple[list[Operation], list[int]]:
     """Return the operations of expressions, each after its inputs, and the slot of each expression."""
     steps, results = array_steps(nodes)
     return [_OPERATIONS[name](*fields) for name, fields in steps], results
+
+
+def with_replaced(
+    operations: Sequence[Operation], results: Sequence[int], others: Mapping[int, Operation]
+) -> list[ArrayNode]:
+    """Undo `flattened`, with other operations in some slots."""
+    built: list[ArrayNode] = []
+    for slot, operation in enumerate(operations):
+        built.append(others.get(slot, operation).build(built))
+    return [built[slot] for slot in results]
 
 
 def operations_of(*nodes: ArrayNode) -> list[Operation]:

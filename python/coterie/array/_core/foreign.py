@@ -29,7 +29,7 @@ from coterie.array._core.expressions import Block
 from coterie.array._core.masks import Masked
 from coterie.array._core.memory import from_numpy
 from coterie.array._core.resolver import Resolver, Unresolved
-from coterie.array._core.sources import Reader, check_plain, dtype_of, exact, fitting
+from coterie.array._core.sources import Reader, check_plain, declared, dtype_of, fitting
 from coterie.array._core.types import Chunks, ChunksLike, DType, NDArray, Shape
 from coterie.array._core.unresolved import AwaitsElements, promise
 
@@ -76,12 +76,16 @@ def admit_lazy(things: Any) -> Any:
     """Convert only what Dask would compute among the arguments for a user's function, which gets the rest unchanged."""
 
     def convert(thing: Any) -> object:
-        if is_delayed(thing) and not is_future(thing := layers.started(thing)):
-            return dask_graphs.Argument(thing)
-        return thing.result() if is_future(thing) else from_dask(thing)
+        if is_dask_array(thing):
+            return from_dask(thing)
+        # As in Dask, the function gets the whole value of any other collection.
+        thing = thing if is_future(thing) else layers.started(import_module("dask").delayed(thing))
+        return thing.result() if is_future(thing) else dask_graphs.Argument(thing)
 
     def is_dasks(thing: object) -> bool:
-        return is_dask_array(thing) or is_delayed(thing) or is_future(thing)
+        if type(thing) in _FAMILIAR or isinstance(thing, Array):
+            return False
+        return (hasattr(type(thing), "__dask_graph__") and stored.is_from(thing, "dask")) or is_future(thing)
 
     return map_arrays(convert, things, is_dasks)
 
@@ -190,7 +194,7 @@ def _as_block(chunks: Chunks, dtype: DType, name: str, value: object, block: Blo
 
 
 def _checked(dtype: DType, name: str, value: object, shape: tuple[int, ...]) -> NDArray:
-    return np.asarray(exact(fitting(value, shape, name), dtype, name))
+    return np.asarray(declared(fitting(value, shape, name), dtype, name))
 
 
 def from_futures(futures: Sequence[Future], chunks: Sequence[Shape], dtype: DType) -> Array | None:

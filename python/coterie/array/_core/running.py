@@ -10,7 +10,7 @@ import math
 import os
 import re
 import warnings
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
@@ -21,7 +21,7 @@ from coterie._coterie import ArrayBlock, ArrayNode, array_compute, array_explain
 from coterie._engine import choice
 from coterie._pool import cpus, progress as bars
 from coterie._pool.progress import Watcher
-from coterie.array._core import calls, dask_graphs, dask_settings, foreign, homes
+from coterie.array._core import calls, dask_graphs, dask_settings, foreign, homes, misfits
 from coterie.array._core.base import (
     Array,
     arrays_in,
@@ -29,6 +29,7 @@ from coterie.array._core.base import (
     from_node,
     is_unresolved,
     map_arrays,
+    state_of,
     with_chunks,
 )
 from coterie.array._core.calls import node
@@ -223,9 +224,14 @@ def _results(args: Sequence[object], run: _Run, settings: _Settings) -> tuple[An
     arrays = _without_masks([one for one in args if isinstance(one, Array)])
     # Resolve the arrays first, because the engine has to know all shapes before it plans the computation.
     resolved = _resolver(settings).resolve_all(arrays) if is_unresolved(arrays) else arrays
-    nodes = [node(one) for one in resolved if isinstance(one, Array)]
-    blocks = iter(run(dask_graphs.connected(nodes, settings.get("engine"))))
-    elements = (calls.as_numpy(next(blocks), x.dtype) if isinstance(x, Array) else x for x in resolved)
+    lazy = [one for one in resolved if isinstance(one, Array)]
+    nodes = dask_graphs.connected(list(map(node, lazy)), settings.get("engine"))
+    dtypes = [one.dtype for one in lazy]
+    if "engine" not in settings and any(state_of(one).is_mapped for one in lazy):
+        blocks: Iterator[NDArray] = iter(misfits.compute(nodes, dtypes, run))
+    else:
+        blocks = map(calls.as_numpy, run(nodes), dtypes)
+    elements = (next(blocks) if isinstance(x, Array) else x for x in resolved)
     # Return a 0-dimensional result as a scalar, as NumPy's reductions do.
     values = (one if one.ndim else one[()] for one in elements)
 
@@ -339,7 +345,9 @@ def load(arrays: list[Array], reason: str, **settings: Any) -> list[Array]:
 
 def _in_memory(arrays: list[Array], settings: _Settings) -> list[Array]:
     return [
-        from_numpy(np.asanyarray(elements), -1 if math.isnan(array.size) else array.chunks)
+        from_numpy(
+            np.asanyarray(elements), array.chunks if getattr(elements, "shape", ()) == array.shape else -1
+        )
         for array, elements in zip(arrays, compute(*arrays, **settings), strict=True)
     ]
 

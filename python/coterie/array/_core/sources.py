@@ -7,6 +7,7 @@ dtype of the packed ones. A `Reader` returns NumPy arrays of one known dtype, or
 from __future__ import annotations
 
 import inspect
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from dataclasses import dataclass
@@ -102,11 +103,33 @@ def exact(block: NDArray, dtype: DType, name: str) -> NDArray:
     return converted
 
 
+def declared(block: NDArray, dtype: DType, name: str) -> NDArray:
+    """Like `exact`, for a dtype that a user has declared: booleans are refused, and other conversions warn."""
+    converted = exact(block, dtype, name)
+    if block.dtype.kind in "biufc" and block.size and not np.can_cast(block.dtype, dtype, "equiv"):
+        mismatch = f"{name} gave elements of dtype {block.dtype}, but {dtype} was declared"
+        remedy = f"say dtype={str(block.dtype)!r}, or convert the result in the function"
+        # As numbers, a mask would no longer select or invert as a mask.
+        if block.dtype == bool:
+            raise TypeError(f"{mismatch}; {remedy}")
+        warnings.warn(f"{mismatch}, so they are converted; {remedy}", RuntimeWarning, stacklevel=1)
+    return converted
+
+
 # The advice in the error for a block of the wrong shape.
 REMEDY = (
     "chunks= says how large blocks are when a function changes that, and drop_axis= and new_axis= which axes it "
     "removes and adds"
 )
+
+
+class ShapeError(ValueError):
+    """A block does not have the declared shape."""
+
+    block: NDArray
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return ValueError, self.args  # a worker does not send the block
 
 
 def fitting(block: Any, shape: tuple[int, ...], name: str, remedy: str = REMEDY) -> NDArray:
@@ -117,9 +140,11 @@ def fitting(block: Any, shape: tuple[int, ...], name: str, remedy: str = REMEDY)
     if block.shape == shape:
         return block
     if [length for length in block.shape if length != 1] != [length for length in shape if length != 1]:
-        raise ValueError(
+        error = ShapeError(
             f"{name} gave an array of shape {block.shape} for a block that should have the shape {shape}; {remedy}"
         )
+        error.block = block
+        raise error
     return block.reshape(shape)
 
 

@@ -210,6 +210,20 @@ def _joint_class(ours: type, theirs: type) -> type:
     return type(ours.__name__, (ours, theirs), members)
 
 
+class _DataFrames:
+    """Tells `dask.dataframe`, once it is imported, that our arrays hold NumPy's. Its dispatch ignores `__class__`."""
+
+    def find_spec(self, *_: object) -> None:
+        """Find no module. Python calls this for each import, also for those that follow Dask's dispatch module."""
+        dispatch = getattr(sys.modules.get("dask.dataframe.dispatch"), "meta_lib_from_array", None)
+        if dispatch is not None:
+            dispatch.register(Array, lambda x: dispatch(_meta(x)))
+
+
+sys.meta_path.insert(0, _data_frames := _DataFrames())
+_data_frames.find_spec()
+
+
 class _Tasks(layers.Layer):
     """A task for each chunk of an array."""
 

@@ -15,7 +15,7 @@ from coterie.array._core import calls, foreign, running
 from coterie.array._core.base import Array, assign, is_unresolved, map_arrays
 from coterie.array._core.dispatch import IMPLEMENTATIONS, dispatch
 from coterie.array._core.threads import this_thread
-from coterie.array._core.types import ArrayLike, Casting, DTypeLike, Function, NDArray
+from coterie.array._core.types import ArrayLike, Axes, Casting, DTypeLike, Function, NDArray
 from coterie.array._interop import dask
 from coterie.array._routines import creation, elementwise, gufuncs, indexing, products, reductions
 from coterie.array._routines.arguments import axes_of, write
@@ -218,6 +218,16 @@ def _copy(a: ArrayLike, order: str = "K", subok: bool = False) -> Array:  # noqa
     return elementwise.asarray(a).copy()
 
 
+def _minmax(
+    a: Array, axis: Axes = None, keepdims: bool = False, initial: object = None, where: ArrayLike = True
+) -> tuple[Array, Array]:
+    least, greatest = initial if isinstance(initial, tuple) else (initial, initial)
+    return (
+        reductions.min(a, axis, keepdims=keepdims, initial=least, where=where),
+        reductions.max(a, axis, keepdims=keepdims, initial=greatest, where=where),
+    )
+
+
 def _cholesky(a: Array, *, upper: bool = False) -> object:
     # For the upper factor, NumPy reads only the upper triangle of `a`, so pass the conjugate transpose.
     return linalg.cholesky(a.mT.conj(), lower=False) if upper else linalg.cholesky(a, lower=True)
@@ -266,6 +276,8 @@ _OWN: dict[object, Callable[..., Any]] = {
     np.take: _take,
     **_LINALG,
 }
+if hasattr(np, "minmax"):  # since NumPy 2.6
+    _OWN[np.minmax] = _minmax
 
 
 def function(
@@ -300,6 +312,8 @@ def function(
         result = _computed(function, given.args, given.kwargs)
     if out is None:
         return result
+    if isinstance(out, tuple) and isinstance(result, tuple):
+        return tuple(map(_put, result, out))
     # NumPy's reductions cast their result to the dtype of `out`, even if the cast is unsafe.
     is_reduction = ours is not None and ours.__module__ == reductions.__name__
     return write(out, elementwise.asarray(result), "unsafe" if is_reduction else "same_kind")

@@ -1,6 +1,6 @@
 """The chunk manager through which xarray uses chunked arrays: ``chunked_array_type="coterie"``.
 
-xarray finds it by its entry point, and uses it only for arrays of this package.
+xarray finds it through `coterie._xarray`, and uses it only for arrays of this package.
 """
 
 from __future__ import annotations

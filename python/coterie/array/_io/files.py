@@ -7,6 +7,7 @@ import os
 from collections.abc import Sequence
 from typing import Any
 
+from coterie.array._core import foreign
 from coterie.array._core.base import Array, known_shape
 from coterie.array._core.types import ArrayLike, ChunksLike
 from coterie.array._io import locations, storing
@@ -164,6 +165,7 @@ def to_hdf5(
     import h5py  # noqa: PLC0415 - only this function needs it
 
     data = args[0] if len(args) == 1 else dict([args]) if len(args) == 2 else None
+    data = foreign.admit_lazy(data)
     if not isinstance(data, dict) or not all(isinstance(x, Array) for x in data.values()):
         raise ValueError("to_hdf5() needs a path and an array, or a dictionary {path: array}")
     with h5py.File(_name(filename), "a") as file:

@@ -91,11 +91,15 @@ def _sources(x: object) -> Iterator[object]:
             if isinstance(function, dask_graphs.Chunks):
                 source = function.collection
                 stack += _own_arrays(source)
-                # A graph layer that holds a single value is one of the Dask array's data sources.
-                layers = [one for one in source.dask.layers.values() if _array_of(one) is None]
-                yield from (one for layer in layers if len(layer) == 1 for one in layer.values())
+                yield from sources_in_graph(source)
             elif function.reader is not None:
                 yield function.reader.source
+
+
+def sources_in_graph(collection: Any) -> list[object]:
+    """Return the objects that a Dask collection may read: those that are the only value of a layer of its graph."""
+    layers = [one for one in getattr(collection.dask, "layers", {}).values() if _array_of(one) is None]
+    return [one for layer in layers if len(layer) == 1 for one in layer.values()]
 
 
 def _own_arrays(x: object) -> list[Array]:

@@ -16,10 +16,19 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
-from coterie.array._core import chunking, running
+from coterie.array._core import chunking, dask_graphs, foreign, running
 from coterie.array._core.base import Array
 from coterie.array._core.calls import node
-from coterie.array._core.expressions import Block, Call, Map, Memory, Operation, inputs_of, operations_of
+from coterie.array._core.expressions import (
+    Block,
+    Call,
+    Map,
+    Memory,
+    Operation,
+    functions_in,
+    inputs_of,
+    operations_of,
+)
 from coterie.array._core.homes import Home
 from coterie.array._core.masks import is_masked, refuse_mask
 from coterie.array._core.portable import Portable
@@ -81,6 +90,7 @@ def store(
     >>> target
     array([1., 1., 1., 1.])
     """
+    sources = foreign.admit_lazy(sources)
     if isinstance(sources, Array):
         sources, targets = [sources], [targets]
     sources, targets = list(sources), list(targets)
@@ -143,6 +153,13 @@ def _overwrites_input(sources: list[Array], targets: list[object], regions: list
     for number, source in enumerate(sources):
         for array in resolved_inputs(source):
             steps = operations_of(node(array))
+            graphs = [one.collection for one in functions_in(steps) if isinstance(one, dask_graphs.Chunks)]
+            if any(
+                _storage(read) in kinds - {"memory"}
+                for one in graphs
+                for read in locations.sources_in_graph(one)
+            ):
+                return True  # Dask's tasks may move elements
             for slot, read in enumerate(map(_source_of, steps)):
                 if read is None or _storage(read) not in kinds:
                     continue

@@ -13,14 +13,22 @@ import numpy as np
 
 from coterie._coterie import ArrayNode
 from coterie.array._core import calls, chunking, foreign, running, tracing
-from coterie.array._core.base import Array, arrays_in, from_node, is_unresolved, known_shape, map_arrays
+from coterie.array._core.base import (
+    Array,
+    arrays_in,
+    from_node,
+    is_unresolved,
+    known_shape,
+    map_arrays,
+    state_of,
+)
 from coterie.array._core.calls import node
 from coterie.array._core.dask_graphs import Argument
 from coterie.array._core.expressions import Block, BlockSpan, Region
 from coterie.array._core.homes import Home
 from coterie.array._core.masks import MASKED, has_mask, is_masked, with_mask
 from coterie.array._core.selection import selection_of
-from coterie.array._core.sources import exact, fitting, takes
+from coterie.array._core.sources import check_plain, declared, exact, fitting, takes
 from coterie.array._core.threads import inside
 from coterie.array._core.types import ArrayLike, Chunks, DType, DTypeLike, NDArray, Shape
 from coterie.array._core.unresolved import AwaitsBlocks, promise
@@ -55,7 +63,9 @@ def _result_dtype(
     name: str, func: _Function, args: Sequence[object], kwargs: _Named, dtype: DTypeLike | None, meta: Any
 ) -> DType:
     """Return the dtype of a function's blocks: from `dtype`, from `meta`, or else from a trial call."""
-    if dtype is not None or meta is not None:
+    check_plain(meta, "meta=")
+    # As in Dask, `meta` may also be only the class of the blocks.
+    if dtype is not None or isinstance(getattr(meta, "dtype", None), np.dtype):
         return promised(meta.dtype if dtype is None else dtype, [meta, *args])
     try:
         result = _trial(func, args, kwargs)
@@ -148,9 +158,11 @@ def blockwise(
     >>> da.blockwise(np.add.outer, "ij", x, "i", x, "j", dtype=int).compute()[3]
     array([3, 4, 5, 6])
     """
-    args, kwargs = foreign.admit_lazy((args, kwargs))
-    pairs = list(zip(args[::2], args[1::2], strict=True))
-    pairs = [(elementwise.asarray(arg) if letters is not None else arg, letters) for arg, letters in pairs]
+    kwargs = foreign.admit_lazy(kwargs)
+    pairs = [
+        (foreign.admit_lazy(arg) if letters is None else elementwise.asarray(arg), letters)
+        for arg, letters in zip(args[::2], args[1::2], strict=True)
+    ]
     lengths = lengths_of(pairs, align_arrays)
     lengths |= {letter: _parts(length) for letter, length in (new_axes or {}).items()}
     if unknown := [letter for letter in out_ind if letter not in lengths]:
@@ -167,7 +179,9 @@ def blockwise(
     def call(_block: Block, blocks: list[object], /, **named: object) -> object:
         return func(*blocks, **named)
 
-    return call_blocks(call, name_of(func), pairs, out_ind, chunks, kind, not concatenate, kwargs)
+    return call_blocks(
+        call, name_of(func), pairs, out_ind, chunks, kind, not concatenate, kwargs, is_users=True
+    )
 
 
 def lengths_of(pairs: Pairs, align: bool) -> dict[Any, Shape]:
@@ -224,6 +238,7 @@ def call_blocks(
     as_lists: bool = False,
     kwargs: _Named | None = None,
     *,
+    is_users: bool = False,
     traced: object = None,
     stays_here: bool = False,
     home: Home | None = None,
@@ -232,14 +247,14 @@ def call_blocks(
 
     The arguments without letters and the `kwargs` are passed unchanged to each call. Arrays in them are passed whole,
     as NumPy arrays. If `function` only calls a user's function, pass that as `traced`: it may become a loop of the
-    engine. `stays_here` and `home` say where the calls run; see `BlockFunction`.
+    engine. For `is_users`, `stays_here` and `home`, see `BlockFunction`.
     """
     chunked = [(array, letters) for array, letters in pairs if letters is not None]
     # Compute the spans first, so that the block counts are also checked for masked and unresolved inputs.
     spans = [_spans(array, letters, out_ind, chunks) for array, letters in chunked]
     # Inputs that the engine cannot represent are converted below, and then passed to this function again.
     again = functools.partial(call_blocks, name=name, out_ind=out_ind, chunks=chunks, as_lists=as_lists)
-    again = functools.partial(again, dtype=dtype, stays_here=stays_here, home=home)
+    again = functools.partial(again, dtype=dtype, is_users=is_users, stays_here=stays_here, home=home)
     # The engine does not support masks. Input masks are passed as separate arrays, and the output mask is returned as a
     # field of a structured array, so that the function still runs only once for each block.
     if dtype.names == MASKED or _any_has_mask([array for array, _ in chunked]):
@@ -287,7 +302,7 @@ def call_blocks(
 
     def checked(block: Block, region: Region, blocks: list[NDArray]) -> NDArray:
         shape = tuple(end - start for start, end in region)
-        return exact(fitting(call(block, blocks), shape, name), dtype, name)
+        return (declared if is_users else exact)(fitting(call(block, blocks), shape, name), dtype, name)
 
     adapted = calls.wrap(checked, name, dtypes, dtype)
     others = [*(arg for arg, letters in pairs if letters is None), *(kwargs or {}).values()]
@@ -301,10 +316,13 @@ def call_blocks(
     adapted.stays_here = stays_here
     adapted.home = home
     adapted.delayed = delayed
+    adapted.is_users = is_users
     expression = ArrayNode.call(
         adapted, name, inputs, [cut[-1] for cut in cuts], dtype.str, cuts, elastic=False, borrows=is_traced
     )
-    return from_node(expression, list(chunks), dtype)
+    result = from_node(expression, list(chunks), dtype)
+    state_of(result).is_mapped = is_users
+    return result
 
 
 def _after_inputs(function: _Function, pairs: Pairs, again: Callable[..., Array]) -> tuple[NDArray, Chunks]:
@@ -456,12 +474,13 @@ def map_blocks(
         Arrays, and other arguments of the function, which are passed unchanged.
     dtype : dtype, optional
         The type of the returned elements. By default the function is called with arrays of one element to
-        find out.
+        find out. Numbers of another type are converted with a warning; booleans and changed values raise TypeError.
     chunks : tuple, optional
         The lengths of the returned blocks, if they differ from those that the function receives.
     drop_axis, new_axis : int or sequence of int, optional
-        Axes that the returned blocks lack, and axes that they have in addition. Without `chunks`, a call with
-        arrays of one element tells how long new axes are.
+        Axes that the returned blocks lack, and axes that they have in addition. Without `chunks`, the function is
+        called at once to find the lengths of new axes: with the first chunk if `dtype` or `meta` is given, and
+        otherwise with arrays of one element.
     enforce_ndim : bool, default False
         Whether each returned block must have the promised number of axes. By default axes of length one may be
         missing.
@@ -523,30 +542,56 @@ class Plan:
         if new_axis is None and chunks is not None and len(self.letters) < len(chunks):
             made = list(range(len(chunks) - len(self.letters)))
         made = [axis_of(axis, len(self.letters) + len(made)) for axis in made]
-        added = self._new_lengths(args, made) if made and chunks is None else {}
         # Insert the new axes in ascending order, so that no insertion shifts one that was inserted earlier.
         for axis in sorted(made):
             # The new axis label is at least `ndim`, so it differs from the labels of all input axes.
             letter = len(self.letters) + len(dropped)
             self.letters.insert(axis, letter)
-            lengths[letter] = (added.get(axis, 1),) if chunks is None else _parts(chunks[axis])
+            lengths[letter] = (1,) if chunks is None else _parts(chunks[axis])
         self.chunks = [lengths[letter] for letter in self.letters]
         if chunks is not None:
             if len(chunks) != len(self.chunks):
                 raise ValueError(f"chunks= is for {len(chunks)} axes, but the blocks have {len(self.chunks)}")
             self.chunks = list(map(_adjusted, self.chunks, chunks))
+        # A caller who declares the dtype expects no call with made-up data. A traceable function cannot notice one.
+        self._may_try = (dtype is None and meta is None) or tracing.is_traceable(func)
+        if made and chunks is None:
+            self._find_lengths(args, made)
 
     def __getstate__(self) -> dict[str, object]:
         # Leave out the arguments, because pickling would compute the arrays among them. `call` does not need them.
         return vars(self) | {"pairs": [], "kwargs": {}}
 
-    def _new_lengths(self, args: Sequence[object], made: list[int]) -> dict[int, int]:
-        """Find the lengths of the new axes `made` by a trial call, before they are added to `self.letters`."""
+    def _find_lengths(self, args: Sequence[object], made: list[int]) -> None:
+        """Give the new axes `made` the lengths that the function gives them. If it fails, they keep the length 1."""
+        shape = self.trial_shape(args) if self._may_try else self.first_shape()
+        for axis in made if shape else ():
+            self.chunks[axis] = (shape[axis],)
+
+    def trial_shape(self, args: Sequence[object]) -> Shape:
+        """Return the shape of the result for made-up arguments; () if they are not allowed, or the call fails."""
         try:
-            shape = np.shape(_trial(self.func, args, {**self._extra, **self.kwargs}))
-        except Exception:  # noqa: BLE001 - a function may fail on arrays of one element; the length is 1 then
-            return {}
-        return {axis: shape[axis] for axis in made} if len(shape) == len(self.letters) + len(made) else {}
+            shape = np.shape(_trial(self.func, args, {**self._extra, **self.kwargs})) if self._may_try else ()
+        except Exception:  # noqa: BLE001 - a function may reject such blocks
+            return ()
+        return shape if len(shape) == len(self.letters) else ()
+
+    def first_shape(self) -> Shape:
+        """Compute the first block now, and return its shape; () if that fails."""
+
+        def shape(block: Block, blocks: Sequence[object], /, **kwargs: object) -> Shape:
+            return np.shape(self.call(block[:-1], blocks, **kwargs))
+
+        # The last axis of this array holds the shape of each block.
+        chunks = [*((1,) * len(parts) for parts in self.chunks), (len(self.letters),)]
+        letters = [*self.letters, "shape"]
+        try:
+            each = call_blocks(
+                shape, self.name, self.pairs, letters, chunks, np.dtype(int), kwargs=self.kwargs
+            )
+            return tuple(each[(0,) * len(self.letters)].tolist())
+        except Exception:  # noqa: BLE001 - the computation raises the function's error again
+            return ()
 
     def call(self, block: Block, blocks: Sequence[object], /, **kwargs: object) -> Any:
         """Call the function for a block, with its position if the function asks for that."""
@@ -582,7 +627,9 @@ class Plan:
         # different for each block.
         traced = None if self._extra or self.enforce_ndim else self.func
         layout = self.pairs, self.letters, self.chunks, self.dtype
-        return call_blocks(call or self.call, self.name, *layout, kwargs=self.kwargs, traced=traced)
+        return call_blocks(
+            call or self.call, self.name, *layout, kwargs=self.kwargs, is_users=True, traced=traced
+        )
 
 
 def _parts(length: object) -> Shape:

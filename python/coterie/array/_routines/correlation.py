@@ -55,7 +55,7 @@ def _related(
     def relate(*blocks: NDArray) -> NDArray:
         return function(*blocks[:given], **settings, **dict(zip(names, blocks[given:], strict=True)))
 
-    chunks = () if count == 1 else ((count,), (count,))
+    chunks = () if count == 1 else (tuple(length for one in rows for length in one.chunks[0]),) * 2
     return calls.whole(relate, function.__name__, [*rows, *weights], chunks, kind)
 
 

@@ -244,11 +244,11 @@ def arange(
     kind = np.result_type(*(np.arange(*(one, one, step), dtype=dtype).dtype for one in (start, stop)))
     if kind.kind in "mM":
         return _dates(start, stop, step, kind, chunks)
-    if kind.kind == "b":
-        # Let NumPy build the array. It is small, because NumPy refuses a range of more than two booleans.
-        return from_array(np.arange(start, stop, step, dtype=bool), chunks)
     if step == 0:
         raise ZeroDivisionError("the step of arange() is 0")
+    if kind.kind == "b" or (stop - start if kind.kind == "f" else 1) / step == 0:
+        # Let NumPy build the array: it has at most two booleans, or one number if the step is infinite.
+        return from_array(np.arange(start, stop, step, dtype=kind), chunks)
     length = max(math.ceil((stop - start) / step), 0)
     if kind.kind in "iu":
         # This raises NumPy's error for integers that do not fit the dtype.
@@ -317,9 +317,15 @@ def linspace(
     start, stop = (exact.type(one) for one in (start, stop))
     kind = exact if dtype is None else np.dtype(dtype)
     gaps = num - 1 if endpoint else num
-    step = (stop - start) / gaps if gaps > 0 else math.nan
+    # Between equal infinities, the result depends on NumPy's version.
+    span = np.linspace(start, stop, 2, retstep=True)[1] if start == stop else stop - start
+    step = span / gaps if gaps > 0 else math.nan
     indices = _count(num, chunks, kind)
-    values = elementwise.astype(indices, exact) * (step if gaps > 0 else stop - start) + start
+    values = elementwise.astype(indices, exact)
+    if gaps > 0 and step == 0:  # the step has underflowed, so divide the indices instead
+        values = values / gaps * span + start
+    else:
+        values = values * (step if gaps > 0 else span) + start
     if endpoint and num > 1:
         # Rounding may miss `stop`, so the last element is set to it, as in NumPy.
         values = elementwise.where(indices == num - 1, stop, values)
@@ -562,6 +568,7 @@ def asanyarray(
     >>> da.asanyarray([1, 2, 3]).sum().compute()
     np.int64(6)
     """
+    check_plain(a)
     return asarray(a, dtype, chunks, **layout)
 
 

@@ -343,7 +343,7 @@ def where(condition: ArrayLike, x: object = None, y: object = None) -> Any:
 
 @like(np.where, elementwise=True)
 def _either(condition: ArrayLike, x: object, y: object) -> Array:
-    np.where(True, *_stand_ins([x, y]))  # since NumPy 2.5, this rejects an integer that does not fit
+    np.where(True, *stand_ins([x, y]))  # since NumPy 2.5, this rejects an integer that does not fit
     arrays, dtype = _of_one_type([x, y])
     mask = astype(asarray(condition), bool)
     shape = shape_of([mask, *arrays])
@@ -359,7 +359,7 @@ def _either(condition: ArrayLike, x: object, y: object) -> Array:
 IMPLEMENTATIONS[np.where] = where
 
 
-def _stand_ins(things: Iterable[object]) -> list[Any]:
+def stand_ins(things: Iterable[object]) -> list[Any]:
     """Return arguments for a trial call: a zero of the same dtype for each array, and Python numbers as they are."""
     return [np.zeros((), one.dtype) if isinstance(one, Array) else one for one in _operands(things)]
 
@@ -393,6 +393,9 @@ def clip(
         # Ignore a limit that is a Python integer outside the dtype's range, because it would clip nothing.
         low = None if type(low) is int and low <= np.iinfo(clipped.dtype).min else low
         high = None if type(high) is int and high >= np.iinfo(clipped.dtype).max else high
+    # NumPy promotes all three together, which can give another dtype than two promotions in turn.
+    if low is not None and high is not None and clipped.dtype.kind in "biuf":
+        clipped = astype(clipped, _common_dtype(_operands([clipped, low, high])))
     # Apply the lower limit first, so that the upper limit wins if it is below the lower one, as in NumPy.
     if low is not None:
         clipped = apply(np.maximum, clipped, low)
@@ -518,7 +521,7 @@ def choose(a: ArrayLike, choices: Iterable[object], mode: Any = "raise") -> Arra
     array([5, 8])
     """
     choices = _operands(choices)
-    np.choose(0, _stand_ins(choices))  # since NumPy 2.6, this rejects an integer that does not fit
+    np.choose(0, stand_ins(choices))  # since NumPy 2.6, this rejects an integer that does not fit
     picked, dtype = _of_one_type(choices)
 
     def pick(indices: NDArray, *blocks: NDArray) -> NDArray:
@@ -539,6 +542,8 @@ def select(condlist: Sequence[ArrayLike], choicelist: Sequence[object], default:
         raise ValueError("list of cases must be same length as list of conditions")
     if not len(condlist):
         raise ValueError("select with an empty condition list is not possible")
+    *samples, last = stand_ins([*choicelist, default])
+    np.select([np.True_] * len(samples), samples, last)  # this rejects some numbers that do not fit
     (*choices, chosen), dtype = _of_one_type([*choicelist, default])
     # The first condition is applied last, so that it overrides the others.
     for condition, choice in reversed(list(zip(condlist, choices, strict=True))):

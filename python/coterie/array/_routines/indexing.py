@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from coterie._coterie import ArrayNode
-from coterie.array._core import calls, chunking, running
+from coterie.array._core import calls, chunking, foreign, result_chunks, running
 from coterie.array._core.base import Array, from_node, is_same, is_unresolved, known_shape, with_chunks
 from coterie.array._core.calls import node
 from coterie.array._core.dispatch import dispatch, like, push_down
@@ -272,7 +272,9 @@ def _pick(x: Array, parts: list[Any], advanced_first: bool) -> Array:
             chosen, source_chunks = range(*part.indices(x.shape[axis])), x.chunks[axis]
             # Start an empty slice at 0, because its own start may lie outside of the axis.
             axes.append((len(chunks), chosen.start if chosen else 0, chosen.step))
-            chunks.append(source_chunks if part == slice(None) else chunking.selected(source_chunks, chosen))
+            chunks.append(
+                source_chunks if part == slice(None) else result_chunks.selected(source_chunks, chosen)
+            )
         elif has_array:
             tables[axis] = _checked_indices(np.asarray(part), axis, x.shape[axis])
             positions.append(position)
@@ -300,9 +302,11 @@ def _pick(x: Array, parts: list[Any], advanced_first: bool) -> Array:
         axes[axis] = (first, np.ascontiguousarray(np.broadcast_to(table, common_shape)).reshape(-1))
     source, count = next(iter(tables)), math.prod(common_shape)
     is_unmoved = count == x.shape[source] and np.array_equal(tables[source], np.arange(count))
-    points = x.chunks[source] if is_unmoved else chunking.taken(x.chunks[source], count)
+    points = x.chunks[source] if is_unmoved else result_chunks.taken(x.chunks[source], count)
+    if advanced_first:
+        points = chunking.uniform(count, max(math.prod(max(x.chunks[axis]) for axis in tables), 1))
     view = view_of(x, axes, [*before, points, *after])
-    chunks = [*before, *grid, *after]
+    chunks = [*before, *result_chunks.reshaped((points,), common_shape), *after]
     return view if len(grid) == 1 else from_node(node(view).reshape(list(map(sum, chunks))), chunks, x.dtype)
 
 
@@ -334,8 +338,8 @@ def _outer(table: NDArray, along: int, parts: tuple[int, ...]) -> tuple[ViewAxis
     # slices to preserve the chunks.
     step = int(table[1]) - start
     if step and (np.diff(table) == step).all():
-        return (along, start, step), chunking.selected(parts, range(start, int(table[-1]) + step, step))
-    return (along, np.ascontiguousarray(table)), chunking.taken(parts, len(table))
+        return (along, start, step), result_chunks.selected(parts, range(start, int(table[-1]) + step, step))
+    return (along, np.ascontiguousarray(table)), result_chunks.taken(parts, len(table))
 
 
 def _without_masks(parts: list[Any], x: Array) -> list[Any]:
@@ -360,7 +364,7 @@ class Points:
         self._array = array
 
     def __getitem__(self, key: object) -> Array:
-        parts = _each_axis(key, self._array.ndim)
+        parts = _each_axis(foreign.admit_all(key), self._array.ndim)
         if any(part is None for part in parts):
             raise IndexError("vindex does not support new axes (None)")
         if len(parts) == 1 and isinstance(parts[0], Array):
@@ -425,10 +429,12 @@ def put(x: Array, key: object, value: object) -> Array:
         return promise(AwaitsElements(_assigned, [x, value, key], {}), x.chunks, x.dtype)
     if _is_field(key):
         return _put_field(x, key, value)
+    parts = _each_axis(key, x.ndim)
+    if isinstance(value, np.generic) and not any(isinstance(part, (Array, np.ndarray)) for part in parts):
+        np.empty(1, x.dtype)[:] = value  # without an index array, NumPy refuses some scalars that do not fit
     # Convert Python numbers directly to the dtype, so that NumPy raises an error if they do not fit.
     given = value if isinstance(value, (Array, np.ndarray)) else np.asarray(value, x.dtype)
     value = elementwise.astype(elementwise.asarray(given), x.dtype)
-    parts = _each_axis(key, x.ndim)
     is_one_mask = parts and _is_mask(parts[0]) and all(map(_is_whole, parts[1:]))
     if is_one_mask and (result := _put_masked(x, elementwise.asarray(parts[0]), value)) is not None:
         return result
@@ -556,6 +562,8 @@ def take(a: ArrayLike, indices: ArrayLike, axis: int | None = 0, mode: str = "ra
 def _take(a: ArrayLike, indices: ArrayLike, axis: int | None = None, mode: str = "raise") -> Array:
     a, axis = with_axis(atleast_1d(a), axis)
     positions: Any = indices if isinstance(indices, (Array, Integral)) else np.asarray(indices)
+    if getattr(positions, "dtype", None) == np.dtype(bool):
+        positions = positions.astype(np.intp)  # NumPy reads booleans as 0 and 1 here, not as a mask
     if mode == "wrap":
         # Use a 64-bit length, because the length may not fit the dtype of the indices. Match their signedness, because
         # NumPy would promote uint64 with int64 to float.

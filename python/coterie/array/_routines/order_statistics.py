@@ -25,6 +25,12 @@ __all__ = [
 ]  # fmt: skip
 
 
+def _in_whole_lines(a: Array, axes: tuple[int, ...]) -> Array:
+    """Return an array with the chunks in which Dask reduces whole lines along some axes."""
+    is_divided = a.size > 0 and any(a.numblocks[one] > 1 for one in axes)
+    return a.rechunk(tuple(-1 if one in axes else "auto" for one in range(a.ndim))) if is_divided else a
+
+
 def _ranked(
     a: ArrayLike,
     axis: Axes | str,
@@ -43,6 +49,7 @@ def _ranked(
         q = q if np.isscalar(q) else np.array(q)
         function = functools.partial(function, q=q, method=method)
     axes = axes_of(cast("Axes", axis), a.ndim)
+    a = _in_whole_lines(a, axes)
     # For strings, keep the array's dtype. A trial call's dtype would only be wide enough for the trial's result.
     dtype = a.dtype if a.dtype.kind in "SU" else np.asarray(function(np.ones((1,) * a.ndim, a.dtype))).dtype
     q_shape: Shape = () if q is None else np.shape(q)

@@ -81,8 +81,8 @@ def map_overlap(
         The elements beyond the edges of the array: "reflect", "periodic", "nearest", or a value. With "none",
         the default, blocks are not extended there. A list has a boundary for each array.
     trim : bool, default True
-        Whether to remove the results for the added elements. With False, the function is expected to remove them; if it
-        does not, they stay in the result.
+        Whether to remove the results for the added elements. With False, they stay unless the function removes them.
+        Without `chunks`, a call of the function at once tells whether it does; see :func:`map_blocks`.
     align_arrays : bool, default True
         Whether to rechunk the arrays so that their chunks match. Otherwise all arrays must have the same number of
         chunks.
@@ -118,8 +118,8 @@ def map_overlap(
     edges = {one: edge for one, edge in edges.items() if (edge.before or edge.after) and one in plan.letters}
     if not trim:
         # With `trim=False`, the function may or may not trim the extended blocks itself. The engine needs the
-        # block lengths in advance, so find them with a trial call unless the caller passed `chunks=`.
-        if kwargs.get("chunks") is None and edges and not _keeps(plan, edges):
+        # block lengths in advance, so find them out unless the caller passed `chunks=`.
+        if kwargs.get("chunks") is None and edges and _trims(plan, edges):
             plan.chunks = [
                 arrays[most].chunks[-1 - letter] if letter in edges else parts
                 for letter, parts in zip(plan.letters, plan.chunks, strict=True)
@@ -137,19 +137,20 @@ def map_overlap(
     return plan.array(call)
 
 
-def _keeps(plan: Plan, edges: dict[int, Border]) -> bool:
-    """Whether a function leaves the added elements in its result, judging by a trial with small blocks."""
+def _trims(plan: Plan, edges: dict[int, Border]) -> bool:
+    """Whether a function removes the added elements itself, judging by a trial or else by the first block."""
 
-    def shape(letters: Sequence[int]) -> tuple[int, ...]:
-        # Make each trial block longer than its borders, so that something is left if the function trims it.
-        return tuple(2 * (edges[one].before + edges[one].after) + 3 if one in edges else 1 for one in letters)
+    def length(letter: int) -> int:
+        # Make a trial block longer than its borders, so that something is left if the function trims it.
+        return 2 * (edges[letter].before + edges[letter].after) + 3 if letter in edges else 1
 
-    given = [arg if letters is None else np.zeros(shape(letters), arg.dtype) for arg, letters in plan.pairs]
-    try:
-        with np.errstate(all="ignore"):
-            return np.shape(plan.call((0,) * len(plan.letters), given, **plan.kwargs)) == shape(plan.letters)
-    except Exception:  # noqa: BLE001 - a function may reject such blocks; assume that it trims
-        return False
+    zeros = [np.zeros([length(one) for one in letters or ()], arg.dtype) for arg, letters in plan.pairs]
+    given = list(map(length, plan.letters))
+    if not (shape := plan.trial_shape(zeros)):
+        shape = plan.first_shape()
+        given = [parts[0] for parts in plan.chunks]
+    axes = zip(plan.letters, shape, given, strict=False)
+    return any(returned < passed for letter, returned, passed in axes if letter in edges)
 
 
 def borders_of(depth: object, boundary: object, ndim: int) -> list[Border]:

@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 
-from coterie.array._core import calls
-from coterie.array._core.base import Array
+from coterie.array._core import calls, result_chunks
+from coterie.array._core.base import Array, with_chunks
 from coterie.array._core.dispatch import like
 from coterie.array._core.types import ArrayLike
 from coterie.array._routines import elementwise
@@ -41,11 +41,14 @@ def pad(array: ArrayLike, pad_width: Any, mode: Any = "constant", **kwargs: Any)
     if not callable(mode):
         # Make a trial call, so that NumPy rejects any argument that `mode` does not accept.
         np.pad(np.ones((1,) * array.ndim, array.dtype), 0, mode, **kwargs)
+    axes = zip(array.chunks, widths, strict=True)
+    padded_chunks = tuple(result_chunks.padded(parts, before, after, mode) for parts, (before, after) in axes)
     modes = ("constant", "edge", "reflect", "symmetric", "wrap", "empty", *_SUMMARIES)
     # Other modes and arguments need NumPy, which gets the whole array.
     if mode not in modes or kwargs.keys() - {"constant_values", "stat_length"}:
-        whole = tuple((length + sum(pair),) for length, pair in zip(array.shape, widths, strict=True))
-        return calls.whole(lambda x: np.pad(x, widths, mode, **kwargs), "pad", [array], whole, array.dtype)
+        return calls.whole(
+            lambda x: np.pad(x, widths, mode, **kwargs), "pad", [array], padded_chunks, array.dtype
+        )
     constants = np.broadcast_to(kwargs.get("constant_values", 0), (array.ndim, 2))
     padded = array.copy()
     # Pad the axes one after another, which fills the corners in the same way as NumPy.
@@ -67,7 +70,7 @@ def pad(array: ArrayLike, pad_width: Any, mode: Any = "constant", **kwargs: Any)
                 border = padded[key_along(axis, indices[:width] if side == 0 else indices[-width:])]
             parts = [border, *parts] if side == 0 else [*parts, border]
         padded = concatenate(parts, axis) if len(parts) > 1 else padded
-    return padded
+    return with_chunks(padded, padded_chunks)
 
 
 def _summary(array: Array, axis: int, width: int, mode: str, length: int | None, side: int) -> Array:
@@ -110,7 +113,9 @@ def _triangle(m: ArrayLike, k: int, lower: bool) -> Array:
     if m.ndim == 1:
         m = broadcast_to(m, (len(m), len(m)))
     # The upper triangle from diagonal k is the complement of the lower triangle up to k - 1.
-    mask = tri(m.shape[-2], m.shape[-1], k if lower else k - 1, bool, m.chunks[-2:])
+    mask = tri(
+        m.shape[-2], m.shape[-1], k if lower else k - 1, bool, [parts[0] or -1 for parts in m.chunks[-2:]]
+    )
     return elementwise.where(mask if lower else ~mask, m, np.zeros((), m.dtype))
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import functools
+import math
 import os
 import string
 import threading
@@ -15,7 +16,7 @@ from typing import Any, TypeVar
 import numpy as np
 
 from coterie._pool import limits
-from coterie.array._core import calls
+from coterie.array._core import calls, chunking, result_chunks
 from coterie.array._core.base import Array, with_chunks
 from coterie.array._core.calls import node
 from coterie.array._core.dispatch import like
@@ -23,7 +24,7 @@ from coterie.array._core.expressions import Memory, last_operation
 from coterie.array._core.types import ArrayLike, Casting, DTypeLike, NDArray, Shape
 from coterie.array._routines.arguments import SplitEvery, as_tuple, axis_of, check_split
 from coterie.array._routines.blocks import lengths_of
-from coterie.array._routines.elementwise import apply, asarray
+from coterie.array._routines.elementwise import apply, asarray, chunks_of, shape_of
 
 __all__ = ["dot", "einsum", "matmul", "outer", "tensordot", "vdot"]
 
@@ -137,7 +138,8 @@ def matmul(a: ArrayLike, b: ArrayLike) -> Array:
         raise ValueError(
             f"matmul: shapes {a.shape} and {b.shape} do not match: {a.shape[-1]} columns, but {inner} rows"
         )
-    batch = [(length,) for length in np.broadcast_shapes(a.shape[:-2], b.shape[:-2])]
+    stacks = [with_chunks(one, one.chunks[:-2]) for one in (a, b)]  # only their chunks are used
+    batch = chunks_of(stacks, shape_of(stacks))
     rows = [] if a.ndim == 1 else [a.chunks[-2]]
     columns = [] if b.ndim == 1 else [b.chunks[-1]]
     # Number the batch axes from the end, because broadcasting aligns arrays at their last axes.
@@ -278,8 +280,8 @@ def _einsum_axes(subscripts: str, arrays: list[Array]) -> tuple[list[str], str, 
         )
     # Assign an unused letter to each axis that "..." stands for, starting from the last axis.
     spare = "".join(letter for letter in string.ascii_letters if letter not in subscripts)
-    pairs = zip(terms, arrays, strict=True)
-    covered = [spare[: x.ndim - len(term.replace("...", ""))] if "..." in term else "" for term, x in pairs]
+    given = zip(terms, arrays, strict=True)
+    covered = [spare[: x.ndim - len(term.replace("...", ""))] if "..." in term else "" for term, x in given]
     terms = [term.replace("...", letters[::-1]) for term, letters in zip(terms, covered, strict=True)]
     dots = max(covered, key=len)[::-1]
     # NumPy's implicit output has the broadcast axes, and then the letters that occur once, sorted.
@@ -289,4 +291,15 @@ def _einsum_axes(subscripts: str, arrays: list[Array]) -> tuple[list[str], str, 
         chunks = lengths_of(list(zip(arrays, terms, strict=True)), align=True)
     except ValueError as error:
         raise ValueError(f"einsum: {error}") from None
+    # As in Dask, divide the operands further if a chunk of the result would be larger than theirs.
+    sizes = [dict(zip(term, x.chunksize, strict=True)) for term, x in zip(terms, arrays, strict=True)]
+    size = math.prod(max(own.get(letter, 1) for own in sizes) for letter in output)
+    excess = size / max(1, *(math.prod(x.chunksize) for x in arrays)) / chunking.TOLERANCE
+    if len(arrays) > 1 and excess > 1 and all(x.size for x in arrays):
+        pairs = []
+        for x, term in zip(arrays, terms, strict=True):
+            kept = [axis for axis, letter in enumerate(term) if letter in output]
+            divided = result_chunks.shrunk(x.chunks, kept, excess ** (len(kept) / len(output)))
+            pairs.append((with_chunks(x, divided), term))
+        chunks = lengths_of(pairs, align=True)
     return terms, output, [chunks[letter] for letter in output]

@@ -70,6 +70,17 @@ def _in_native_order(a: ArrayLike) -> Array:
     return x if x.dtype.isnative else x.astype(x.dtype.newbyteorder("="))
 
 
+def _for_times(x: Array, dtype: DTypeLike | None, function: _Function) -> DTypeLike | None:
+    """Refuse a `dtype=` that converts from or to time spans, which NumPy ignores or refuses."""
+    if dtype is None or "m" not in (x.dtype.kind, np.dtype(dtype).kind):
+        return dtype
+    if x.dtype.kind == "m" and np.dtype(dtype) in (x.dtype, np.dtype("m8")):
+        return None
+    raise TypeError(
+        f"{function.__name__}() cannot convert {x.dtype} to {np.dtype(dtype)}; call x.astype() first"
+    )
+
+
 def _reduce(
     function: _Function, core: _Core, a: ArrayLike, axis: Axes, keepdims: bool, options: Options, **own: Any
 ) -> Array:
@@ -92,6 +103,8 @@ def _reduce(
             del given["where"]
     out = given.pop("out", None)
     x = _in_native_order(a)
+    if "dtype" in own:
+        own["dtype"] = _for_times(x, own["dtype"], function)
     if x.ndim == 0 and isinstance(axis, Integral) and axis in (0, -1) and function not in _STRICT:
         axis = None
     axes = axes_of(axis, x.ndim)
@@ -886,7 +899,8 @@ def _scan(
         raise ValueError(
             f"method must be 'sequential' or 'blelloch', not {method!r}; it does not change the result"
         )
-    result = _scanned(_in_native_order(a), axis, dtype, function)
+    x = _in_native_order(a)
+    result = _scanned(x, axis, _for_times(x, dtype, function), function)
     return result if out is None else write(out, result, "unsafe")
 
 
@@ -915,7 +929,7 @@ def _scanned(x: Array, axis: int | None, dtype: DTypeLike | None, function: _Fun
     if is_native and (expression := node(astype(astype(x, kind), wide)).scan(name, axis)):
         return astype(from_node(expression, x.chunks, wide), kind)
     scan = functools.partial(function, axis=axis, dtype=kind)
-    return calls.along(scan, function.__name__, x, [axis], [x.shape[axis]], kind)
+    return calls.along(scan, function.__name__, x, [axis], [x.shape[axis]], kind).rechunk(x.chunks)
 
 
 def _scanned_block(axis: int, kind: DType, wide: DType, function: _Function, block: NDArray) -> NDArray:

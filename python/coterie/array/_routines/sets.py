@@ -61,7 +61,7 @@ def unique(
     # Only the inverse indices have a known length. Their `ndim` depends on the NumPy version, so make a trial call.
     ndim = np.unique(np.zeros((1,) * ar.ndim), return_inverse=True, axis=along)[1].ndim
     shape = (ar.shape[along],) if along is not None else ar.shape if ndim == ar.ndim else (ar.size,)
-    inverse = [(length,) for length in shape]
+    inverse = list(ar.chunks) if shape == ar.shape else [(length,) for length in shape]
     others = [inverse if name == "return_inverse" else [unknown] for name in wanted if wanted[name]]
     values = promise(Part(call, 0), chunks, ar.dtype)
     return values, *(promise(Part(call, number), one, np.int64) for number, one in enumerate(others, 1))

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from coterie._coterie import ArrayNode
-from coterie.array._core import calls, chunking
+from coterie.array._core import calls, chunking, result_chunks
 from coterie.array._core.base import Array, from_node, is_unresolved, known_shape
 from coterie.array._core.calls import node
 from coterie.array._core.dispatch import dispatch, like
@@ -179,7 +179,7 @@ def reshape(
     if tuple(lengths) == x.shape:
         return x.copy()
     expression = _unstacked(x, lengths) or node(x).reshape(lengths)
-    return from_node(expression, chunking.reshaped(x.chunks, lengths, merge_chunks), x.dtype)
+    return from_node(expression, result_chunks.reshaped(x.chunks, lengths, merge_chunks), x.dtype)
 
 
 def _unstacked(x: Array, lengths: list[int]) -> ArrayNode | None:
@@ -349,8 +349,7 @@ def coarsen(
     chunks = []
     for parts, factor, count in zip(x.chunks, factors, counts, strict=True):
         # The result keeps the chunk boundaries, scaled down. Boundaries that coincide become one.
-        cuts = sorted({min(cut // factor, count) for cut in chunking.cuts(parts)} | {0, count})
-        chunks.append(tuple(end - start for start, end in pairwise(cuts)) or (0,))
+        chunks.append(result_chunks.between([min(cut // factor, count) for cut in chunking.cuts(parts)]))
     return reduced.rechunk(tuple(chunks))
 
 
@@ -470,7 +469,7 @@ def broadcast_arrays(*args: ArrayLike, subok: bool = False) -> tuple[Array, ...]
     """
     arrays = [asarray(one) for one in args]
     shape = elementwise.shape_of(arrays) if arrays else ()
-    return tuple(broadcast_to(array, shape) for array in arrays)
+    return tuple(broadcast_to(array, shape, elementwise.chunks_of(arrays, shape)) for array in arrays)
 
 
 # ── Joining, splitting and repeating ─────────────────────────────────────────────────────────────────────────────────
@@ -490,6 +489,10 @@ def concatenate(
     array([0, 1, 0, 1, 2])
     """
     arrays = [asarray(one) for one in seq]
+    if axis is None and dtype is None and any(type(one) in (int, float, complex) for one in seq):
+        # Python's numbers take the dtype of the arrays, and NumPy refuses one that does not fit.
+        common = np.concatenate(elementwise.stand_ins(seq), axis=None).dtype
+        arrays = [astype(array, common) for array in arrays]
     if not arrays:
         raise ValueError("need at least one array to concatenate")
     if dtype is not None:
@@ -646,7 +649,7 @@ def append(arr: ArrayLike, values: object, axis: int | None = None) -> Array:
     >>> da.append(da.arange(2), [5]).compute()
     array([0, 1, 5])
     """
-    return concatenate([arr, values], axis)
+    return concatenate([asarray(arr), asarray(values)], axis)
 
 
 @like(np.insert)
@@ -658,7 +661,12 @@ def insert(arr: ArrayLike, obj: Any, values: object, axis: int | None = None) ->
     """
     arr, axis = with_axis(arr, axis)
     length = arr.shape[axis]
-    indices = np.atleast_1d(np.arange(length)[obj] if isinstance(obj, slice) else np.asarray(obj))
+    obj = obj if isinstance(obj, slice) else np.asarray(obj)
+    indices = np.atleast_1d(np.arange(length)[obj] if isinstance(obj, slice) else obj)
+    if indices.ndim > 1 or (indices.size and indices.dtype.kind not in "iu"):
+        # Let NumPy refuse other indices, and read a mask as its installed version does.
+        marks = np.flatnonzero(np.insert(np.zeros(length, bool), obj, True))
+        indices = marks - np.arange(len(marks))
     if indices.size and (indices.min() < -length or indices.max() > length):
         raise IndexError(f"index {indices} is out of bounds for axis {axis} with size {length}")
     indices = np.where(indices < 0, indices + np.int64(length), indices)
@@ -711,7 +719,7 @@ def repeat(a: ArrayLike, repeats: Any, axis: int | None = None) -> Array:
     # Broadcast along a new axis of length `repeats`, and then merge it into `axis`. This needs no index array.
     wide = broadcast_to(expand_dims(a, axis + 1), (*a.shape[: axis + 1], repeats, *a.shape[axis + 1 :]))
     chunks = list(a.chunks)
-    chunks[axis] = tuple(length * repeats for length in chunks[axis]) if repeats else (0,)
+    chunks[axis] = result_chunks.repeated(chunks[axis], int(repeats))
     return from_node(node(wide).reshape(list(map(sum, chunks))), chunks, a.dtype)
 
 
@@ -744,6 +752,7 @@ def roll(array: ArrayLike, shift: Any, axis: Axes = None) -> Array:
     if axis is None:
         return reshape(roll(ravel(array), int(np.sum(shift)), 0), array.shape) if array.ndim else array.copy()
     expression, shape = node(array), list(array.shape)
+    chunks = list(array.chunks)
     for one, along in np.broadcast(shift, as_tuple(axis)):
         rolled = axis_of(int(along), array.ndim)
         length = shape[rolled]
@@ -757,8 +766,9 @@ def roll(array: ArrayLike, shift: Any, axis: Axes = None) -> Array:
                 origin[rolled], size[rolled], axes[rolled] = offset, end - start, (rolled, start, 1)
                 parts.append((origin, expression.view(size, axes)))
             expression = ArrayNode.assemble(parts, shape)
-    # Keep the original chunks. Splitting them at each `cut` would leave one-element chunks after many shifts.
-    return from_node(expression, array.chunks, array.dtype)
+            bounds = {(bound - cut) % length for bound in chunking.cuts(chunks[rolled])}
+            chunks[rolled] = result_chunks.between(sorted({0, *bounds, length}))
+    return from_node(expression, chunks, array.dtype)
 
 
 # ── Diagonals ────────────────────────────────────────────────────────────────────────────────────────────────────────
@@ -785,7 +795,9 @@ def diagonal(a: ArrayLike, offset: int = 0, axis1: int = 0, axis2: int = 1) -> A
         (len(others), starts[axis] if length else 0, 1) if axis in starts else (others.index(axis), 0, 1)
         for axis in range(a.ndim)
     ]
-    return view_of(a, axes, [*(a.chunks[axis] for axis in others), (length,)])
+    bounds = (cut - start for axis, start in starts.items() for cut in chunking.cuts(a.chunks[axis]))
+    along = result_chunks.between(sorted(min(max(bound, 0), length) for bound in bounds))
+    return view_of(a, axes, [*(a.chunks[axis] for axis in others), along])
 
 
 @like(np.trace)

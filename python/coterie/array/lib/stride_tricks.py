@@ -10,12 +10,13 @@ array([[0, 1],
 
 from __future__ import annotations
 
+import math
 import operator
 
 import numpy as np
 
 from coterie._coterie import ArrayNode
-from coterie.array._core import chunking
+from coterie.array._core import chunking, result_chunks
 from coterie.array._core.base import Array, from_node, known_shape, state_of
 from coterie.array._core.calls import node
 from coterie.array._core.dispatch import like
@@ -36,7 +37,7 @@ def sliding_window_view(
     x: ArrayLike,
     window_shape: ShapeLike,
     axis: Axes = None,
-    automatic_rechunk: bool = True,  # noqa: ARG001 - dask's parameter; no rechunking is needed here
+    automatic_rechunk: bool = True,
     *,
     subok: bool = False,  # noqa: ARG001 - NumPy's parameter
     writeable: bool = False,  # noqa: ARG001 - assignments never change the original
@@ -78,6 +79,9 @@ def sliding_window_view(
         axes_of_view = [(len(lengths) + axis, start, 1) for axis, start in enumerate(starts)]
         view = node(x).view([*(1 for _ in lengths), *shape], axes_of_view)
         parts.append(([*offsets, *(0 for _ in shape)], view))
+    if automatic_rechunk and x.size:
+        others = [one for one in range(x.ndim) if one not in {axis for axis, length in windows if length > 1}]
+        chunks = list(result_chunks.shrunk(tuple(chunks), others, math.prod(lengths)))
     chunks += [(length,) for length in lengths]
     expression = ArrayNode.assemble(parts, [*lengths, *shape])
     order = [*range(x.ndim, x.ndim + len(lengths)), *range(x.ndim)]

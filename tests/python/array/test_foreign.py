@@ -1,0 +1,387 @@
+"""Every public function takes the arrays of other libraries, or refuses them. Dask is the oracle."""
+
+from __future__ import annotations
+
+import collections
+import functools
+import importlib
+import math
+import re
+import sys
+import time
+import weakref
+from pathlib import Path
+
+import dask
+import dask.array
+import dask.dataframe
+import numpy as np
+import pandas as pd
+import pytest
+import scipy.sparse
+import xarray as xr
+import zarr
+
+import coterie.array as da
+from coterie.array._core.base import arrays_in
+
+sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
+import test_footprints as tables
+
+pytestmark = pytest.mark.filterwarnings("ignore")
+
+RNG = np.random.default_rng(0)
+VALUES = {name: RNG.uniform(0.1, 0.9, shape) for name, shape in [("x", (48, 32)), ("y", (48, 32)), ("v", 24)]}
+VALUES |= {"w": VALUES["x"].T.copy(), "s": np.cov(VALUES["x"][:, :16].T)}
+VALUES |= {"i": (VALUES["x"] * 10).astype("i4"), "k": (VALUES["v"] * 10).astype("i4")}
+# The calls of all public functions, which the test of their memory lists.
+CALLS = [
+    (name, arguments)
+    for name, arguments in tables.cases(tables.STREAMING + tables.WAITING.lstrip() + tables.WHOLE.lstrip())
+    if not name.startswith(("xarray.", "linalg.svd_compressed"))
+]
+CALLS += [
+    ("linalg.svd_compressed", "x, 2, seed=0"),
+    ("sin", "x"),
+    ("add", "x, y"),
+    ("add", "da.ones(32), x"),
+    ("unify_chunks", "f(x, 'ij', y, 'ij')[1]"),
+]
+# Dask computes something else in these, or its result is not unique or has chunks that follow from its algorithm.
+NOT_DASKS = (
+    "percentile",
+    "nanpercentile",
+    "empty_like",
+    "ma.empty_like",
+    "store",
+    "linalg.",
+    "stats.",
+    "argtopk",
+    "apply_along_axis",
+)
+
+
+def call(module, name, arguments, inputs):
+    path, _, function = name.rpartition(".")
+    path = {"stride_tricks": "lib.stride_tricks"}.get(path, path)
+    owner = importlib.import_module(f"{module.__name__}.{path}") if path else module
+    names = {**inputs, "np": np, "da": module, "Sink": tables.Sink, "f": getattr(owner, function)}
+    return eval(arguments if arguments.startswith("f(") else f"f({arguments})", names)
+
+
+def leaves(result):
+    return [one for part in result for one in leaves(part)] if isinstance(result, (tuple, list)) else [result]
+
+
+def of_dask(reads):
+    """Return Dask arrays that count the bytes which they read."""
+
+    def read(name, block):
+        reads[name] += block.nbytes
+        return block
+
+    return {
+        name: dask.array.from_array(values, (16, -1)[: values.ndim]).map_blocks(
+            functools.partial(read, name), meta=values[:0], name=f"read-{name}"
+        )
+        for name, values in VALUES.items()
+    }
+
+
+@functools.cache
+def expected(name, arguments):
+    own = {key: da.from_array(values, (16, -1)[: values.ndim]) for key, values in VALUES.items()}
+    return da.compute(*leaves(call(da, name, arguments, own)))
+
+
+def assert_values(actual, wanted):
+    for one, other in zip(actual, wanted, strict=True):
+        np.testing.assert_allclose(np.ma.filled(one, 0), np.ma.filled(other, 0), rtol=1e-4, atol=1e-6)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "arguments"), CALLS)
+def test_arrays_of_dask_stay_lazy_and_give_its_values_chunks_and_reads(name, arguments):
+    reads = collections.Counter()
+    results = leaves(call(da, name, arguments, of_dask(reads)))
+    assert not reads
+    assert arrays_in(results)
+    computed = da.compute(*results)
+    assert_values(computed, expected(name, arguments))
+    their_reads = collections.Counter()
+    try:
+        theirs = leaves(call(dask.array, name, arguments, of_dask(their_reads)))
+        wanted = dask.compute(*theirs, scheduler="sync")
+    except (AttributeError, ImportError, NotImplementedError, TypeError, ValueError):
+        return  # Dask lacks the function, or this form of it
+    # A length that depends on the data takes a pass of its own.
+    passes = 2 if any(math.isnan(np.size(one)) for one in results) else 1
+    assert reads.total() <= passes * their_reads.total() or not their_reads
+    if not name.startswith(NOT_DASKS):
+        assert_values(computed, wanted)
+        for one, other in zip(results, theirs, strict=True):
+            # For a running sum of all elements, Dask takes the number of chunks as their length.
+            is_comparable = isinstance(one, da.Array) and (name, arguments) != ("cumsum", "x")
+            if is_comparable and hasattr(other, "chunks") and not math.isnan(other.size + one.size):
+                assert one.chunks == other.chunks
+
+
+def table(values):
+    frame = pd.DataFrame(values) if values.ndim == 2 else pd.Series(values)
+    return dask.dataframe.from_pandas(frame, npartitions=2)
+
+
+def in_hdf5(values):
+    file = importlib.import_module("h5py").File(str(id(values)), "w", driver="core", backing_store=False)
+    return file.create_dataset("a", data=values)
+
+
+ACCEPTED = {
+    "zarr": lambda values: zarr.create_array({}, data=values, chunks=(16, 32)[: values.ndim]),
+    "xarray": lambda values: xr.DataArray(dask.array.from_array(values, (16, -1)[: values.ndim])),
+    "hdf5": in_hdf5,
+    "frame": table,
+}
+REFUSED = {
+    "delayed": dask.delayed,
+    "matrix": np.matrix,
+    "sparse": lambda values: scipy.sparse.csr_array(np.atleast_2d(values)),
+    "sparse chunks": lambda values: dask.array.atleast_2d(values).map_blocks(scipy.sparse.csr_array),
+    "astropy": lambda values: values * importlib.import_module("astropy.units").deg,
+    "pint": lambda values: importlib.import_module("pint").Quantity(values, "degree"),
+}
+PACKAGES = {"hdf5": "h5py", "astropy": "astropy", "pint": "pint"}
+
+
+def kinds(makers):
+    marks = {kind: pytest.mark.requires(package=package) for kind, package in PACKAGES.items()}
+    return [pytest.param(kind, marks=marks.get(kind, ())) for kind in makers]
+
+
+# The calls that pass their inputs as they are, since other libraries have operators and methods of their own.
+DIRECT = [one for one in CALLS if not re.search(r"\b[xyvwsik](\.\w|\[| [>%*])|-x|len\(", one[1])]
+# These pass an argument that is not a chunked array to the user's function, or need chunks of the user's choice.
+BY_CHUNKS = (
+    "map_blocks",
+    "overlap.overlap",
+    "overlap.trim",
+    "map_overlap",
+    "overlap.map",
+    "reshape_blockwise",
+)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", kinds(ACCEPTED))
+def test_stored_arrays_and_tables_give_the_values_of_their_elements(kind):
+    inputs = {name: ACCEPTED[kind](values) for name, values in VALUES.items()}
+    failures = {}
+    for name, arguments in (one for one in DIRECT if not one[0].startswith(BY_CHUNKS)):
+        try:
+            results = leaves(call(da, name, arguments, inputs))
+            assert arrays_in(results)
+            assert_values(da.compute(*results), expected(name, arguments))
+        except Exception as error:
+            # The number of a data frame's rows is unknown, and the error says how to find it.
+            if kind != "frame" or "compute_chunk_sizes" not in str(error):
+                failures[name, arguments] = repr(error)[:150]
+    assert not failures, "\n".join(map(str, failures.items()))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", kinds(REFUSED))
+def test_what_chunks_cannot_hold_is_refused_with_the_remedy(kind):
+    inputs = {name: REFUSED[kind](values) for name, values in VALUES.items()}
+    failures = {}
+    # NumPy's `asarray` and `array` are the way to convert a matrix.
+    exempt = (
+        "map_blocks",
+        *(("asarray", "array", "ma.masked_array", "unify_chunks") if kind == "matrix" else ()),
+    )
+    for name, arguments in (one for one in DIRECT if one[0] not in exempt):
+        try:
+            call(da, name, arguments, inputs)
+            failures[name, arguments] = "accepted"
+        except Exception as error:
+            if not isinstance(error, TypeError) or not re.search("; (use|make|pass) ", str(error)):
+                failures[name, arguments] = repr(error)[:150]
+    assert not failures, "\n".join(map(str, failures.items()))
+
+
+@pytest.mark.requires(package="astropy")
+@pytest.mark.slow
+def test_a_fits_table_is_refused_and_its_columns_are_right(tmp_path):
+    from astropy.io import fits  # noqa: PLC0415
+    from astropy.table import Table  # noqa: PLC0415
+
+    Table({"n": np.array([1, 40000], "u2"), "flag": [False, True]}).write(tmp_path / "a.fits")
+    rows = fits.getdata(tmp_path / "a.fits")
+    with pytest.raises(TypeError, match="one column"):
+        da.from_array(rows)
+    assert [da.from_array(rows[name]).tolist() for name in ("n", "flag")] == [[1, 40000], [False, True]]
+
+
+def test_a_function_may_not_return_sparse_blocks():
+    for chunks in (None, (np.nan, 2)):
+        with pytest.raises(TypeError, match="make each chunk dense"):
+            da.ones((2, 2)).map_blocks(scipy.sparse.csr_array, dtype=float, chunks=chunks).compute()
+
+
+def test_a_stored_array_gets_the_chunks_of_dask():
+    stored = zarr.create_array({}, shape=(600, 2048, 2048), chunks=(1, 2048, 2048), dtype="u2")
+    assert da.asarray(stored).chunks == da.flip(stored, 1).chunks == dask.array.asarray(stored).chunks
+
+
+@pytest.mark.requires(package="h5py")
+def test_the_file_of_a_small_operand_may_be_closed():
+    dataset = in_hdf5(np.arange(3))
+    result = da.ones(3) + dataset
+    dataset.file.close()
+    assert result.tolist() == [1, 2, 3]
+
+
+def drawn(draws):
+    """Return a delayed step that gives other numbers each time."""
+
+    def draw():
+        draws.append(None)
+        time.sleep(0.001)
+        return np.random.default_rng().random(12)
+
+    return dask.delayed(draw)()
+
+
+@pytest.mark.parametrize("length", [4, np.nan])
+def test_a_step_that_inputs_share_runs_once_in_each_computation(length):
+    draws = []
+    step = drawn(draws)
+    parts = [dask.array.from_delayed(step[at : at + 4], (length,), float) for at in (0, 4, 8)]
+    x = dask.array.concatenate(parts)
+    difference = da.sum(x + 1) - da.sum(x * 1)
+    for count in (1, 2):
+        assert difference.compute() == pytest.approx(12)
+        assert len(draws) == count
+
+
+def test_delayed_arguments_of_a_function_are_lazy_and_share_their_steps():
+    draws = []
+    step = drawn(draws)
+    x = da.from_delayed(step, (12,), float).rechunk(3)
+    y = x.map_blocks(lambda block, a, b: block - a + b[0], step.sum(), b=[step.sum() * 1], dtype=float) - x
+    assert not draws
+    np.testing.assert_allclose(y.compute(), 0, atol=1e-12)
+    assert len(draws) == 1
+
+
+@pytest.mark.slow
+def test_a_shared_step_runs_once_on_an_engine():
+    import coterie  # noqa: PLC0415
+
+    x = dask.array.from_delayed(drawn([]), (12,), float).rechunk(3)
+    with coterie.Pool(2) as pool:
+        assert da.ptp(da.subtract(x + 1, x * 1)).compute(engine=pool) < 1e-12
+
+
+def test_the_results_of_tasks_are_dropped_after_their_last_use():
+    alive, most = [], []
+
+    def read(block):
+        alive.append(weakref.ref(block := block.copy()))
+        most.append(sum(one() is not None for one in alive))
+        return block
+
+    x = dask.array.ones(400, chunks=4).map_blocks(read, meta=np.empty(0))
+    assert da.sum(x.map_overlap(np.negative, 1, "none")).compute(threads=2) == -400
+    assert len(alive) == 100
+    assert max(most) < 50
+
+
+def test_the_error_of_a_shared_step_reaches_the_caller():
+    step = dask.delayed(lambda: time.sleep(0.01) or 1 / 0)()
+    x = dask.array.from_delayed(step, (8,), float).rechunk(1)
+    with pytest.raises(ZeroDivisionError):
+        da.sum(x).compute(threads=4)
+
+
+def test_a_function_cannot_change_the_chunks_that_dask_holds():
+    x = dask.array.zeros(4, chunks=2).map_blocks(np.copy).persist()
+    da.map_blocks(lambda block: block.fill(1) or block, x, dtype=float).compute()
+    assert not x.any()
+
+
+def test_a_target_that_dask_reads_is_overwritten_safely():
+    stored = zarr.create_array({}, data=np.arange(8), chunks=(2,))
+    da.store(da.flip(dask.array.from_zarr(stored)), stored, scheduler="sync")
+    assert stored[:].tolist() == [*range(8)][::-1]
+
+
+@pytest.mark.parametrize("array", [da.ones((6, 2), chunks=(3, 2)), da.arange(6, chunks=3)])
+def test_dask_makes_a_data_frame_of_an_array(array):
+    frame = dask.dataframe.from_dask_array(array)
+    assert frame.npartitions == 2
+    np.testing.assert_array_equal(frame.compute(), array.compute())
+
+
+# ── Functions on chunks ──────────────────────────────────────────────────────────────────────────────────────────────
+
+
+@pytest.mark.parametrize(
+    ("function", "settings"),
+    [
+        (lambda block: block[::2, ::2], {"chunks": (2, 5)}),
+        (lambda block: block.max(keepdims=True), {}),
+        (lambda block: np.argwhere(block % 7 == 0), {}),
+    ],
+)
+def test_blocks_of_other_shapes_are_joined_as_in_dask_unless_an_operation_needs_them(function, settings):
+    values = np.arange(100).reshape(10, 10)
+    ours, theirs = (
+        module.from_array(values, (4, 10)).map_blocks(function, dtype=int, **settings)
+        for module in (da, dask.array)
+    )
+    assert ours.compute().tolist() == theirs.compute().tolist()
+    with pytest.raises(ValueError, match="chunks="):
+        (ours + 1).compute()
+
+
+def test_a_function_may_only_save_its_blocks():
+    saved = []
+    da.arange(4, chunks=2).map_blocks(saved.extend, dtype=int).compute()
+    assert sorted(saved) == [0, 1, 2, 3]
+
+
+def test_small_blocks_are_computed_though_the_declared_result_would_not_fit():
+    x = da.ones((1000, 1000), chunks=100)
+    sums = x.map_blocks(lambda block: np.atleast_2d(block.sum()), dtype=float)
+    assert sums.compute(memory_limit="2 MB").tolist() == [[10_000] * 10] * 10
+    with pytest.raises(MemoryError):
+        x.map_blocks(np.sort, dtype=float).compute(memory_limit="2 MB")
+
+
+@pytest.mark.parametrize("chunks", [None, (np.nan,)])
+def test_no_result_is_converted_in_silence(chunks):
+    x = da.arange(4.0, chunks=2)
+    with pytest.raises(TypeError, match="dtype='bool'"):
+        x.map_blocks(lambda block: block > 1, dtype=x.dtype, chunks=chunks).compute()
+    with pytest.warns(RuntimeWarning, match="dtype='float64'"):
+        assert x.map_blocks(lambda block: block + 1, dtype="f4", chunks=chunks).compute().dtype == "f4"
+
+
+@pytest.mark.parametrize(
+    ("program", "shape"),
+    [
+        ("x.map_blocks(f(np.copy), dtype=int)", (8,)),
+        ("x.map_blocks(f(lambda b: np.stack([b, b, b])), new_axis=0, meta=np.empty((0, 0), int))", (3, 8)),
+        ("x.map_overlap(f(np.copy), 1, 'reflect', trim=False, dtype=int)", (12,)),
+        ("x.map_overlap(f(lambda b: b[1:-1]), 1, 'reflect', trim=False, dtype=int)", (8,)),
+    ],
+)
+def test_a_function_with_a_declared_dtype_sees_only_real_blocks(program, shape):
+    seen = []
+
+    def recording(function):
+        return lambda block: seen.append(block.copy()) or function(block)
+
+    result = eval(program, {"x": da.arange(1, 9, chunks=4), "f": recording, "np": np})
+    assert (result + 1).compute().shape == result.shape == shape
+    assert all(block.all() and len(block) >= 4 for block in seen)
