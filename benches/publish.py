@@ -40,6 +40,7 @@ TABLES = {
     "small arrays": "bench_array.py --without-numpy --scale 0.16 --only 'x + x.T' fft svd",
     "Zarr": "bench_xarray.py --sources zarr",
     "netCDF": "bench_xarray.py --sources netcdf",
+    "readers": "bench_readers.py",
     "bags": "bench_bag.py --only 'word;sum by key;groupby, lambdas'",
     "learning": "bench_ml.py",
     "cluster arrays": "bench_cluster.py --only arrays",

@@ -21,7 +21,11 @@ x = xr.DataArray(np.arange(4.0))
 """
 NO_DASK = """
 import importlib.util, sys
-sys.modules["dask"] = None
+class NoDask:
+    def find_spec(name, *_):
+        if name == "dask":
+            raise ModuleNotFoundError(name=name)
+sys.meta_path.insert(0, NoDask)
 find_spec = importlib.util.find_spec
 importlib.util.find_spec = lambda name, *more: None if name.startswith("dask") else find_spec(name, *more)
 """

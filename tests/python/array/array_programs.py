@@ -295,8 +295,8 @@ ACCEPTED = {
     "longer than the whole axis": "dask refuses such an overlap, too",
     "'float' object cannot be interpreted as an integer": "open: out= of unknown length should say that it is",
 }
-# Steps that would make Dask compute, and assignments by a mask, which keep the chunks of their target.
-OTHER_CHUNKS = r"persist|stored|stacked|compute_chunk_sizes|\[\{mask\}\] \+?="
+# Steps that would make Dask compute, and those whose results keep the chunks of their target or input.
+OTHER_CHUNKS = r"persist|stored|stacked|compute_chunk_sizes|\[\{mask\}\] \+?=|out=|return_inverse"
 # Results with more elements or chunks would only take time.
 MAX_ELEMENTS = 200_000
 MAX_CHUNKS = 200

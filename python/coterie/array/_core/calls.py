@@ -10,7 +10,7 @@ import numpy as np
 
 from coterie._coterie import ArrayBlock, ArrayNode
 from coterie.array._core import chunking, stored
-from coterie.array._core.base import Array, from_node, known_shape, state_of
+from coterie.array._core.base import Array, from_node, known_shape, state_of, with_chunks
 from coterie.array._core.expressions import Block, BlockFunction, Call, Region, View, last_operation
 from coterie.array._core.masks import is_masked, refuse_mask
 from coterie.array._core.sources import Reader, check_plain, check_unmasked, declared
@@ -252,7 +252,7 @@ def in_pieces(
     if is_sum:
         each = on_blocks(apply, name, inputs, cuts, dtype)
         # A sum widens small integers and booleans, so convert back to the declared dtype.
-        return getattr(each, joining)(axis=0).astype(dtype)
+        return with_chunks(getattr(each, joining)(axis=0).astype(dtype), chunks)
     return on_blocks(apply, name, inputs, cuts, dtype, chunks)
 
 

@@ -18,6 +18,7 @@ from coterie.array._core.expressions import (
     BlockFunction,
     Call,
     Operation,
+    View,
     flattened,
     functions_in,
     with_replaced,
@@ -26,8 +27,9 @@ from coterie.array._core.portable import Portable
 from coterie.array._core.threads import inside
 from coterie.array._core.types import NDArray
 
-# Programs without any of these objects need not search their expressions.
-_alive: weakref.WeakSet[object] = weakref.WeakSet()
+# All inputs from Dask, each with the last graph that began with it, and the other inputs of that graph. Programs
+# without any need not search their expressions.
+_alive: weakref.WeakKeyDictionary[object, tuple[object, Graph] | None] = weakref.WeakKeyDictionary()
 
 
 class Chunks(BlockFunction):
@@ -38,7 +40,7 @@ class Chunks(BlockFunction):
         self.convert = convert
         #: The computation that this copy of the function belongs to. Without one, each chunk is computed on its own.
         self.run: _Run | None = None
-        _alive.add(self)
+        _alive[self] = None
 
     def __reduce__(self) -> tuple[object, ...]:
         return Chunks, (Portable(self.collection), self.convert)
@@ -50,9 +52,14 @@ class Chunks(BlockFunction):
         function.stays_here = True
         return function
 
+    def key(self, block: Block) -> Hashable:
+        """Return the key of a block's task."""
+        source = self.collection
+        key: Hashable = source.key if hasattr(type(source), "key") else (source.name, *block[: source.ndim])
+        return key
+
     def __call__(self, block: Block, *_: object) -> NDArray:
-        is_delayed = hasattr(type(self.collection), "key")
-        key = self.collection.key if is_delayed else (self.collection.name, *block[: self.collection.ndim])
+        key = self.key(block)
         run = self.run or _Run(Graph([self.collection], [key]))
         # The other CPUs are busy with other chunks, so a computation inside a task uses only this thread.
         with inside(deep=True):
@@ -64,7 +71,7 @@ class Argument:
 
     def __init__(self, collection: Any) -> None:
         self.collection = collection
-        _alive.add(self)
+        _alive[self] = None
 
     def __getstate__(self) -> dict[str, object]:
         return {"value": self.value}
@@ -166,12 +173,29 @@ class _Run:
         return self._results[key] if self._used[key] < self._graph.uses[key] else self._results.pop(key)
 
 
+def _first_slots(operations: Sequence[Operation]) -> dict[int, int]:
+    """Map the slot of each input from Dask to the first slot that reads the same chunks."""
+    firsts: dict[Hashable, int] = {}
+    return {
+        slot: firsts.setdefault((one.function.key((0,) * len(one.shape)), one.dtype, *one.shape), slot)
+        for slot, one in enumerate(operations)
+        if isinstance(one, Call) and isinstance(one.function, Chunks)
+    }
+
+
 def graph_of(operations: Sequence[Operation]) -> Graph | None:
     """Return the graph of all inputs from Dask that operations have; None if they have none."""
-    functions = functions_in(operations)
-    inputs = [one.collection for one in functions if isinstance(one, Chunks)]
-    inputs += [one.collection for function in functions for one in function.delayed]
-    return Graph(inputs, [key for one in inputs for key in keys_of(one)]) if inputs else None
+    slots = sorted(set(_first_slots(operations).values()))
+    owners: list[Any] = functions_in([operations[slot] for slot in slots])
+    owners += [one for function in functions_in(operations) for one in function.delayed]
+    if not owners:
+        return None
+    # Keep the graph, because a program often computes one part of a large input after another.
+    others = [weakref.ref(one) for one in owners[1:]]
+    if (known := _alive.get(owners[0])) is None or known[0] != others:
+        inputs = [one.collection for one in owners]
+        known = _alive[owners[0]] = others, Graph(inputs, [key for one in inputs for key in keys_of(one)])
+    return known[1]
 
 
 def connected(nodes: Sequence[ArrayNode], engine: Any = None) -> list[ArrayNode]:
@@ -182,18 +206,20 @@ def connected(nodes: Sequence[ArrayNode], engine: Any = None) -> list[ArrayNode]
     run = _Run(graph)
     for argument in (one for function in functions_in(operations) for one in function.delayed):
         argument.value = run.get(argument.collection.key)
-    if engine is not None:
-        # Workers compute each chunk on its own, which is right only if the chunks share no task.
-        has_chunks = any(isinstance(one, Chunks) for one in functions_in(operations))
-        if not (has_chunks and graph.has_shared_tasks):
-            return list(nodes)
-        if not engine.is_local:
-            warnings.warn(_STAYS_HERE, RuntimeWarning, stacklevel=1)
-    bound = {
-        slot: one._replace(function=one.function.bound(run))
-        for slot, one in enumerate(operations)
-        if isinstance(one, Call) and isinstance(one.function, Chunks)
-    }
+    firsts = _first_slots(operations)
+    # Workers compute each chunk on its own, which is right only if the chunks share no task.
+    is_here = engine is None or graph.has_shared_tasks
+    if firsts and is_here and engine is not None and not engine.is_local:
+        warnings.warn(_STAYS_HERE, RuntimeWarning, stacklevel=1)
+    # The engine keeps the chunks of one input within its memory limit, so let it see that inputs are the same.
+    bound: dict[int, Operation] = {}
+    for slot, first in firsts.items():
+        call: Any = operations[slot]
+        same = View(first, call.shape, [(axis, 0, 1) for axis in range(len(call.shape))])
+        if slot != first:
+            bound[slot] = same
+        elif is_here:
+            bound[slot] = call._replace(function=call.function.bound(run))
     return with_replaced(operations, results, bound)
 
 

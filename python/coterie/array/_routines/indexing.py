@@ -300,7 +300,8 @@ def _pick(x: Array, parts: list[Any], advanced_first: bool) -> Array:
     axes = [_shifted(one, first, 1) for one in axes]
     for axis, table in tables.items():
         axes[axis] = (first, np.ascontiguousarray(np.broadcast_to(table, common_shape)).reshape(-1))
-    source, count = next(iter(tables)), math.prod(common_shape)
+    source = max(tables, key=lambda axis: tables[axis].ndim)
+    count = math.prod(common_shape)
     is_unmoved = count == x.shape[source] and np.array_equal(tables[source], np.arange(count))
     points = x.chunks[source] if is_unmoved else result_chunks.taken(x.chunks[source], count)
     if advanced_first:
