@@ -280,6 +280,8 @@ def test_a_shared_step_runs_once_on_an_engine():
     x = dask.array.from_delayed(drawn([]), (12,), float).rechunk(3)
     with coterie.Pool(2) as pool:
         assert da.ptp(da.subtract(x + 1, x * 1)).compute(engine=pool) < 1e-12
+        unshared = dask.array.arange(10**6, chunks=10**5)
+        assert da.sum(unshared[1:]).compute(engine=pool) == unshared.sum().compute()
 
 
 def test_the_results_of_tasks_are_dropped_after_their_last_use():

@@ -58,7 +58,8 @@ class Chunks(BlockFunction):
         key: Hashable = source.key if hasattr(type(source), "key") else (source.name, *block[: source.ndim])
         return key
 
-    def __call__(self, block: Block, *_: object) -> NDArray:
+    def call(self, block: Block, *_: object) -> NDArray:  # type: ignore[override]
+        """Return a chunk."""
         key = self.key(block)
         run = self.run or _Run(Graph([self.collection], [key]))
         # The other CPUs are busy with other chunks, so a computation inside a task uses only this thread.
