@@ -334,7 +334,7 @@ impl Protocol for Replica {
             ReplicaRequest::WallClock(since_1970) => self.clock.set(now, since_1970),
             ReplicaRequest::NextDeadline(deadline) => self.clock.next_deadline = deadline,
             ReplicaRequest::Screened { token, query, is_overdue } => {
-                self.take_screened(token, query, is_overdue, out)
+                self.take_screened(token, query, is_overdue, out);
             }
             ReplicaRequest::WorksBy(semantics) => self.releases.present = semantics,
             ReplicaRequest::Damaged(why) => self.halt(why, out),

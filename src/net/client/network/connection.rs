@@ -185,7 +185,7 @@ impl NetworkTask {
                                 let better = self.better_member(here, hello, reply);
                                 match better.filter(|_| is_closing || self.uploading_since().is_none()) {
                                     Some((wanted, addresses)) => {
-                                        search.look_for(wanted, &self.endpoints, &addresses)
+                                        search.look_for(wanted, &self.endpoints, &addresses);
                                     }
                                     None => search.stop(),
                                 }
