@@ -32,16 +32,14 @@ class Judgement:
     errors: Counter[str] = field(default_factory=Counter)
     writes: int = 0
     sections: int = 0
-    overlaps: int = 0
     events: int = 0
     gaps: list[tuple[float, int]] = field(default_factory=list)
 
 
-def judge(directory: Path, kept: Kept, *, strict: bool) -> Judgement:
+def judge(directory: Path, kept: Kept) -> Judgement:
     """Judge the records in a folder.
 
-    `kept` is what the cluster has below ``log/`` at the end. With `strict`, locks end by their time to live
-    alone, so a client that is told that it holds a lock must really hold it.
+    `kept` is what the cluster has below ``log/`` at the end.
     """
     recorded = records.read(sorted(directory.iterdir()))
     judgement = Judgement()
@@ -52,7 +50,7 @@ def judge(directory: Path, kept: Kept, *, strict: bool) -> Judgement:
     registers = [row for row in recorded.rows if row.operation in {"put", "get", "cas", "delete"}]
     _judge_registers(_without_log(registers), judgement)
     _judge_log(logged, kept, judgement)
-    _judge_locks(recorded.rows, judgement, strict=strict)
+    _judge_locks(recorded.rows, judgement)
     _judge_fences(recorded.rows, judgement)
     _judge_watches(recorded.notes, kept, judgement)
     judgement.gaps = _gaps(recorded.rows)
@@ -102,7 +100,7 @@ def _judge_log(rows: list[Row], kept: Kept, judgement: Judgement) -> None:
     judgement.problems += [f"there, though nobody wrote it: {key}" for key in kept if key not in asked]
 
 
-def _judge_locks(rows: list[Row], judgement: Judgement, *, strict: bool) -> None:
+def _judge_locks(rows: list[Row], judgement: Judgement) -> None:
     for door, asked in _by_key(rows, {"acquire", "release", "holds"}).items():
         acquires = [row for row in asked if row.operation == "acquire"]
         granted = [row for row in acquires if row.outcome == "ok" and row.result]
@@ -118,9 +116,7 @@ def _judge_locks(rows: list[Row], judgement: Judgement, *, strict: bool) -> None
         latest = _latest_before(granted, lambda row: row.result)
         for row in asked:
             if row.operation == "holds" and row.result and latest(row.start) > row.value:
-                judgement.overlaps += 1
-                if strict:
-                    judgement.problems.append(f"{row} held, after token {latest(row.start)} had been given")
+                judgement.problems.append(f"{row} held, after token {latest(row.start)} had been given")
             # The store itself must refuse such a release: it knows the holder better than any clock.
             given_back = row.operation == "release" and row.outcome == "ok" and row.result
             if given_back and latest(row.start) > row.value:

@@ -67,7 +67,7 @@ def test_no_fault_causes_a_lost_write_a_stale_read_or_two_lock_holders(
         try:
             group.start()
             with archived(group) if "operations" in features else contextlib.nullcontext():
-                faults, judgement = run(group, SECONDS, None if why_not else "n4", strict=grace is None)
+                faults, judgement = run(group, SECONDS, None if why_not else "n4")
         finally:
             group.close()
         with capsys.disabled():
@@ -159,7 +159,7 @@ def test_a_client_that_calls_refused_writes_acknowledged_is_caught(tmp_path: Pat
         for machine in group.members[:2]:
             machine.start()
             machine.wait_until_up()
-        judgement = end(group, strict=False)
+        judgement = end(group)
     finally:
         group.close()
     assert any("lost, though it was acknowledged" in problem for problem in judgement.problems)
@@ -187,7 +187,7 @@ def kept_on_failure(directory: Path) -> Iterator[None]:
         raise
 
 
-def run(group: Group, seconds: float, disk: str | None, *, strict: bool) -> tuple[Faults, Judgement]:
+def run(group: Group, seconds: float, disk: str | None) -> tuple[Faults, Judgement]:
     """Inject one fault after the other. After each, a write must be acknowledged."""
     only = os.environ.get("COTERIE_CHAOS_FAULTS", "")
     faults = Faults(group, group.seed, small_disk=disk, only=only)
@@ -201,10 +201,10 @@ def run(group: Group, seconds: float, disk: str | None, *, strict: bool) -> tupl
     except Exception as error:
         error.add_note(f"COTERIE_CHAOS_SEED={group.seed}, after {dict(faults.counts)}")
         raise
-    return faults, end(group, strict=strict)
+    return faults, end(group)
 
 
-def end(group: Group, *, strict: bool) -> Judgement:
+def end(group: Group) -> Judgement:
     """Let the clients finish, and judge the records."""
     for machine in group.machines:
         machine.ask("stop")
@@ -214,7 +214,7 @@ def end(group: Group, *, strict: bool) -> Judgement:
             # The last holder is gone, or has released the lock.
             assert client.lock(f"door{number}", ttl=1.0).acquire(timeout=10), "a lock that nobody can have"
     await_watches(group.directory / "records", kept)
-    return judge(group.directory / "records", kept, strict=strict)
+    return judge(group.directory / "records", kept)
 
 
 def report(faults: Faults, judgement: Judgement, why_not: str) -> None:
@@ -227,8 +227,7 @@ def report(faults: Faults, judgement: Judgement, why_not: str) -> None:
     for error, count in judgement.errors.most_common(8):
         print(f"    {count} × {error[:150]}")
     print(
-        f"  {judgement.writes} acknowledged writes, {judgement.sections} lock sections, of which "
-        f"{judgement.overlaps} were told too late that they were over; {judgement.events} events"
+        f"  {judgement.writes} acknowledged writes, {judgement.sections} lock sections, {judgement.events} events"
     )
     for length, begun in judgement.gaps[:3]:
         during = next(

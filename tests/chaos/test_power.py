@@ -152,4 +152,4 @@ def end(group: Group) -> Judgement:
     with group.connect() as client:
         kept = kept_below_log(client)
     await_watches(group.directory / "records", kept)
-    return judge(group.directory / "records", kept, strict=False)
+    return judge(group.directory / "records", kept)

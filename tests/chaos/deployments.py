@@ -1,0 +1,57 @@
+"""Clusters of three member processes, for clients on the paths of `paths.py`."""
+
+from __future__ import annotations
+
+from ports import free_ports
+from waiting import TIMEOUT
+
+import coterie
+from paths import Relay
+from proxy import has_dialled
+
+
+class OpenCluster(coterie.Cluster):
+    """Members that advertise the addresses at which they listen."""
+
+    scheme = "coterie"
+
+    def __init__(self, directory):
+        super().__init__(3, directory, processes=True, timeout=TIMEOUT, segment_bytes=1 << 20)
+
+    @property
+    def ports(self):
+        return [int(address.rpartition(":")[2]) for address in self._addresses]
+
+
+class PrivateCluster(OpenCluster):
+    """Members that advertise addresses which only they can reach, as in a private network.
+
+    A client that could reach those addresses would leave its proxy, and connect to the leader directly.
+    """
+
+    def __init__(self, directory):
+        self._gates = []
+        super().__init__(directory)
+
+    def _start(self, number):
+        if not self._gates:
+            pairs = zip(self.ports, free_ports(3), strict=True)
+            self._gates = [Relay([target], port, self._is_member) for target, port in pairs]
+        peers = {name: f"127.0.0.1:{gate.port}" for name, gate in zip(self.names, self._gates, strict=True)}
+        name = self.names[number]
+        own = {
+            "listen": self._addresses[number],
+            "advertise": peers[name],
+            "peers": peers,
+            "data_dir": self._directory / name,
+            "secret": self.secret,
+        }
+        return self._host(name, self._settings | own)
+
+    def _is_member(self, client_port, gate_port):
+        return has_dialled([member.pid for member in self._members if member], client_port, gate_port)
+
+    def close(self):
+        super().close()
+        while self._gates:
+            self._gates.pop().close()
