@@ -74,7 +74,8 @@ def was_removed(member: Member) -> bool:
             each["id"] == status["leader"] and each["connected"] and each["silent_for"] < _TIMEOUT
             for each in report.get("peers", ())
         )
-        if has_leader or not any(others.values()) or (runtime.joining and runtime.joining.obstacle):
+        is_joining = runtime.joining and (runtime.joining.obstacle or runtime.joining.may_return)
+        if has_leader or not any(others.values()) or is_joining:
             return False
         url = "coterie://" + ",".join(filter(None, others.values()))
         for dialer in runtime.dialers:

@@ -1,35 +1,40 @@
-"""Adds a member to a running cluster. It may replace a member of the same name that has lost its data."""
+"""Adds a member to a running cluster, or gives it the place of a stopped member of the same name.
+
+The name is the place: while its holder is stopped, an empty directory takes it, and so does a directory that has held
+it before. The latter makes a start on a wrong directory harmless. It is safe because that member returns with its own
+id, term, vote and log, and gets its vote only by a new change of the membership, after it has caught up.
+"""
 
 from __future__ import annotations
 
 import contextlib
-import fcntl
-import json
 import logging
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 from coterie._cluster.client.values import MemberInfo, members_of
 from coterie._cluster.connect.synchronous import Client
 from coterie._cluster.connect.urls import member_addresses
+from coterie._cluster.member import directories
 from coterie._cluster.member.dialer import Dialer
+from coterie._cluster.member.namesakes import NamesakeCheck, NamesakeRunsError
+from coterie._cluster.member.probes import Prober
 from coterie._coterie import ClientCore, MemberCore
 from coterie.exceptions import AuthError, ConfigError, CoterieError, UnavailableError
-
-_T = TypeVar("_T")
 
 _log = logging.getLogger("coterie.node")
 
 #: A marker file that stays in a data directory until the member has joined. Without this marker, every restart would
-#: join again, and so undo a `demote` or a `remove`.
+#: join again, and so undo a `demote` or a `remove`. If the file is not empty, it has the role that the member resumes.
 MARKER = "joining"
 # Seconds between two attempts to join.
 _RETRY_INTERVAL = 0.2
-# A member counts as stopped if it does not answer a direct request within this many seconds.
-_ANSWER_TIMEOUT = 2.0
+# Seconds for which a restarted member waits for a leader before it asks the others why it has none, and asks again.
+_CONTACT_TIMEOUT = 0.5
+# Seconds for which `close` lets a replacement finish, so that it does not leave the cluster with one voter less.
+_FINISH_TIMEOUT = 2.0
 # While a member has no cluster, it checks at this interval, in seconds, whether it has found a peer that has one.
 _POLL_INTERVAL = 0.05
 # Seconds that a member waits to be added by `members.add` before it adds itself. This applies only to a
@@ -47,47 +52,9 @@ def may_form(name: str, peers: Mapping[str, str], join: str | None) -> bool:
     return name in peers and len(peers) > 1 and set(member_addresses(join)) == set(peers.values())
 
 
-def refuse_copy(data_dir: Path, listen: str, dialer: Dialer) -> None:
-    """Raise `ConfigError` if this directory is a copy, and the original member is running at its last address."""
-    try:
-        identity = json.loads((data_dir / "member.json").read_bytes())
-        own = identity["member_id"]
-        [address] = [each["address"] for each in identity["members"] if each["id"] == own]
-    except (OSError, ValueError, KeyError, TypeError):
-        return  # the member has never run in a cluster
-    # Skip the check if the original member has the same address or directory. If it is running, we cannot start anyway.
-    if listen in (address, f"{address.rpartition(':')[0]}:0") or _is_locked(data_dir):
-        return
-    try:
-        running_id = _id_at(address, dialer)
-    except ConfigError:
-        return  # `Member` reports the invalid setting
-    if running_id == int(own, 16):
-        raise ConfigError(
-            f"{data_dir} is a copy of the directory of {identity['name']!r}, which runs at {address}: "
-            "to add a member, start it with a new name and an empty directory"
-        )
-
-
-def _is_locked(data_dir: Path) -> bool:
-    try:
-        with (data_dir / "LOCK").open("rb") as lock:
-            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
-            # Unlock explicitly, because closing is not enough if another thread has forked in the meantime.
-            fcntl.flock(lock, fcntl.LOCK_UN)
-    except OSError as error:
-        return isinstance(error, BlockingIOError)
-    return False
-
-
-def is_restored(data_dir: Path) -> bool:
-    """Return whether `coterie restore` created the directory. A restored member never joins an existing cluster."""
-    return (data_dir / "restored").exists()
-
-
 def must_join(known: Sequence[MemberInfo], url: str, data_dir: Path, dialer: Dialer, *, forms: bool) -> bool:
     """Return whether a member has yet to join the cluster at `url`. `known` are the members in its log."""
-    if not known and is_restored(data_dir):
+    if not known and directories.is_restored(data_dir):
         if forms:
             return False
         raise ConfigError(
@@ -98,30 +65,23 @@ def must_join(known: Sequence[MemberInfo], url: str, data_dir: Path, dialer: Dia
         return True
     # If this member was first started without `join`, it has formed its own cluster. Refuse to join another
     # one, because that cluster would never get this member's writes.
-    for address in member_addresses(url) if len(known) == 1 else ():
-        others = _members_at(address, dialer)
-        if others and all(each.id != known[0].id for each in others):
-            raise ConfigError(
-                f"{data_dir} has a cluster of its own, and {address} has another: join with an empty directory"
-            )
+    with contextlib.closing(Prober(dialer)) as prober:
+        for address in member_addresses(url) if len(known) == 1 else ():
+            others = prober.members_at(address)
+            if others and all(each.id != known[0].id for each in others):
+                raise ConfigError(
+                    f"{data_dir} has a cluster of its own, and {address} has another: join with an empty directory"
+                )
     return False
 
 
-def _ask(address: str, dialer: Dialer, question: Callable[[ClientCore], _T]) -> _T | None:
-    """Return the answer of the member at an address; None if there is none."""
-    core = dialer._replace(timeout=_ANSWER_TIMEOUT).open_member(address)
-    # An `AuthError` counts as no answer: it means that another cluster uses the address now.
-    with contextlib.closing(core), contextlib.suppress(UnavailableError, AuthError):
-        return question(core)
-    return None
-
-
-def _id_at(address: str, dialer: Dialer) -> int | None:
-    return _ask(address, dialer, lambda core: int(core.member_status(_ANSWER_TIMEOUT)[1]))
-
-
-def _members_at(address: str, dialer: Dialer) -> list[MemberInfo] | None:
-    return _ask(address, dialer, lambda core: members_of(core.members(_ANSWER_TIMEOUT)))
+def has_contact(member: MemberCore) -> bool:
+    """Return whether a member leads or is connected to its leader. The leader refuses a member that was replaced."""
+    status = member.status()
+    return any(
+        each["id"] == status["leader"] and (each["connected"] or each["id"] == member.id)
+        for each in status["members"]
+    )
 
 
 class Joining:
@@ -129,25 +89,41 @@ class Joining:
 
     Each attempt starts from the cluster's current membership, so a restart or an unknown outcome at any step does no
     harm. With `forms`, the member may form a new cluster with empty peers, so the thread first waits until the member
-    meets a peer that is not empty.
+    meets a peer that is not empty. If the member has joined before, the thread acts only if the member was replaced
+    while it was stopped. Without `joins`, that is all it does. `local` is the member's own client.
     """
 
     def __init__(
         self,
         member: MemberCore,
-        url: str,
+        given: Sequence[str],
+        local: ClientCore,
         data_dir: Path,
         dialer: Dialer,
         *,
+        joins: bool,
         votes: bool,
         forms: bool,
         was_asked: bool,
     ) -> None:
-        self._member, self._url, self._dialer, self._votes = member, url, dialer, votes
+        self._member = member
+        self._data_dir = data_dir
+        self._dialer = dialer
+        self._prober = Prober(dialer)
+        self._namesake_check = NamesakeCheck(member, self._prober)
         self._marker = data_dir / MARKER
-        if not forms:
+        self._local = local
+        self._identity: directories.Identity | None = None
+        self._addresses = list(given)
+        if joins and not forms:
             self._marker.touch()
+        #: Whether the member may yet take its place back from a replacement.
+        self.may_return = not self._marker.exists()
+        role = "" if self.may_return else self._marker.read_text()
+        self._votes = role == "voter" if role else votes
+        self._joins = joins
         self._was_asked = was_asked
+        self._is_replacing = False
         self._adds_from = time.monotonic() + (0 if was_asked else _ADD_TIMEOUT)
         self._client: Client | None = None
         self._stopping, self._connecting = threading.Event(), threading.Lock()
@@ -162,9 +138,16 @@ class Joining:
         self.failure: Exception | None = None
         self._thread.start()
 
+    @property
+    def _url(self) -> str:
+        return "coterie://" + ",".join(self._addresses)
+
     def close(self) -> None:
         """End the thread. The next start of the member continues from here."""
+        if self._is_replacing:
+            self._thread.join(_FINISH_TIMEOUT)
         self._stopping.set()
+        self._prober.close()
         self._disconnect()
         self._thread.join()
 
@@ -175,11 +158,11 @@ class Joining:
 
     def _run(self) -> None:
         try:
-            if self._meets_cluster():
+            if self._must_act():
                 # Add the address of the peer through which this member found the cluster. If the cluster now
                 # consists only of members that joined later, none of the configured peers may belong to it.
-                if (met := self._member.status()["met_address"]) and met not in member_addresses(self._url):
-                    self._url += f",{met}"
+                if (met := self._member.status()["met_address"]) and met not in self._addresses:
+                    self._addresses.append(met)
                 with self._connecting:
                     core = self._dialer.open(self._url, waits=True)
                     self._client = Client(self._url, core, self._dialer.timeout)
@@ -189,7 +172,56 @@ class Joining:
             self.failure = error
             self._member.close()
         finally:
+            self.may_return = False
             self._disconnect()
+
+    def _must_act(self) -> bool:
+        """Wait until it is known whether the member must join or return, and say whether it must."""
+        known = self._members_in_log()
+        if known is None:
+            return False
+        if not known:
+            self.may_return = False
+            return self._joins and self._meets_cluster()
+        own = self._member.id
+        self._identity = directories.identity_in(self._data_dir)
+        others = [each.address for each in known if each.id != own and each.address]
+        self._addresses = list(dict.fromkeys([*self._addresses, *others]))
+        if not self.may_return:
+            return True
+        self._votes = any(each.id == own and each.vote is not None for each in known)
+        return self._was_replaced()
+
+    def _members_in_log(self) -> list[MemberInfo] | None:
+        """Wait until the member has loaded its store, and return the members that it knows; None if it stops."""
+        while not (self._stopping.is_set() or self._member.has_ended()):
+            with contextlib.suppress(CoterieError):
+                return members_of(self._local.members(_RETRY_INTERVAL))
+            self._stopping.wait(_POLL_INTERVAL)
+        return None
+
+    def _was_replaced(self) -> bool:
+        """Return False when the member has found its leader, or True when a peer with a leader does not list it."""
+        asks_at = time.monotonic() + _CONTACT_TIMEOUT
+        while not (
+            self._member.has_ended() or has_contact(self._member) or self._stopping.wait(_POLL_INTERVAL)
+        ):
+            if time.monotonic() < asks_at or self._identity is None:
+                continue
+            directories.refuse_other_cluster(self._data_dir, self._identity, self._addresses, self._prober)
+            for address in self._addresses:
+                members = self._prober.members_at(address) or []
+                is_missing = all(each.id != self._member.id for each in members)
+                is_ours = not directories.is_other_cluster(self._identity, members)
+                if is_missing and is_ours and any(each.leads for each in members):
+                    # The settings may name this member, too, which has no leader and lists outdated members.
+                    peers = [
+                        each.address for each in members if each.name != self._member.name and each.address
+                    ]
+                    self._addresses = list(dict.fromkeys([address, *peers]))
+                    return True
+            asks_at = time.monotonic() + _CONTACT_TIMEOUT
+        return False
 
     def _meets_cluster(self) -> bool:
         """Wait until it is known whether the member must join a cluster, and return whether it must."""
@@ -205,7 +237,7 @@ class Joining:
 
     def _was_added(self) -> bool:
         """Return whether the member became part of a cluster without any action by this thread."""
-        return not self._marker.exists() and bool(self._member.status()["members"])
+        return not (self.may_return or self._marker.exists()) and bool(self._member.status()["members"])
 
     def _keep_trying(self, client: Client) -> None:
         while not (self._stopping.is_set() or self._member.has_ended()):
@@ -214,14 +246,21 @@ class Joining:
                 return
             try:
                 if self._attempt(client):
-                    self._marker.unlink()
                     self.obstacle = ""
-                    _log.info("%s has joined the cluster", self._member.name)
                     return
             except CoterieError as error:
+                is_refusal = isinstance(error, (NamesakeRunsError, AuthError))
+                if is_refusal and self.may_return:
+                    _log.warning(
+                        "%s was replaced, and stays out of the cluster: %s", self._member.name, error
+                    )
+                    self.obstacle = ""
+                    return
+                if isinstance(error, NamesakeRunsError):
+                    raise ConfigError(str(error)) from None
                 # An `AuthError` is not fatal for a member that was started with only `peers`. Such a member may lack
                 # the right to add itself, but an administrator may still add it.
-                if error is self.failure or (self._was_asked and isinstance(error, AuthError)):
+                if error is self.failure or (is_refusal and self._was_asked):
                     raise
                 if self._was_added():
                     continue
@@ -231,14 +270,36 @@ class Joining:
             self._stopping.wait(_RETRY_INTERVAL)
 
     def _attempt(self, client: Client) -> bool:
-        """Take the remaining steps of joining.
-
-        Do nothing and return False if another client has added the member, or may still add it.
-        """
+        """Take the remaining steps of joining, and return whether nothing is left to do."""
         member, members = self._member, client.members
+        current = self._current_members(client)
+        listed = next((each for each in current if each.name == member.name), None)
+        if listed is not None and listed.id != member.id:
+            if not self._namesake_check.has_stopped(listed, current):
+                self.obstacle = self.obstacle or "it is checking that the member of its name has stopped"
+                return False
+            self._remove(listed, client)
+            listed = None
+        elif self.may_return:
+            return True  # the member is listed after all, or an operator has removed its name
+        elif not self._marker.exists() and (listed is not None or time.monotonic() < self._adds_from):
+            self.obstacle = ""
+            return False  # another client has added the member, or may still add it
+        self._marker.touch()
+        self.obstacle = self.obstacle or "it is catching up"
+        member.admit_peers()
+        if listed is None:
+            members.add(member.name, member.status()["address"])
+        if self._votes and (listed is None or listed.vote is None):
+            members.promote(member.id)
+        self._marker.unlink()
+        _log.info("%s has joined the cluster", member.name)
+        return True
+
+    def _current_members(self, client: Client) -> list[MemberInfo]:
+        """Return the members of the cluster, of which a majority has just answered."""
         # Use one client per address. A shared client might keep asking a member that has joined no cluster yet.
-        answers = (_members_at(address, self._dialer) for address in member_addresses(self._url))
-        self.has_met_cluster = self.has_met_cluster or any(answers)
+        self.has_met_cluster = self.has_met_cluster or any(map(self._prober.members_at, self._addresses))
         try:
             # This request needs a majority, which ensures that the member list below does not come from an isolated
             # member.
@@ -250,28 +311,25 @@ class Joining:
                 raise UnavailableError("no majority of the voters answers: start the missing ones") from error
             raise
         self.has_majority = True
-        listed = next((each for each in members.list() if each.name == member.name), None)
-        if listed is not None and listed.id != member.id:
-            self._refuse_if_running(listed)
-        elif not self._marker.exists() and (listed is not None or time.monotonic() < self._adds_from):
-            self.obstacle = ""
-            return False
-        self._marker.touch()
-        self.obstacle = self.obstacle or "it is catching up"
-        if listed is not None and listed.id != member.id:
-            _log.warning("%s replaces the member of that name, whose data it does not have", member.name)
-            members.remove(listed)
-            listed = None
-        member.admit_peers()
-        if listed is None:
-            members.add(member.name, member.status()["address"])
-        if self._votes and (listed is None or listed.vote is None):
-            members.promote(member.id)
-        return True
-
-    def _refuse_if_running(self, namesake: MemberInfo) -> None:
-        if _id_at(namesake.address, self._dialer) == namesake.id:
-            self.failure = ConfigError(
-                f"a member named {namesake.name!r} runs at {namesake.address}: choose another name, or stop that one"
-            )
+        current = client.members.list()
+        # A log of one cluster must never get into another, whose leader would take matching terms for matching entries.
+        if self._identity is not None and directories.is_other_cluster(self._identity, current):
+            self.failure = directories.other_cluster_error(self._data_dir, self._url)
             raise self.failure
+        return current
+
+    def _remove(self, namesake: MemberInfo, client: Client) -> None:
+        name = self._member.name
+        self.obstacle = "it is catching up"
+        if self.may_return:
+            _log.warning("%s takes its place back from the stopped member that has replaced it", name)
+            if self._votes and namesake.vote is None:
+                _log.warning("%s stays an observer like that member, until `coterie members promote`", name)
+                self._votes = False
+            self._marker.write_text("voter" if self._votes else "observer")
+            self.may_return = False
+        else:
+            _log.warning("%s replaces the member of that name, whose data it does not have", name)
+            self._marker.touch()
+        self._is_replacing = True
+        client.members.remove(namesake)

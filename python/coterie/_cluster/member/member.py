@@ -26,7 +26,8 @@ from coterie._cluster.connect.synchronous import Client, Members
 from coterie._cluster.connect.urls import member_addresses
 from coterie._cluster.member import defaults
 from coterie._cluster.member.dialer import Dialer
-from coterie._cluster.member.joining import Joining, is_restored, may_form, must_join, refuse_copy
+from coterie._cluster.member.directories import check_before_start, has_known_peers, is_restored
+from coterie._cluster.member.joining import Joining, has_contact, may_form, must_join
 from coterie._cluster.member.runtime import MemberRuntime, MemberStatus
 from coterie._coterie import ClientCore, MemberCore
 from coterie.exceptions import AuthError, ConfigError, NotLeaderError, UnavailableError
@@ -129,8 +130,8 @@ class Member(Client):
     Raises
     ------
     ConfigError
-        A setting is invalid, the port is taken, or another process uses the directory or a copy of it. Nothing was
-        started.
+        A setting is invalid, the port is taken, another process uses the directory or a copy of it, or the directory
+        belongs to another cluster. Nothing was started.
     StorageError
         The disk failed, or the data on it is damaged. The error's ``path`` and ``offset`` locate the damage, and the
         member repairs nothing.
@@ -230,7 +231,9 @@ class Member(Client):
             "leases_max": leases_max,
         }
         dialer = Dialer(timeout, cluster, secret, tls)
-        refuse_copy(directory, listen, dialer)
+        others = [each for peer, each in peers.items() if peer != name]
+        given = others if join is None else member_addresses(join)
+        check_before_start(directory, listen, given, dialer)
         # The keys match the field names of `Config` in src/net/node/config.rs.
         config: dict[str, object] = {
             "name": name,
@@ -256,16 +259,17 @@ class Member(Client):
         self._runtime = runtime = MemberRuntime(self._member, grace, [dialer, *fallback])
         super().__init__(f"member:{name}", runtime.client, timeout)
         self.members = _Members(runtime.client, timeout, runtime.dialers)
-        others = [each for peer, each in peers.items() if peer != name]
         try:
             if join is None:
                 joins = bool(others) and not is_restored(directory)
             else:
                 joins = must_join(self.members.list(), join, directory, dialer, forms=forms)
-            if joins:
-                url = join or "coterie://" + ",".join(others)
-                how = {"votes": role == "voter", "forms": forms, "was_asked": join is not None}
-                runtime.joining = Joining(self._member, url, directory, dialer, **how)
+            # A member that has joined before may have been replaced since.
+            if joins or has_known_peers(directory):
+                how = {"votes": role == "voter", "forms": forms, "was_asked": joins and join is not None}
+                runtime.joining = Joining(
+                    self._member, given, runtime.client, directory, dialer, joins=joins, **how
+                )
         except BaseException:
             self.close()
             raise
@@ -304,14 +308,18 @@ class Member(Client):
         UnavailableError
             This member has found no leader, or has not joined, after that time.
         AuthError, ConfigError
-            The member cannot join and has stopped. The cluster refused it, or a member with the same name is running.
+            The member cannot join and has stopped. The cluster refused it, a member with the same name is running,
+            or the directory belongs to another cluster.
         """
         until = time.monotonic() + seconds("timeout", timeout, or_zero=True)
         while True:
             status = self._status()
-            obstacle = self._runtime.joining and self._runtime.joining.obstacle
+            joining = self._runtime.joining
+            # A member that was replaced may get the heartbeats that are meant for its replacement.
+            is_connected = has_contact(self._member)
+            obstacle = joining and joining.obstacle
             for each in status["members"]:
-                if each["id"] == status["leader"] and not obstacle:
+                if each["id"] == status["leader"] and is_connected and not obstacle:
                     return each["name"]
             if time.monotonic() > until:
                 if obstacle:

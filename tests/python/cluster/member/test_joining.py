@@ -16,7 +16,7 @@ from waiting import TIMEOUT, eventually, refusing_address
 import coterie
 from coterie import AuthError, ConfigError, Member, RequestError, UnavailableError
 from coterie.__main__ import main
-from coterie._cluster.member import defaults, health, joining
+from coterie._cluster.member import defaults, health, joining, probes
 from coterie._cluster.member.member import runtime_of
 from coterie._cluster.operations.certificates import issue
 
@@ -54,7 +54,8 @@ def test_a_member_joins_once_and_later_starts_undo_no_decision(
         assert not votes(three)["d"]
     three.member(0).remove("d", timeout=TIMEOUT)
     with joiner(three, tmp_path) as member:
-        assert runtime_of(member).joining is None
+        eventually(lambda: health.was_removed(member))
+        assert "d" not in votes(three)
 
 
 @pytest.mark.slow
@@ -252,18 +253,6 @@ def test_no_change_leaves_the_running_voters_without_a_majority(three: coterie.C
 
 
 @pytest.mark.slow
-def test_a_replaced_member_learns_of_its_removal_while_its_successor_is_down(
-    three: coterie.Cluster, tmp_path: Path
-) -> None:
-    three.stop(2)
-    with joiner(three, tmp_path / "successor", "n2") as successor:
-        successor.wait_for_leader(TIMEOUT)
-    three.restart(2)
-    eventually(lambda: three.member(2)._status()["leader"])
-    eventually(lambda: health.was_removed(three.member(2)))
-
-
-@pytest.mark.slow
 def test_a_member_stops_when_a_copy_has_taken_its_place(tmp_path: Path) -> None:
     with coterie.Cluster(3, tmp_path, timeout=TIMEOUT, segment_bytes=1 << 16) as three:
         three.member(0).kv["color"] = "green"
@@ -288,7 +277,7 @@ def test_a_member_stops_when_a_copy_has_taken_its_place(tmp_path: Path) -> None:
 def test_a_copy_of_a_directory_does_not_start_while_its_member_runs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(joining, "_ANSWER_TIMEOUT", TIMEOUT)
+    monkeypatch.setattr(probes, "_ANSWER_TIMEOUT", TIMEOUT)
     with coterie.Cluster(3, tmp_path, timeout=TIMEOUT, segment_bytes=1 << 16) as three:
         three.member(0).kv["color"] = "green"
         three.stop(0)
@@ -311,7 +300,7 @@ def test_a_copy_of_a_directory_does_not_start_while_its_member_runs(
 def test_a_member_that_runs_is_not_replaced_and_a_wrong_secret_ends_the_attempt(
     three: coterie.Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(joining, "_ANSWER_TIMEOUT", TIMEOUT)
+    monkeypatch.setattr(probes, "_ANSWER_TIMEOUT", TIMEOUT)
     before = three.member(0).members.list()
     with joiner(three, tmp_path / "other", "n1") as member, pytest.raises(ConfigError, match="'n1' runs at"):
         member.wait_for_leader(TIMEOUT)
@@ -345,7 +334,7 @@ def test_without_a_majority_a_member_waits_and_forms_nothing(three: coterie.Clus
 def test_a_directory_of_another_cluster_cannot_join(
     three: coterie.Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(joining, "_ANSWER_TIMEOUT", TIMEOUT)
+    monkeypatch.setattr(probes, "_ANSWER_TIMEOUT", TIMEOUT)
     backup, peers = str(tmp_path / "backup"), "d=127.0.0.1:1,e=127.0.0.1:2"
     assert main(["backup", three.url, backup, "--secret-file", str(tmp_path / "secret")]) == 0
     assert main(["restore", backup, "--data-dir", str(tmp_path / "d"), "--name", "d", "--peers", peers]) == 0

@@ -98,7 +98,7 @@ def test_a_directory_of_an_earlier_restore_does_not_join_a_later_one(restores: R
 
 
 @pytest.mark.slow
-def test_an_old_member_that_a_restored_cluster_refuses_is_not_ready(restores: Restores) -> None:
+def test_an_old_member_stops_when_it_finds_a_restored_cluster(restores: Restores) -> None:
     old = [restores.start(name, peers=restores.peers) for name in "abc"]
     assert all("saved" not in member.kv for member in old)
     for member in old:
@@ -111,7 +111,9 @@ def test_an_old_member_that_a_restored_cluster_refuses_is_not_ready(restores: Re
     shutil.rmtree(restores.directory / "c")
     (restores.directory / "before").rename(restores.directory / "c")
     returned = restores.start("c")
-    eventually(lambda: "it refuses" in health.why_not_ready(returned))
+    eventually(returned._member.has_ended)
+    with pytest.raises(coterie.ConfigError, match="belongs to another cluster"):
+        returned.wait_for_leader(0)
 
 
 @pytest.mark.slow
