@@ -20,6 +20,10 @@ from coterie.exceptions import CoterieError, UnavailableError
 
 # How long the size of a cluster is cached, in seconds.
 _SIZE_AGE = 1.0
+# The number of tasks for slow work on a cluster that is known to grow, and on any other, which still might. A task
+# costs a few milliseconds, which fast work pays too.
+_ELASTIC_SPREAD = 1024
+_SPREAD = 64
 #: The end of each message that reports lost data.
 PERSIST_AGAIN = "If the computation uses persisted data, they are lost: persist them again"
 
@@ -36,6 +40,8 @@ class Cluster(Polled):
 
     #: Whether this object started the cluster. If so, closing the object shuts the cluster down.
     is_ours = False
+    #: Whether the cluster is known to start workers on demand.
+    adapts = False
 
     def __init__(self, close: Callable[..., None], *args: object) -> None:
         self._owner = tasks.client_process = os.getpid()
@@ -68,8 +74,14 @@ class Cluster(Polled):
 
     @property
     def is_elastic(self) -> bool:
-        """Whether the cluster was ever seen with no workers, or has changed its size."""
-        return 0 in self._sizes or len(self._sizes) > 1
+        """Whether the cluster adapts, was ever seen with no workers, or has changed its size."""
+        return self.adapts or 0 in self._sizes or len(self._sizes) > 1
+
+    @property
+    def spread(self) -> int:
+        if self.is_ours:
+            return 0
+        return _ELASTIC_SPREAD if self.is_elastic else _SPREAD
 
     def own(self, handle: Handle) -> Any:
         if handle.engine is not self and isinstance(handle.engine, Cluster):

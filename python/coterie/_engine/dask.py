@@ -31,7 +31,7 @@ from tblib.pickling_support import pickle_exception
 
 from coterie._engine import dask_plugin, modules
 from coterie._engine.clusters import PERSIST_AGAIN, Cluster, kept, named
-from coterie._engine.graph import Handle, Output, Source, Task, call, calls, constant
+from coterie._engine.graph import UNKNOWN_MEMORY, Handle, Output, Source, Task, call, calls, constant
 from coterie._engine.scope import is_submitting, task_options
 from coterie._engine.tasks import ENTRY, VERSIONS, failure_in, size_of, unfit
 from coterie._pool import cpus
@@ -98,6 +98,8 @@ def connect(engine: Any, processes: int | None) -> Cluster:
         else:
             cluster = _reached(name, getattr(engine, "security", None))
         named[name] = cluster
+    # Dask has no public way to ask whether `adapt` was called.
+    cluster.adapts |= getattr(engine.cluster if is_client else engine, "_adaptive", None) is not None
     return cluster
 
 
@@ -226,7 +228,7 @@ class DaskCluster(Cluster):
         with self._translating():
             workers = self._client.scheduler_info(n_workers=-1)["workers"].values()
         shares = ((each["memory_limit"] or math.inf) / each["nthreads"] for each in workers)
-        return min(shares, default=math.inf)
+        return min(shares, default=UNKNOWN_MEMORY)
 
     def _register(self, name: str, version: object, plugin: Callable[[], object]) -> None:
         with self._sending:

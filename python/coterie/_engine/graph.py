@@ -85,6 +85,10 @@ def constant(task: Task) -> Parcel | None:
 Source = Task | Output | Handle
 
 
+#: The memory per task, in bytes, to plan for if the workers are not known yet. It is that of a small worker.
+UNKNOWN_MEMORY = 1 << 28
+
+
 class Engine(ABC):
     """Workers that run graphs of tasks."""
 
@@ -111,6 +115,16 @@ class Engine(ABC):
     def memory(self) -> float:
         """The memory per running task on the smallest worker, in bytes; infinite if no limit is known."""
         return math.inf
+
+    @property
+    def is_elastic(self) -> bool:
+        """Whether the number of workers is known to change."""
+        return False
+
+    @property
+    def spread(self) -> int:
+        """How many tasks slow work needs, so that workers that arrive later get some; 0 if none can arrive."""
+        return 0
 
     @abstractmethod
     def start(self, sources: Sequence[Source]) -> list[Handle]:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
 
+from coterie._engine.cancellation import checked
 from coterie._engine.modules import reserved
 from coterie._engine.tasks import Parcel, opened, packed
 from coterie._pool import initialized
@@ -140,7 +141,7 @@ def run(
             # Unpickle the function for each chunk, so that a chunk does not see other chunks' changes to it.
             function = pickle.loads(definition)
             (context := copy_context()).run(_arguments.set, arguments)
-            return [_outcome(codec, function, style, item) for item in context.run(opened, items)]
+            return [_outcome(codec, function, style, item) for item in checked(context.run(opened, items))]
     finally:
         initialized.of_task.reset(token)
 

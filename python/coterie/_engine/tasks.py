@@ -10,7 +10,7 @@ import sys
 from typing import Any, NamedTuple
 
 from coterie._coterie import version
-from coterie._engine import modules
+from coterie._engine import cancellation, modules
 from coterie._engine.scope import chosen
 from coterie._pool import limits
 from coterie._pool.failures import dump_failure, rebuild_error
@@ -72,7 +72,9 @@ def enter(versions: str, sent: modules.Modules | str | None, pickled: Parcel, *v
             if client_process != os.getpid():
                 sent.assign()
         return call(pickled, *values)
-    except BaseException as error:  # noqa: BLE001 - a SystemExit would end Dask's worker
+    except BaseException as error:
+        if cancellation.is_stop(error):
+            raise
         # Wrap the exception, because Ray would change its class, and a scheduler may be unable to import the class.
         failure = dump_failure(error)
         _, summary, _ = pickle.loads(failure)

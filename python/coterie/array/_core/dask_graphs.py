@@ -6,13 +6,13 @@ import collections
 import functools
 import itertools
 import threading
-import warnings
 import weakref
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from importlib import import_module
 from typing import Any
 
 from coterie._coterie import ArrayNode
+from coterie._engine.dask_graphs import in_order, keys_of as keys_of  # noqa: PLC0414 - `foreign` uses it too
 from coterie.array._core.expressions import (
     Block,
     BlockFunction,
@@ -83,11 +83,6 @@ class Argument:
         return self.collection.compute()
 
 
-def keys_of(collection: Any) -> list[Hashable]:
-    """Return the keys of the tasks that give the chunks of a Dask collection, in C order."""
-    return list(import_module("dask.core").flatten(collection.__dask_keys__()))
-
-
 def merged(inputs: Iterable[Any], keys: list[Hashable]) -> Any:
     """Return one graph that computes these keys of several Dask collections."""
     graphs = import_module("dask.highlevelgraph").HighLevelGraph
@@ -124,7 +119,7 @@ class _Run:
     def get(self, key: Hashable) -> object:
         """Return the result of a task."""
         # First run what needs no waiting, so that threads which need the same tasks divide them.
-        blocked = [one for one in self._unfinished(key) if not self._try(one)]
+        blocked = [one for one in in_order(self._graph.tasks, [key], self._finished) if not self._try(one)]
         for one in blocked:
             self._try(one)
             with self._changed:
@@ -137,18 +132,10 @@ class _Run:
                 return self._take(key)
         return _Run(self._graph).get(key)  # the engine asks for a chunk again after its last use
 
-    def _unfinished(self, key: Hashable) -> list[Hashable]:
-        """Return a task and those that it still needs, each after its inputs."""
-        order, seen, stack = [], set(), [(key, False)]
-        while stack:
-            one, has_inputs = stack.pop()
-            if has_inputs:
-                order.append(one)
-            elif one not in seen and one not in self._finished:
-                seen.add(one)
-                stack.append((one, True))
-                stack += [(needed, False) for needed in self._graph.tasks[one].dependencies]
-        return order
+    def remaining(self) -> dict[Hashable, Any]:
+        """Return the graph's tasks, with the results that exist already in place of theirs."""
+        known = import_module("dask._task_spec").DataNode
+        return {**self._graph.tasks, **{key: known(key, value) for key, value in self._results.items()}}
 
     def _try(self, key: Hashable) -> bool:
         """Run a task, unless another thread has started it or an input is missing; return whether it has finished."""
@@ -208,10 +195,6 @@ def connected(nodes: Sequence[ArrayNode], engine: Any = None) -> list[ArrayNode]
     for argument in (one for function in functions_in(operations) for one in function.delayed):
         argument.value = run.get(argument.collection.key)
     firsts = _first_slots(operations)
-    # Workers compute each chunk on its own, which is right only if the chunks share no task.
-    is_here = engine is None or graph.has_shared_tasks
-    if firsts and is_here and engine is not None and not engine.is_local:
-        warnings.warn(_STAYS_HERE, RuntimeWarning, stacklevel=1)
     # The engine keeps the chunks of one input within its memory limit, so let it see that inputs are the same.
     bound: dict[int, Operation] = {}
     for slot, first in firsts.items():
@@ -219,12 +202,11 @@ def connected(nodes: Sequence[ArrayNode], engine: Any = None) -> list[ArrayNode]
         same = View(first, call.shape, [(axis, 0, 1) for axis in range(len(call.shape))])
         if slot != first:
             bound[slot] = same
-        elif is_here:
+        elif engine is None:
             bound[slot] = call._replace(function=call.function.bound(run))
+    # Otherwise workers compute each chunk on its own, which is right only if the chunks share no task.
+    if engine is not None and graph.has_shared_tasks:
+        from coterie.array._core.cluster.running import dask_sources  # noqa: PLC0415 - it loads the pool
+
+        bound |= dask_sources({slot: operations[slot] for slot in firsts.values()}, run.remaining(), engine)
     return with_replaced(operations, results, bound)
-
-
-_STAYS_HERE = (
-    "the chunks of an input from Dask share a task, so this process computes them and all that depends on them. To "
-    "use the workers, call persist() on that input first"
-)

@@ -35,7 +35,8 @@ FAN = 32
 # A size threshold in bytes. A smaller piece is sent whole to each task that needs part of it. Also, each task
 # gets its own copy of a function if all the copies together fit within this threshold.
 SMALL = 1 << 18
-# The most bytes that a worker is expected to hold. A source that does not fit is not kept, but read again.
+# The most bytes that a worker is expected to hold, if it has plenty of memory. A source that does not fit is not kept,
+# but read again.
 _HELD = 2 << 30
 # A step runs as separate tasks if the tasks that read it make more than this many requests each, on average.
 _PARTS = 16
@@ -136,7 +137,9 @@ class Plan:
         largest = math.prod(max(np.diff(cuts).tolist()) for cuts in step.grid)
         most = max(ix.volume(request.selection) for request in requests)
         # Check whether one request is so large that a single worker would do the work of several pieces.
-        is_wide = most > 2 * largest and most / step.size * self._steps.pieces(step.stored) > 3
+        is_wide = (
+            most > 2 * largest and most / step.size * max(self._steps.pieces(step.stored), step.spread) > 3
+        )
         if is_wide and not isinstance(step.operation, Memory):
             return True
         return len(requests) > 1 and self._repeats(step, requests)
@@ -161,7 +164,7 @@ class Plan:
         axes = zip(*done, strict=True)
         hull = math.prod(int(max(one[-1] for one in axis) - min(one[0] for one in axis)) + 1 for axis in axes)
         repeats = sum(map(ix.volume, done)) / hull
-        fits = hull * step.itemsize <= _HELD * self._steps.workers
+        fits = hull * step.itemsize <= min(_HELD, self._steps.cluster.memory / 2) * self._steps.workers
         return repeats > (1.25 if fits else 3.5)
 
     def _stage(self, step: Step, requests: list[Request], grid: Grid, name: str) -> list[Request]:
@@ -261,7 +264,7 @@ class Plan:
             outputs = [job.output(job.write(step, Fold(slot, one, reduced))) for slot, one in folds]
             where = slice(outputs[0], outputs[-1] + 1)
             states.append((job.task, (where, (selection, values.shape, reduced))))
-        fan = min(max(steps.PIECE // (ix.volume(kept) * 8), 2), FAN)
+        fan = min(max(int(self._steps.cluster.piece) // (ix.volume(kept) * 8), 2), FAN)
         while len(states) > 1:
             groups = [zip(*states[start : start + fan], strict=True) for start in range(0, len(states), fan)]
             merged = [Task(f"merge {step.name}", programs.merge, name, [*some], how) for some, how in groups]

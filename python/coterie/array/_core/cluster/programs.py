@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, get_args
 import numpy as np
 
 from coterie._coterie import ArrayBlock, ArrayNode, array_compute
+from coterie._engine.cancellation import checkpoint
 from coterie._engine.tasks import Parcel, opened
 from coterie.array._core import portable, stored
 from coterie.array._core.cluster.indices import Selection, take
@@ -108,7 +109,9 @@ def run(program: Program, inputs: list[object], finish: Finish | None) -> object
         with portable.closed_by(files):
             nodes, is_remote = program.build(inputs)
         # Use a single thread, because other tasks occupy the other CPUs. Only reads from an object store get more.
-        blocks = array_compute(nodes, int(is_remote), remote_threads=stored.REMOTE_THREADS)
+        blocks = array_compute(
+            nodes, int(is_remote), progress=checkpoint(), remote_threads=stored.REMOTE_THREADS
+        )
     arrays = list(map(np.asarray, blocks))
     return arrays if finish is None else finish(arrays)
 
@@ -153,6 +156,7 @@ class _SomeBlocks(BlockFunction):
     def __init__(self, function: BlockFunction, numbers: Selection, cuts: list[list[int]]) -> None:
         super().__init__(function.call)
         self._function, self._numbers, self._cuts = function, numbers, cuts
+        self._check = checkpoint()
         if hasattr(function, "trace"):  # the engine tests whether this method exists
             self.trace = lambda block, *shapes: function.trace(self._block(block), *shapes)
 
@@ -160,6 +164,7 @@ class _SomeBlocks(BlockFunction):
         return tuple(int(numbers[one]) for numbers, one in zip(self._numbers, block, strict=True))
 
     def __call__(self, block: Block, _region: Region, blocks: list[ArrayBlock]) -> NDArray | ArrayNode:
+        self._check()
         block = self._block(block)
         region = tuple((cuts[one], cuts[one + 1]) for cuts, one in zip(self._cuts, block, strict=True))
         return self._function(block, region, blocks)

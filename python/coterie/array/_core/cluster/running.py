@@ -4,21 +4,23 @@ from __future__ import annotations
 
 import functools
 import math
+import operator
 import warnings
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from itertools import product
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from coterie._coterie import ArrayBlock, ArrayNode, array_compute
 from coterie._engine import choice
-from coterie._engine.graph import Engine, Handle, Source, Task
+from coterie._engine.dask_graphs import groups, keys_of
+from coterie._engine.graph import UNKNOWN_MEMORY, Engine, Handle, Source, Task
 from coterie._pool.progress import Watcher
-from coterie.array._core import chunking
+from coterie.array._core import chunking, dask_graphs
 from coterie.array._core.cluster import indices as ix, programs, steps
 from coterie.array._core.cluster.plan import Plan, UnpicklableError
-from coterie.array._core.cluster.steps import Step, Steps
+from coterie.array._core.cluster.steps import Step, Steps, Workers
 from coterie.array._core.expressions import (
     Block,
     BlockFunction,
@@ -30,8 +32,10 @@ from coterie.array._core.expressions import (
     flattened,
     functions_in,
     inputs_of,
+    operations_of,
 )
 from coterie.array._core.homes import Persisted
+from coterie.array._core.portable import Portable
 from coterie.array._core.types import Chunks, DType, NDArray
 
 if TYPE_CHECKING:
@@ -42,8 +46,8 @@ if TYPE_CHECKING:
 FEW = 1 << 18
 #: Fetching more than this many bytes of intermediate data from a cluster causes a warning.
 PULLED = 1 << 26
-# The number of workers to plan for when the cluster is not known.
-_ANY_SIZE = 8
+# The workers to plan for when the cluster is not known.
+_ANY_WORKERS = Workers(8, UNKNOWN_MEMORY, 256)
 # A task handles up to `_JOINED` pieces, as long as each worker still gets `_TASKS_PER_WORKER` tasks.
 _TASKS_PER_WORKER, _JOINED = 32, 32
 # Takes a future's value and its promised shape, and returns the elements.
@@ -125,6 +129,40 @@ def _as_piece(value: object, check: _Check, shape: tuple[int, ...], kind: str) -
     return [np.asarray(check(value, shape)).view(kind)]
 
 
+def dask_sources(
+    inputs: Mapping[int, Any], tasks: Mapping[Hashable, Any], engine: Engine
+) -> dict[int, Operation]:
+    """Replace calls of `dask_graphs.Chunks` by reads from the engine's tasks, so that each of Dask's tasks runs once."""
+    made: dict[Hashable, Task] = {}
+    for group in groups(
+        tasks, (key for call in inputs.values() for key in keys_of(call.function.collection))
+    ):
+        made[group.key] = Task("Dask", operator.call, Portable(group), *(made[key] for key in group.inputs))
+    sources = {}
+    for slot, call in inputs.items():
+        pieces = [
+            Task(
+                call.name,
+                _as_dask_piece,
+                made[call.function.key(block)],
+                call.function.convert,
+                block,
+                call.dtype,
+            )
+            for block in np.ndindex(*(len(cuts) - 1 for cuts in call.cuts))
+            if all(steps.box_at(call.cuts, block))
+        ]
+        node = _persisted(engine, [sorted(set(cuts)) for cuts in call.cuts], pieces, call.dtype)
+        sources[slot] = operations_of(node)[-1]
+    return sources
+
+
+def _as_dask_piece(
+    value: object, convert: Callable[[object, Block], NDArray], block: Block, kind: str
+) -> list[NDArray]:
+    return [convert(value, block).view(kind)]
+
+
 def chunk_tasks(
     nodes: Sequence[ArrayNode], arrays: Sequence[tuple[str, Chunks, DType]], *, may_write: bool
 ) -> dict[Hashable, Task] | None:
@@ -136,7 +174,7 @@ def chunk_tasks(
     recorded, results = flattened(nodes)
     if any(one.is_nested or (one.stays_here and not may_write) for one in functions_in(recorded)):
         return None
-    expressions = Steps(recorded, results, _ANY_SIZE)
+    expressions = Steps(recorded, results, _ANY_WORKERS)
     plan, made = Plan(expressions), dict[Hashable, Task]()
     for (name, chunks, dtype), step in zip(arrays, expressions.results, strict=True):
         finish = functools.partial(_as_chunk, dtype)
@@ -156,7 +194,7 @@ def _as_chunk(dtype: DType, arrays: list[NDArray]) -> NDArray:
 
 def row_tasks(nodes: Sequence[ArrayNode], engine: Engine, ranges: Sequence[range]) -> list[Task]:
     """Return a task for each range of rows. The task's value is a list with those rows of each expression."""
-    expressions = Steps(*_recorded(nodes, engine), engine.size)
+    expressions = Steps(*_recorded(dask_graphs.connected(nodes, engine), engine), Workers.of(engine))
     plan, made = Plan(expressions), list[Task]()
     for rows in ranges:
         parts = [(step, (rows, *ix.everything(step.shape[1:]))) for step in expressions.results]
@@ -174,7 +212,7 @@ def each_block(
     engine: Engine,
 ) -> list[tuple[Block, NDArray]]:
     """Call a function for each block on the workers, and return its results, whose sizes are not known in advance."""
-    expressions = Steps(*_recorded([node for node, _ in inputs], engine), engine.size)
+    expressions = Steps(*_recorded([node for node, _ in inputs], engine), Workers.of(engine))
     plan, made = Plan(expressions), dict[Block, Task]()
     for block in product(*map(range, counts)):
         along, sources = functools.partial(_read_by, block), zip(expressions.results, inputs, strict=True)
@@ -220,12 +258,14 @@ def _start(
 
     If each worker would get many tasks that only reduce or store their input, each task handles several pieces.
     """
-    usual = Steps(recorded, results, engine.size)
+    workers = Workers.of(engine)
+    usual = Steps(recorded, results, workers)
     most = max((step.work for step in usual.all), default=0) / usual.workers / _TASKS_PER_WORKER
     planned = None
-    if most > 2 * steps.PIECE:
-        larger = Steps(recorded, results, engine.size, min(most, _JOINED * steps.PIECE))
-        planned = _planned(larger, 2 * steps.PIECE) if all(step.streams for step in larger.all) else None
+    if most > 2 * workers.piece and not engine.is_elastic:
+        larger = Steps(recorded, results, workers, min(most, _JOINED * workers.piece))
+        if all(step.streams(workers.piece) for step in larger.all):
+            planned = _planned(larger, 2 * workers.piece)
     planned = planned or _planned(usual, math.inf)
     handles = engine.start([task for _, some in planned for task in some])
     engine.wait(handles, progress)

@@ -12,10 +12,12 @@ from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import chain, compress, pairwise, product
+from typing import NamedTuple
 
 import numpy as np
 
 from coterie._coterie import ArrayNode
+from coterie._engine.graph import Engine
 from coterie.array._core import memory
 from coterie.array._core.cluster import programs
 from coterie.array._core.cluster.indices import Selection
@@ -42,10 +44,13 @@ from coterie.array._core.types import Span
 #: The piece boundaries along each axis: the start of every piece, followed by the end of the last one.
 Grid = list[list[int]]
 
-#: `PIECE` is the number of bytes that a task usually works on. `LEAST` is the minimum that is worth a task.
+#: `PIECE` is the number of bytes that a task works on if its worker has room. `LEAST` is the minimum that is worth a task.
 PIECE, LEAST = 100_000_000, 8_000_000
 # The number of pieces per worker. With this many, no worker idles for long while the last piece is computed.
 _PIECES_PER_WORKER = 4
+# A piece takes at most this fraction of a task's memory. A piece may be `_TOLERANCE` times as large as planned, a task
+# holds its inputs and its result, and the worker needs room for the interpreter and for the results of other tasks.
+_MEMORY_SHARE = 1 / 24
 # Re-cutting pieces moves data, so it is done only if their count differs from the target by more than this factor.
 _TOLERANCE = 2.5
 _NAMES = {View: "view", Reshape: "reshape", Count: "arange", Drawn: "random", Assemble: "concatenate"}
@@ -67,6 +72,8 @@ class Step:
     work: float = 0
     #: How many of those bytes come from a file or a function.
     stored: float = 0
+    #: The least number of pieces, if the step or its input calls a function that may be slow.
+    spread: int = 0
     #: The largest number of cross-piece reductions on any path through the graph that ends at this step.
     height: int = 0
     node: ArrayNode | None = None
@@ -86,13 +93,12 @@ class Step:
             return False
         return any(len(cuts) > 2 for cuts in compress(self.inputs[0].grid, self.operation.reduced))
 
-    @property
-    def streams(self) -> bool:
-        """Whether a task can process each stored chunk as it is read, without holding its whole piece in memory."""
-        large = [one.size * one.itemsize > PIECE for one in self.inputs]
+    def streams(self, piece: float) -> bool:
+        """Whether a task can process each stored chunk as it is read, without holding more than `piece` bytes."""
+        large = [one.size * one.itemsize > piece for one in self.inputs]
         match self.operation:
             case Memory():
-                return self.stored <= PIECE
+                return self.stored <= piece
             case Fold() | Scan():
                 return not any(large) or self.merges
             case Call(is_elastic=False) as call:
@@ -151,14 +157,36 @@ def groups(old: Sequence[int], new: Sequence[int]) -> Iterator[tuple[list[int], 
         yield before, after
 
 
+class Workers(NamedTuple):
+    """What a plan needs to know about an engine. The fields are the engine's properties."""
+
+    size: int
+    memory: float
+    spread: int
+
+    @classmethod
+    def of(cls, engine: Engine) -> Workers:
+        """Ask an engine about its workers."""
+        return cls(engine.size, engine.memory, engine.spread)
+
+    @property
+    def piece(self) -> float:
+        """The number of bytes that a task works on."""
+        return min(PIECE, self.memory * _MEMORY_SHARE)
+
+
 class Steps:
-    """The steps of expressions, each after its inputs, divided for a number of workers."""
+    """The steps of expressions, each after its inputs, divided for some workers.
+
+    `piece` replaces the usual size of a piece.
+    """
 
     def __init__(
-        self, operations: Sequence[Operation], results: Sequence[int], workers: int, piece: float = 0
+        self, operations: Sequence[Operation], results: Sequence[int], workers: Workers, piece: float = 0
     ) -> None:
-        self._piece = piece or PIECE
-        self.workers = max(workers, 2)  # a cluster may start workers only once it has tasks
+        self._piece = piece or workers.piece
+        self.cluster = workers
+        self.workers = max(workers.size, 2)  # a cluster may start workers only once it has tasks
         self.all: list[Step] = []
         steps = [self._add(step) for step in parsed(operations)[0]]
         self.results = [steps[slot] for slot in results]
@@ -216,23 +244,31 @@ class Steps:
             share = min(step.size / sum(one.size for one in inputs), 1)
             step.work = max(step.work, share * sum(one.work for one in inputs))
             step.stored = share * sum(one.stored for one in inputs)
+            step.spread = round(share * sum(one.spread for one in inputs))
             step.grid = _assembled(step, operation)
         elif main is not None:
             share = min(step.size / main.size, 1) if isinstance(operation, View) else 1
             step.work = max(step.work, share * max(one.work for one in inputs))
             step.stored, step.grid = share * main.stored, _followed(step, main)
+            step.spread = round(share * max(one.spread for one in inputs))
         if isinstance(operation, Call) and not operation.is_elastic:
             allowed = [sorted(set(cuts)) for cuts in operation.cuts]
-            # The function may be slow, so if there are only a few blocks, each block is worth a separate task.
-            busy = min(count(operation.cuts), _PIECES_PER_WORKER * self.workers) * LEAST
-            if count(operation.cuts) == 1:
-                # One task computes the block, and the others receive its result.
-                step.work = step.size * step.itemsize
-            step.stored = step.work = max(step.work, busy)
+            self._weigh_call(step, operation)
         elif isinstance(operation, Scan):
             step.grid = list(step.inputs[0].grid)
             return
-        step.grid = _fitted(step.grid, allowed, self.pieces(step.work), _TOLERANCE)
+        step.grid = _fitted(step.grid, allowed, max(self.pieces(step.work), step.spread), _TOLERANCE)
+
+    def _weigh_call(self, step: Step, call: Call) -> None:
+        # The function may be slow, so if there are only a few blocks, each block is worth a separate task.
+        busy = min(count(call.cuts), _PIECES_PER_WORKER * self.workers) * LEAST
+        if count(call.cuts) == 1:
+            # One task computes the block, and the others receive its result.
+            step.work = step.size * step.itemsize
+        step.stored = step.work = max(step.work, busy)
+        # The library's own functions borrow their blocks, and are fast. Of a user's, only traced ones borrow.
+        if not call.borrows or hasattr(call.function, "trace"):
+            step.spread = min(count(call.cuts), self.cluster.spread)
 
 
 def parsed(operations: Sequence[Operation]) -> tuple[list[Step], list[ArrayNode]]:
