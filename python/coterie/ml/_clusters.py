@@ -9,10 +9,11 @@ from typing import Any, NamedTuple, Self
 import numpy as np
 from sklearn import cluster  # type: ignore[import-untyped]
 from sklearn.utils import check_random_state  # type: ignore[import-untyped]
+from sklearn.utils.validation import check_is_fitted, validate_data  # type: ignore[import-untyped]
 
 from coterie.array import Array, random
-from coterie.array._core.types import NDArray
-from coterie.ml._estimator import OnChunks, is_chunked
+from coterie.array._core.types import DType, NDArray
+from coterie.ml._estimator import OnChunks, check_weight, is_chunked
 from coterie.ml._moments import Moments, spread
 from coterie.ml._rows import Rows
 
@@ -66,6 +67,8 @@ class KMeans(OnChunks, cluster.KMeans, blockwise=("predict", "transform")):  # t
         chance = random.default_rng(check_random_state(self.random_state).randint(1 << 31)).random(len(X))
         with self._rows(X, sample_weight, chance, keeps=True) as rows:
             sampled, moments = rows.total(_sample, share)
+            self._check_finite(moments.squares, rows, "X", "sample_weight")
+            check_weight(moments.weight.max())
             sample, *weights = map(np.concatenate, sampled)
             super().fit(sample, None, *weights)
             mean, variance = moments.mean, moments.squares / moments.weight
@@ -78,31 +81,54 @@ class KMeans(OnChunks, cluster.KMeans, blockwise=("predict", "transform")):  # t
             centers = self.cluster_centers_.astype(float) - (0 if middle is None else middle)
             self.inertia_ = rows.total(_distance, middle, centers).inertia
             # The labels are computed now, so that the model can be used and saved after the training file is closed.
-            labels = rows.each(lambda x: self._labels(x, middle))
+            labels = rows.each(lambda x: KMeans.predict(self, x))
         self.labels_ = labels.rechunk((X.chunks[0],)) if isinstance(X, Array) else labels.compute()
         return self
 
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
         """Return the negative sum of the squared distances to the nearest centers."""
         if not is_chunked(X, sample_weight):
-            return float(super().score(X, y, sample_weight))
+            model, X, _ = self._centered(X)
+            return float(cluster.KMeans.score(model, X, y, sample_weight))
         X, _, sample_weight = self._checked(X, None, sample_weight, reset=False)
         with self._rows(X, sample_weight, None) as rows:
             # Unlike their mean, the median of the centers stays near the data if one center is an outlier.
             middle = np.median(self.cluster_centers_, axis=0).astype(float)
-            return -rows.total(_distance, middle, self.cluster_centers_ - middle).inertia
+            distances = rows.total(_distance, middle, self.cluster_centers_ - middle)
+            self._check_finite(np.array(distances.inertia), rows, "X", "sample_weight")
+        check_weight(distances.weight)
+        return -distances.inertia
+
+    def predict(self, X: Any) -> Any:
+        """Return the index of the nearest center for each row."""
+        model, X, _ = self._centered(X)
+        return cluster.KMeans.predict(model, X)
+
+    def transform(self, X: Any) -> Any:
+        """Return the distance of each row to each center."""
+        model, X, dtype = self._centered(X)
+        return np.asarray(cluster.KMeans.transform(model, X), dtype)
 
     def fit_transform(self, X: Any, y: Any = None, sample_weight: Any = None) -> Any:
         """Find the clusters, and return the distance of each row to each center."""
         return self.fit(X, y, sample_weight).transform(X)
 
-    def _labels(self, x: Array, middle: NDArray | None) -> Any:
-        """Return each row's cluster. `predict` alone is imprecise for rows that are far from 0."""
+    def _centered(self, X: Any) -> tuple[Self, Any, DType | None]:
+        """Return a model and rows whose distances scikit-learn computes precisely, and the dtype of those distances.
+
+        It expands |x - c|², which loses all digits far from 0, and it needs rows of the same dtype as the centers.
+        """
+        check_is_fitted(self)
+        centers = self.cluster_centers_
+        middle = np.median(centers, axis=0).astype(float)
+        is_near = middle @ middle <= 100 * np.median(((centers - middle) ** 2).sum(axis=1))
+        if hasattr(X, "nnz") or (is_near and isinstance(X, np.ndarray) and X.dtype == centers.dtype):
+            return self, X, None
+        X = validate_data(self, X, reset=False, dtype=[np.float64, np.float32])
         model = copy.copy(self)
-        if middle is not None:
-            middle = middle.astype(self.cluster_centers_.dtype)
-            x, model.cluster_centers_ = x - middle, self.cluster_centers_ - middle
-        return KMeans.predict(model, x)
+        model.cluster_centers_ = centers - middle
+        vars(model).pop("feature_names_in_", None)  # the names were checked above, and the rows have none now
+        return model, X - middle, np.result_type(X, centers)
 
     def _improve(self, rows: Rows, middle: NDArray | None, variance: NDArray) -> None:
         """Improve the centers in passes over all rows, until they hardly move."""
@@ -157,15 +183,16 @@ def _members(
 
 
 class _Distances(NamedTuple):
-    """The sum of the squared distances to the nearest centers, and the row with the greatest distance."""
+    """The sum of the squared distances to the nearest centers, the total weight, and the farthest row."""
 
     inertia: float
+    weight: float
     greatest: float
     farthest_row: NDArray
 
     def merge(self, other: _Distances) -> _Distances:
         farther = other if other.greatest > self.greatest else self
-        return farther._replace(inertia=self.inertia + other.inertia)
+        return farther._replace(inertia=self.inertia + other.inertia, weight=self.weight + other.weight)
 
 
 def _distance(
@@ -179,4 +206,6 @@ def _distance(
     worst = int(nearest.argmax())
     inertia = nearest.sum() if weight is None else nearest @ weight
     # Copy the row, because the block's memory may be borrowed, and the result must not refer to it.
-    return _Distances(float(inertia), float(nearest[worst]), x[worst].copy())
+    return _Distances(
+        float(inertia), len(x) if weight is None else weight.sum(), float(nearest[worst]), x[worst].copy()
+    )

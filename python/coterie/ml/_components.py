@@ -76,7 +76,7 @@ class PCA(OnChunks, decomposition.PCA, blockwise=("transform", "inverse_transfor
     def _of_tall(self, X: Array | NDArray) -> tuple[NDArray, NDArray, NDArray]:
         """Return the means of the columns, all singular values, and the wanted components."""
         with self._rows(X, None, None, keeps=True) as rows:
-            mean, factor = triangle(rows, X.shape[1])
+            _, mean, factor = triangle(rows, X.shape[1])
             self._check_finite(factor, rows, "X")
         # The triangular factor has the same singular values and right singular vectors as the centered data,
         # but its size is only width × width.

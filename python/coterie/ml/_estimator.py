@@ -6,30 +6,68 @@ from __future__ import annotations
 import copy
 import functools
 import inspect
+import numbers
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, ClassVar, Self
 
 import numpy as np
 from sklearn.base import BaseEstimator  # type: ignore[import-untyped]
 from sklearn.exceptions import DataConversionWarning  # type: ignore[import-untyped]
 from sklearn.utils import assert_all_finite  # type: ignore[import-untyped]
-from sklearn.utils.validation import _check_sample_weight, check_is_fitted, validate_data  # type: ignore[import-untyped]
+from sklearn.utils.validation import _check_sample_weight, _check_y, check_is_fitted, validate_data  # type: ignore[import-untyped]
 
 from coterie._pool.pool import Pool
-from coterie.array import Array, asarray, broadcast_to
+from coterie.array import Array, broadcast_to, compute
 from coterie.array._core.base import is_unresolved
 from coterie.array._core.calls import function_of
 from coterie.array._core.homes import Home
-from coterie.array._core.types import NDArray
-from coterie.ml._rows import Rows, stored_order, unlabelled, with_known_rows
+from coterie.array._core.types import DType, NDArray
+from coterie.ml._inputs import admitted, is_frame
+from coterie.ml._rows import Rows, stored_order, with_known_rows, with_nan
 
 _Method = Callable[..., object]
+_FITTING = ("fit", "partial_fit", "fit_transform")
+
+
+class _NeedsMemoryError(ValueError):
+    """Only scikit-learn supports the parameters or the data, and it needs the data in memory."""
 
 
 def is_chunked(*data: object) -> bool:
     """Whether any argument is a chunked array."""
     return any(isinstance(array, Array) for array in data)
+
+
+def checked_weights(weights: Any, count: int) -> Any:
+    """Return the weights of `count` rows as doubles, because sums in their own dtype could overflow or lose digits.
+
+    The elements of chunked weights are not read here. Pass their sum to `check_weight`.
+    """
+    if weights is None:
+        return None
+    if isinstance(weights, numbers.Number) or getattr(weights, "ndim", 1) == 0:
+        return broadcast_to(float(weights), (count,))  # type: ignore[arg-type]
+    if not isinstance(weights, Array):
+        return _check_sample_weight(weights, np.empty((count, 0)), dtype=np.float64)
+    if weights.ndim != 1 or weights.dtype.kind not in "biuf":
+        raise ValueError(f"sample_weight should be a 1d array of numbers, got {weights!r} instead")
+    return weights.astype(float)
+
+
+def check_weight(total: float) -> None:
+    """Raise an error unless the sum of the weights is a number that can divide others."""
+    assert_all_finite(np.array([total]), input_name="sample_weight")
+    if total == 0:
+        raise ValueError(
+            "Sample weights must contain at least one non-zero number, and must not sum to zero."
+        )
+
+
+def coefficient_dtype(dtype: DType, offset: NDArray, deviation: NDArray | float) -> DType:
+    """Return the rows' dtype, or float64 if rounding terms as large as `offset` would blur outputs of this deviation."""
+    is_blurred = (np.finfo(dtype).eps * offset > 1e-4 * deviation) & (deviation > 0)
+    return np.dtype(float) if is_blurred.any() else dtype
 
 
 class OnChunks:
@@ -57,9 +95,10 @@ class OnChunks:
             cls._defaults = {parameter.name: parameter.default for parameter in (*parameters, *removed)}
             cls.__init__ = _constructor(super().__init__, removed)  # type: ignore[method-assign]
             for name in blockwise:
-                setattr(cls, name, _blockwise(getattr(super(), name)))
-            for name in {"fit", "partial_fit", "score"} & vars(cls).keys():
-                setattr(cls, name, _without_labels(vars(cls)[name]))
+                setattr(cls, name, _blockwise(getattr(cls, name)))
+            for name in {*_FITTING, "score", "transform", "inverse_transform", *blockwise}:
+                if hasattr(cls, name):
+                    setattr(cls, name, _admitting(getattr(cls, name)))
         super().__init_subclass__(**settings)
 
     def __getstate__(self) -> dict[str, object]:
@@ -111,7 +150,7 @@ class OnChunks:
                 works = ", ".join(map(repr, settings.get(unsupported[0], ())))
                 what = f"{unsupported[0]}={value!r}" if unsupported[0] in self._defaults else unsupported[0]
                 what += f"; values that work: {works}" if works else ""
-            raise ValueError(f"{type(self).__name__} cannot combine {where} with {what}")
+            raise _NeedsMemoryError(f"{type(self).__name__} cannot combine {where} with {what}")
         return True
 
     def _checked(
@@ -122,33 +161,27 @@ class OnChunks:
         `settings` are those of :func:`sklearn.utils.validation.validate_data`.
         """
         self._validate_params()  # type: ignore[attr-defined]
-        if not is_chunked(X, y, sample_weight):
-            validated = validate_data(self, X, y, reset=reset, dtype=[np.float64, np.float32], **settings)
-            X, y = validated if isinstance(validated, tuple) else (validated, None)
-            weight = None if sample_weight is None else _check_sample_weight(sample_weight, X, dtype=X.dtype)
-            return X, y, weight
-        arrays = (one if one is None else asarray(one) for one in (X, y, sample_weight))
-        X, y, sample_weight = with_known_rows(*arrays)
-        X = self._floats(X, reset, None if y is None else np.zeros(1))
-        if sample_weight is not None and sample_weight.ndim == 0:
-            sample_weight = broadcast_to(sample_weight, (len(X),))
-        if y is not None and y.ndim == 2 and y.shape[1] == 1 and not settings.get("multi_output"):
-            message = "A column-vector y was passed when a 1d array was expected; use y.ravel()"
-            warnings.warn(message, DataConversionWarning, stacklevel=4)
-            y = y[:, 0]
-        y_axes = 2 if settings.get("multi_output") else 1
-        for name, array, most in (("y", y, y_axes), ("sample_weight", sample_weight, 1)):
-            if array is not None and not 1 <= array.ndim <= most:
-                raise ValueError(f"{name} should be a 1d array, got an array of shape {array.shape} instead")
-        return X, y, sample_weight
+        X, y, sample_weight = with_known_rows(X, y, sample_weight)
+        for_y = {name: settings.pop(name) for name in ("multi_output", "y_numeric") if name in settings}
+        # `validate_data` refuses None if the estimator needs labels.
+        labels = None if y is None else "no_validation"
+        if isinstance(X, Array):
+            X = self._floats(X, reset, labels)
+        else:
+            X = validate_data(self, X, labels, reset=reset, dtype=[np.float64, np.float32], **settings)
+        if isinstance(y, Array):
+            y = _checked_labels(y, **for_y)
+        elif y is not None:
+            y = _check_y(y, estimator=self, **for_y)
+        return X, y, checked_weights(sample_weight, len(X))
 
-    def _floats(self, X: Array, reset: bool = False, y: NDArray | None = None) -> Array:
+    def _floats(self, X: Array, reset: bool = False, y: str | None = "no_validation") -> Array:
         """Check the columns of a chunked array, and convert it to floats; `reset` remembers the number of columns."""
         if X.ndim != 2:
             raise ValueError(
                 f"Expected 2D array, got an array of shape {X.shape} instead; use X.reshape(-1, 1) if it has one column"
             )
-        if X.dtype.kind not in "biuf":
+        if X.dtype.kind not in "biufO":
             raise ValueError(f"X must contain numbers, not elements of dtype {X.dtype}; use X.astype(float)")
         if X.shape[0] == 0:
             raise ValueError(
@@ -157,7 +190,8 @@ class OnChunks:
         if not reset:
             check_is_fitted(self)
         # One row of zeros lets scikit-learn record or check the number of columns without reading the data.
-        validate_data(self, np.zeros((1, X.shape[1])), y if reset else "no_validation", reset=reset)
+        validate_data(self if reset else self._frozen(), np.zeros((1, X.shape[1])), y, reset=reset)
+        X = with_nan(X)
         # As in scikit-learn, single precision is kept, and all other types become double precision.
         return X if X.dtype in (np.float32, np.float64) else X.astype(float)
 
@@ -165,6 +199,7 @@ class OnChunks:
         """Return a copy that a later `fit` does not change. It has no pool, so it can be pickled for a worker."""
         frozen = copy.copy(self)
         frozen.engine = None
+        vars(frozen).pop("feature_names_in_", None)  # blocks have no column names
         # Drop lazy attributes, such as `labels_`. Predictions do not need them, and pickling would compute them.
         for name in [name for name, value in vars(frozen).items() if isinstance(value, Array)]:
             delattr(frozen, name)
@@ -183,6 +218,19 @@ class OnChunks:
             raise ValueError(
                 "Sums over the data are not finite: numbers are too large, or weights are negative"
             )
+
+
+def _checked_labels(y: Array, multi_output: bool = False, y_numeric: bool = False) -> Array:
+    """Check the shape and the dtype of chunked labels or targets."""
+    if y.shape[1:] == (1,) and not multi_output:
+        message = "A column-vector y was passed when a 1d array was expected; use y.ravel()"
+        warnings.warn(message, DataConversionWarning, stacklevel=5)
+        y = y[:, 0]
+    if not 1 <= y.ndim <= 1 + multi_output:
+        raise ValueError(f"y should be a 1d array, got an array of shape {y.shape} instead")
+    if y.dtype.kind == "c" or (y_numeric and y.dtype.kind not in "biuf"):
+        raise ValueError(f"y must contain real numbers, not elements of dtype {y.dtype}; use y.astype(float)")
+    return y
 
 
 def _finite(model: str, names: tuple[str, ...], allow_nan: bool, *blocks: NDArray | None) -> int:
@@ -216,13 +264,33 @@ def _constructor(parent: Callable[..., None], removed: list[inspect.Parameter]) 
     return __init__
 
 
-def _without_labels(method: _Method) -> _Method:
-    """Wrap a method to replace xarray arguments by their chunked arrays, which scikit-learn would otherwise load."""
+def _admitting(method: _Method) -> _Method:
+    """Wrap a method so that lazy and stored data arrive as chunked arrays. scikit-learn would load them."""
+    name = method.__name__
+    reads_now = name in (*_FITTING, "score")
 
     @functools.wraps(method)
-    def call(self: OnChunks, *args: object, **settings: object) -> object:
-        settings = {name: unlabelled(one) for name, one in settings.items()}
-        return method(self, *map(unlabelled, args), **settings)
+    def call(self: OnChunks, *args: Any, **named: Any) -> object:
+        given = [*args, *named.values()]
+        X = named.get("X", args[0] if args else None)
+        is_refit = name in _FITTING and not (name == "partial_fit" and hasattr(self, "n_features_in_"))
+        has_names = is_frame(X) and X.ndim == 2 and name != "inverse_transform"
+        if has_names and not is_refit:
+            validate_data(self, X._meta, reset=False, skip_check_array=True)  # noqa: SLF001 - Dask has no public name for it
+
+        def with_data(data: Sequence[object]) -> object:
+            return method(self, *data[: len(args)], **dict(zip(named, data[len(args) :], strict=True)))
+
+        data = admitted(*given, counts_rows=reads_now)
+        try:
+            result = with_data(data)
+        except _NeedsMemoryError:
+            if is_chunked(*given) or self._has_settings():
+                raise
+            result = with_data(compute(*data, traverse=False))
+        if has_names and is_refit:
+            validate_data(self, X._meta, skip_check_array=True)  # noqa: SLF001 - as above
+        return result
 
     return call
 
@@ -234,6 +302,7 @@ def _blockwise(method: _Method) -> _Method:
     def call(self: OnChunks, X: object, *args: object, **settings: object) -> Any:
         if not isinstance(X, Array):
             return method(self, X, *args, **settings)
+        X = with_nan(X)
         if (order := stored_order(X)) is not None:
             # The rows are shuffled. Process them in their stored order, then reorder the result to match `X`.
             # The next step of a pipeline can then call `stored_order` on that result too.

@@ -11,14 +11,15 @@ from sklearn import linear_model  # type: ignore[import-untyped]
 from sklearn.utils import assert_all_finite  # type: ignore[import-untyped]
 
 from coterie.array._core.types import NDArray
-from coterie.ml._estimator import OnChunks, is_chunked
-from coterie.ml._moments import Moments, spread, triangle
+from coterie.ml._estimator import OnChunks, check_weight, coefficient_dtype, is_chunked
+from coterie.ml._moments import Moments, is_constant, spread, triangle
 
 
 class LinearRegression(OnChunks, linear_model.LinearRegression, blockwise=("predict",)):  # type: ignore[misc]
     """:class:`sklearn.linear_model.LinearRegression` for data of any size.
 
-    `fit` takes one pass over the data, and a second pass if some columns are almost linearly dependent.
+    `fit` takes one pass over the data, and a second pass if some columns are almost linearly dependent. Unlike
+    in scikit-learn, `tol` applies to columns that are scaled to the same length, so their units do not change the fit.
 
     Parameters
     ----------
@@ -47,14 +48,23 @@ class LinearRegression(OnChunks, linear_model.LinearRegression, blockwise=("pred
         X, y, sample_weight = self._checked(X, y, sample_weight, y_numeric=True, multi_output=True)
         width = X.shape[1]
         with self._rows(X, y, sample_weight, keeps=True) as rows:
-            mean, factor = triangle(rows, width, self.fit_intercept)
+            total, mean, factor = triangle(rows, width, self.fit_intercept)
             self._check_finite(factor, rows, "X", "y", "sample_weight")
+        check_weight(total)
         # Least squares on the small triangular factor has the same solution as on all rows.
-        coef, _, self.rank_, self.singular_ = linalg.lstsq(*np.hsplit(factor, [width]), cond=self.tol)
+        factor, targets = np.hsplit(factor, [width])
+        lengths = np.hypot.reduce(factor, axis=0, initial=0)
+        varies = ~is_constant(lengths / np.sqrt(total), mean[:width])
+        coef = np.zeros((width, targets.shape[1]))
+        coef[varies], self.rank_ = _solution(factor[:, varies], targets, lengths[varies], self.tol)
+        self.singular_ = linalg.svdvals(factor)[: len(X)]
         # The fit used centered columns, so choose the intercept that puts the fitted plane through the means.
-        intercept = (mean[width:] - mean[:width] @ coef).astype(X.dtype)
+        intercept = mean[width:] - mean[:width] @ coef
+        deviation = np.linalg.norm(targets, axis=0) / np.sqrt(total)
+        dtype = coefficient_dtype(X.dtype, np.abs(mean[:width]) @ np.abs(coef) + np.abs(intercept), deviation)
+        intercept = intercept.astype(dtype)
         is_single = y.ndim == 1
-        self.coef_ = (coef[:, 0] if is_single else coef.T).astype(X.dtype)
+        self.coef_ = (coef[:, 0] if is_single else coef.T).astype(dtype)
         self.intercept_ = (intercept[0] if is_single else intercept) if self.fit_intercept else 0.0
         return self
 
@@ -64,12 +74,30 @@ class LinearRegression(OnChunks, linear_model.LinearRegression, blockwise=("pred
             return float(super().score(X, y, sample_weight))
         X, y, sample_weight = self._checked(X, y, sample_weight, reset=False, multi_output=True)
         with self._rows(X, y.astype(float), sample_weight) as rows:
-            errors, (_, _, squares) = rows.total(_errors, self._frozen())
+            errors, (weight, _, squares) = rows.total(_errors, self._frozen())
+        check_weight(weight[0])
         if len(X) < 2:
             return float("nan")
         # As in scikit-learn, a constant target scores 1 if it is predicted exactly, and otherwise 0.
         unexplained = np.divide(errors, squares, out=(errors != 0).astype(float), where=squares != 0)
         return float(np.mean(1 - unexplained))
+
+
+def _solution(factor: NDArray, targets: NDArray, lengths: NDArray, tolerance: float) -> tuple[NDArray, int]:
+    """Return the least-squares solution of least norm, and the rank. `lengths` are those of the factor's columns."""
+    if not lengths.size:
+        return targets[:0], 0
+    left, values, right = linalg.svd(factor / lengths)
+    rank = int(np.sum(values > max(tolerance, np.finfo(float).eps) * values[0]))
+    coef = right[:rank].T @ (left[:, :rank].T @ targets / values[:rank, None]) / lengths[:, None]
+    if rank < len(lengths):
+        # Dependent columns leave a choice, and scikit-learn takes the solution of least norm in the original units.
+        # Leave out the columns that only noise puts into the null space, because their units could magnify it.
+        noise = np.sqrt(values[rank:].max(initial=np.finfo(float).eps))
+        is_dependent = np.linalg.norm(right[rank:], axis=0) >= min(noise, 0.5 / len(lengths))
+        free = (right[rank:] / lengths).T[is_dependent]
+        coef[is_dependent] -= free @ linalg.lstsq(free, coef[is_dependent])[0]
+    return coef, rank
 
 
 def _errors(

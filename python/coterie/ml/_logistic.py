@@ -11,16 +11,21 @@ import numpy as np
 from scipy import optimize  # type: ignore[import-untyped]
 from sklearn import linear_model  # type: ignore[import-untyped]
 from sklearn.exceptions import ConvergenceWarning  # type: ignore[import-untyped]
+from sklearn.utils import assert_all_finite  # type: ignore[import-untyped]
 from sklearn.utils.class_weight import compute_class_weight  # type: ignore[import-untyped]
 from sklearn.utils.multiclass import check_classification_targets  # type: ignore[import-untyped]
 
 from coterie.array import Array
 from coterie.array._core.types import NDArray
-from coterie.ml._estimator import OnChunks, is_chunked
+from coterie.ml._estimator import OnChunks, check_weight, coefficient_dtype, is_chunked
+from coterie.ml._moments import Moments, is_constant, spread
 from coterie.ml._rows import Rows
+from coterie.ml._selection import as_labels, check_comparable, matches
 
 # scikit-learn 1.10 has removed `penalty`, which `l1_ratio` and `alpha` replace.
 _HAS_PENALTY = "penalty" in inspect.signature(linear_model.LogisticRegression).parameters
+# Columns are well scaled if their deviations are within this factor of 1, and their means within as many deviations of 0.
+_WELL_SCALED = 4
 
 
 class LogisticRegression(
@@ -105,12 +110,15 @@ class LogisticRegression(
             rows = self._rows(X, y, sample_weight, keeps=True)
             with self._rows(*rows.arrays[1:]) as labels:
                 classes, counts = labels.total(_counted, merge=_joined)
-            check_classification_targets(classes)
+            assert_all_finite(classes, input_name="y")
+            # Repeat the classes, because scikit-learn warns if most labels occur only once.
+            check_classification_targets(np.repeat(classes, 2))
         else:
             check_classification_targets(y)
             classes, codes = np.unique(y, return_inverse=True)
             counts = np.bincount(codes, None if sample_weight is None else np.asarray(sample_weight))
             rows = self._rows(X, codes, sample_weight, keeps=True)
+        check_weight(counts.sum())
         if len(classes) < 2:
             raise ValueError(
                 "This solver needs samples of at least 2 classes in the data, but the data contains only one class: "
@@ -127,7 +135,8 @@ class LogisticRegression(
         self.solver_ = "newton-cholesky" if self.solver == "newton-cholesky" else "lbfgs"
         with rows:
             coef = self._minimize(rows, X.shape[1], classes if has_lazy_labels else None, scale, total)
-        self.coef_, self.intercept_ = coef[:, :-1].astype(X.dtype), coef[:, -1].astype(X.dtype)
+        self.coef_ = coef[:, :-1]
+        self.intercept_ = coef[:, -1]
         return self
 
     def score(self, X: Any, y: Any, sample_weight: Any = None) -> float:
@@ -135,14 +144,11 @@ class LogisticRegression(
         if not is_chunked(X, y, sample_weight):
             return float(super().score(X, y, sample_weight))
         X, y, sample_weight = self._checked(X, y, sample_weight, reset=False)
-        if y.dtype.hasobject:  # the engine supports string arrays, but not object arrays
-            y = np.array(y.tolist())
-        if (y.dtype.kind in "SU") != isinstance(self.classes_[0], (str, bytes)):
-            raise ValueError(
-                f"Mix of label input types (string and number): y has {y.dtype}, the classes are {self.classes_}"
-            )
+        y = as_labels(y)
+        check_comparable(y, as_labels(self.classes_))
         with self._rows(X, y, sample_weight) as rows:
             right, total = rows.total(_right, self._frozen())
+        check_weight(total)
         return float(right / total)
 
     def _strength(self) -> float:
@@ -160,38 +166,45 @@ class LogisticRegression(
         self, rows: Rows, width: int, classes: NDArray | None, scale: NDArray | None, total: float
     ) -> NDArray:
         """Return the best coefficients, as one row per output with the intercept last."""
+        dtype = rows.arrays[0].dtype
+        middle, units = self._coordinates(rows, self._strength() / total)
         outputs = 1 if len(self.classes_) == 2 else len(self.classes_)
         is_newton = self.solver_ == "newton-cholesky"
         is_free = np.ones((outputs, width + 1), bool)
         is_free[:, -1] = self.fit_intercept
         # The loss is divided by the total weight, so the penalty must be too. The intercept is not penalized.
         penalty = np.tile([self._strength() / total] * width + [0.0], (outputs, 1))[is_free]
-        coef, kept = np.zeros(is_free.shape), np.flatnonzero(is_free)
+        units = np.tile([*units, 1.0], (outputs, 1))[is_free]
+        coef = np.zeros(is_free.shape)
+        kept = np.flatnonzero(is_free)
         if self.warm_start and hasattr(self, "coef_"):
-            coef[:, :-1], coef[:, -1] = self.coef_, self.intercept_
+            coef[:, :-1] = self.coef_
+            coef[:, -1] = self.intercept_ + coef[:, :-1] @ middle
         # SciPy asks for the loss and the Hessian in separate calls. Without a cache, each would read the data.
         latest: dict[bytes, tuple[NDArray, ...]] = {}
 
-        def evaluate(free: NDArray) -> tuple[NDArray, ...]:
+        def evaluate(point: NDArray) -> tuple[NDArray, ...]:
             """Return the loss, its gradient and its Hessian, which one pass over the data gives."""
-            if free.tobytes() not in latest:
-                coef[is_free] = free
+            if point.tobytes() not in latest:
+                coef[is_free] = free = point / units
                 least = 4 * width if is_newton else 1
-                loss, gradient, *hessians = rows.total(_loss, coef, classes, scale, is_newton, least=least)
+                state = coef, middle, classes, scale, is_newton
+                loss, gradient, *hessians = rows.total(_loss, *state, least=least)
                 self._check_finite(loss, rows, "X", "y", "sample_weight")
                 loss = loss / total + penalty @ free**2 / 2
-                gradient = gradient[is_free] / total + penalty * free
+                gradient = (gradient[is_free] / total + penalty * free) / units
                 hessians = [one[np.ix_(kept, kept)] / total + np.diag(penalty) for one in hessians]
+                hessians = [_definite(one / np.outer(units, units), outputs) for one in hessians]
                 latest.clear()
-                latest[free.tobytes()] = loss, gradient, *(_definite(one, outputs) for one in hessians)
-            return latest[free.tobytes()]
+                latest[point.tobytes()] = loss, gradient, *hessians
+            return latest[point.tobytes()]
 
         # Use scikit-learn's L-BFGS options, so that this solver stops at the same point as scikit-learn's.
         extra = {"max_trust_radius": np.inf} if is_newton else {"maxls": 50, "ftol": 64 * np.finfo(float).eps}
         self.loss_curve_ = []
         solution = optimize.minimize(
             lambda free: evaluate(free)[:2],
-            coef[is_free],
+            coef[is_free] * units,
             method="trust-exact" if is_newton else "L-BFGS-B",
             jac=True,
             hess=(lambda free: evaluate(free)[2]) if is_newton else None,
@@ -207,16 +220,44 @@ class LogisticRegression(
                 ConvergenceWarning,
                 stacklevel=4,
             )
-        coef[is_free] = solution.x
+        coef[is_free] = solution.x / units
+        coef[:, -1] -= coef[:, :-1] @ middle
         # Adding the same vector to every class's coefficients changes no probability. Subtract the mean
         # vector, which gives the smallest coefficients.
-        return coef if outputs == 1 else coef - coef.mean(axis=0)
+        coef = coef if outputs == 1 else coef - coef.mean(axis=0)
+        return coef.astype(coefficient_dtype(dtype, np.abs(coef[:, :-1]) @ np.abs(middle), 1.0))
+
+    def _coordinates(self, rows: Rows, penalty: float) -> tuple[NDArray, NDArray]:
+        """Return the origin and the unit of each column for the solver. They change its path, but not the minimum.
+
+        In badly scaled coordinates, a solver stops far from the minimum. Other data keep their own coordinates, so
+        that the solver takes the same steps as scikit-learn's.
+        """
+        weight, mean, squares = rows.total(_sampled_moments)
+        with np.errstate(all="ignore"):  # invalid data are reported by the next pass
+            deviation = (
+                np.sqrt(squares / weight) if self.fit_intercept else np.sqrt(squares / weight + mean**2)
+            )
+            middle = mean * self.fit_intercept
+            varies = ~is_constant(deviation, mean)
+            deviation = np.where(varies, deviation, np.maximum(np.abs(mean), 1))
+            # The curvature of the loss along a coefficient is at most a quarter of the variance, plus the penalty.
+            units = np.sqrt(deviation**2 + 4 * penalty)
+            ratios = np.concatenate([units, 1 / units, np.abs(middle) / units])
+        if np.isfinite(ratios).all() and ratios.max() > _WELL_SCALED:
+            return middle.astype(rows.arrays[0].dtype), units
+        return np.zeros_like(mean), np.ones_like(mean)
 
 
 def _right(x: NDArray, y: NDArray, weight: NDArray | None, model: LogisticRegression) -> tuple[float, float]:
     """Return the weight of the correctly predicted rows, and the weight of all rows."""
-    is_right = model.predict(x) == y
-    return (is_right.sum(), len(x)) if weight is None else (weight[is_right].sum(), weight.sum())
+    return matches(model.predict(x), y, weight)
+
+
+def _sampled_moments(x: NDArray, _labels: object, weight: NDArray | None) -> Moments:
+    """Return the moments of a few hundred rows of a block, which tell the scale of its columns."""
+    some = slice(None, None, len(x) // 256 | 1)
+    return spread(x[some], None if weight is None else weight[some])
 
 
 def _definite(hessian: NDArray, outputs: int) -> NDArray:
@@ -248,6 +289,7 @@ def _loss(
     codes: NDArray,
     weight: NDArray | None,
     coef: NDArray,
+    middle: NDArray,
     classes: NDArray | None,
     scale: NDArray | None,
     is_newton: bool,
@@ -258,6 +300,8 @@ def _loss(
         codes = codes == classes[1] if len(classes) == 2 else np.searchsorted(classes, codes)
     if is_newton:  # Newton steps need more precision than float32 has
         x = x.astype(float, copy=False)
+    if middle.any():
+        x = x - middle
     coef = coef.astype(x.dtype, copy=False)
     if scale is not None:
         of_class = scale[np.asarray(codes, np.intp)]

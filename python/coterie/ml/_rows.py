@@ -15,11 +15,13 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 import numpy as np
 
 from coterie._base.sizes import parse_bytes
-from coterie.array import Array, compute, from_array, persist
+from coterie._engine.cancellation import checked
+from coterie.array import Array, compute, from_array, ma, persist
 from coterie.array._core import calls, chunking, running
 from coterie.array._core.base import is_same, is_unresolved
 from coterie.array._core.calls import node
 from coterie.array._core.expressions import Call, Map, View, operations_of
+from coterie.array._core.masks import is_masked
 from coterie.array._core.selection import selection_of
 from coterie.array._core.threads import inside
 from coterie.array._core.types import DType, NDArray
@@ -47,6 +49,7 @@ def with_known_rows(*arrays: object) -> list[Any]:
             return array
         if array.dtype.hasobject:
             return np.asarray(array)
+        array = with_nan(array)
         # Convert a boolean mask to row indices, so that the selected rows do not have to be loaded into memory.
         selection = selection_of(array)
         if selection is None or is_unresolved([selection.values, selection.mask]):
@@ -62,11 +65,12 @@ def with_known_rows(*arrays: object) -> list[Any]:
     return [resolved(array) for array in arrays]
 
 
-def unlabelled(data: object) -> object:
-    """Return the chunked array inside an xarray object, and any other object unchanged."""
-    # Use the `_data` attribute, because xarray's public `data` would load a variable that has no chunks.
-    inner = getattr(getattr(data, "variable", data), "_data", None) if hasattr(type(data), "dims") else None
-    return inner if isinstance(inner, Array) else data
+def with_nan(array: Array) -> Array:
+    """Replace masked elements by nan, which stands for a missing value in scikit-learn."""
+    if not is_masked(array):
+        return array
+    filled: Array = ma.filled(array if array.dtype.kind == "f" else array.astype(float), np.nan)
+    return filled
 
 
 def stored_order(array: object) -> NDArray | None:
@@ -206,7 +210,7 @@ class Rows:
 
         if self._pieces is None:
             size = sum(array.nbytes for array in self._arrays)
-            count = engine.size * math.ceil(size / steps.PIECE / engine.size or 1)
+            count = engine.size * math.ceil(size / steps.Workers.of(engine).piece / engine.size or 1)
             firsts = steps.spaced(range(len(self._ranges) + 1), max(count, 2))
             bounds = [*(start for start, _ in self._ranges), self._ranges[-1][1]]
             self._cuts = [(first, bounds[first : end + 1]) for first, end in pairwise(firsts)]
@@ -288,7 +292,7 @@ def _on_worker(
     tree = _MergeTree(merge)
     typed = [np.require(one, requirements="A").view(dtype) for one, dtype in zip(arrays, dtypes, strict=True)]
     with one_thread:
-        for number, (start, end) in enumerate(pairwise(cuts), first):
+        for number, (start, end) in checked(enumerate(pairwise(cuts), first)):
             tree.add(number, call([array[start:end] for array in typed]))
     return tree
 

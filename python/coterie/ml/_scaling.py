@@ -9,8 +9,9 @@ import numpy as np
 from sklearn import preprocessing  # type: ignore[import-untyped]
 
 from coterie.array import Array
-from coterie.ml._estimator import OnChunks
-from coterie.ml._moments import Moments, spread
+from coterie.array._core.types import NDArray
+from coterie.ml._estimator import OnChunks, check_weight
+from coterie.ml._moments import Moments, is_constant, spread
 
 
 class StandardScaler(OnChunks, preprocessing.StandardScaler):  # type: ignore[misc]
@@ -55,7 +56,8 @@ class StandardScaler(OnChunks, preprocessing.StandardScaler):  # type: ignore[mi
         is_first = not hasattr(self, "n_samples_seen_")
         X, _, weights = self._checked(X, None, sample_weight, reset=is_first, ensure_all_finite="allow-nan")
         with self._rows(X, weights) as rows:
-            moments = rows.total(spread)
+            total, moments = rows.total(_weight_and_moments)
+            check_weight(total)
             # `spread()` ignores nan, so a sum of squares that is not finite suggests an infinite element.
             self._check_finite(moments.squares, rows, "X", "sample_weight", allow_nan=True)
         if not is_first:
@@ -76,10 +78,8 @@ class StandardScaler(OnChunks, preprocessing.StandardScaler):  # type: ignore[mi
         self.var_ = variance if self.with_std else None
         self.scale_ = None
         if self.with_std:
-            # As in scikit-learn, a column counts as constant if its variance is within the rounding error.
-            rounding = np.finfo(float).eps * count
-            is_constant = variance <= rounding * variance + (rounding * mean) ** 2
-            self.scale_ = np.where(is_constant, 1, np.sqrt(variance))
+            deviation = np.sqrt(variance)
+            self.scale_ = np.where(is_constant(deviation, mean), 1, deviation)
         return self
 
     def transform(self, X: Any, copy: bool | None = None) -> Any:
@@ -87,7 +87,8 @@ class StandardScaler(OnChunks, preprocessing.StandardScaler):  # type: ignore[mi
         if not isinstance(X, Array):
             return super().transform(X, copy)
         X = self._floats(X)
-        X = X - self.mean_.astype(X.dtype) if self.with_mean else X
+        # Subtract in double precision, because a rounded mean would shift all rows the same way.
+        X = (X - self.mean_).astype(X.dtype) if self.with_mean else X
         return X / self.scale_.astype(X.dtype) if self.with_std else X
 
     def inverse_transform(self, X: Any, copy: bool | None = None) -> Any:
@@ -97,3 +98,7 @@ class StandardScaler(OnChunks, preprocessing.StandardScaler):  # type: ignore[mi
         X = self._floats(X)
         X = X * self.scale_.astype(X.dtype) if self.with_std else X
         return X + self.mean_.astype(X.dtype) if self.with_mean else X
+
+
+def _weight_and_moments(x: NDArray, weight: NDArray | None) -> tuple[float, Moments]:
+    return len(x) if weight is None else weight.sum(), spread(x, weight)

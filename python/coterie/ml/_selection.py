@@ -6,11 +6,13 @@ from typing import Any
 
 import numpy as np
 from sklearn import metrics, model_selection  # type: ignore[import-untyped]
+from sklearn.utils.multiclass import unique_labels  # type: ignore[import-untyped]
 
-from coterie.array import Array, asarray, average
+from coterie.array import Array
 from coterie.array._core.types import NDArray
-from coterie.ml._estimator import is_chunked
-from coterie.ml._rows import stored_order, with_known_rows
+from coterie.ml._estimator import check_weight, checked_weights, is_chunked
+from coterie.ml._inputs import admitted
+from coterie.ml._rows import Rows, with_known_rows
 
 
 def train_test_split(
@@ -47,9 +49,10 @@ def train_test_split(
     >>> train.shape, test.shape
     ((80, 2), (20, 2))
     """
+    stratify, *inputs = admitted(stratify, *arrays)
     settings = {"test_size": test_size, "train_size": train_size, "random_state": random_state}
     settings |= {"shuffle": shuffle, "stratify": np.asarray(stratify) if is_chunked(stratify) else stratify}
-    inputs = with_known_rows(*arrays)
+    inputs = with_known_rows(*inputs)
     if not is_chunked(*inputs):
         return list(model_selection.train_test_split(*inputs, **settings))
     lengths = {array.shape[0] if hasattr(array, "shape") else len(array) for array in inputs}
@@ -63,6 +66,8 @@ def train_test_split(
 def _taken(array: Any, indices: NDArray) -> object:
     if isinstance(array, Array):
         return array[indices]
+    if hasattr(array, "nnz"):  # a sparse matrix
+        return array.tocsr()[indices]
     return array.iloc[indices] if hasattr(array, "iloc") else np.asarray(array)[indices]
 
 
@@ -74,7 +79,8 @@ def accuracy_score(
     Parameters
     ----------
     y_true, y_pred : array_like or Array
-        The true labels and the predicted labels.
+        The true labels and the predicted labels. With several columns, as for one-hot labels, a row is correct if all
+        its columns are.
     normalize : bool, default True
         If False, return the number of correct predictions instead of the fraction.
     sample_weight : array_like or Array, optional
@@ -87,17 +93,54 @@ def accuracy_score(
     >>> accuracy_score(da.asarray([1, 0, 1, 1]), [1, 0, 0, 1])
     0.75
     """
+    y_true, y_pred, sample_weight = with_known_rows(*admitted(y_true, y_pred, sample_weight))
     if not is_chunked(y_true, y_pred):
+        if sample_weight is not None:
+            sample_weight = np.asarray(sample_weight, float)
         return float(metrics.accuracy_score(y_true, y_pred, normalize=normalize, sample_weight=sample_weight))
-    *inputs, sample_weight = with_known_rows(asarray(y_true), asarray(y_pred), sample_weight)
-    # As in scikit-learn, treat labels of shape (n, 1) as a vector.
-    true, pred = (one[:, 0] if one.shape[1:] == (1,) else one for one in inputs)
+    true, pred = map(as_labels, (y_true, y_pred))
     if true.shape != pred.shape:
         raise ValueError(f"y_true and y_pred must have the same shape, not {true.shape} and {pred.shape}")
-    if (order := stored_order(pred)) is not None:
-        true, pred = true[order], pred[order]
-        sample_weight = None if sample_weight is None else asarray(sample_weight)[order]
-    right = asarray(true == pred)
-    if normalize:
-        return float(average(right, weights=sample_weight))
-    return float((right if sample_weight is None else right * sample_weight).sum())
+    if true.ndim not in (1, 2) or not true.size:
+        raise ValueError(
+            f"labels must have one or two axes and at least 1 sample, not the shape {true.shape}"
+        )
+    check_comparable(true, pred)
+    with Rows(pred, true, checked_weights(sample_weight, len(true))) as rows:
+        right, total = rows.total(matches)
+    check_weight(total)
+    return float(right / total if normalize else right)
+
+
+def as_labels(labels: Any) -> Any:
+    """Return labels as an array of numbers or strings. As in scikit-learn, a single column becomes a vector."""
+    if not isinstance(labels, Array):
+        labels = labels.toarray() if hasattr(labels, "nnz") else np.asarray(labels)
+        if labels.dtype.hasobject:  # the engine supports string arrays, but not object arrays
+            unique_labels(labels)  # refuses missing labels, which would become strings such as "nan"
+            labels = np.array(labels.tolist())
+    return labels[:, 0] if labels.shape[1:] == (1,) else labels
+
+
+def check_comparable(true: Array | NDArray, pred: Array | NDArray) -> None:
+    """Raise an error if no label could equal a prediction, because they are not both numbers, strings or bytes."""
+    kinds = {true.dtype.kind, pred.dtype.kind}
+    if len(kinds) > 1 and kinds & {"S", "U"}:
+        raise ValueError(
+            f"Mix of label input types (string and number): the labels are {true.dtype}, and the predictions {pred.dtype}"
+        )
+
+
+def matches(pred: NDArray, true: NDArray, weight: NDArray | None) -> tuple[float, float]:
+    """Return the weight of a block's correctly predicted rows, and the weight of all its rows."""
+    if not all(map(_are_classes, (true, pred))):
+        metrics.accuracy_score(true, pred)  # raises the error that names what is wrong
+    is_right = (true == pred).reshape(len(true), -1).all(axis=1)
+    return (is_right.sum(), len(true)) if weight is None else (weight @ is_right, weight.sum())
+
+
+def _are_classes(labels: NDArray) -> bool:
+    """Whether labels are certainly valid. This is much faster than scikit-learn's check."""
+    if labels.ndim == 2:
+        return bool(np.all((labels == 0) | (labels == 1)))
+    return labels.dtype.kind not in "fc" or bool(np.all(labels.real.astype(np.int64) == labels))

@@ -1,0 +1,57 @@
+"""Data from other libraries: what is lazy or stored becomes a chunked array, and the rest is left to scikit-learn."""
+
+from __future__ import annotations
+
+import math
+from importlib import import_module
+from typing import Any
+
+import numpy as np
+
+from coterie.array._core import foreign, stored
+
+
+def admitted(*data: Any, counts_rows: bool = True) -> list[Any]:
+    """Return the data with chunked arrays in place of Dask's arrays and data frames, Zarr arrays and the like.
+
+    With `counts_rows`, Dask first counts the rows of each chunk whose length is unknown, for all data together.
+    Computing such an array would otherwise load all of it.
+    """
+    arrays = [_as_array(one) if is_frame(one) else one for one in data]
+    unknown = [at for at, one in enumerate(arrays) if foreign.is_dask_array(one) and math.isnan(one.size)]
+    if counts_rows and unknown:
+        shapes = import_module("dask").compute(*(_lengths(arrays[at]) for at in unknown))
+        for at, lengths in zip(unknown, shapes, strict=True):
+            arrays[at] = arrays[at].copy()
+            arrays[at]._chunks = (tuple(lengths.tolist()), *arrays[at].chunks[1:])  # noqa: SLF001 - as Dask's own `compute_chunk_sizes` does
+    # SciPy's sparse matrices and arrays all have `nnz`.
+    return [
+        one if isinstance(one, np.ndarray) or hasattr(type(one), "nnz") else foreign.admit(one)
+        for one in arrays
+    ]
+
+
+def is_frame(data: object) -> bool:
+    """Whether an object is a data frame or a series of Dask."""
+    return stored.is_from(data, "dask.dataframe")
+
+
+def _as_array(frame: Any) -> Any:
+    """Convert a data frame or a series to a Dask array of numbers. Other labels become a series of pandas."""
+    dtypes = {frame.dtype} if frame.ndim == 1 else set(frame.dtypes)
+    if any(dtype.kind not in "biuf" for dtype in dtypes) and frame.ndim == 1:
+        return frame.compute()
+    if len(dtypes) > 1 or not all(isinstance(dtype, np.dtype) and dtype.kind in "biuf" for dtype in dtypes):
+        frame = frame.astype(float)  # missing values become nan
+    # Fusing would copy the steps that rows and labels share into each of them.
+    return frame.to_dask_array(fuse=False)
+
+
+def _lengths(array: Any) -> Any:
+    """Return a Dask array with the number of rows in each chunk."""
+    first = array.blocks[(slice(None), *[0] * (array.ndim - 1))]
+    return first.map_blocks(_length, chunks=(1,), drop_axis=range(1, array.ndim), meta=np.empty(0, int))
+
+
+def _length(block: Any) -> Any:
+    return np.array([len(block)])

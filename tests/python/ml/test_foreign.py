@@ -1,0 +1,149 @@
+"""Each estimator and function takes Dask's arrays and data frames and Zarr arrays. The oracle gets what Dask computes."""
+
+# ruff: noqa: N803, N806 - X is scikit-learn's name for the samples
+from __future__ import annotations
+
+import uuid
+from typing import Any
+
+import dask
+import dask.array
+import dask.dataframe as dd
+import numpy as np
+import pandas as pd
+import pytest
+import xarray as xr
+import zarr
+from in_process import InProcess
+from sklearn.base import clone
+
+import coterie.array as da
+from coterie import ml
+
+RANDOM = np.random.default_rng(0)
+TABLE = np.column_stack([RANDOM.normal(size=(120, 3)), RANDOM.integers(2, size=120), RANDOM.random(120)])
+COLUMNS = ["a", "b", "c", "label", "weight"]
+MODELS = [
+    ml.StandardScaler(),
+    ml.PCA(),
+    ml.KMeans(2, init=TABLE[:2, :3], n_init=1),
+    ml.LinearRegression(),
+    ml.LogisticRegression(),
+]
+LAZY_METHODS = [
+    "predict",
+    "predict_proba",
+    "predict_log_proba",
+    "decision_function",
+    "transform",
+    "score_samples",
+]
+loads: list[int] = []
+
+
+def shuffled() -> Any:
+    """Return the rows in another order each time, so that columns fit together only if they come from one call."""
+    loads.append(1)
+    return np.random.default_rng().permutation(TABLE)
+
+
+def arrays(load: Any) -> list[Any]:
+    table = dask.array.from_delayed(dask.delayed(load)(), TABLE.shape, float).rechunk((40, 5))
+    return [table[:, :3], table[:, 3], table[:, 4]]
+
+
+def frames(load: Any) -> list[Any]:
+    rows = dask.delayed(load)()
+    parts = [dask.delayed(pd.DataFrame)(rows[at : at + 40], columns=COLUMNS) for at in (0, 40, 80)]
+    table = dd.from_delayed(parts, meta=dict.fromkeys(COLUMNS, float), prefix=uuid.uuid4().hex)
+    return [table[COLUMNS[:3]].astype({"a": "Float64"}), table.label.astype("Int64"), table.weight]
+
+
+KINDS = {
+    "arrays": arrays,
+    "unknown lengths": lambda load: [one[own[2] >= 0] for own in [arrays(load)] for one in own],
+    "frames": frames,
+    "xarray": lambda load: list(map(xr.DataArray, arrays(load))),
+    "zarr": lambda load: [zarr.array(one.compute(), chunks=(40, 3)[: one.ndim]) for one in arrays(load)],
+}
+
+
+def test_all_public_names_are_covered() -> None:
+    assert {type(model).__name__ for model in MODELS} | {"accuracy_score", "train_test_split"} == set(
+        ml.__all__
+    )
+
+
+def fit(model: Any, X: Any, y: Any, weights: Any) -> Any:
+    return (
+        clone(model).fit(X, y) if isinstance(model, ml.PCA) else clone(model).fit(X, y, sample_weight=weights)
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("model", MODELS, ids=lambda model: type(model).__name__)
+def test_estimators_keep_their_input_lazy(model: Any, kind: str) -> None:
+    def load() -> Any:
+        loads.append(1)
+        return TABLE
+
+    X, y, weights = KINDS[kind](load)
+    expected = fit(model, TABLE[:, :3], TABLE[:, 3], TABLE[:, 4])
+    actual = fit(model, X, y, weights)
+    for name in filter(lambda name: hasattr(model, name), LAZY_METHODS):
+        loads.clear()
+        result = getattr(actual, name)(X)
+        assert isinstance(result, da.Array)
+        assert not loads
+        assert kind == "zarr" or result.numblocks[0] == 3
+        np.testing.assert_allclose(result.compute(), getattr(expected, name)(TABLE[:, :3]), atol=1e-8)
+        assert len(loads) == (kind != "zarr")
+    if hasattr(model, "score"):
+        assert actual.score(X, y) == pytest.approx(expected.score(TABLE[:, :3], TABLE[:, 3]))
+    if hasattr(model, "transform"):
+        assert clone(model).fit_transform(X).shape[0] == len(TABLE)
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+@pytest.mark.parametrize("engine", [None, InProcess()], ids=["here", "cluster"])
+@pytest.mark.parametrize("kind", ["arrays", "unknown lengths", "frames"])
+def test_rows_labels_and_weights_are_computed_together(kind: str, engine: Any) -> None:
+    for model in MODELS[-2:]:
+        expected = fit(model, TABLE[:, :3], TABLE[:, 3], TABLE[:, 4])
+        actual = clone(model).set_params(engine=engine).fit(*KINDS[kind](shuffled))
+        np.testing.assert_allclose(actual.coef_, expected.coef_, atol=1e-6)
+    X, y, weights = KINDS[kind](shuffled)
+    right = np.average(TABLE[:, 3] == (TABLE[:, 4] > 0.5), weights=TABLE[:, 4])
+    assert ml.accuracy_score(y, weights > 0.5, sample_weight=weights) == pytest.approx(right)
+    train, test, *labels = da.compute(*ml.train_test_split(X, y))
+    rows = np.column_stack([np.concatenate([train, test]), np.concatenate(labels)])
+    np.testing.assert_array_equal(np.unique(rows, axis=0), np.unique(TABLE[:, :4], axis=0))
+
+
+def test_the_column_names_of_a_frame_are_checked() -> None:
+    table = dd.from_pandas(pd.DataFrame(TABLE, columns=COLUMNS), npartitions=2)
+    names = table.label.map({0: "no", 1: "yes"}, meta=("label", "str"))
+    model = ml.LogisticRegression().fit(table[["a", "b"]], names)
+    assert list(model.feature_names_in_) == ["a", "b"]
+    assert list(model.classes_) == ["no", "yes"]
+    assert model.score(table[["a", "b"]], names) == model.score(table[["a", "b"]].compute(), names.compute())
+    with pytest.raises(ValueError, match="same order"):
+        model.predict(table[["b", "a"]])
+
+
+def test_parameters_that_need_memory_load_the_data_of_other_libraries() -> None:
+    X, y, _ = arrays(shuffled)
+    expected = ml.LinearRegression(positive=True).fit(TABLE[:, :3], TABLE[:, 3])
+    np.testing.assert_allclose(ml.LinearRegression(positive=True).fit(X, y).coef_, expected.coef_)
+
+
+def test_masked_elements_are_missing_values() -> None:
+    masked = np.ma.masked_greater(TABLE, 1)
+    X = dask.array.from_array(masked, 40, asarray=False)
+    scaler = ml.StandardScaler().fit(X)
+    np.testing.assert_allclose(scaler.mean_, masked.mean(axis=0))
+    np.testing.assert_array_equal(np.isnan(scaler.transform(X).compute()), masked.mask)
+    with pytest.raises(ValueError, match="contains NaN"):
+        ml.PCA().fit(X)
