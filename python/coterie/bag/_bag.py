@@ -15,16 +15,27 @@ from typing import Any, Literal, Self, TypeAlias, TypeVar, Unpack
 
 from coterie._base.exports import import_on_use
 from coterie._base.sizes import parse_bytes
-from coterie.bag import _elements as each, _keys as keys, _parquet, _plans as plans, _tasks, _writing
+from coterie._engine.scope import is_instance
+from coterie.bag import _elements as each, _joins as joins, _keys as keys, _parquet, _plans as plans, _writing
 from coterie.bag._compression import check_compression
 from coterie.bag._elements import Function
-from coterie.bag._lazy import Item, Lazy, as_expression, as_tuple, compute, delayed_parts, expressions_of
+from coterie.bag._lazy import Item, Lazy, as_expression, compute, delayed_parts, expressions_of
 from coterie.bag._plans import SplitEvery, positive, tree
 from coterie.bag._running import Settings, home, running
-from coterie.bag._sharing import shared
 from coterie.bag._skipping import SkipCalls, in_step, skip_errors
 from coterie.bag._storage import Options, Paths
-from coterie.bag._tasks import Call, Expression, Task, as_returned, call, concrete, joined, once, pieces
+from coterie.bag._tasks import (
+    Call,
+    Expression,
+    as_partition,
+    as_returned,
+    as_tuple,
+    call,
+    concrete,
+    joined,
+    once,
+    pieces,
+)
 from coterie.exceptions import ConfigError
 
 # Pickles written by release 0.3.0 expect these names in this module.
@@ -97,11 +108,7 @@ class Bag(Lazy):
     """
 
     def __init__(self, expressions: Iterable[Expression]) -> None:
-        # Mark each `Call` as a partition, so that `shared` knows that the call returns elements that can be stored.
-        self._expressions = tuple(
-            part._replace(is_partition=True) if type(part) is Call and not part.is_partition else part
-            for part in expressions
-        )
+        self._expressions = tuple(map(as_partition, expressions))
 
     @property
     def npartitions(self) -> int:
@@ -113,8 +120,8 @@ class Bag(Lazy):
 
     def __iter__(self) -> Iterator[Any]:
         """Yield the elements, starting before the later partitions are computed."""
-        with running(self._expressions) as run:
-            parts = shared(call(concrete, part) for part in self._expressions)
+        with running(self._expressions) as (run, plan):
+            parts = plan(call(concrete, part) for part in self._expressions)
             for part in run.results(parts, one_by_one=True):
                 yield from part
 
@@ -139,7 +146,7 @@ class Bag(Lazy):
 
     def starmap(self, func: Function, **kwargs: object) -> Self:
         """Call ``func(*element)`` for each element."""
-        return type(self)(call(each.starmapped, _partial(func, kwargs), part) for part in self._expressions)
+        return chained(self, each.starmapped, _partial(func, kwargs))
 
     def filter(self, predicate: Function | None) -> Self:
         """Keep the elements for which a predicate is true."""
@@ -255,8 +262,8 @@ class Bag(Lazy):
         The partitions are stored outside this process's memory. On a cluster, they stay on the workers as
         pickles, and the new bag is computed there even without `engine`.
         """
-        with running(self._expressions, **settings) as run:
-            parts = run.stored(shared(self._expressions))
+        with running(self._expressions, **settings) as (run, plan):
+            parts = run.stored(plan(self._expressions))
         skip_calls = SkipCalls(self._expressions).of(self._expressions)
         for part in parts:
             part.skip_calls = skip_calls
@@ -274,13 +281,12 @@ class Bag(Lazy):
         if not compute:
             return type(self)([call(itertools.islice, call(joined, *parts), k)])
         elements: tuple[object, ...] = ()
-        tasks: dict[Task, Task] = {}
-        with running(parts) as run:
+        with running(parts) as (run, plan):
             # Read the partitions one at a time and lazily, so that a few elements of a large bag cost little.
             for part in parts:
                 if len(elements) < k:
                     first = call(concrete, call(itertools.islice, part, k - len(elements)))
-                    elements += tuple(next(run.results(run.prepared(shared([first], tasks)))))
+                    elements += tuple(next(run.results(run.prepared(plan([first])))))
         if len(elements) < k and warn:
             warnings.warn(f"there are only {len(elements)} elements, not {k}", stacklevel=2)
         return elements
@@ -512,7 +518,8 @@ class Bag(Lazy):
         Parameters
         ----------
         other : Bag or iterable
-            The elements to join with.
+            The elements to join with. If either side turns out to be small, it is sent to all partitions of the
+            other side. Otherwise both are shuffled.
         on_self, on_other : callable or object
             The join key: a function, or an index or dict key to select from each element. `on_other` defaults
             to `on_self`.
@@ -533,23 +540,15 @@ class Bag(Lazy):
             raise ValueError(f"how={how!r} is not 'inner', 'left', 'right' or 'outer'")
         mine = each.key_function(on_self)
         others = mine if on_other is None else each.key_function(on_other)
-        if not isinstance(other, Bag):
-            other = Bag([as_expression(other if hasattr(other, "dask") else list(other))])
-        keeps_mine, keeps_others = how in ("left", "outer"), how in ("right", "outer")
-        # A broadcast join: each partition looks up its elements in all of `other`. This does not work for right
-        # and outer joins, because a partition cannot know which elements of `other` were matched elsewhere.
-        if other.npartitions == 1 and not keeps_others:
-            table = once(expressions_of(other)[0])
-            return chained(self, keys.looked_up, table, others, mine, keeps=keeps_mine)
-        # A shuffle join: both bags go into one shuffle, and each element is tagged with the bag it came from.
-        left, right = chained(self, keys.sided, 1, mine), chained(other, keys.sided, 0, others)
-        sides = Bag([*expressions_of(right), *expressions_of(left)])
-        groups = shuffled(sides, keys.whole, max(self.npartitions, other.npartitions))
-        return chained(groups, keys.paired, keeps_mine=keeps_mine, keeps_others=keeps_others)
+        if not isinstance(other := admit(other), Bag):
+            other = of_partitions([other]) if hasattr(other, "dask") else Bag([list(other)])
+        own_side = joins.Side(list(self._expressions), mine, how in ("left", "outer"))
+        other_side = joins.Side(list(expressions_of(other)), others, how in ("right", "outer"))
+        return type(self)(joins.join(own_side, other_side))
 
     def product(self, other: Bag) -> Bag:
         """Return the Cartesian product of this bag and another bag, as pairs."""
-        only_bags([other])
+        (other,) = only_bags([other])
         return Bag(call(itertools.product, a, b) for a in self._expressions for b in expressions_of(other))
 
     def sort(self, key: object = None, reverse: bool = False, npartitions: int | None = None) -> Bag:
@@ -669,9 +668,7 @@ def by_key(pairs: Bag, merge: keys.Merge, split_every: SplitEvery, npartitions: 
 
 def shuffled(pairs: Bag, merge: keys.Merge, count: int) -> Bag:
     """Shuffle pairs into `count` partitions by key, and merge the values of each key."""
-    senders = (call(keys.scatter, part, count=count) for part in expressions_of(pairs))
-    streams = pieces(call(_tasks.exchanged, *senders, is_packed=True), count)
-    return Bag(call(keys.gather, merge, stream) for stream in streams)
+    return Bag(plans.shuffle(expressions_of(pairs), merge, count))
 
 
 def _given(value: object) -> tuple[object, ...]:
@@ -711,6 +708,7 @@ def map_bags(func: Function, /, *args: object, **kwargs: object) -> Bag:
     >>> bag.map(pow, 2, bag.range(4, npartitions=2)).compute()
     [1, 2, 4, 8]
     """
+    args, kwargs = _with_own_bags(args, kwargs)
     slots = [slot for slot, arg in [*enumerate(args), *kwargs.items()] if isinstance(arg, Bag)]
     # Fast path: if the only bag is the first argument, the built-in map() can call the function directly.
     if slots == [0]:
@@ -740,10 +738,30 @@ def together(args: Iterable[object], expression: Callable[..., Expression], *, p
     return type(bags[0])(itertools.starmap(expression, zip(*sides, strict=True)))
 
 
+def admit(value: Any) -> Any:
+    """Convert a Dask bag to a bag with the same partitions, and return anything else unchanged."""
+    return (
+        of_partitions(value.to_delayed(optimize_graph=False))
+        if is_instance(value, "dask.bag.core.Bag")
+        else value
+    )
+
+
+def of_partitions(values: Iterable[object]) -> Bag:
+    """Return a bag in which each lazy value gives the elements of one partition."""
+    return Bag(call(each.partition, as_expression(value)) for value in values)
+
+
+def _with_own_bags(
+    args: tuple[object, ...], kwargs: dict[str, object]
+) -> tuple[tuple[object, ...], dict[str, object]]:
+    return tuple(map(admit, args)), {name: admit(value) for name, value in kwargs.items()}
+
+
 def only_bags(values: Iterable[object]) -> list[Bag]:
     """Return the values as a list, or raise `TypeError` if one is not a bag."""
     bags = []
-    for value in values:
+    for value in map(admit, values):
         if not isinstance(value, Bag):
             raise TypeError(f"expected a bag, not {type(value).__name__}: create one with from_sequence")
         bags.append(value)
@@ -759,14 +777,17 @@ def map_partitions(func: Function, /, *args: object, **kwargs: object) -> Bag:
     >>> bag.map_partitions(sorted, bag.from_sequence([3, 1, 2], npartitions=1)).compute()
     [1, 2, 3]
     """
+    args, kwargs = _with_own_bags(args, kwargs)
+    given = [*args, *kwargs.values()]
+    constants = {id(arg): as_expression(arg) for arg in given if not isinstance(arg, Bag)}
 
     def expression(*parts: Expression) -> Call:
         rest = iter(parts)
 
         def value(arg: object) -> Expression:
-            return call(as_returned, next(rest)) if isinstance(arg, Bag) else as_expression(arg)
+            return call(as_returned, next(rest)) if isinstance(arg, Bag) else constants[id(arg)]
 
         values = [value(arg) for arg in args]
         return call(each.applied, func, *values, **{name: value(arg) for name, arg in kwargs.items()})
 
-    return together([*args, *kwargs.values()], expression)
+    return together(given, expression)

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, TypeVar, cast
 
 from coterie._engine import graph
 from coterie._pool.progress import Watcher
-from coterie.bag import _bundles as bundles, _csv, _elements as each, _tasks as tasks
+from coterie.bag import _bundles as bundles, _csv, _delayed, _elements as each, _tasks as tasks
 from coterie.bag._explained import operation
 from coterie.bag._local import Run
 from coterie.bag._plans import even_cuts
@@ -66,6 +66,7 @@ class ClusterRun(Run):
         # Shared arguments, keyed by their ids. Each entry keeps its arguments alive, so that no id is reused.
         self._arguments: dict[tuple[int, ...], tuple[list[object], graph.Shared]] = {}
         self._keeps_all = False
+        self._has_results = False
 
     def results(self, expressions: Sequence[Expression], *, one_by_one: bool = False) -> Iterator[Any]:
         remote = list(filter(tasks.needs_workers, expressions))
@@ -88,6 +89,17 @@ class ClusterRun(Run):
                 self._note(report)
                 yield pickle.loads(pickled)
             del handles[:count]
+
+    def sizes(self, pieces: Sequence[Piece]) -> list[int]:
+        def measure() -> list[int]:
+            handles = self._run(self._tasks([call(getattr, piece, "size") for piece in pieces], _elements))
+            return self._engine.fetch(handles)
+
+        before = self._keeps_all, self._has_results
+        self._keeps_all = True  # the rest of the plan is not known yet
+        sizes = self._attempted(pieces, measure) if pieces else []
+        self._keeps_all, self._has_results = before
+        return sizes
 
     def prepared(self, expressions: Sequence[Expression]) -> list[Expression]:
         self._keeps_all = True
@@ -119,8 +131,10 @@ class ClusterRun(Run):
 
     def _attempted(self, expressions: Sequence[Expression], last_step: Callable[[], T]) -> T:
         """Run the tasks that expressions need, and then a last step. Start over if the input of a shuffle changes."""
-        # Allow restarts only in the first call. Later, the caller may already hold elements from the old shuffle.
-        for _ in range(0 if self._names else _RESTARTS):
+        # Allow no restart once the caller may hold elements from the old shuffle.
+        restarts = 0 if self._has_results else _RESTARTS
+        self._has_results = True
+        for _ in range(restarts):
             try:
                 self._finish(expressions)
                 return last_step()
@@ -307,7 +321,7 @@ def _may_report(expression: Expression) -> bool:
     """Return whether an expression may skip elements, or warn."""
     return type(expression) is Call and (
         "skips" in expression.kwds
-        or expression.function is _csv.rows
+        or expression.function in (_csv.rows, _delayed.run)
         or any(map(_may_report, (*expression.args, *expression.kwds.values())))
     )
 

@@ -5,10 +5,12 @@ from __future__ import annotations
 import functools
 import itertools
 from collections.abc import Iterable
+from typing import Any
 
+from coterie._engine.scope import is_instance
 from coterie.bag import _elements as each
-from coterie.bag._bag import Bag, only_bags, together
-from coterie.bag._lazy import as_expression, expressions_of
+from coterie.bag._bag import Bag, of_partitions, only_bags, together
+from coterie.bag._lazy import expressions_of
 from coterie.bag._plans import even_cuts, positive
 from coterie.bag._tasks import call
 
@@ -75,10 +77,11 @@ def bag_range(n: int, npartitions: int) -> Bag:
     return Bag(range(start, end) for start, end in itertools.pairwise(cuts))
 
 
-def from_delayed(values: object) -> Bag:
+def from_delayed(values: Any) -> Bag:
     """Create a bag from `dask.delayed` objects. Each object computes the elements of one partition.
 
-    Futures of a `distributed.Client` are accepted, too. The bag is then computed on their cluster.
+    A task that several objects need runs once in a computation. Dask's bags and data frames give their partitions.
+    With futures of a `distributed.Client`, the bag is computed on their cluster.
 
     Examples
     --------
@@ -87,5 +90,10 @@ def from_delayed(values: object) -> Bag:
     >>> bag.from_delayed([delayed(range)(2), delayed(range)(3)]).compute()
     [0, 1, 0, 1, 2]
     """
-    parts = values if isinstance(values, (list, tuple)) else [values]
-    return Bag(call(each.partition, as_expression(part)) for part in parts)
+    parts: list[object] = []
+    for value in values if isinstance(values, (list, tuple)) else [values]:
+        has_partitions = is_instance(value, "dask.base.DaskMethodsMixin") and hasattr(
+            type(value), "map_partitions"
+        )
+        parts += value.to_delayed(optimize_graph=False) if has_partitions else [value]
+    return of_partitions(parts)

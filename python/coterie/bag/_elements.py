@@ -18,6 +18,7 @@ from operator import itemgetter
 from typing import Any, NamedTuple, TypeVar
 
 from coterie._base.exports import import_on_use
+from coterie._engine.cancellation import checked
 from coterie.bag._files import Text, lines
 from coterie.bag._known import FLAT, Lines, not_blank
 from coterie.bag._tasks import Part, Whole, here, skip, unstored
@@ -93,11 +94,11 @@ def _applied(apply: Callable[..., Part], function: Function | None, elements: Pa
             raise RuntimeError(f"{function} raised StopIteration, as next() does on an exhausted iterator")
         yield from ()
 
-    return itertools.chain(apply(function, itertools.chain(elements, end()), *more), check())
+    return itertools.chain(apply(function, itertools.chain(checked(elements), end()), *more), check())
 
 
 def _loop(function: Callable[..., T], elements: Part, skips: Skips) -> Iterator[T]:
-    for element in elements:
+    for element in checked(elements):
         try:
             value = function(element)
         except skips.errors as error:
@@ -139,7 +140,7 @@ def filtered(predicate: Function | None, elements: Part, *, keeps: bool = True, 
 
 
 def _passed(predicate: Function, elements: Part, *, keeps: bool, skips: Skips) -> Iterator[object]:
-    for element in elements:
+    for element in checked(elements):
         try:
             passes = bool(predicate(element)) is keeps
         except skips.errors as error:
@@ -322,7 +323,7 @@ def accumulated(function: Function, initial: tuple[object, ...], *parts: Part) -
     # Keep the total in a tuple, so that an empty tuple can mean "no total yet". None may be a valid total.
     total = initial
     for part in parts:
-        for element in part:
+        for element in checked(part):
             total = (function(*total, element) if total else element,)
             totals += total
         yield totals
@@ -335,7 +336,7 @@ def accumulated(function: Function, initial: tuple[object, ...], *parts: Part) -
 def folded(function: Function, initial: tuple[object, ...], part: Part) -> object:
     """Reduce elements with a function of two arguments."""
     # Copy the initial value, because the function may mutate its first argument.
-    return functools.reduce(function, part, *copy.deepcopy(initial))
+    return functools.reduce(function, checked(part), *copy.deepcopy(initial))
 
 
 def reduced(function: Function, part: Part) -> Iterator[object]:
@@ -377,7 +378,7 @@ def length(part: Part) -> int:
 
 def largest(count: int, key: Function | None, part: Iterable[Any]) -> list[object]:
     """Return the largest elements, the largest first."""
-    return heapq.nlargest(count, part, key)
+    return heapq.nlargest(count, checked(part), key)
 
 
 def largest_of_all(count: int, key: Function | None, parts: Iterable[Iterable[Any]]) -> list[object]:

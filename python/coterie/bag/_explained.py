@@ -31,7 +31,7 @@ _OPERATIONS = {
         "reduce_by_key": "add_up add_values",
         "mapreduce": "bag_sums as_pairs",
         "groupby": "keyed",
-        "join": "looked_up sided paired",
+        "join": "looked_up sided paired _with_matched_keys",
         "sort": "ordered ranges sample cuts",
         "to_textfiles": "draft_text write",
         "to_parquet": "schemas draft",
@@ -79,7 +79,7 @@ def _text(expression: Expression) -> str:
     own = ", ".join(filter(None, map(_name, [arg for arg in (*args, *kwds.values()) if callable(arg)])))
     # Inputs with the same description, such as the results of many partitions, are named once.
     before = " + ".join(dict.fromkeys(map(_text, inputs)))
-    return f"{before}{' → ' * bool(before)}{function.__name__}{f'({own})' * bool(own)}"
+    return f"{before}{' → ' * bool(before)}{_name(function)}{f'({own})' * bool(own)}"
 
 
 def _name(function: object) -> str:

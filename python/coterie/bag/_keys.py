@@ -11,9 +11,9 @@ import itertools
 import operator
 import zlib
 from bisect import bisect_right
-from collections import Counter, defaultdict, deque
+from collections import Counter, UserString, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from datetime import UTC, date, datetime, timedelta
+from datetime import UTC, date, datetime, time, timedelta
 from enum import Enum
 from ipaddress import IPv4Address, IPv6Address
 from numbers import Number
@@ -22,6 +22,7 @@ from typing import Any, TypeVar
 from uuid import UUID
 
 from coterie._coterie import bag_packed, bag_sums, bag_unpacked
+from coterie._engine.cancellation import checked
 from coterie.bag._elements import Function, check_pair
 from coterie.bag._known import Lines, merged_words
 from coterie.bag._sorting import ordered
@@ -71,7 +72,7 @@ def combined(add: Add, elements: Part, *, are_pairs: bool = False) -> Iterable[P
 
 
 def _combined(add: Add, elements: Part, *, are_pairs: bool) -> Iterator[Pair]:
-    iterator = iter(elements)
+    iterator = iter(checked(elements))
     groups: Groups = {}
     # Add elements in batches, so that the per-element loop runs inside `add`. `groups` may be flushed between
     # batches, so a key may be yielded more than once. That is harmless, as the next step merges equal keys.
@@ -195,12 +196,16 @@ def stable_hash(key: Any, unknown: Callable[[object], int] = lambda _: 0) -> int
     if method is tuple.__hash__ or method is frozenset.__hash__:
         hashes = [stable_hash(item, unknown) for item in key]
         return hash(tuple(hashes) if method is tuple.__hash__ else frozenset(hashes))
+    if type(key).__module__ == "numpy" and hasattr(key, "item") and key.dtype.kind not in "fc":
+        # A NumPy scalar equals the corresponding Python value, so it must get the same hash. Times in units that
+        # Python lacks, such as nanoseconds, would become integers.
+        check(key)
+        value = key.astype(f"{key.dtype.kind}8[us]") if key.dtype.kind in "mM" else key
+        return stable_hash(value.item(), unknown)
     for kind, hasher in _BY_TYPE:
         if isinstance(key, kind):
             return hasher(key)
-    # A NumPy scalar equals the corresponding Python value, so it must get the same hash.
-    is_value = type(key).__module__ == "numpy" and hasattr(key, "item")
-    return stable_hash(key.item(), unknown) if is_value else unknown(key)
+    return unknown(key)
 
 
 def _number(key: object) -> int:
@@ -210,10 +215,15 @@ def _number(key: object) -> int:
 
 
 def _moment(key: datetime) -> int:
-    """Return a hash of a datetime that is the same for the same instant in any time zone."""
-    if key.tzinfo is not None:
-        key = key.astimezone(UTC).replace(tzinfo=None)
-    return stable_hash(key.replace(fold=0).isoformat(timespec="microseconds"))
+    """Return the hash of a datetime, without the nanoseconds that pandas adds."""
+    check(key)
+    # Python's hash of an aware datetime is the same in every process, and for the same instant in any time zone.
+    return hash(datetime.combine(key.date(), key.time(), UTC if key.utcoffset() is None else key.tzinfo))
+
+
+def _duration(key: timedelta) -> int:
+    """Return the hash of a timedelta, without the nanoseconds that pandas adds."""
+    return hash((key.days, key.seconds, key.microseconds))
 
 
 # Stable hash functions, keyed by a type's `__hash__` method. A subclass that defines its own equality also has its own
@@ -222,14 +232,16 @@ _BY_HASH: dict[object, _Hasher] = {
     int.__hash__: hash,
     str.__hash__: lambda key: zlib.crc32(key.encode("utf-8", "surrogatepass")),
     bytes.__hash__: zlib.crc32,
+    memoryview.__hash__: lambda key: zlib.crc32(key.tobytes()),
+    UserString.__hash__: lambda key: stable_hash(key.data),
     UUID.__hash__: hash,
     IPv4Address.__hash__: lambda key: hash(int(key)),
     IPv6Address.__hash__: lambda key: hash(int(key)),
     PurePath.__hash__: lambda key: stable_hash(str(key).lower()),
-    date.__hash__: date.toordinal,
+    date.__hash__: lambda key: _moment(datetime.combine(key, time())),
     Enum.__hash__: lambda key: stable_hash(key.name),
 }
-_BY_TYPE: list[tuple[type, _Hasher]] = [(Number, _number), (datetime, _moment), (timedelta, hash)]
+_BY_TYPE: list[tuple[type, _Hasher]] = [(Number, _number), (datetime, _moment), (timedelta, _duration)]
 
 
 # Combining the elements of a key
@@ -295,7 +307,7 @@ def reduced(function: Function, pairs: Iterable[Pair]) -> Iterator[Pair]:
 
 def keyed(key: Function, part: Part) -> Iterator[Pair]:
     """Yield each element with its key."""
-    return ((key(element), element) for element in part)
+    return ((key(element), element) for element in checked(part))
 
 
 def whole(values: list[T]) -> list[T]:
@@ -318,7 +330,7 @@ def looked_up(table: Stored, others: Function, key: Function, part: Part, *, kee
     for name in groups:
         check(name)
     nothing = [None] if keeps else []
-    for element in part:
+    for element in checked(part):
         name = key(element)
         partners = groups.get(name)
         if partners is None:
@@ -329,7 +341,7 @@ def looked_up(table: Stored, others: Function, key: Function, part: Part, *, kee
 
 def sided(side: int, key: Function, part: Part) -> Iterator[Pair]:
     """Yield `(key, (side, element))` for each element, where `side` marks its side of the join."""
-    return ((key(element), (side, element)) for element in part)
+    return ((key(element), (side, element)) for element in checked(part))
 
 
 def paired(part: Iterable[Pair], *, keeps_mine: bool, keeps_others: bool) -> Iterator[Pair]:

@@ -17,10 +17,22 @@ from coterie._engine import choice, layers
 from coterie._engine.scope import has_default_client, is_future, is_instance
 from coterie.bag import _elements as each, _tasks
 from coterie.bag._bundles import ChangedError
+from coterie.bag._delayed import computed as _computed  # pickles of earlier releases expect this name
 from coterie.bag._explained import explained
 from coterie.bag._running import WORKER_SETTINGS, Settings, handles, home, running
 from coterie.bag._sharing import in_order, shared
-from coterie.bag._tasks import Expression, Held, Stored, Task, as_returned, call, concrete, leaves, once
+from coterie.bag._tasks import (
+    Call,
+    Expression,
+    Held,
+    Stored,
+    as_returned,
+    as_tuple,
+    call,
+    concrete,
+    leaves,
+    once,
+)
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
@@ -28,6 +40,8 @@ if TYPE_CHECKING:
 
 # The items that `delayed_parts` has wrapped, by Dask key. Each delayed object's graph keeps its item alive.
 _DELAYED: weakref.WeakValueDictionary[str, Item] = weakref.WeakValueDictionary()
+# Lazy objects are found in lists, tuples and dicts that are nested up to this deep in an argument.
+_NESTING = 4
 
 
 class Lazy:
@@ -178,8 +192,8 @@ def compute(*args: object, **settings: Unpack[Settings]) -> tuple[Any, ...]:
         if isinstance(arg, Lazy)
         for part in expressions_of(arg)
     ]
-    with running(wanted, **settings) as run:
-        results = run.results(shared(wanted))
+    with running(wanted, **settings) as (run, plan):
+        results = run.results(plan(wanted))
         return tuple(_value(arg, results) for arg in args)
 
 
@@ -213,6 +227,9 @@ def as_expression(value: Any) -> Expression:
     if isinstance(value, Item):
         # Give the item its own task, so that it is computed once for all partitions.
         return call(each.only, once(call(as_tuple, *expressions_of(value))))
+    if _holds_lazy(value):
+        items = value.items() if type(value) is dict else value
+        return call(type(value), call(as_tuple, *map(as_expression, items)))
     # If the value came from `to_delayed`, use its original expression. If Dask computed the value instead,
     # the shuffle that all partitions share would run again for each partition.
     if _is_dasks(value) and type(key := getattr(value, "key", None)) is str and key in _DELAYED:
@@ -225,8 +242,18 @@ def as_expression(value: Any) -> Expression:
     return call(_computed, value) if _is_dasks(value) else value
 
 
-def _computed(value: Any) -> object:
-    return value.compute(scheduler="sync")
+def _holds_lazy(value: Any, depth: int = _NESTING) -> bool:
+    """Whether a value is a list, a tuple or a dict with a lazy object in it."""
+    if type(value) not in (list, tuple, dict) or not depth:
+        return False
+    items = value.values() if type(value) is dict else value
+    kinds = set(map(type, items))
+    if any(
+        hasattr(kind, "__dask_graph__") and (issubclass(kind, Item) or not issubclass(kind, Lazy))
+        for kind in kinds
+    ):
+        return True
+    return not kinds.isdisjoint((list, tuple, dict)) and any(_holds_lazy(item, depth - 1) for item in items)
 
 
 def delayed_parts(parts: Sequence[Expression], settings: Settings) -> list[Any]:
@@ -236,7 +263,7 @@ def delayed_parts(parts: Sequence[Expression], settings: Settings) -> list[Any]:
     if settings.keys().isdisjoint(WORKER_SETTINGS) and home(parts) is None:
         settings = {**settings, "scheduler": "sync"}
     delayed, items = _delayed(), [Item(call(as_returned, part)) for part in parts]
-    if any(type(node) is Task for node in in_order(parts)[0]):
+    if any(type(node) is not Call or node.function is _computed for node in in_order(parts)[0]):
         prepared = delayed(functools.partial(_prepare, items, settings, os.urandom(16).hex()))()
         compute_part = delayed(functools.partial(_Prepared.compute, **settings))
         results = [compute_part(prepared, index) for index in range(len(parts))]
@@ -266,8 +293,8 @@ class _Prepared:
 
 def _prepare(items: list[Item], settings: Settings, name: str) -> _Prepared:
     parts = [expressions_of(item)[0] for item in items]
-    with running(parts, **settings) as run:
-        prepared = run.prepared(shared(parts))
+    with running(parts, **settings) as (run, plan):
+        prepared = run.prepared(plan(parts))
     # Fail if the result differs from that of an earlier run. If a worker dies, Dask reruns this task but
     # keeps the partitions that it computed from the earlier result, so the two results would be mixed.
     stored = dict.fromkeys(leaf for leaf in leaves(prepared) if type(leaf) is Stored)
@@ -333,8 +360,3 @@ def _delayed() -> Any:
     except ImportError:
         raise ModuleNotFoundError("to_delayed needs dask: pip install dask", name="dask") from None
     return delayed
-
-
-def as_tuple(*values: object) -> tuple[object, ...]:
-    """Return the arguments."""
-    return values

@@ -39,6 +39,10 @@ class Run:
         self._finish(expressions)
         yield from self._values(expressions)
 
+    def sizes(self, pieces: Sequence[Piece]) -> list[int]:
+        """Compute pieces, keep them for the rest of the computation, and return their pickled sizes."""
+        return [cast("Stored", stream).size for stream in self.prepared(pieces)]
+
     def prepared(self, expressions: Sequence[Expression]) -> list[Expression]:
         """Run the tasks that expressions need, and return the expressions with those tasks replaced by results."""
         self._finish(expressions)

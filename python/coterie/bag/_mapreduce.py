@@ -9,7 +9,7 @@ from typing import Any, TypeVar, Unpack
 from coterie._coterie import bag_sums
 from coterie._pool import cpus
 from coterie.bag import _files, _keys as keys
-from coterie.bag._bag import Bag, by_key, chained, shuffled
+from coterie.bag._bag import Bag, admit, by_key, chained, shuffled
 from coterie.bag._creation import from_sequence
 from coterie.bag._elements import as_pairs
 from coterie.bag._known import Lines
@@ -84,7 +84,7 @@ def mapreduce(
 
 
 def _bag(inputs: Any, options: Options) -> Bag:
-    if isinstance(inputs, Bag):
+    if isinstance(inputs := admit(inputs), Bag):
         return inputs
     if not isinstance(inputs, (str, os.PathLike)):
         # Convert to a list first, because the check for paths below would exhaust an iterator.

@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import Literal
 
-from coterie.bag import _elements as each, _sorting as sorting
+from coterie.bag import _elements as each, _keys as keys, _sorting as sorting
 from coterie.bag._tasks import Call, Expression, Piece, Task, call, exchanged, joined, once, pieces, senders
 
 # How many results are merged at a time: False means all, and None means `_SPLIT`.
@@ -81,6 +81,12 @@ def sort(parts: Sequence[Expression], key: each.Function | None, reverse: bool, 
     cuts = once(call(sorting.cuts, count, *(once(call(sorting.sample, key, part)) for part in parts)))
     exchange = call(exchanged, *(call(sorting.ranges, key, reverse, count, cuts, part) for part in parts))
     return [call(sorting.ordered, key, reverse, piece) for piece in pieces(exchange, count)]
+
+
+def shuffle(parts: Sequence[Expression], merge: keys.Merge, count: int) -> list[Call]:
+    """Shuffle pairs into `count` partitions by key, and merge the values of each key."""
+    exchange = call(exchanged, *(call(keys.scatter, part, count=count) for part in parts), is_packed=True)
+    return [call(keys.gather, merge, stream) for stream in pieces(exchange, count)]
 
 
 def rounds(shuffle: Task) -> Iterator[list[Piece]]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack
 
 from coterie._base.contexts import contextmanager
@@ -12,7 +12,7 @@ from coterie._base.sizes import parse_bytes
 from coterie._engine import choice
 from coterie.bag import _tasks as tasks
 from coterie.bag._local import Run
-from coterie.bag._sharing import in_order, inputs
+from coterie.bag._sharing import Planner, in_order, inputs
 from coterie.bag._tasks import Expression, Held
 from coterie.exceptions import ConfigError
 
@@ -34,6 +34,8 @@ _BACKENDS = {
     "threading": "thread",
 }
 
+Plan = Callable[[Iterable[Expression]], list[Expression]]
+
 
 class Settings(TypedDict, total=False):
     """The settings of a computation: see `coterie.bag.compute`."""
@@ -49,8 +51,8 @@ class Settings(TypedDict, total=False):
 
 
 @contextmanager
-def running(expressions: Sequence[Expression], /, **settings: Unpack[Settings]) -> Iterator[Run]:
-    """Provide workers for the computation of expressions."""
+def running(expressions: Sequence[Expression], /, **settings: Unpack[Settings]) -> Iterator[tuple[Run, Plan]]:
+    """Provide workers for the computation of expressions, and the function that plans them or calls on them."""
     from coterie._pool.lazy import Feed, IMapIterator  # noqa: PLC0415 - multiprocessing loads slowly
     from coterie._pool.pool import Pool, runtime_for_call, runtime_of  # noqa: PLC0415 - it loads slowly too
 
@@ -89,7 +91,7 @@ def running(expressions: Sequence[Expression], /, **settings: Unpack[Settings]) 
                 budget = int(min(budget, workers.memory / 4))
             run = ClusterRun(workers, budget, settings.get("progress") or False)
         try:
-            yield run
+            yield run, Planner(expressions, run.sizes).shared
         except BaseException as error:
             run.failed(error)
             raise

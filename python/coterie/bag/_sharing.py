@@ -2,49 +2,96 @@
 
 from __future__ import annotations
 
+import functools
 from collections import Counter
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Sequence
 from typing import Any
 
+from coterie.bag import _delayed as delayed, _joins as joins
 from coterie.bag._elements import filtered, flattened, mapped
 from coterie.bag._known import Lines
-from coterie.bag._tasks import Call, Expression, Piece, Task, evaluate, once
+from coterie.bag._tasks import Call, Expression, Piece, Task, evaluate, once, pieces
 
 # The maximum depth of nested calls that one task evaluates. Each level uses some of the interpreter's stack.
 _DEPTH = 100
 
 
-def shared(expressions: Iterable[Expression], tasks: dict[Task, Task] | None = None) -> list[Expression]:
-    """Turn partitions that occur several times in the expressions into tasks.
+class Planner:
+    """Rewrites the expressions of one computation, all at once or a few at a time, so that nothing runs twice.
 
-    Otherwise their functions would run once per occurrence, and could give different elements if they draw random
-    numbers. `tasks` maps each task to its replacement. Pass the same mapping to all calls in one computation, so that
-    no task runs twice.
+    `measure` runs tasks whose sizes decide the plan of a join. Without it, joins are left unplanned.
     """
-    expressions = list(expressions)
-    tasks = {} if tasks is None else tasks
-    nodes, uses = in_order(expressions, tasks)
-    # Key each `Call` by its `id`, because hashing it would walk the whole expression and fail at a list or
-    # dict. `nodes` keeps every `Call` alive, so no id is reused.
-    made: dict[int, Any] = {}
-    depths: dict[int, int] = {}
 
-    def new(expression: Expression) -> Expression:
-        if type(expression) is Piece:
-            return Piece(tasks[expression.task], expression.stream)
-        return made[id(expression)] if type(expression) is Call else expression
+    def __init__(self, expressions: Sequence[Expression], measure: joins.Measure | None = None) -> None:
+        self._expressions = expressions
+        self._measure = measure
+        # For each task, the expressions that replace its streams.
+        self._streams: dict[Task, Sequence[Expression]] = {}
 
-    for node in nodes:
-        if isinstance(node, Task):
-            tasks[node] = Task(made[id(node.expression)], node.count)
-            continue
-        rebuilt: Call | Piece = node.changed(new)
-        depth = 1 + max((depths[id(arg)] for arg in inputs(node) if type(arg) is Call), default=0)
-        if node.is_partition and (depth > _DEPTH or (uses[id(node)] > 1 and not _is_known(rebuilt))):
-            # A stored partition is a leaf, so the depth of the call chain resets to 0.
-            rebuilt, depth = once(rebuilt), 0
-        made[id(node)], depths[id(node)] = rebuilt, depth
-    return list(map(new, expressions))
+    def shared(self, expressions: Iterable[Expression]) -> list[Expression]:
+        """Turn partitions that occur several times in the expressions into tasks.
+
+        Otherwise their functions would run once per occurrence, and could give different elements if they draw random
+        numbers.
+        """
+        expressions = list(expressions)
+        nodes, uses = in_order(expressions, self._streams)
+        # Key each `Call` by its `id`, because hashing it would walk the whole expression and fail at a list or
+        # dict. `nodes` keeps every `Call` alive, so no id is reused.
+        made: dict[int, Any] = {}
+        depths: dict[int, int] = {}
+        depth = 0  # of the deepest argument that `new` has seen
+
+        def new(expression: Expression) -> Expression:
+            nonlocal depth
+            if type(expression) is Call:
+                depth = max(depth, depths[id(expression)])
+                return made[id(expression)]
+            if type(expression) is Piece:
+                depth = max(depth, depths.get(id(expression.task), 0))
+                return self._streams[expression.task][expression.stream]
+            return expression
+
+        for node in nodes:
+            depth = 0
+            if isinstance(node, Task):
+                expression = made[id(node.expression)]
+                if expression.function is joins.unplanned_join and self._measure is not None:
+                    self._streams[node] = joins.plan(expression, self._measure)
+                    depths[id(node)] = (
+                        depths[id(node.expression)] + 1
+                    )  # the plan contains the calls of the sides
+                else:
+                    self._streams[node] = pieces(expression, node.count)
+                continue
+            is_lazy = node.function is delayed.computed
+            rebuilt = self._delayed[id(node.args[0])] if is_lazy else node.changed(new)
+            depth += 1
+            if node.is_partition and (depth > _DEPTH or (uses[id(node)] > 1 and not _is_known(rebuilt))):
+                # A stored partition is a leaf, so the depth of the call chain resets to 0.
+                rebuilt = once(rebuilt)
+                depth = 0
+            made[id(node)] = rebuilt
+            depths[id(node)] = depth
+        return list(map(new, expressions))
+
+    @functools.cached_property
+    def _delayed(self) -> dict[int, Expression]:
+        """The expression for each of Dask's objects in the whole computation, by its `id`."""
+        nodes, _ = in_order(self._expressions)
+        evaluations = Counter(map(id, self._expressions))
+        for node in reversed(nodes):
+            # A partition or a task is evaluated once. Any other call is evaluated for each of its uses.
+            count = 1 if isinstance(node, Task) or node.is_partition else evaluations[id(node)]
+            for one in inputs(node):
+                evaluations[id(one)] += count
+        calls = [node for node in nodes if type(node) is Call and node.function is delayed.computed]
+        return delayed.expressions([(node.args[0], evaluations[id(node)]) for node in calls])
+
+
+def shared(expressions: Sequence[Expression]) -> list[Expression]:
+    """Return what `Planner.shared` gives for expressions that are not going to be computed here."""
+    return Planner(expressions).shared(expressions)
 
 
 def inputs(node: Call | Task) -> list[Expression]:
@@ -58,21 +105,22 @@ def in_order(
     """Return the calls and tasks of expressions in dependency order, and how often each is needed."""
     nodes: list[Call | Task] = []
     uses = Counter[int]()
-    # Use an explicit stack, because a chain of calls may exceed Python's recursion limit. Each node is pushed
-    # again with `is_complete` set, below its inputs, so that it is popped after them.
-    waiting = [(expression, False) for expression in expressions]
+    # Use an explicit stack, because a chain of calls may exceed Python's recursion limit. Below its inputs, each node
+    # leaves a None, which completes the last node of `begun`.
+    waiting: list[Any] = [one for one in expressions if type(one) in (Call, Piece)]
+    begun: list[Call | Task] = []
     while waiting:
-        node, is_complete = waiting.pop()
-        node = node.task if type(node) is Piece else node
-        if not isinstance(node, (Call, Task)) or (type(node) is Task and node in known):
+        node = waiting.pop()
+        if node is None:
+            nodes.append(begun.pop())
             continue
-        if is_complete:
-            nodes.append(node)
+        if type(node) is Piece and (node := node.task) in known:
             continue
-        uses[id(node)] += 1
-        if uses[id(node)] == 1:
-            waiting.append((node, True))
-            waiting += [(part, False) for part in inputs(node)]
+        uses[id(node)] = count = uses.get(id(node), 0) + 1
+        if count == 1:
+            begun.append(node)
+            waiting.append(None)
+            waiting += [one for one in inputs(node) if type(one) in (Call, Piece)]
     return nodes, uses
 
 

@@ -8,6 +8,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
+from coterie._engine.cancellation import checked
 from coterie.bag._spilling import GROWTH, divided, fill
 from coterie.bag._tasks import Part, Spill, Stored, here
 
@@ -69,4 +70,4 @@ def ranges(
         index = bisect_right(keys, element if key is None else key(element))
         return bisect_right(starts, count - 1 - index if reverse else index) - 1
 
-    return divided(part, stream_of, len(starts), here.path)
+    return divided(checked(part), stream_of, len(starts), here.path)

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import functools
 import itertools
 import os
 import pickle
@@ -42,6 +41,8 @@ _HUGE = 1 << 30
 # The size of the pickles that a stream is divided into.
 _PICKLE = 1 << 20
 _NO_CALLS = frozenset[int]()
+# Creates a named tuple several times as fast as its constructor or `_replace`. A plan has many thousands of them.
+_new = tuple.__new__
 # The maximum number of errors that the warning about skipped elements shows.
 REASONS = 3
 #: For each `Skips.number`: how many elements were skipped, and the errors of the first few.
@@ -59,8 +60,9 @@ class Call(NamedTuple):
 
     def changed(self, change: Callable[[Expression], Expression]) -> Call:
         """Return the same call with changed arguments."""
-        kwds = {name: change(value) for name, value in self.kwds.items()}
-        return self._replace(args=tuple(map(change, self.args)), kwds=kwds)
+        function, args, kwds, is_partition = self
+        kwds = {name: change(value) for name, value in kwds.items()} if kwds else kwds
+        return _new(Call, (function, tuple(map(change, args)), kwds, is_partition))
 
     def with_keywords(self, **kwds: Expression) -> Call:
         """Return the same call with added or replaced keyword arguments."""
@@ -69,7 +71,14 @@ class Call(NamedTuple):
 
 def call(function: Callable[..., object], /, *args: Expression, **kwds: Expression) -> Call:
     """Return the expression of a function call."""
-    return Call(function, args, kwds)
+    return _new(Call, (function, args, kwds, False))
+
+
+def as_partition(expression: Expression) -> Expression:
+    """Mark a call as one that returns elements, which can be stored if several results need them."""
+    if type(expression) is not Call or expression.is_partition:
+        return expression
+    return _new(Call, (*expression[:-1], True))
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -284,6 +293,11 @@ def concrete(part: Iterable[Any]) -> list[Any]:
     return elements
 
 
+def as_tuple(*values: object) -> tuple[object, ...]:
+    """Return the arguments."""
+    return values
+
+
 def alone(stream: Iterable[T]) -> tuple[Iterable[T]]:
     """Wrap a stream as the only output of a task."""
     return (stream,)
@@ -434,12 +448,15 @@ def needs_workers(expression: Expression) -> bool:
 
 def leaves(expressions: Iterable[Expression]) -> Iterator[object]:
     """Yield the arguments in expressions that are not calls."""
-    for expression in expressions:
-        if type(expression) is Call:
-            yield from leaves(expression.args)
-            yield from leaves(expression.kwds.values())
-        else:
+    waiting = list(expressions)[::-1]
+    while waiting:
+        expression = waiting.pop()
+        if type(expression) is not Call:
             yield expression
+            continue
+        if expression.kwds:
+            waiting += [*expression.kwds.values()][::-1]
+        waiting += expression.args[::-1]
 
 
 def common_leaves(expressions: Iterable[Expression]) -> list[tuple[object, frozenset[int]]]:
@@ -448,15 +465,21 @@ def common_leaves(expressions: Iterable[Expression]) -> list[tuple[object, froze
     users: dict[int, tuple[object, set[int]]] = {}
     for index, expression in enumerate(expressions):
         for leaf in leaves([expression]):
-            users.setdefault(id(leaf), (leaf, set()))[1].add(index)
+            if (entry := users.get(id(leaf))) is None:
+                users[id(leaf)] = leaf, {index}
+            else:
+                entry[1].add(index)
     return [(leaf, frozenset(indices)) for leaf, indices in users.values() if len(indices) > 1]
 
 
 def map_leaves(change: Callable[[Expression], Expression], expression: Expression) -> Expression:
     """Return an expression in which `change` has replaced each argument that is not a call."""
-    if type(expression) is Call:
-        return expression.changed(functools.partial(map_leaves, change))
-    return change(expression)
+    if type(expression) is not Call:
+        return change(expression)
+    function, args, kwds, is_partition = expression
+    args = tuple([map_leaves(change, arg) if type(arg) is Call else change(arg) for arg in args])
+    kwds = {name: map_leaves(change, value) for name, value in kwds.items()} if kwds else kwds
+    return _new(Call, (function, args, kwds, is_partition))
 
 
 def replaced(expressions: Iterable[Expression], new: Mapping[int, Expression]) -> list[Expression]:

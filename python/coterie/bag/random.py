@@ -6,7 +6,7 @@ import random
 from collections.abc import Iterable
 from typing import TypeVar
 
-from coterie.bag._bag import Bag, chained
+from coterie.bag._bag import Bag, admit, chained
 from coterie.bag._lazy import expressions_of
 from coterie.bag._tasks import call
 
@@ -32,7 +32,7 @@ def sample(
         raise ValueError(f"a sample cannot have {k} elements")
     state = random.Random(random_state)  # noqa: S311 - not for secrets
     # Each element gets a random number, and the `k` elements with the largest numbers form the sample.
-    drawn = Bag(call(_drawn, part, state.getrandbits(64)) for part in expressions_of(population))
+    drawn = Bag(call(_drawn, part, state.getrandbits(64)) for part in expressions_of(admit(population)))
     return chained(drawn.topk(k, key=0, split_every=split_every), _exactly, k)
 
 

@@ -50,7 +50,9 @@ def programs():
 def test_old_pickles_give_the_results_of_new_bags(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     for new, old in zip(programs(), pickle.loads(PICKLES.read_bytes()), strict=True):
-        assert old.compute(scheduler="sync") == new.compute(scheduler="sync")
+        before, now = (lazy.compute(scheduler="sync") for lazy in (old, new))
+        # The pairs of a join of several partitions have no order.
+        assert sorted(before, key=str) == sorted(now, key=str) if "paired" in old.explain() else before == now
 
 
 if __name__ == "__main__":

@@ -1,0 +1,88 @@
+"""Dask's objects in the expressions of bags. All those of one computation form one graph, so each task runs once."""
+
+from __future__ import annotations
+
+import pickle
+from collections import Counter
+from collections.abc import Hashable, Sequence
+from importlib import import_module
+from typing import Any
+
+from coterie._engine import dask_graphs
+from coterie._engine.scope import is_instance
+from coterie.bag._elements import only
+from coterie.bag._tasks import Call, Expression, as_tuple, call, dump, once, warn
+
+
+def computed(value: Any) -> object:
+    """Compute a lazy object of another library. In a computation, `expressions` replaces the calls of this function."""
+    return value.compute(scheduler="sync")
+
+
+def expressions(uses: Sequence[tuple[Any, int]]) -> dict[int, Expression]:
+    """Return an expression for each lazy object, by the object's `id`. `uses` says how often each is needed."""
+    values = {id(value): value for value, _ in uses}
+    # Other libraries have their own ways to compute, so each of their objects becomes a single task.
+    inputs = {at: one if _is_from_dask(one) else _as_task(one) for at, one in values.items()}
+    tasks = dask_graphs.tasks_of(inputs.values())
+    roots = {at: _root(one, tasks) for at, one in inputs.items()}
+    groups = dask_graphs.groups(tasks, roots.values())
+    counts = Counter(key for group in groups for key in group.inputs)
+    for value, count in uses:
+        counts[roots[id(value)]] += count
+    made: dict[Hashable, Call] = {}
+    for group in groups:
+        result = call(run, group, *(made[key] for key in group.inputs))
+        made[group.key] = call(only, once(call(as_tuple, result))) if counts[group.key] > 1 else result
+    return {at: call(getattr, made[key], "value") for at, key in roots.items()}
+
+
+class _Result:
+    """The value of a group of tasks. If it cannot be pickled, as with a connection, each reader computes its own."""
+
+    def __init__(self, value: object, recipe: tuple[Any, ...] = ()) -> None:
+        self.value = value
+        self._recipe = recipe
+
+    def __reduce__(self) -> tuple[object, ...]:
+        try:
+            return _loaded, (bytes(dump(self.value)),)
+        except Exception as error:  # noqa: BLE001 - whatever a user's class raises
+            warn(
+                f"the result of {self._recipe[0].key} cannot be pickled, so each use computes it again: {error}"
+            )
+            return run, self._recipe
+
+
+def run(group: dask_graphs.Group, *inputs: _Result) -> _Result:
+    """Run a group of Dask's tasks on the results of others."""
+    return _Result(group(*(one.value for one in inputs)), (group, *inputs))
+
+
+def _loaded(pickled: bytes) -> _Result:
+    return _Result(pickle.loads(pickled))
+
+
+def _is_from_dask(value: object) -> bool:
+    return type(value).__module__.startswith("dask.")
+
+
+def _as_task(value: object) -> Any:
+    key = f"computed-{id(value)}"
+    task = import_module("dask._task_spec").Task(key, computed, value)
+    return import_module("dask.delayed").Delayed(key, {key: task})
+
+
+def _root(collection: Any, tasks: dict[Hashable, Any]) -> Hashable:
+    """Return the key of a collection's value. Add the task that joins its chunks or partitions, if it has any."""
+    if is_instance(collection, "dask.delayed.Delayed"):
+        return dask_graphs.keys_of(collection)[0]
+    specs = import_module("dask._task_spec")
+
+    def references(keys: object) -> object:
+        return specs.List(*map(references, keys)) if type(keys) is list else specs.TaskRef(keys)
+
+    key = f"finalize-{import_module('dask.base').tokenize(collection.__dask_keys__())}"
+    finalize, args = collection.__dask_postcompute__()
+    tasks[key] = specs.Task(key, finalize, references(collection.__dask_keys__()), *args)
+    return key
