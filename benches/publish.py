@@ -42,6 +42,7 @@ TABLES = {
     "netCDF": "bench_xarray.py --sources netcdf",
     "readers": "bench_readers.py",
     "bags": "bench_bag.py --only 'word;sum by key;groupby, lambdas'",
+    "bag plans": "bench_bag_plans.py",
     "learning": "bench_ml.py",
     "cluster arrays": "bench_cluster.py --only arrays",
     "cluster bags": "bench_cluster.py --only bags",

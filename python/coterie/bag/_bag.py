@@ -493,7 +493,8 @@ class Bag(Lazy):
 
         This method shuffles all elements, so prefer `foldby`, `frequencies` or `reduce_by_key` where they are
         enough. A group contains copies of the elements. "Grouping by key" in the manual's page on bags has the rules
-        for keys.
+        for keys. It is fastest for elements of up to 4 kB that consist of dict, list, tuple, str, bytes, int, float,
+        bool and None. Other elements are pickled.
 
         Examples
         --------
