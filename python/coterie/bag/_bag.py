@@ -27,11 +27,12 @@ from coterie.bag._storage import Options, Paths
 from coterie.bag._tasks import (
     Call,
     Expression,
-    as_partition,
+    as_partitions,
     as_returned,
     as_tuple,
     call,
     concrete,
+    for_each,
     joined,
     once,
     pieces,
@@ -108,7 +109,7 @@ class Bag(Lazy):
     """
 
     def __init__(self, expressions: Iterable[Expression]) -> None:
-        self._expressions = tuple(map(as_partition, expressions))
+        self._expressions = as_partitions(expressions)
 
     @property
     def npartitions(self) -> int:
@@ -320,7 +321,7 @@ class Bag(Lazy):
         """Like `reduction`, but pass the partition to `function` as an iterator."""
         # `each.reduced` skips an empty partition, so that a function such as `min()` does not fail on it. If all
         # partitions are empty, `function` is called once with no elements, to get its result or its error.
-        parts = [call(each.reduced, function, part) for part in self._expressions]
+        parts = expressions_of(chained(self, each.reduced, function))
         root = tree(parts, split_every, functools.partial(call, each.merged_results, aggregate))
         return Item(call(each.only, root.with_keywords(empty=function)))
 
@@ -656,7 +657,7 @@ class Bag(Lazy):
 
 def chained(bag: B, function: Function, *args: Expression, **kwds: Expression) -> B:
     """Apply a function to each partition of a bag, passing the partition as the last positional argument."""
-    return type(bag)(call(function, *args, part, **kwds) for part in expressions_of(bag))
+    return type(bag)(for_each(call(function, *args, **kwds), len(args), expressions_of(bag)))
 
 
 def by_key(pairs: Bag, merge: keys.Merge, split_every: SplitEvery, npartitions: int) -> Bag:
@@ -714,8 +715,8 @@ def map_bags(func: Function, /, *args: object, **kwargs: object) -> Bag:
     # Fast path: if the only bag is the first argument, the built-in map() can call the function directly.
     if slots == [0]:
         more = [call(itertools.repeat, as_expression(arg)) for arg in args[1:]]
-        function = _partial(func, kwargs)
-        return together(args[:1], lambda part: call(each.mapped, function, part, *more))
+        (bag,) = only_bags(args[:1])
+        return type(bag)(for_each(call(each.mapped, _partial(func, kwargs), *more), 1, expressions_of(bag)))
     nodes = call(as_tuple, *(None if isinstance(arg, Bag) else as_expression(arg) for arg in args))
     named = {name: as_expression(arg) for name, arg in kwargs.items() if not isinstance(arg, Bag)}
     mapped = functools.partial(call, each.mapped_together, func, slots, nodes, call(dict, **named))

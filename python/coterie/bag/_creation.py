@@ -74,7 +74,7 @@ def bag_range(n: int, npartitions: int) -> Bag:
     [0, 1, 2, 3, 4]
     """
     cuts = even_cuts(n, positive(npartitions, "npartitions"))
-    return Bag(range(start, end) for start, end in itertools.pairwise(cuts))
+    return Bag(map(range, cuts, cuts[1:]))
 
 
 def from_delayed(values: Any) -> Bag:

@@ -41,6 +41,7 @@ _HUGE = 1 << 30
 # The size of the pickles that a stream is divided into.
 _PICKLE = 1 << 20
 _NO_CALLS = frozenset[int]()
+_NO_KEYWORDS: Mapping[str, Any] = {}
 # Creates a named tuple several times as fast as its constructor or `_replace`. A plan has many thousands of them.
 _new = tuple.__new__
 # The maximum number of errors that the warning about skipped elements shows.
@@ -74,11 +75,22 @@ def call(function: Callable[..., object], /, *args: Expression, **kwds: Expressi
     return _new(Call, (function, args, kwds, False))
 
 
-def as_partition(expression: Expression) -> Expression:
-    """Mark a call as one that returns elements, which can be stored if several results need them."""
-    if type(expression) is not Call or expression.is_partition:
-        return expression
-    return _new(Call, (*expression[:-1], True))
+def as_partitions(expressions: Iterable[Expression]) -> tuple[Expression, ...]:
+    """Mark calls as ones that return elements, which can be stored if several results need them."""
+    return tuple(
+        [
+            _new(Call, (*one[:-1], True)) if type(one) is Call and not one.is_partition else one
+            for one in expressions
+        ]
+    )
+
+
+def for_each(template: Call, position: int, parts: Iterable[Expression]) -> list[Call]:
+    """Return a partition for each part: the call `template`, with the part inserted among its arguments."""
+    function, args, kwds, _ = template
+    before = args[:position]
+    after = args[position:]
+    return [_new(Call, (function, (*before, part, *after), kwds, True)) for part in parts]
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -104,7 +116,7 @@ def pieces(expression: Call, count: int) -> list[Piece]:
 
 def once(expression: Expression) -> Piece:
     """Wrap an expression in its own task, so that it is evaluated once and its elements are stored."""
-    return Piece(Task(call(alone, expression), 1))
+    return _new(Piece, (Task(_new(Call, (alone, (expression,), _NO_KEYWORDS, False)), 1), 0))
 
 
 class Slot(NamedTuple):
