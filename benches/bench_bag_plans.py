@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-import cloudpickle
+import cloudpickle  # type: ignore[import-untyped]
 import dask
 import dask.bag
 import figures
@@ -38,7 +38,7 @@ PROGRAMS: dict[str, Callable[[Any, int], Any]] = {
 
 def plan(lazy: Any) -> object:
     if isinstance(lazy, (dask.bag.Bag, dask.bag.Item)):
-        return cloudpickle.dumps(dict(dask.optimize(lazy)[0].dask))
+        return cloudpickle.dumps(dict(dask.optimize(lazy)[0].dask))  # type: ignore[attr-defined,no-untyped-call]
     return list(calls(ClusterRun.fixed_graph(shared(expressions_of(lazy))) or ()))
 
 

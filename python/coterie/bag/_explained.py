@@ -60,7 +60,7 @@ def operation(expression: Expression, names: Mapping[Task, str]) -> str:
 
 def explained(expressions: Iterable[Expression]) -> str:
     """Return a line for each step: how many tasks there are, and what each does with its elements."""
-    expressions = shared(expressions)
+    expressions = shared(list(expressions))
     before = [[one for task in tasks for one in senders(task)] for tasks in steps(expressions)]
     return "\n".join(
         f"{number}. {count} task{'s' * (count > 1)}: {text}"

@@ -35,12 +35,12 @@ def join(mine: Side, other: Side) -> Iterable[Expression]:
     if len(other.parts) == 1 and not other.keeps:
         return _broadcast(other, mine)
     sides = {"split": len(mine.parts), "keys": (mine.key, other.key), "keeps": (mine.keeps, other.keeps)}
-    marker = call(unplanned_join, *mine.parts, *other.parts, **sides)
+    marker = call(joined_by_size, *mine.parts, *other.parts, **sides)
     # Wrap each piece in a call, so that it is stored if several results need it, like any other partition.
     return (call(joined, piece) for piece in pieces(marker, max(len(mine.parts), len(other.parts))))
 
 
-def unplanned_join(*_parts: Part, **_sides: object) -> NoReturn:
+def joined_by_size(*_parts: Part, **_sides: object) -> NoReturn:
     """Mark the expression of a task as a join. This function is never called, because `plan` replaces the task."""
     raise NotImplementedError
 

@@ -56,7 +56,7 @@ class Planner:
             depth = 0
             if isinstance(node, Task):
                 expression = made[id(node.expression)]
-                if expression.function is joins.unplanned_join and self._measure is not None:
+                if expression.function is joins.joined_by_size and self._measure is not None:
                     self._streams[node] = joins.plan(expression, self._measure)
                     depths[id(node)] = (
                         depths[id(node.expression)] + 1
@@ -114,7 +114,8 @@ def in_order(
         if node is None:
             nodes.append(begun.pop())
             continue
-        if type(node) is Piece and (node := node.task) in known:
+        node = node.task if type(node) is Piece else node
+        if type(node) is Task and node in known:
             continue
         uses[id(node)] = count = uses.get(id(node), 0) + 1
         if count == 1:

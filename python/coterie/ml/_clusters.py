@@ -125,7 +125,7 @@ class KMeans(OnChunks, cluster.KMeans, blockwise=("predict", "transform")):  # t
         if hasattr(X, "nnz") or (is_near and isinstance(X, np.ndarray) and X.dtype == centers.dtype):
             return self, X, None
         X = validate_data(self, X, reset=False, dtype=[np.float64, np.float32])
-        model = copy.copy(self)
+        model: Any = copy.copy(self)
         model.cluster_centers_ = centers - middle
         vars(model).pop("feature_names_in_", None)  # the names were checked above, and the rows have none now
         return model, X - middle, np.result_type(X, centers)

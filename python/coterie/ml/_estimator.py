@@ -47,7 +47,7 @@ def checked_weights(weights: Any, count: int) -> Any:
     if weights is None:
         return None
     if isinstance(weights, numbers.Number) or getattr(weights, "ndim", 1) == 0:
-        return broadcast_to(float(weights), (count,))  # type: ignore[arg-type]
+        return broadcast_to(float(weights), (count,))
     if not isinstance(weights, Array):
         return _check_sample_weight(weights, np.empty((count, 0)), dtype=np.float64)
     if weights.ndim != 1 or weights.dtype.kind not in "biuf":
@@ -272,7 +272,7 @@ def _admitting(method: _Method) -> _Method:
     @functools.wraps(method)
     def call(self: OnChunks, *args: Any, **named: Any) -> object:
         given = [*args, *named.values()]
-        X = named.get("X", args[0] if args else None)
+        X: Any = named.get("X", args[0] if args else None)
         is_refit = name in _FITTING and not (name == "partial_fit" and hasattr(self, "n_features_in_"))
         has_names = is_frame(X) and X.ndim == 2 and name != "inverse_transform"
         if has_names and not is_refit:

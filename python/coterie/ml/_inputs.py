@@ -39,8 +39,12 @@ def is_frame(data: object) -> bool:
 def _as_array(frame: Any) -> Any:
     """Convert a data frame or a series to a Dask array of numbers. Other labels become a series of pandas."""
     dtypes = {frame.dtype} if frame.ndim == 1 else set(frame.dtypes)
-    if any(dtype.kind not in "biuf" for dtype in dtypes) and frame.ndim == 1:
+    if frame.ndim == 1 and frame.dtype.kind not in "biuf":
         return frame.compute()
+    if frame.ndim == 2 and (texts := list(frame.select_dtypes("string").columns)):
+        raise ValueError(
+            f"the columns {texts} hold strings: encode them as numbers, or pass labels as a series"
+        )
     if len(dtypes) > 1 or not all(isinstance(dtype, np.dtype) and dtype.kind in "biuf" for dtype in dtypes):
         frame = frame.astype(float)  # missing values become nan
     # Fusing would copy the steps that rows and labels share into each of them.

@@ -116,8 +116,10 @@ def as_labels(labels: Any) -> Any:
     """Return labels as an array of numbers or strings. As in scikit-learn, a single column becomes a vector."""
     if not isinstance(labels, Array):
         labels = labels.toarray() if hasattr(labels, "nnz") else np.asarray(labels)
-        if labels.dtype.hasobject:  # the engine supports string arrays, but not object arrays
-            unique_labels(labels)  # refuses missing labels, which would become strings such as "nan"
+        if labels.dtype.hasobject:  # the engine supports strings of a fixed width, but no objects
+            unique_labels(
+                labels.astype(object)
+            )  # refuses missing labels, which would become strings such as "nan"
             labels = np.array(labels.tolist())
     return labels[:, 0] if labels.shape[1:] == (1,) else labels
 
@@ -136,7 +138,7 @@ def matches(pred: NDArray, true: NDArray, weight: NDArray | None) -> tuple[float
     if not all(map(_are_classes, (true, pred))):
         metrics.accuracy_score(true, pred)  # raises the error that names what is wrong
     is_right = (true == pred).reshape(len(true), -1).all(axis=1)
-    return (is_right.sum(), len(true)) if weight is None else (weight @ is_right, weight.sum())
+    return (float(is_right.sum()), len(true)) if weight is None else (weight @ is_right, weight.sum())
 
 
 def _are_classes(labels: NDArray) -> bool:

@@ -131,6 +131,8 @@ def test_the_column_names_of_a_frame_are_checked() -> None:
     assert model.score(table[["a", "b"]], names) == model.score(table[["a", "b"]].compute(), names.compute())
     with pytest.raises(ValueError, match="same order"):
         model.predict(table[["b", "a"]])
+    with pytest.raises(ValueError, match=r"\['name'\] hold strings"):
+        ml.train_test_split(table.assign(name=names))
 
 
 def test_parameters_that_need_memory_load_the_data_of_other_libraries() -> None:
