@@ -17,7 +17,7 @@ import numpy as np
 from coterie._base.sizes import parse_bytes
 from coterie._engine.cancellation import checked
 from coterie.array import Array, compute, from_array, ma, persist
-from coterie.array._core import calls, chunking, running
+from coterie.array._core import calls, chunking, dask_graphs, running
 from coterie.array._core.base import is_same, is_unresolved
 from coterie.array._core.calls import node
 from coterie.array._core.expressions import Call, Map, View, operations_of
@@ -215,7 +215,8 @@ class Rows:
             bounds = [*(start for start, _ in self._ranges), self._ranges[-1][1]]
             self._cuts = [(first, bounds[first : end + 1]) for first, end in pairwise(firsts)]
             ranges = [range(cuts[0], cuts[-1]) for _, cuts in self._cuts]
-            self._pieces = cluster.row_tasks(list(map(node, self._arrays)), engine, ranges)
+            nodes = dask_graphs.connected(list(map(node, self._arrays)), engine)
+            self._pieces = cluster.row_tasks(nodes, engine, ranges)
             if self._keeps and not engine.is_local:
                 self._pieces = engine.start(self._pieces)
         name, dtypes = name.strip("_") or "pass", [array.dtype for array in self._arrays]

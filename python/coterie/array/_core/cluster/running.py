@@ -17,7 +17,7 @@ from coterie._engine import choice
 from coterie._engine.dask_graphs import groups, keys_of
 from coterie._engine.graph import UNKNOWN_MEMORY, Engine, Handle, Source, Task
 from coterie._pool.progress import Watcher
-from coterie.array._core import chunking, dask_graphs
+from coterie.array._core import chunking
 from coterie.array._core.cluster import indices as ix, programs, steps
 from coterie.array._core.cluster.plan import Plan, UnpicklableError
 from coterie.array._core.cluster.steps import Step, Steps, Workers
@@ -194,7 +194,7 @@ def _as_chunk(dtype: DType, arrays: list[NDArray]) -> NDArray:
 
 def row_tasks(nodes: Sequence[ArrayNode], engine: Engine, ranges: Sequence[range]) -> list[Task]:
     """Return a task for each range of rows. The task's value is a list with those rows of each expression."""
-    expressions = Steps(*_recorded(dask_graphs.connected(nodes, engine), engine), Workers.of(engine))
+    expressions = Steps(*_recorded(nodes, engine), Workers.of(engine))
     plan, made = Plan(expressions), list[Task]()
     for rows in ranges:
         parts = [(step, (rows, *ix.everything(step.shape[1:]))) for step in expressions.results]
