@@ -45,6 +45,10 @@ from figures import record
 import coterie.array  # noqa: F401 - imports are not measured
 from coterie._base.ports import free_ports
 
+# xarray's `to_netcdf` imports it. Dask's first computation does so, too, which would spare only Dask that time.
+if find_spec("distributed"):
+    import_module("distributed")
+
 warnings.simplefilter("ignore")
 S3_DELAY = 0.03
 
