@@ -6,6 +6,7 @@ import collections
 import functools
 import importlib
 import math
+import pickle
 import re
 import sys
 import time
@@ -23,7 +24,10 @@ import xarray as xr
 import zarr
 
 import coterie.array as da
+from coterie.array._core import dask_graphs
 from coterie.array._core.base import arrays_in
+from coterie.array._core.calls import node
+from coterie.array._core.expressions import flattened
 
 sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
 import test_footprints as tables
@@ -215,6 +219,7 @@ def test_a_fits_table_is_refused_and_its_columns_are_right(tmp_path):
     from astropy.table import Table  # noqa: PLC0415
 
     Table({"n": np.array([1, 40000], "u2"), "flag": [False, True]}).write(tmp_path / "a.fits")
+    assert da.sum(Table({"a": np.ma.masked_less([1, 2], 2)})["a"]).compute() == 2
     rows = fits.getdata(tmp_path / "a.fits")
     with pytest.raises(TypeError, match="one column"):
         da.from_array(rows)
@@ -296,6 +301,22 @@ def test_the_results_of_tasks_are_dropped_after_their_last_use():
     assert da.sum(x.map_overlap(np.negative, 1, "none")).compute(threads=2) == -400
     assert len(alive) == 100
     assert max(most) < 50
+
+
+def test_a_selection_builds_only_the_tasks_of_its_chunks():
+    x = da.asarray(dask.array.arange(100, chunks=10) + 1)
+    parts = x[[5, 95]], x[38:20:-3]
+    assert len(dask_graphs.graph_of(*flattened(list(map(node, parts)))).uses) <= 2 * 4
+    assert [one.tolist() for one in da.compute(*parts)] == [[6, 96], [39, 36, 33, 30, 27, 24]]
+
+
+def test_a_pickle_holds_the_value_of_a_delayed_argument():
+    x = da.ones(2, chunks=1).map_blocks(np.add, dask.delayed(abs)(-2), dtype=float)
+    assert pickle.loads(pickle.dumps(x)).tolist() == [3, 3]
+
+
+def test_a_scalar_of_a_data_frame_is_an_operand():
+    assert (da.ones(2) * table(np.arange(4.0)).sum()).tolist() == [6, 6]
 
 
 def test_the_error_of_a_shared_step_reaches_the_caller():

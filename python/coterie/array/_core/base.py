@@ -19,6 +19,8 @@ from coterie.array._core.types import Chunks, DType, DTypeLike, Shape
 
 __all__ = ["Array"]
 
+_SCALARS = frozenset({bool, int, float, str})
+
 
 @dataclass(eq=False, slots=True)
 class State:
@@ -125,6 +127,8 @@ def map_arrays(
         return change(thing)
     # Subclasses are left alone, since their constructors may take other arguments.
     if type(thing) in (list, tuple):
+        if _SCALARS.issuperset(map(type, thing)):  # a list of numbers may be long
+            return type(thing)(thing)
         return type(thing)(map_arrays(change, one, matches) for one in thing)
     if isinstance(thing, tuple) and hasattr(thing, "_make"):  # a named tuple
         return thing._make(map_arrays(change, one, matches) for one in thing)

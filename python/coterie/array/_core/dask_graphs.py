@@ -5,11 +5,14 @@ from __future__ import annotations
 import collections
 import functools
 import itertools
+import math
 import threading
 import weakref
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from importlib import import_module
 from typing import Any
+
+import numpy as np
 
 from coterie._coterie import ArrayNode
 from coterie._engine.dask_graphs import in_order, keys_of as keys_of  # noqa: PLC0414 - `foreign` uses it too
@@ -21,15 +24,15 @@ from coterie.array._core.expressions import (
     View,
     flattened,
     functions_in,
+    inputs_of,
     with_replaced,
 )
 from coterie.array._core.portable import Portable
 from coterie.array._core.threads import inside
 from coterie.array._core.types import NDArray
 
-# All inputs from Dask, each with the last graph that began with it, and the other inputs of that graph. Programs
-# without any need not search their expressions.
-_alive: weakref.WeakKeyDictionary[object, tuple[object, Graph] | None] = weakref.WeakKeyDictionary()
+# Programs without any inputs from Dask need not search their expressions.
+_alive: weakref.WeakSet[object] = weakref.WeakSet()
 
 
 class Chunks(BlockFunction):
@@ -40,7 +43,7 @@ class Chunks(BlockFunction):
         self.convert = convert
         #: The computation that this copy of the function belongs to. Without one, each chunk is computed on its own.
         self.run: _Run | None = None
-        _alive[self] = None
+        _alive.add(self)
 
     def __reduce__(self) -> tuple[object, ...]:
         return Chunks, (Portable(self.collection), self.convert)
@@ -58,10 +61,10 @@ class Chunks(BlockFunction):
         key: Hashable = source.key if hasattr(type(source), "key") else (source.name, *block[: source.ndim])
         return key
 
-    def call(self, block: Block, *_: object) -> NDArray:  # type: ignore[override]
+    def call(self, block: Block, *_: object) -> NDArray:
         """Return a chunk."""
         key = self.key(block)
-        run = self.run or _Run(Graph([self.collection], [key]))
+        run = self.run if self.run and self.run.has(key) else _Run(Graph([self.collection], [key]))
         # The other CPUs are busy with other chunks, so a computation inside a task uses only this thread.
         with inside(deep=True):
             return self.convert(run.get(key), block)
@@ -72,10 +75,10 @@ class Argument:
 
     def __init__(self, collection: Any) -> None:
         self.collection = collection
-        _alive[self] = None
+        _alive.add(self)
 
     def __getstate__(self) -> dict[str, object]:
-        return {"value": self.value}
+        return {"collection": None, "value": self.value}
 
     @functools.cached_property
     def value(self) -> object:
@@ -85,11 +88,13 @@ class Argument:
 
 def merged(inputs: Iterable[Any], keys: list[Hashable]) -> Any:
     """Return one graph that computes these keys of several Dask collections."""
-    graphs = import_module("dask.highlevelgraph").HighLevelGraph
+    graphs = import_module("dask.highlevelgraph")
+    graph = graphs.HighLevelGraph.merge(*(one.dask for one in inputs))
+    # Dask takes quadratic time for many layers, and each delayed object has one.
+    if all(isinstance(layer, graphs.MaterializedLayer) for layer in graph.layers.values()):
+        graph = dict(graph)
     # Optimize all graphs as one. Separately, a shared task would be fused into each of its users.
-    return import_module("dask.array").Array.__dask_optimize__(
-        graphs.merge(*(one.dask for one in inputs)), keys
-    )
+    return import_module("dask.array").Array.__dask_optimize__(graph, keys)
 
 
 class Graph:
@@ -115,6 +120,10 @@ class _Run:
         self._results: dict[Hashable, object] = {}
         self._used: collections.Counter[Hashable] = collections.Counter()
         self._error: BaseException | None = None
+
+    def has(self, key: Hashable) -> bool:
+        """Whether a task is part of this computation."""
+        return key in self._graph.uses
 
     def get(self, key: Hashable) -> object:
         """Return the result of a task."""
@@ -171,28 +180,53 @@ def _first_slots(operations: Sequence[Operation]) -> dict[int, int]:
     }
 
 
-def graph_of(operations: Sequence[Operation]) -> Graph | None:
-    """Return the graph of all inputs from Dask that operations have; None if they have none."""
-    slots = sorted(set(_first_slots(operations).values()))
-    owners: list[Any] = functions_in([operations[slot] for slot in slots])
-    owners += [one for function in functions_in(operations) for one in function.delayed]
-    if not owners:
-        return None
-    # Keep the graph, because a program often computes one part of a large input after another.
-    others = [weakref.ref(one) for one in owners[1:]]
-    if (known := _alive.get(owners[0])) is None or known[0] != others:
-        inputs = [one.collection for one in owners]
-        known = _alive[owners[0]] = others, Graph(inputs, [key for one in inputs for key in keys_of(one)])
-    return known[1]
+def _viewed_blocks(view: View, cuts: list[list[int]]) -> Iterable[Block]:
+    """Return the blocks of an input that a view of it may read."""
+    numbers = []
+    for axis, bounds in zip(view.axes, cuts, strict=True):
+        if isinstance(axis, int):
+            indices: Any = [axis]
+        else:
+            indices = axis[1] if len(axis) == 2 else axis[1] + axis[2] * np.arange(view.shape[axis[0]])
+        numbers.append((np.unique(np.searchsorted(bounds, indices, "right")) - 1).tolist())
+    return itertools.product(*numbers)
+
+
+def graph_of(operations: Sequence[Operation], results: Sequence[int]) -> Graph | None:
+    """Return the graph of all inputs from Dask that expressions have; None if they have none."""
+    firsts = _first_slots(operations)
+    users: dict[int, list[Operation | None]] = {first: [] for first in firsts.values()}
+    uses = [(slot, one) for one in operations for slot in inputs_of(one)]
+    for slot, user in (*uses, *((slot, None) for slot in results)):
+        if slot in firsts:
+            users[firsts[slot]].append(user)
+    inputs = [one.collection for one in _arguments(operations)]
+    keys = [one.key for one in inputs]
+    for slot, own in users.items():
+        call: Any = operations[slot]
+        inputs.append(call.function.collection)
+        # Leave out the chunks that no selection needs. A large input may have millions.
+        views = [one for one in own if isinstance(one, View) and math.prod(one.shape) < math.prod(call.shape)]
+        if len(views) < len(own):
+            keys += keys_of(inputs[-1])
+        else:
+            keys += {call.function.key(block) for one in views for block in _viewed_blocks(one, call.cuts)}
+    return Graph(inputs, keys) if inputs else None
+
+
+def _arguments(operations: Sequence[Operation]) -> list[Argument]:
+    return [
+        one for function in functions_in(operations) for one in function.delayed if one.collection is not None
+    ]
 
 
 def connected(nodes: Sequence[ArrayNode], engine: Any = None) -> list[ArrayNode]:
     """Return expressions whose inputs from Dask belong to one new computation, which runs on `engine` or here."""
     operations, results = flattened(nodes) if _alive else ([], [])
-    if (graph := graph_of(operations)) is None:
+    if (graph := graph_of(operations, results)) is None:
         return list(nodes)
     run = _Run(graph)
-    for argument in (one for function in functions_in(operations) for one in function.delayed):
+    for argument in _arguments(operations):
         argument.value = run.get(argument.collection.key)
     firsts = _first_slots(operations)
     # The engine keeps the chunks of one input within its memory limit, so let it see that inputs are the same.

@@ -65,11 +65,7 @@ def admit(thing: Any) -> Any:
 
 def admit_all(things: Any) -> Any:
     """Apply `admit` to arguments, also inside nested lists, tuples and dicts."""
-    if type(things) in (list, tuple):
-        return type(things)([admit_all(one) for one in things])
-    if type(things) is dict:
-        return {name: admit_all(one) for name, one in things.items()}
-    return admit(things)
+    return map_arrays(admit, things, lambda thing: type(thing) not in _FAMILIAR)
 
 
 def admit_lazy(things: Any) -> Any:
@@ -157,6 +153,8 @@ def from_source(
 
 def from_dask(x: Any) -> Array:
     """Convert an array or a data frame of Dask."""
+    if is_instance(x, "dask.dataframe.dask_expr._collection.Scalar"):
+        x = import_module("dask.array").from_delayed(import_module("dask").delayed(x), (), x.dtype)
     # Dask's arrays can be changed in place, and a later assignment must not change the result.
     x = x.copy() if is_dask_array(x) else x.to_dask_array()
     meta = x._meta  # noqa: SLF001 - Dask has no public name for it
@@ -227,7 +225,7 @@ class _Blocks(Unresolved):
             steps = {self, *(one for one in resolver.waiting() if isinstance(one, _Blocks))} - computed.keys()
             inputs = [one.collection for one in steps]
             keys = [dask_graphs.keys_of(one) for one in inputs]
-            get = import_module("dask.base").get_scheduler() or layers.threaded_scheduler(None)
+            get: Any = import_module("dask.base").get_scheduler() or layers.threaded_scheduler(None)
             results = get(dask_graphs.merged(inputs, [key for own in keys for key in own]), keys)
             computed.update(zip(steps, results, strict=True))
         blocks = np.fromiter(computed.pop(self), object).reshape(self._counts)

@@ -38,7 +38,7 @@ def needs_copy(thing: object) -> bool:
 def from_numpy(x: NDArray, chunks: ChunksLike = "auto", copy: bool = False) -> Array:
     """Create an array that borrows the memory of a NumPy array, or has a copy of it."""
     if isinstance(x, np.ma.MaskedArray):
-        data = from_numpy(x.data, chunks, copy)
+        data = from_numpy(np.asarray(x), chunks, copy)
         mask = from_numpy(np.ma.getmaskarray(x), data.chunks, copy)
         return promise(Masked(data, mask, x.fill_value), data.chunks, data.dtype)
     chunks = chunking.of_source(x, chunks, x.shape, x.dtype)

@@ -27,7 +27,7 @@ from coterie._engine import layers
 from coterie._engine.scope import default_client, has_default_client, is_future, is_instance
 from coterie.array._core import calls, chunking, dask_graphs, foreign, running
 from coterie.array._core.base import Array, is_same, is_unresolved, state_of
-from coterie.array._core.expressions import Block, Call, Fold, Operation, Scan, operations_of
+from coterie.array._core.expressions import Block, Call, Fold, Operation, Scan, flattened, operations_of
 from coterie.array._core.homes import Persisted
 from coterie.array._core.masks import is_masked, parts_of
 from coterie.array._core.resolver import boxed
@@ -141,8 +141,8 @@ def _shares_work(x: Array) -> bool:
     if (node := state_of(x).node) is None:
         masked = parts_of(x)
         return masked is None or _shares_work(masked.data) or _shares_work(masked.mask)
-    operations = operations_of(node)
-    graph = dask_graphs.graph_of(operations)
+    operations, results = flattened([node])
+    graph = dask_graphs.graph_of(operations, results)
     return bool(graph and graph.has_shared_tasks) or any(_is_shared(one, x.ndim) for one in operations)
 
 

@@ -85,6 +85,7 @@ def full(
     """
     check("full", Named, layout)
     lengths = _shape(shape)
+    check_plain(fill_value)
     value = np.array(fill_value, dtype)
     if value.ndim:
         raise ValueError(f"fill_value must be scalar, not an array of shape {value.shape}")
