@@ -311,6 +311,7 @@ impl Plain {
                 let own = lease.and_then(|lease| lease.checked_sub(DEADLINE_MARK));
                 let deadline = own.or_else(|| self.deadlines.get(&lease?).copied());
                 let left = deadline.map(|deadline| Duration::from_millis(deadline - self.time));
+                let left = left.or_else(|| Some(self.leases.get(&lease?)?.ttl));
                 CommandOutcome::TimeToLive { exists: lease.is_some(), left }
             }
             StoreCommand::Claim { .. }

@@ -156,8 +156,14 @@ impl Store {
 
     pub(super) fn time_to_live(&self, key: &[u8]) -> CommandOutcome {
         let left = |deadline: u64| Duration::from_millis(deadline.saturating_sub(self.deadlines.clock.time));
-        let exists = self.history.get(key).is_some();
-        CommandOutcome::TimeToLive { exists, left: self.deadline_of(key).map(left) }
+        let slot = self.history.get(key);
+        // Only the leader knows when a lease was last renewed.
+        let of_lease =
+            slot.and_then(|slot| self.leases.get(&slot.latest.lease())).map(|lease| lease.terms.ttl);
+        CommandOutcome::TimeToLive {
+            exists: slot.is_some(),
+            left: self.deadline_of(key).map(left).or(of_lease),
+        }
     }
 
     fn deadline_of(&self, key: &[u8]) -> Option<Milliseconds> {

@@ -733,7 +733,7 @@ pub enum CommandOutcome {
     TimeToLive {
         /// Whether the key exists.
         exists: bool,
-        /// The time until its deadline, if it has one.
+        /// The time until its deadline, if it has one. For a key of a lease that is renewed, the lease's whole time.
         left: Option<Duration>,
     },
     /// The random number that tells this cluster from all others, or 0 if it has none yet.
@@ -782,7 +782,10 @@ pub enum StoreRefusal {
         revision: Revision,
     },
     /// The store is full, or the command would exceed its quota.
-    #[error("the store may hold at most {limit} bytes: delete keys, or raise the quota")]
+    #[error(
+        "the store may hold at most {limit} bytes: delete keys, or raise the quota. If the members keep all history, \
+         compact it as well"
+    )]
     #[tag(4)]
     Quota {
         /// The store's quota, in bytes.

@@ -16,6 +16,11 @@ const RECOVERY_PART: u64 = 16;
 const REVISIONS_RECENT: u64 = 64;
 
 impl Store {
+    /// Whether the alarm is set, so that the store refuses new data.
+    pub const fn is_full(&self) -> bool {
+        self.alarm
+    }
+
     /// Checks that `bytes` more bytes fit within the quota. If they do not, sets the alarm and returns a refusal.
     pub(super) fn reserve_quota(&mut self, bytes: u64) -> Refusable<()> {
         let limit = self.limits.quota;

@@ -552,13 +552,18 @@ impl Driver {
     /// Changes the store and reacts to its new state: updates the roles and the quota, schedules audit lines, and
     /// frees memory.
     fn change_store(&mut self, change: impl FnOnce(&mut Machine<Store>) -> Vec<ReplicaRequest>) {
-        let (asked, bytes, quota, has_roles, has_lines) = self.with_machine(|machine| {
-            let (asked, store) = (change(machine), machine.state());
-            (asked, store.bytes(), store.limits().quota, store.has_roles(), store.has_audit_lines())
+        let (asked, bytes, quota, is_full, has_roles, has_lines) = self.with_machine(|machine| {
+            let asked = change(machine);
+            let store = machine.state();
+            let quota = store.limits().quota;
+            (asked, store.bytes(), quota, store.is_full(), store.has_roles(), store.has_audit_lines())
         });
         self.ask(asked);
         self.network.set_roles(has_roles);
         self.follow_quota(quota);
+        if is_full {
+            self.warn_of_full_store(bytes);
+        }
         if has_lines && self.work.audit_at.is_none() {
             self.work.audit_at = Some(clock::now() + AUDIT_EVERY);
         }

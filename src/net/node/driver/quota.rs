@@ -5,14 +5,19 @@
 //! from the peer that sends it the log.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use coterie_core::base::id::NodeId;
+use coterie_core::base::time::Instant;
 use coterie_core::raft::RaftRole;
 use coterie_core::replica::{ReplicaRequest, StateMachine};
 use coterie_core::store::LOGGED_QUOTA_FROM;
 
 use super::Driver;
 use crate::node::log::LogLevel;
+
+/// The time between two warnings that the store is full.
+const FULL_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A member's view of the quota.
 #[derive(Default)]
@@ -21,6 +26,8 @@ pub(super) struct QuotaState {
     present: u64,
     /// Whether the member has logged that its setting differs from `present`.
     has_warned: bool,
+    /// When the member has last logged that the store is full.
+    full_warning_at: Option<Instant>,
     /// The initial quota of each peer: the one in force at the start of its log.
     pub(super) initial: BTreeMap<NodeId, u64>,
 }
@@ -65,6 +72,20 @@ impl Driver {
             let text = format!(
                 "has the setting `quota` {wanted}, but the cluster's quota is {present} bytes. The leader's setting \
                  counts, once all members use format {LOGGED_QUOTA_FROM}: give all members the same"
+            );
+            self.log(LogLevel::Warning, text);
+        }
+    }
+
+    /// Logs that the store refuses writes, unless that was logged recently or is only replayed from the log.
+    pub(super) fn warn_of_full_store(&mut self, bytes: u64) {
+        let now = self.work.now;
+        let is_due = self.work.quota.full_warning_at.is_none_or(|last| last + FULL_WARNING_INTERVAL <= now);
+        if is_due && self.is_store_current() {
+            self.work.quota.full_warning_at = Some(now);
+            let quota = self.work.quota.present;
+            let text = format!(
+                "refuses writes that do not fit: the store uses {bytes} of {quota} bytes. Delete keys, or raise the quota"
             );
             self.log(LogLevel::Warning, text);
         }

@@ -28,6 +28,15 @@ def test_the_remaining_time_can_be_read(kv):
     assert kv.ttl("size") is None
 
 
+def test_a_key_of_a_lease_has_the_time_of_the_lease_until_it_gets_its_own():
+    with coterie.connect("memory:", timeout=TIMEOUT) as client:
+        with client.lease(HOUR) as lease:
+            lease.put("worker", "up")
+            assert client.kv.ttl("worker") == HOUR
+            assert client.kv.expire("worker", 3 * HOUR)
+        assert client.kv.ttl("worker") > 2 * HOUR
+
+
 def test_a_key_gets_a_new_time_and_keeps_its_value(kv):
     kv.put("code", "1234", ttl=HOUR)
     assert kv.expire("code", 3 * HOUR)

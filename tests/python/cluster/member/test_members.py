@@ -605,6 +605,15 @@ def fill(member: Member) -> None:
         member.kv[f"key {number}"] = b"x" * 1000
 
 
+def test_a_member_warns_once_that_its_store_is_full(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    with Member("a", listen="127.0.0.1:0", data_dir=tmp_path, quota=20_000) as member:
+        for _ in range(3):
+            with pytest.raises(QuotaError):
+                fill(member)
+        eventually(lambda: "of 20000 bytes" in caplog.text)
+    assert caplog.text.count("refuses writes") == 1
+
+
 def test_a_full_store_of_format_7_accepts_writes_once_it_has_room_and_is_disarmed(tmp_path: Path) -> None:
     with Member("a", listen="127.0.0.1:0", data_dir=tmp_path, quota=20_000, format_version=7) as member:
         with pytest.raises(QuotaError):

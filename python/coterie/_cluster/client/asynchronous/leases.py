@@ -23,7 +23,7 @@ class KeyLease(BaseLease[Core, Hold]):
     """Sets keys that vanish with this process, as ZooKeeper's ephemeral nodes do. Made by `coterie.aio.Client.lease`.
 
     The keys are deleted when the lease is released, when the client is closed, or when the process dies: the
-    cluster notices that within milliseconds, or after `ttl` if the machine has lost its power or its network.
+    cluster notices that within milliseconds if it sees the connection close, and otherwise after `ttl`.
 
     Examples
     --------

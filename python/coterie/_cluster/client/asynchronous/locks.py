@@ -154,8 +154,8 @@ class Lock(_Lock):
 
     The lock belongs to the task that acquired it, but another task may release it through the same
     object. A Rust thread renews the lease, even while Python code holds the GIL for long. When the process
-    dies, the lock is free within milliseconds. Tasks may share the object; each sees the `token` and `lost`
-    of its own acquisition.
+    dies, the lock is free within milliseconds if the cluster sees the connection close, and otherwise after
+    `ttl`. Tasks may share the object; each sees the `token` and `lost` of its own acquisition.
 
     If the lock is lost, the body of its ``async with`` is canceled, and `LockLostError` is raised.
 

@@ -96,6 +96,8 @@ class KeyValue(Requester[Core]):
     def ttl(self, key: Key, *, timeout: float | None = None) -> float | None:
         """Return the seconds until a key expires: `math.inf` if it never does, and None if it does not exist.
 
+        For a key that was set through a `Lease`, members return the lease's whole `ttl`.
+
         Examples
         --------
         >>> import coterie
@@ -109,7 +111,8 @@ class KeyValue(Requester[Core]):
     def expire(self, key: Key, ttl: float | timedelta | None, *, timeout: float | None = None) -> bool:
         """Let a key expire `ttl` seconds from now, or never if `ttl` is None. Return whether the key exists.
 
-        The key keeps its value. It gets a new revision, which watches report as a put.
+        The key keeps its value. Otherwise this is a write: it takes the key off its `Lease`, and makes a revision,
+        which watches report as a put.
 
         Examples
         --------

@@ -152,8 +152,8 @@ class Lock(_Lock):
 
     The lock belongs to the thread that acquired it, but another thread may release it through the same
     object. A Rust thread renews the lease, even while Python code holds the GIL for long. When the process
-    dies, the lock is free within milliseconds. Threads may share the object; each sees the `token` and `lost`
-    of its own acquisition.
+    dies, the lock is free within milliseconds if the cluster sees the connection close, and otherwise after
+    `ttl`. Threads may share the object; each sees the `token` and `lost` of its own acquisition.
 
     A thread cannot be interrupted when its lock is lost, so long work under a lock should check `lost`.
 
