@@ -331,13 +331,17 @@ impl ClientInner {
         done: CallHandler<StoreAnswer>,
     ) {
         let ask = MemberRequest::Query { query: query.clone(), consistency };
-        self.submit(deadline - now(), ask, move |inner, reply| match inner.queried(reply) {
-            Err(failure) if inner.may_back_off(&failure, refusals, deadline) => {
-                inner.run_later(backoff(refusals), move |inner| {
-                    inner.send_query(query, consistency, deadline, refusals + 1, done);
-                });
+        self.submit(deadline - now(), ask, move |inner, reply| {
+            // A member gives a query up when it stops, or when it loses track of one that passes through the log.
+            let was_given_up = reply == Err(ReplicaError::Unknown);
+            let answer = inner.queried(reply);
+            let may_succeed = was_given_up || answer.as_ref().is_err_and(ClientFailure::is_brief_overload);
+            if !(may_succeed && inner.may_back_off(refusals, deadline)) {
+                return done(answer);
             }
-            answer => done(answer),
+            inner.run_later(backoff(refusals), move |inner| {
+                inner.send_query(query, consistency, deadline, refusals + 1, done);
+            });
         });
     }
 
@@ -498,7 +502,7 @@ impl ClientInner {
     /// Resends the command after a back-off if the member was overloaded but may soon have room. This is safe
     /// because the refused command was not applied. In all other cases, fails the command.
     fn back_off_or_fail(self: &Arc<Self>, mut waiting: PendingCommand, failure: ClientFailure) {
-        if !self.may_back_off(&failure, waiting.refusals, waiting.deadline) {
+        if !(failure.is_brief_overload() && self.may_back_off(waiting.refusals, waiting.deadline)) {
             return (waiting.done)(Err(failure));
         }
         let pause = backoff(waiting.refusals);
@@ -508,9 +512,9 @@ impl ClientInner {
         });
     }
 
-    /// Whether a retry after the back-off may succeed, and would begin before the deadline.
-    fn may_back_off(&self, failure: &ClientFailure, refusals: u32, deadline: Instant) -> bool {
-        failure.is_brief_overload() && deadline > now() + backoff(refusals) && !self.is_closed()
+    /// Whether a retry after the back-off would begin before the deadline.
+    fn may_back_off(&self, refusals: u32, deadline: Instant) -> bool {
+        deadline > now() + backoff(refusals) && !self.is_closed()
     }
 
     /// Converts an error into a failure for the caller, and adds the cause if the client knows it.
@@ -646,6 +650,21 @@ mod tests {
         client.inner.run_later(Duration::from_secs(3600), move |inner| _ = sender.send(inner.is_closed()));
         client.inner.abandon("restored".to_owned());
         assert_eq!(receiver.recv_timeout(Duration::from_secs(10)), Ok(true));
+    }
+
+    #[test]
+    fn a_query_that_a_member_has_given_up_is_sent_again() {
+        let errors = Mutex::new(vec![ReplicaError::Malformed, ReplicaError::Unknown, ReplicaError::Unknown]);
+        let client = client_of(move |_, respond| {
+            let error = locked(&errors).pop().expect("no further attempt");
+            respond(Err(error));
+        });
+        let (sender, receiver) = crossbeam_channel::unbounded();
+        let timeout = Duration::from_secs(10);
+        client.inner.query(&StoreQuery::Status, Consistency::Linearizable, now() + timeout, move |answer| {
+            drop(sender.send(answer));
+        });
+        assert_eq!(receiver.recv_timeout(timeout), Ok(Err(ReplicaError::Malformed.into())));
     }
 
     #[test]
