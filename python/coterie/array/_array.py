@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 import operator
 import pickle
@@ -60,6 +61,18 @@ def _operator(name: str, ufunc: np.ufunc, is_reflected: bool = False) -> _Operat
 def _operators(name: str, ufunc: np.ufunc) -> tuple[_Operator, _Operator]:
     """Return a binary operator's method and its reflected method: for "add", `__add__` and `__radd__`."""
     return _operator(f"__{name}__", ufunc), _operator(f"__r{name}__", ufunc, is_reflected=True)
+
+
+def _without_matrices(operator: _Operator) -> _Operator:
+    """Make ``*`` refuse an `np.matrix`, for which NumPy would compute the matrix product."""
+
+    @functools.wraps(operator)
+    def checked(self: Array, other: Any) -> Any:
+        if isinstance(other, np.matrix):
+            raise TypeError("* is ambiguous for a numpy.matrix; use @ for the matrix product, or np.multiply")
+        return operator(self, other)
+
+    return checked
 
 
 class _InstallsHooks:
@@ -404,7 +417,7 @@ class Array(base.BaseArray):
 
     __add__, __radd__ = _operators("add", np.add)
     __sub__, __rsub__ = _operators("sub", np.subtract)
-    __mul__, __rmul__ = _operators("mul", np.multiply)
+    __mul__, __rmul__ = map(_without_matrices, _operators("mul", np.multiply))
     __truediv__, __rtruediv__ = _operators("truediv", np.true_divide)
     __floordiv__, __rfloordiv__ = _operators("floordiv", np.floor_divide)
     __mod__, __rmod__ = _operators("mod", np.remainder)

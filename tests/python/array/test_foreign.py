@@ -148,7 +148,6 @@ ACCEPTED = {
 }
 REFUSED = {
     "delayed": dask.delayed,
-    "matrix": np.matrix,
     "sparse": lambda values: scipy.sparse.csr_array(np.atleast_2d(values)),
     "sparse chunks": lambda values: dask.array.atleast_2d(values).map_blocks(scipy.sparse.csr_array),
     "astropy": lambda values: values * importlib.import_module("astropy.units").deg,
@@ -197,12 +196,7 @@ def test_stored_arrays_and_tables_give_the_values_of_their_elements(kind):
 def test_what_chunks_cannot_hold_is_refused_with_the_remedy(kind):
     inputs = {name: REFUSED[kind](values) for name, values in VALUES.items()}
     failures = {}
-    # NumPy's `asarray` and `array` are the way to convert a matrix.
-    exempt = (
-        "map_blocks",
-        *(("asarray", "array", "ma.masked_array", "unify_chunks") if kind == "matrix" else ()),
-    )
-    for name, arguments in (one for one in DIRECT if one[0] not in exempt):
+    for name, arguments in (one for one in DIRECT if one[0] != "map_blocks"):
         try:
             call(da, name, arguments, inputs)
             failures[name, arguments] = "accepted"
@@ -238,11 +232,29 @@ def test_a_stored_array_gets_the_chunks_of_dask():
 
 
 @pytest.mark.requires(package="h5py")
-def test_the_file_of_a_small_operand_may_be_closed():
-    dataset = in_hdf5(np.arange(3))
-    result = da.ones(3) + dataset
+@pytest.mark.parametrize("length", [3, 400_000])
+def test_the_file_of_an_operand_may_be_closed(length):
+    values = np.arange(length)
+    dataset = in_hdf5(values)
+    result = da.ones(length) + dataset
+    total = da.sum(dataset)
     dataset.file.close()
-    assert result.tolist() == [1, 2, 3]
+    np.testing.assert_array_equal(result.compute(), values + 1)
+    assert total.compute() == values.sum()
+
+
+@pytest.mark.filterwarnings("ignore::PendingDeprecationWarning")
+def test_a_matrix_is_a_plain_array_except_for_its_product():
+    values = np.array([[1.0, 2.0], [3.0, 4.0]])
+    matrix = np.matrix(values)
+    x = da.from_array(values, chunks=1)
+    assert (x + matrix).tolist() == (values + values).tolist()
+    assert (x @ matrix).tolist() == (values @ values).tolist()
+    assert da.from_array(matrix).sum().compute() == 10
+    assert x.map_blocks(np.matrix, dtype=float).tolist() == values.tolist()
+    for left, right in ((x, matrix), (matrix, x)):
+        with pytest.raises(TypeError, match="use @"):
+            left * right
 
 
 def drawn(draws):

@@ -2,7 +2,8 @@
 
     Dask's arrays and data frames            stay lazy, keep their chunks, and are computed together
     xarray objects with chunks               give their arrays
-    Zarr, HDF5 and similar arrays            are read lazily, in multiples of their stored chunks
+    Zarr and similar arrays                  are read lazily, in multiples of their stored chunks
+    HDF5 and netCDF variables                get such chunks, but are read at once, so that their file may be closed
     units, sparse arrays, some subclasses    are refused with the remedy (see `sources.check_plain`)
     delayed objects                          are refused where an array is needed, because their shape is unknown
 
@@ -37,8 +38,6 @@ if TYPE_CHECKING:
     from distributed import Future
 
 _FAMILIAR = frozenset({np.ndarray, int, float, complex, bool, str, slice, type(None), list, tuple, dict})
-# An HDF5 or netCDF operand of up to this many bytes is read at once, so that its file may be closed afterwards.
-_SMALL = 1 << 20
 
 
 def admit(thing: Any) -> Any:
@@ -59,8 +58,8 @@ def admit(thing: Any) -> Any:
     if isinstance(thing, np.ndarray) or stored.is_from(thing, "xarray") or not is_source(thing):
         return thing
     array = from_source(thing)
-    is_small = stored.lock_of(thing) is stored.library_lock and array.nbytes <= _SMALL
-    return from_numpy(np.asarray(array), array.chunks) if is_small else array
+    needs_open_file = stored.lock_of(thing) is stored.library_lock
+    return from_numpy(np.asarray(array), array.chunks) if needs_open_file else array
 
 
 def admit_all(things: Any) -> Any:

@@ -540,10 +540,8 @@ def asarray(
     coterie.array<shape=(3,), dtype=int64, chunksize=(3,)>
     """
     check("asarray", Named, layout)
-    if isinstance(a, np.matrix):
-        a = np.asarray(a)  # the caller asks for this conversion
     # A source is left to `from_array`, which reads it in the chunks that the caller asks for.
-    elif foreign.is_lazy(a) or not foreign.is_source(a):
+    if foreign.is_lazy(a) or not foreign.is_source(a):
         a = foreign.admit_all(a)
     if isinstance(a, (list, tuple)) and arrays_in(a):
         a = shapes.stack(a)  # np.asarray() would compute the lazy arrays in the list
