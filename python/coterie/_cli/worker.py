@@ -16,7 +16,7 @@ from coterie._cli.keys import client_of, escaped
 from coterie._cluster.connect.jobs import JobStore, worker_client
 from coterie._cluster.connect.synchronous import Client
 from coterie.exceptions import ConfigError, TaskError
-from coterie.tasks import _modules, _posix
+from coterie.tasks import _logs, _modules, _posix
 from coterie.tasks._api import Job, failures_of
 from coterie.tasks._plans import plan_for
 from coterie.tasks._worker import Options, Worker
@@ -54,7 +54,7 @@ def run_worker(args: argparse.Namespace) -> None:
     """Run jobs until a signal arrives."""
     with client_of(args) as client:
         stores = _stores(args, client)
-        log_to_stderr()  # after the import, so that the module's own configuration wins
+        _logs.set_up(log_to_stderr)  # after the import, so that the module's own configuration wins
         plans = {store: plan_for(store, loader) for store, loader in stores.items()}
         with _posix.stopped_by_signals():
             Worker(plans, Options(args.concurrency, args.time_limit, args.max_jobs, args.burst)).run()

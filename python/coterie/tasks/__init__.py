@@ -4,6 +4,7 @@
 # ended, `_schedules` enqueues periodic jobs, and `_processes` starts and watches a job's process by a `_plans.Plan`.
 # A job's process: `_child` is its main function, and `_running` calls the hooks and the task.
 # `_draining` runs jobs in the process of a test, and `_django` is the backend for `django.tasks`.
+# `_logs` sets up the logging of both kinds of process.
 
 from importlib import import_module
 from typing import TYPE_CHECKING

@@ -431,7 +431,7 @@ def failures_of(store: JobStore) -> list[Failure]:
             job = decoded(item.value)
         trace = json.loads(traces.get(store.keys.traces + item.name, "{}")).get("trace", "")
         call = job["task"], job["args"], job["kwargs"]
-        failures.append(Failure(item.name.decode(), *call, item.tries, item.consumer, trace))
+        failures.append(Failure(store.public_id(item.name.decode()), *call, item.tries, item.consumer, trace))
     return failures
 
 

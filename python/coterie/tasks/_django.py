@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
+from importlib import import_module
 from typing import Any
 
 import django
@@ -28,7 +29,6 @@ from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
 from django.tasks.signals import task_enqueued, task_finished, task_started
 from django.utils import timezone
 from django.utils.json import normalize_json
-from django.utils.module_loading import import_string
 
 from coterie._cluster.connect.jobs import (
     DEFAULT_BUDGET,
@@ -169,6 +169,7 @@ class _QueueStore(JobStore):
     """The jobs of one queue. A job names its task by the path from which it is imported."""
 
     keeps_history = True
+    imports_tasks = True
     url: str | None
     alias: str
     queue_name: str
@@ -179,6 +180,9 @@ class _QueueStore(JobStore):
 
     def _most_tries(self) -> int:
         return 1 << 31  # the worker learns of a task only from its jobs
+
+    def public_id(self, job: str) -> str:
+        return f"{self.queue_name}-{job}"
 
     def prepare(self, attempt: Attempt, job: dict[str, Any]) -> Call:
         task = self._task(job)
@@ -192,7 +196,9 @@ class _QueueStore(JobStore):
     def _task(self, job: dict[str, Any]) -> Task:
         """Import the task of a job, with the settings that it was enqueued with."""
         try:
-            task = import_string(job["task"])
+            # Django's `import_string` would report any `AttributeError` in the module as a missing task.
+            module, _, name = job["task"].rpartition(".")
+            task = getattr(import_module(module), name)
             if not isinstance(task, Task):
                 raise TypeError("it is not a task")  # noqa: TRY301 - it gets the same message as the other errors
             run_after = job["run_after"] and datetime.fromisoformat(job["run_after"])
@@ -214,7 +220,7 @@ class _QueueStore(JobStore):
         history = json.loads(self.client.kv.get(self.key("history", name)) or "{}")
         job = decoded(state.item.value) if state.item else history.get("job")
         if state.status not in _STATUSES or job is None or state.dropped:
-            raise TaskResultDoesNotExist(f"{self.queue_name}-{name} {state.dropped}".rstrip())
+            raise TaskResultDoesNotExist(f"{self.public_id(name)} {state.dropped}".rstrip())
         try:
             task = self._task(job)
         except UnknownTaskError as error:
@@ -251,7 +257,7 @@ class _QueueStore(JobStore):
         is_finished = status in (TaskResultStatus.SUCCESSFUL, TaskResultStatus.FAILED)
         return TaskResult(
             task=task,
-            id=f"{self.queue_name}-{name}",
+            id=self.public_id(name),
             status=status,
             enqueued_at=_datetime(job["enqueued"]),
             started_at=_datetime(next((each["started"] for each in tries if "started" in each), None)),

@@ -32,7 +32,7 @@ from coterie._cluster.connect.jobs import JobStore, worker_client
 from coterie._cluster.connect.synchronous import Client
 from coterie._pool import forks
 from coterie.exceptions import ConfigError
-from coterie.tasks import _modules
+from coterie.tasks import _logs, _modules
 
 LOG_FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 
@@ -79,7 +79,7 @@ class Plan:
                 f"cannot pickle {missing}: register tasks and hooks when their module is imported"
             )
         if self.log_level is not None:  # after the import, so that the module's own configuration wins
-            logging.basicConfig(level=self.log_level, format=LOG_FORMAT)
+            _logs.set_up(lambda: logging.basicConfig(level=self.log_level, format=LOG_FORMAT))
         return store
 
 

@@ -218,7 +218,8 @@ def run(store: JobStore, attempt: Attempt, scope: Scope, report: Reporter) -> Ou
     try:
         call: Call = scope.call_plain(lambda: store.prepare(attempt, job))
     except UnknownTaskError as error:
-        return Outcome("unknown", str(error))
+        trace = outcome_of("not started", error.__cause__).trace if error.__cause__ else ""
+        return Outcome("unknown", str(error), trace=trace)
     if attempt.number > call.tries:
         return Outcome("given up", "its worker died or was disconnected")
     return _run_call(store, attempt, call, scope, report)

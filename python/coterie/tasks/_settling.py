@@ -61,7 +61,7 @@ class Settler:
 
         outcome = runner(attempt, on_start)
         record |= {"finished": time.time(), "error": outcome.error, "trace": outcome.trace}
-        title = f"{task['name']} {job}"
+        title = f"{task['name']} {self._store.public_id(job)}"
         if outcome.kind == "done":
             self._finish(item, attempt, record, outcome)
             _log.info("%s is done after %.3f s", title, record["finished"] - attempt.started)
@@ -69,7 +69,7 @@ class Settler:
             _log.info("%s is postponed by %g s", title, outcome.delay)
             item.postpone(outcome.delay)
         elif outcome.kind in ("unknown", "not started"):
-            item.postpone(self._wait_for_obstacle(outcome))
+            item.postpone(self._wait_for_obstacle(outcome, self._store.public_id(job)))
         else:
             _log.error(
                 "%s has failed in try %d: %s", title, item.tries, outcome.trace.rstrip() or outcome.reason
@@ -124,13 +124,14 @@ class Settler:
         failure = (stored if has_started else stored.untried()).failed(reason)
         item._end(Return(failure, has_failed=True))  # noqa: SLF001 - users cannot fail an item before its last try
 
-    def _wait_for_obstacle(self, outcome: Outcome) -> float:
+    def _wait_for_obstacle(self, outcome: Outcome, job: str) -> float:
         """Log why a job cannot start, and return its delay."""
         now = time.monotonic()
         first, logged = self._obstacles.get(outcome.reason, (now, -_LOG_INTERVAL))
         if now >= logged + _LOG_INTERVAL:
             if outcome.kind == "unknown":
-                _log.warning("jobs wait for another worker, because %s", outcome.reason)
+                details = f"{outcome.reason}. One of them is {job}\n{outcome.trace}".rstrip()
+                _log.warning("jobs wait for another worker, because %s", details)
             else:
                 _log.error("jobs wait, because they cannot start: %s", outcome.trace.rstrip())
             first = first if now < logged + 3 * _LOG_INTERVAL else now

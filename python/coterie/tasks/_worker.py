@@ -79,8 +79,7 @@ class Worker:
                         for slot in slots:
                             slot.add_done_callback(self._note_end)
                     for source in self._sources:
-                        names = ", ".join(source.store.tasks) or repr(source.store)
-                        _log.info("running %s, %d at a time", names, self._concurrency)
+                        self._announce(source.store)
                     while len(self._ends) < len(slots) and not any(self._ends):
                         self._sleep(INTERVAL if self._options.burst else self._enqueue_periodic())
                 self._stop()
@@ -96,6 +95,13 @@ class Worker:
                 threads.shutdown()
         for slot in slots:
             slot.result()
+
+    def _announce(self, store: JobStore) -> None:
+        _log.info("running %s, %d at a time", ", ".join(store.tasks) or repr(store), self._concurrency)
+        if not (store.tasks or store.imports_tasks):
+            _log.warning(
+                "%r has no tasks: let the worker's module import the modules that define them", store
+            )
 
     def _stop(self) -> None:
         with Uninterrupted():

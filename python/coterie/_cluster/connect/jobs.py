@@ -133,6 +133,8 @@ class JobStore:
     """The queue, the tasks and the results of one `Tasks` object."""
 
     keeps_history = False
+    #: Whether a task is imported when its job arrives, instead of being registered.
+    imports_tasks = False
     #: The module, and its line, whose top-level code was running when the store was created.
     origin = "__main__", 0
     process_hooks: tuple[Hook, ...] = ()
@@ -198,6 +200,10 @@ class JobStore:
         if job["task"] not in self.tasks:
             raise UnknownTaskError(f"no registered task is named {job['task']!r}")
         return Call(self.tasks[job["task"]], self.tries, job["args"], job["kwargs"])
+
+    def public_id(self, job: str) -> str:
+        """Return the id by which users know a job."""
+        return job
 
     def key(self, part: str, job: str) -> str:
         """Return one of the keys of a job."""
