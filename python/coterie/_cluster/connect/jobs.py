@@ -190,7 +190,8 @@ class JobStore:
 
     def worker_queue(self) -> WorkQueue:
         """Return the queue with enough tries for every task. The worker applies each task's own number."""
-        return self.client.queue(self._name, **self._settings | {"tries": self._most_tries()})
+        settings: dict[str, Any] = {**self._settings, "tries": self._most_tries()}
+        return self.client.queue(self._name, **settings)
 
     def _most_tries(self) -> int:
         return max([self.tries, *(task.tries or 0 for task in self.tasks.values())])
@@ -310,7 +311,8 @@ def decoded(value: bytes) -> dict[str, Any]:
     match job := json.loads(value):
         case {"task": str(), "args": list(), "kwargs": dict()}:
             return dict(job)
-    raise ValueError("it lacks a task or its arguments")
+        case _:
+            raise ValueError("it lacks a task or its arguments")
 
 
 def to_json(value: object) -> bytes:

@@ -52,6 +52,7 @@ class Report(TypedDict, total=False):
     process: int
     time: float
     format: int
+    semantics: int
     folder: str
     disk_free: int | None
     disk_needed: int
