@@ -28,8 +28,8 @@ pub(super) struct KnownCluster {
     identity: u64,
     /// Whether the present connection may lead to another cluster.
     pub(super) is_doubted: bool,
-    /// Whether the client has asked on the present connection, since its last ping.
-    has_asked: bool,
+    /// The client asks once it has seen this revision. Each new connection and each ping reset it.
+    asks_from: Revision,
 }
 
 /// What the answer to the request for the identity shows.
@@ -46,21 +46,26 @@ impl KnownCluster {
     /// Notes a new connection. `seen` is the latest revision that the client has seen, or 0 if it knows nothing yet.
     pub(super) fn connect(&mut self, seen: Revision) {
         self.is_doubted &= seen > 0;
-        self.has_asked = false;
+        self.ask_again();
     }
 
     /// Lets the client ask again. A cluster gets its identity only when all members have been upgraded.
     pub(super) const fn ask_again(&mut self) {
-        self.has_asked = false;
+        self.asks_from = 1;
     }
 
     /// Asks for the identity and the revision, if the client has to compare or to learn them.
     pub(super) fn ask_if_needed(&mut self, out: &ConnectionWriter, seen: impl FnOnce() -> Revision) {
         let has_identity = out.version >= DEADLINES_FROM;
-        if self.has_asked || !(self.is_doubted || has_identity && self.identity == 0 && seen() > 0) {
+        if !(self.is_doubted || has_identity && self.identity == 0) {
             return;
         }
-        self.has_asked = true;
+        let seen = seen();
+        if seen < self.asks_from {
+            return;
+        }
+        // A new cluster may answer before it has an identity, so ask again each time that the revision has doubled.
+        self.asks_from = seen.saturating_mul(2);
         // Each answer names the revision. For earlier releases, this query returns nothing else.
         let range = RangeQuery { count_only: true, ..RangeQuery::one(Bytes::from_static(b"\0")) };
         let query = if has_identity { StoreQuery::Identity } else { StoreQuery::Range(range) };
