@@ -78,7 +78,8 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,unused-ignore]
         elif id(obj) in self._shared_arrays:
             # Make the copy read-only, because writes to it would be silently lost.
             return _read_only, (obj.view(),)
-        return _global_generator(obj) or self._with_state(obj, super().reducer_override(obj))
+        own = self._main.reduce_sentinel(obj) or _global_generator(obj)
+        return own or self._with_state(obj, super().reducer_override(obj))
 
     def _with_state(self, thing: FunctionType | type, reduced: Reduced) -> Reduced:
         """Adjust cloudpickle's reduction of a function or class, so that the worker keeps its own state."""

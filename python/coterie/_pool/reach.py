@@ -38,6 +38,10 @@ class Main:
         """Return whether the receiver finds `thing`, a function or class of ``__main__``, by its name."""
         return False
 
+    def reduce_sentinel(self, thing: object) -> tuple[Any, ...] | None:  # noqa: ARG002 - subclasses need it
+        """Return a reduction to the receiver's own object, if `thing` is a sentinel that the receiver may have."""
+        return None
+
 
 def is_importable(function: object, main: Main) -> bool:
     """Return whether every worker can import `function` by name, so that its definition never changes."""

@@ -73,6 +73,38 @@ if __name__ == "__main__":
         print(theirs != port(0), *(each.message for each in caught))
 """
 
+MARKERS = """
+class Marker:
+    def __init__(self, name): self.name = name
+
+class Slotted:
+    __slots__ = ("name",)
+    def __init__(self, name): self.name = name
+
+SKIP, END, EMPTY, LEVEL = object(), Marker("end"), Slotted("empty"), Marker("low")
+
+def parse(text): return {"#": SKIP, ".": END, "": EMPTY}.get(text, text)
+"""
+
+USER_OF_MARKERS = """
+import dataclasses, multiprocessing
+from dataclasses import MISSING
+from coterie import bag
+from markers import EMPTY, END as STOP, LEVEL, SKIP, parse
+
+def kind(text, stop=STOP):
+    value = parse(text)
+    return value is SKIP, value is stop, value is EMPTY, dataclasses.field().default is MISSING, LEVEL.name, LATE.name
+
+if __name__ == "__main__":
+    multiprocessing.set_start_method("spawn")
+    LEVEL.name = "high"
+    LATE = type(LEVEL)("late")
+    kinds = bag.from_sequence(["#", ".", "", "word"]).map(kind)
+    assert kinds.compute(processes=1) == kinds.compute(scheduler="sync")
+    print(bag.from_sequence(["#", "word"]).map(parse).filter(lambda x: x is not SKIP).compute(processes=1))
+"""
+
 
 def test_functions_see_the_globals_that_a_script_sets_under_its_guard(tmp_path: Path) -> None:
     (tmp_path / "script.py").write_text(SETTINGS)
@@ -82,3 +114,9 @@ def test_functions_see_the_globals_that_a_script_sets_under_its_guard(tmp_path: 
 def test_a_function_that_uses_a_connection_gets_the_workers_own_and_a_warning(tmp_path: Path) -> None:
     (tmp_path / "script.py").write_text(CONNECTION)
     assert output_of(tmp_path / "script.py").startswith("True port uses a global that cannot be sent")
+
+
+def test_a_sentinel_that_the_script_has_imported_keeps_its_identity(tmp_path: Path) -> None:
+    (tmp_path / "markers.py").write_text(MARKERS)
+    (tmp_path / "script.py").write_text(USER_OF_MARKERS)
+    assert output_of(tmp_path / "script.py") == "['word']\n"

@@ -1,16 +1,22 @@
 """Sends the script's definitions by value to workers that have also imported them, as dask.bag does.
 
-The functions then see the globals that the script has set under its ``__main__`` guard.
+The functions then see the globals that the script has set under its ``__main__`` guard. A sentinel is not copied,
+because functions compare it with ``is`` to what other modules return.
 """
 
 from __future__ import annotations
 
+import copyreg
 import io
+import pickle
+import sys
 from abc import ABCMeta
-from types import FunctionType, SimpleNamespace
-from typing import NoReturn, cast
+from types import FunctionType, ModuleType, SimpleNamespace
+from typing import Any, NoReturn, cast
 
 from coterie._pool import by_value, forks, internals, reach
+
+_PLAIN = (type(None), bool, int, float, str, bytes)
 
 
 class CopiedMain(reach.Main):
@@ -20,6 +26,7 @@ class CopiedMain(reach.Main):
         super().__init__()
         self._imported = imported
         self._is_copied: dict[FunctionType | type, bool] = {}
+        self._names = {id(value): name for name, value in list(vars(sys.modules["__main__"]).items())}
 
     def knows(self, thing: FunctionType | type) -> bool:
         if not self._imported.knows(thing):
@@ -27,6 +34,13 @@ class CopiedMain(reach.Main):
         if thing not in self._is_copied:
             self._try_to_copy(thing)
         return not self._is_copied[thing]
+
+    def reduce_sentinel(self, thing: object) -> tuple[Any, ...] | None:
+        name = self._names.get(id(thing))
+        if name is None or _global(name) is not thing:
+            return None
+        pickled = _pickle_of_sentinel(thing)
+        return None if pickled is None else (_own_or_copy, (name, pickled))
 
     def _try_to_copy(self, thing: FunctionType | type) -> None:
         attempt = _Attempt(self._imported)
@@ -60,6 +74,40 @@ class _Attempt(reach.Main):
         is_known = has_metaclass and self._imported.knows(thing)
         self.is_copied[thing] = not is_known
         return is_known
+
+
+def _global(name: str) -> object:
+    return vars(sys.modules["__main__"]).get(name)
+
+
+def _pickle_of_sentinel(thing: object) -> bytes | None:
+    """Return the pickle of an object that compares by identity and holds only plain values; None for any other."""
+    kind: Any = type(thing)
+    has_reducer = kind in internals.REDUCERS or kind in copyreg.dispatch_table
+    if has_reducer or kind.__module__ == "__main__" or not _has_default_behavior(kind):
+        return None
+    state = object.__getstate__(thing)
+    # The state of an object with slots is a pair: its ``__dict__`` and its slots.
+    tables: Any = state if isinstance(state, tuple) else (state,)
+    if any(type(value) not in _PLAIN for table in tables if table for value in table.values()):
+        return None
+    try:
+        return pickle.dumps(thing)
+    except (AttributeError, TypeError, pickle.PicklingError):  # its class is local, or keeps state in C
+        return None
+
+
+def _has_default_behavior(kind: type) -> bool:
+    """Return whether instances are compared and pickled as those of `object` are, and hold only attributes."""
+    methods = ("__eq__", "__getstate__", "__reduce__", "__reduce_ex__")
+    is_definition = issubclass(kind, (type, FunctionType, ModuleType))
+    return not is_definition and all(getattr(kind, name) is getattr(object, name) for name in methods)
+
+
+def _own_or_copy(name: str, pickled: bytes) -> object:
+    """Return this worker's own global if it equals the one that was sent, or else a copy of that one."""
+    own = _global(name)
+    return own if _pickle_of_sentinel(own) == pickled else pickle.loads(pickled)
 
 
 def _refuse(thing: object) -> NoReturn:
