@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import gc
 import json
+import logging
 import queue
 import threading
 import time
@@ -257,6 +258,44 @@ def test_a_closed_queue_finishes_its_items_and_leaves_nothing(connect: Connect) 
     eventually(lambda: set(threading.enumerate()) <= before)
     client.queue("jobs").put("next")
     assert take(client.queue("jobs")) == (b"next", 1)
+
+
+def test_an_item_that_a_closing_client_gave_back_is_not_reported_as_lost() -> None:
+    async def finish_while_closing(steps: int) -> None:
+        async with coterie.aio.connect("memory:") as client:
+            jobs = client.queue("jobs")
+            for _ in range(2):
+                await jobs.put("job")
+            first, second = await jobs.get(), await jobs.get()
+            closing = asyncio.create_task(client.close())
+            for _ in range(steps):
+                await asyncio.sleep(0)
+            for job in (first, second):
+                with contextlib.suppress(coterie.StoppedError, coterie.UnknownOutcomeError):
+                    await job.done()
+            await closing
+
+    for steps in range(12):
+        asyncio.run(finish_while_closing(steps))
+
+
+def test_the_manuals_consumer_loop_survives_a_failed_job_and_ends_with_its_client(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    page = (Path(__file__).parents[4] / "docs/objects.md").read_text(encoding="utf-8")
+    loop = page.split("### Retries")[1].split("```")[1].removeprefix("py")
+    with coterie.connect("memory:") as client:
+        emails = client.queue("emails", tries=1)
+        emails.put("not a number")
+        emails.put("1")
+
+        def send(value: bytes) -> None:
+            int(value)
+            client.close()
+
+        with pytest.raises(coterie.StoppedError):
+            exec(loop, {"coterie": coterie, "emails": emails, "logging": logging, "send": send})
+    assert caplog.text.count("the job has failed") == 1
 
 
 @pytest.mark.slow

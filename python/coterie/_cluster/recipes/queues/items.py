@@ -35,6 +35,8 @@ class ItemsInProgress:
         self._last_tries: dict[tuple[bytes, int], object] = {}
         #: The items whose `done` or `give_back` call failed, each with the thread or task that made the call.
         self.unconfirmed = weakref.WeakKeyDictionary[TakenItem, object]()
+        #: Whether the client is closing, and gives the items back although the program still works on them.
+        self.are_withdrawn = False
 
     def add(self, item: StoredItem, owner: object) -> None:
         """Record that a thread or task has taken an item."""

@@ -34,7 +34,14 @@ from coterie._cluster.recipes.queues.asynchronous.producers import check_usable
 from coterie._cluster.recipes.queues.asynchronous.watches import QueueWatch, announce
 from coterie._cluster.recipes.queues.backlog import Layout, Offer, Retries, Return, StoredItem, unchanged
 from coterie._cluster.recipes.queues.items import ItemsInProgress, Requests
-from coterie.exceptions import CoterieError, LockLostError, OverloadedError, RequestError, UnavailableError
+from coterie.exceptions import (
+    CoterieError,
+    LockLostError,
+    OverloadedError,
+    RequestError,
+    StoppedError,
+    UnavailableError,
+)
 
 # Seconds between two attempts to take an item during an outage.
 _RETRY_INTERVAL = 0.1
@@ -248,6 +255,8 @@ class QueueConsumer(Uncopied):
             # Ignore a failure to delete the consumer's key, because the item itself is finished.
             with contextlib.suppress(CoterieError):
                 await self.leave()
+        if not succeeded and self.in_progress.are_withdrawn:
+            raise StoppedError(f"the client is closed, and has given the item back to {self.name!r}")
         if not succeeded:
             raise LockLostError(
                 f"the item was deleted, or went to another consumer of {self.name!r} because this one was disconnected for too long",
@@ -279,6 +288,7 @@ class QueueConsumer(Uncopied):
         if self.requests.lost:
             await self._return_lost_items()
         for item in [*self.in_progress.items.values()]:
+            self.in_progress.are_withdrawn = True
             await self.chooser.current.give_back(item.untried(), has_failed=False)
         await self.lease.release()
 

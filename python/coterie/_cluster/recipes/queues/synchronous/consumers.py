@@ -35,7 +35,14 @@ from coterie._cluster.recipes.queues.synchronous.choosers import Chooser
 from coterie._cluster.recipes.queues.synchronous.leases import ConsumerLease
 from coterie._cluster.recipes.queues.synchronous.producers import check_usable
 from coterie._cluster.recipes.queues.synchronous.watches import QueueWatch, announce
-from coterie.exceptions import CoterieError, LockLostError, OverloadedError, RequestError, UnavailableError
+from coterie.exceptions import (
+    CoterieError,
+    LockLostError,
+    OverloadedError,
+    RequestError,
+    StoppedError,
+    UnavailableError,
+)
 
 # Seconds between two attempts to take an item during an outage.
 _RETRY_INTERVAL = 0.1
@@ -247,6 +254,8 @@ class QueueConsumer(Uncopied):
             # Ignore a failure to delete the consumer's key, because the item itself is finished.
             with contextlib.suppress(CoterieError):
                 self.leave()
+        if not succeeded and self.in_progress.are_withdrawn:
+            raise StoppedError(f"the client is closed, and has given the item back to {self.name!r}")
         if not succeeded:
             raise LockLostError(
                 f"the item was deleted, or went to another consumer of {self.name!r} because this one was disconnected for too long",
@@ -278,6 +287,7 @@ class QueueConsumer(Uncopied):
         if self.requests.lost:
             self._return_lost_items()
         for item in [*self.in_progress.items.values()]:
+            self.in_progress.are_withdrawn = True
             self.chooser.current.give_back(item.untried(), has_failed=False)
         self.lease.release()
 
