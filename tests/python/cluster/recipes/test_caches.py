@@ -32,6 +32,13 @@ def stored_bytes(client: Client) -> int:
     return sum(len(entry.key) + len(entry.value) for entry in client.kv.range("coterie/cached/"))
 
 
+def test_a_result_beyond_the_limit_of_a_value_raises_an_error(client: Client) -> None:
+    zeros = client.cached("zeros", ttl=600)(lambda size: b"0" * size)
+    assert len(zeros(1_400_000)) == 1_400_000
+    with pytest.raises(coterie.RequestError, match="could not be stored"):
+        zeros(2_000_000)
+
+
 def test_a_cache_evicts_its_oldest_results_to_stay_within_its_budget(client: Client) -> None:
     computed = []
     page = client.cached("pages", ttl=600, budget="20 kB")(lambda n: computed.append(n) or bytes(1000))
