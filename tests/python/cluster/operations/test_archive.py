@@ -389,6 +389,7 @@ def test_fsspec_opens_the_location_of_an_archive(archived: Archive, tmp_path: Pa
     archived.member.kv["key"] = "1"
     archived.catch_up()
     assert archived.restored(tmp_path / "new")[b"key"] == b"1"
+    archived.stop()  # while it runs, it renames temporary files
     assert all(map(is_private, (tmp_path / "store" / "archive").iterdir()))
 
 
