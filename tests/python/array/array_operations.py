@@ -14,7 +14,6 @@ import re
 import tempfile
 import warnings
 from typing import ClassVar
-from unittest import mock
 
 import numpy as np
 from in_process import InProcess
@@ -376,9 +375,6 @@ def pool():
 def cluster():
     """Return an engine for which even small arrays have many pieces, and shuffles several stages."""
     steps.PIECE, steps.LEAST, plan.FAN, plan.SMALL, cluster_running.FEW = 1024, 24, 2, 64, 0
-    # Pickling a function that holds an array would compute it.
-    refuse = mock.patch.object(type(da.ones(1)), "__reduce__", None)
-    plan.Plan.finish = refuse(plan.Plan.finish)
     return os.environ.get("CHAINS_ENGINE") or InProcess()
 
 

@@ -42,6 +42,19 @@ def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(block_calls, "PIECE", 64)
 
 
+@pytest.mark.parametrize(
+    "program",
+    [
+        lambda x: da.groupby_reduce(x, by=np.arange(64) % 3, func="sum")[0],
+        lambda x: da.histogramdd(x[:, :2], bins=2, range=[(0, 1)] * 2, weights=x[:, 2])[0],
+    ],
+    ids=["groupby_reduce", "histogramdd"],
+)
+def test_planning_computes_no_input(program) -> None:
+    lazy = program(da.from_array(VALUES, 16).map_blocks(np.copy))
+    np.testing.assert_allclose(lazy.compute(engine=InProcess()), lazy.compute())
+
+
 @pytest.mark.slow
 def test_the_number_of_tasks_in_a_shuffle_is_not_quadratic(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(plan, "FAN", 8)

@@ -192,13 +192,14 @@ class _Groups:
             neutral = reductions.limit_of(x.dtype, int(neutral))
         if numbers is not None:
             x = elementwise.where(numbers, x, np.asarray(neutral, x.dtype))
+        dtype = x.dtype  # `fold` must not hold `x`, which pickling for a cluster would compute
 
         def fold(block: NDArray, codes: NDArray, count: int = self._count) -> NDArray:
             # Sort by group, because `reduceat` needs each group's elements to be adjacent. Elements without a
             # group have the code -1, so they sort first and are dropped.
             order = np.argsort(codes, kind="stable")
             order = order[np.searchsorted(codes[order], 0) :]
-            totals = np.full((*block.shape[:-1], count), neutral, x.dtype)
+            totals = np.full((*block.shape[:-1], count), neutral, dtype)
             if order.size:
                 present, starts = np.unique(codes[order], return_index=True)
                 totals[..., present] = ufunc.reduceat(block[..., order], starts, axis=-1)
@@ -221,9 +222,9 @@ class _Groups:
             cuts[-1] = [*runs[0], self._count]
             span = (x.ndim - 1, runs[1])
             inputs: list[tuple[Array, list[Span]]] = [(x, [*leading, span]), (codes, [span])]
-            return calls.on_blocks(fold_run, label, inputs, cuts, x.dtype, chunks)
+            return calls.on_blocks(fold_run, label, inputs, cuts, dtype, chunks)
         letters: list[list[object]] = [[*leading, "element"], ["element"]]
-        return calls.in_pieces(fold, label, [x, codes], letters, [*leading, "group"], chunks, x.dtype, name)
+        return calls.in_pieces(fold, label, [x, codes], letters, [*leading, "group"], chunks, dtype, name)
 
 
 def group_runs(x: Array, axis: int, codes: NDArray) -> tuple[list[int], list[tuple[int, int]]] | None:

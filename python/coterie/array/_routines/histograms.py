@@ -252,10 +252,11 @@ def histogramdd(
     # Let NumPy find the edges. It needs only `corners`, which has the least and the greatest coordinates.
     edges = np.histogramdd(corners, deepcopy(each_bins), range)[1]
     inputs = arrays if weights is None else [*arrays, asarray(weights).ravel()]
+    has_weights = weights is not None  # `counted` must not hold them, because it is pickled for a cluster
 
     def counted(*blocks: NDArray) -> NDArray:
         points = blocks[:count] if is_listed else blocks[0]
-        return np.histogramdd(points, edges, weights=None if weights is None else blocks[-1])[0]
+        return np.histogramdd(points, edges, weights=blocks[-1] if has_weights else None)[0]
 
     shape = tuple(len(one) - 1 for one in edges)
     counts = _summed(counted, "histogramdd", inputs, shape, np.dtype(float))
