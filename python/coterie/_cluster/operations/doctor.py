@@ -261,13 +261,16 @@ def _unjoined(facts: Facts) -> Iterator[Finding]:
     """Empty members that have not joined the existing cluster."""
     for address, answer in facts.answers.items() if facts.members else ():
         if not answer.members and answer.id & 1:  # an odd id means that the member was not restored
-            yield Finding(
-                "not joined",
-                answer.name,
+            text = (
                 f"{answer.name} ({address}) has an empty directory, and has not joined the cluster. It joins by itself "
-                "while a majority of the voters runs",
-                f"coterie logs coterie://{address}  # if it does not",
+                "while a majority of the voters runs"
             )
+            if address in facts.chains:
+                text += (
+                    ". With roles, the name in its certificate needs `coterie roles grant NAME --administer`"
+                )
+            command = f"coterie logs coterie://{address}  # if it does not"
+            yield Finding("not joined", answer.name, text, command)
 
 
 def _foreign_members(facts: Facts) -> Iterator[Finding]:

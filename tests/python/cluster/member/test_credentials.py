@@ -155,6 +155,31 @@ def test_an_open_connection_loses_its_rights_when_its_member_is_removed(tmp_path
 
 
 @pytest.mark.slow
+def test_a_replacement_waits_for_the_right_to_administer_and_the_doctor_says_so(tmp_path, capsys):
+    tls = {name: issue(tmp_path / "certificates", name) for name in "abc"}
+    with Members(tmp_path, "abc") as members:
+        a, _, c = (members.start(name, tls=tls[name]) for name in "abc")
+        a.roles.enable()
+        a.members.transfer("a")
+        c.close()
+        shutil.rmtree(tmp_path / "c")
+        c = members.start("c", tls=tls["c"])
+        eventually(lambda: len(a.members.list()) == 2)
+
+        certificate, key, authority = map(str, tls["a"])
+        url = "coterie://" + ",".join(members.peers.values())
+        files = ["--tls-certificate", certificate, "--tls-key", key, "--tls-authority", authority]
+        main(["doctor", url, "--json", "--timeout", "4", *files])
+        assert "`coterie roles grant NAME --administer`" in capsys.readouterr().out
+
+        a.roles.grant("c", administer=True)
+        eventually(lambda: sum(each.vote is not None for each in a.members) == 3)
+        a.roles.revoke("c", administer=True)
+        c.kv["after"] = "x"
+        assert a.kv["after"] == b"x"
+
+
+@pytest.mark.slow
 @needs_openssl
 def test_certificates_without_a_common_name_are_told_apart_by_their_alternative_names(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
