@@ -11,6 +11,8 @@ PINS := constraints.txt
 SPACE := $(subst ,, )
 export PIP_CONSTRAINT := $(if $(PINS),file://$(subst $(SPACE),%20,$(CURDIR))/$(PINS))
 export PIP_BUILD_CONSTRAINT := $(PIP_CONSTRAINT)
+# The name of this file records the choice, so that another choice replaces the environment.
+MADE := $(VENV)/.made$(if $(PINS),,-newest)
 # The caller's Python environment must not affect our tools, nor let them import the source tree.
 unexport PYTHONPATH PYTHONHOME VIRTUAL_ENV
 # Most installed modules are never imported. The others are compiled at their first import, and then cached.
@@ -147,13 +149,13 @@ set-up-tests: $(VENV)/.test
 set-up-engines: $(VENV)/.engines
 	scripts/engines.sh $(BIN)/python
 
-$(VENV)/.made:
+$(MADE):
 	@scripts/requirements.sh $(PYTHON) $(CARGO)
 	$(PYTHON) -m venv --clear $(VENV)
 	$(INSTALL) --upgrade pip
 	@touch $@
 
-$(VENV)/.builder: $(VENV)/.made pyproject.toml $(PINS)
+$(VENV)/.builder: $(MADE) pyproject.toml $(PINS)
 	$(INSTALL) --group build
 	@touch $@
 
@@ -192,12 +194,12 @@ $(DIST)/.built: $(SOURCES) | $(VENV)/.builder
 	$(BIN)/python scripts/progress.py $(BIN)/maturin build --release --locked --interpreter $(BIN)/python --out $(DIST)
 	@touch $@
 
-$(VENV)/.installed: $(DIST)/.built $(PINS) | $(VENV)/.made
+$(VENV)/.installed: $(DIST)/.built $(PINS) $(MADE)
 	$(BIN)/python -m pip install --quiet --force-reinstall --no-deps $(DIST)/*.whl
 	$(INSTALL) "$$(ls $(DIST)/*.whl)[array]"
 	@rm -f $(VENV)/.editable && touch $@
 
-$(VENV)/.editable: pyproject.toml Cargo.toml | $(VENV)/.builder
+$(VENV)/.editable: pyproject.toml Cargo.toml $(MADE) | $(VENV)/.builder
 	@scripts/requirements.sh $(BIN)/python $(CARGO)
 	scripts/editable.sh $(BIN)
 	@rm -f $(VENV)/.installed && touch $@
@@ -230,7 +232,7 @@ PRELOAD := --quiet --locked --manifest-path tests/preload/Cargo.toml --target-di
 PYTEST = $(BIN)/python -m pytest -q -n 3 --dist worksteal $(PYTEST_OPTIONS)
 
 .PHONY: build-tests
-build-tests: | $(VENV)/.made
+build-tests: | $(MADE)
 	@scripts/requirements.sh $(BIN)/python $(CARGO)
 	@echo "Compiling the crates and their tests takes some minutes."
 	$(CARGO) test $(DEV_BUILD) $(RUST_TESTS) --no-run
@@ -386,11 +388,14 @@ test-upgrade: set-up-tests wheel ## open what each release has stored, and repla
 
 MIXED_SEEDS ?= 10
 PYTHON_BEFORE ?= target/tags/python-e267bc4/bin/python target/tags/python-8ebf0b9/bin/python
+# The last release that cannot encrypt by a secret.
+PYTHON_0_3_0 := target/tags/python-924b318/bin/python
 .PHONY: test-mixed
-test-mixed: set-up-tests wheel $(PYTHON_BEFORE) ## recipes against a model, with members and clients of 0.5.0 or 0.4.0 mixed in (MIXED_SEEDS=100, PYTHON_BEFORE=a Python with a release)
+test-mixed: set-up-tests wheel $(PYTHON_BEFORE) $(PYTHON_0_3_0) ## recipes against a model, with members and clients of 0.5.0 or 0.4.0 mixed in (MIXED_SEEDS=100, PYTHON_BEFORE=a Python with a release)
 	for python in $(abspath $(PYTHON_BEFORE)); do \
 		COTERIE_PYTHON_BEFORE=$$python COTERIE_MODEL_SEEDS=$(MIXED_SEEDS) $(BIN)/python -m pytest -q tests/mixed || exit; \
 	done
+	COTERIE_PYTHON_0_3_0=$(PYTHON_0_3_0) $(PYTEST) tests/python/cluster/member/test_encryption.py
 
 target/tags/python-%/bin/python:
 	$(PYTHON) -m venv --clear target/tags/python-$*
@@ -420,8 +425,7 @@ engines: set-up-engines wheel ## tests with real servers on this machine: Redis,
 # The tests of packages that the main environment may lack.
 .PHONY: test-optional-packages
 test-optional-packages: $(VENV)/.engines wheel
-	$(PYTEST) -m 'requires(package="h5py") or requires(package="numexpr") or requires(package="marimo") or requires(package="distributed")' \
-		tests/python
+	$(PYTEST) -m requires tests/python
 
 .PHONY: test-lowest
 test-lowest: wheel ## the main job of each extra, with the lowest Python and packages that pyproject.toml allows

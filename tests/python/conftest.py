@@ -25,6 +25,7 @@ from systems import skip_on_windows
 import coterie
 from coterie.testing import _options
 
+IS_LINUX_CI = sys.platform == "linux" and "CI" in os.environ
 POOL_TESTS = Path(__file__).with_name("pool").resolve(strict=True)
 
 # No example fails because the machine is busy.
@@ -52,6 +53,17 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     for marker in item.iter_markers("requires"):
         if importlib.util.find_spec(marker.kwargs["package"]) is None:
             pytest.skip(f"{marker.kwargs['package']} is not installed")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item):
+    """In CI, fail a test that lacks a package but not the marker `requires`, because no other target would run it."""
+    report = yield
+    lacks_package = report.skipped and "could not import" in str(report.longrepr)
+    if lacks_package and IS_LINUX_CI and not item.get_closest_marker("requires"):
+        report.outcome = "failed"
+        report.longrepr = f"{report.longrepr[2]}. Mark the test with `pytest.mark.requires(package=…)`"
+    return report
 
 
 def pytest_report_header() -> list[str]:

@@ -557,6 +557,7 @@ def test_a_job_leaves_its_language_and_time_zone_to_no_other_job_but_shares_the_
 
 
 @pytest.mark.slow
+@pytest.mark.requires(package="django")
 def test_what_the_import_of_a_django_task_sets_holds_for_all_jobs(shop):
     pytest.importorskip("django.tasks")
     shop.write(

@@ -9,7 +9,6 @@ import math
 import re
 import time
 import tracemalloc
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -285,7 +284,7 @@ def measured(table: list[tuple[str, str]]) -> Any:
     is_old = tuple(map(int, xr.__version__.split(".")[:2])) < (2026, 7)
     skips = {
         "xarray": pytest.mark.skipif(is_old, reason="this xarray would load the variable"),
-        "fill(": pytest.mark.skipif(not find_spec("bottleneck"), reason="xarray needs Bottleneck for it"),
+        "fill(": pytest.mark.requires(package="bottleneck"),
     }
     marks = [
         pytest.mark.slow,

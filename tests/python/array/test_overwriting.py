@@ -148,6 +148,7 @@ def test_a_source_is_recognized_in_a_tree_and_after_steps_of_dask() -> None:
 
 
 @pytest.mark.unix("modes")
+@pytest.mark.requires(package="h5py")
 def test_an_hdf5_data_set_is_recognized_by_another_name() -> None:
     h5py = pytest.importorskip("h5py")
     Path("link.h5").symlink_to("a.h5")

@@ -65,9 +65,9 @@ def test_gaps_are_filled_across_blocks(limit: int | None) -> None:
     assert_close(da.push(stored(HOLES, (3, 2, 4)), limit, 0), wanted, "push")
 
 
+@pytest.mark.requires(package="bottleneck")
 @pytest.mark.parametrize(("name", "limit"), [("ffill", None), ("bfill", None), ("ffill", 9)])
 def test_xarray_fills_gaps_across_blocks(name: str, limit: int | None) -> None:
-    pytest.importorskip("bottleneck")
     pytest.importorskip("xarray", "2026.7")
     with xr.set_options(use_bottleneck=True):
         lazy, wanted = (getattr(xr.DataArray(one), name)("dim_0", limit) for one in (stored(HOLES, 4), HOLES))

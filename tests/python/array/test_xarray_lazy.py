@@ -51,11 +51,11 @@ def compared(program: str, monkeypatch: pytest.MonkeyPatch) -> Any:
 
 @pytest.fixture
 def bottleneck() -> Iterator[None]:
-    pytest.importorskip("bottleneck")
     with xr.set_options(use_bottleneck=True):
         yield
 
 
+@pytest.mark.requires(package="bottleneck")
 @pytest.mark.usefixtures("bottleneck")
 @pytest.mark.parametrize(
     "program",

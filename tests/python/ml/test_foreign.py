@@ -236,6 +236,7 @@ def client() -> Iterator[Any]:
 
 
 @pytest.mark.slow
+@pytest.mark.requires(package="distributed")
 @pytest.mark.parametrize("lengths", [None, True])
 def test_a_shuffle_that_needs_dasks_cluster_runs_there(lengths: Any, client: Any) -> None:
     table = dd.from_pandas(numbered(), npartitions=3).shuffle("group")
@@ -245,6 +246,7 @@ def test_a_shuffle_that_needs_dasks_cluster_runs_there(lengths: Any, client: Any
 
 
 @pytest.mark.slow
+@pytest.mark.requires(package="distributed")
 def test_ctrl_c_in_fit_cancels_the_tasks_that_read_the_rows(client: Any, tmp_path: Any) -> None:
     started, released = tmp_path / "started", tmp_path / "released"
 

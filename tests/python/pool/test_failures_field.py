@@ -238,7 +238,7 @@ def test_a_worker_that_is_stopped_past_its_timeout_is_replaced() -> None:
         assert pool.apply_async(abs, (-1,)).get(30) == 1
 
 
-@pytest.mark.unix("tools")
+@pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
 def test_memory_that_runs_out_is_the_items_error() -> None:
     def limit() -> None:
         # A forked worker inherits all mappings of earlier tests.

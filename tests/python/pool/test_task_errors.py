@@ -90,10 +90,9 @@ print("arrived")
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("where", "needed"), [("spawn", "httpx"), ("tblib", "tblib"), ("dask", "distributed")]
+    "where", ["spawn", "tblib", pytest.param("dask", marks=pytest.mark.requires(package="distributed"))]
 )
-def test_exceptions_arrive_wherever_the_task_runs(where: str, needed: str) -> None:
-    pytest.importorskip(needed)
+def test_exceptions_arrive_wherever_the_task_runs(where: str) -> None:
     assert output_of("-c", ELSEWHERE, where, cwd=Path(__file__).parent.parent) == "arrived\n"
 
 
