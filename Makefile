@@ -461,9 +461,16 @@ test-portable-pool: set-up-tests ## the tests of pools on a build whose pools us
 	$(PYTEST) tests/python/pool; status=$$?; rm $(EXTENSION).so; exit $$status
 
 .PHONY: bench
-bench: $(VENV)/.bench wheel ## compare speed with other tools, and write the tables of the docs and the README; takes an hour
-	scripts/engines.sh $(BIN)/python
-	$(BIN)/python benches/publish.py
+bench: ## compare speed with other tools, and write the tables of the docs and the README; takes an hour (TABLES="pool rings" or TABLES=--resume for a part)
+	$(call make_with,engines,$(ENGINES_PYTHON)) publish-figures
+
+.PHONY: set-up-bench
+set-up-bench: $(VENV)/.bench set-up-engines wheel
+	scripts/proxy-tools.sh true
+
+.PHONY: publish-figures
+publish-figures: set-up-bench
+	scripts/proxy-tools.sh $(BIN)/python benches/publish.py $(TABLES)
 
 .PHONY: test-wheel
 test-wheel: wheel ## test the wheel in an empty environment, with no Rust on the path

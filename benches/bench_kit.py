@@ -1,6 +1,6 @@
 """Compares shared objects, mirrors, queues and transactions with common alternatives.
 
-    python benches/bench_kit.py [--seconds 1] [--rounds 3] [--only object,read,mirror,queue,task,transaction]
+    python benches/bench_kit.py [--seconds 1] [--rounds 3] [--only object,read,mirror,queue,transaction]
 
 - object: changes of a shared dict, sequential and with 256 in flight, compared with `kv.put` and with a dict
   of PySyncObj on three processes (which does not sync its disk). All clusters have three processes on
@@ -12,9 +12,6 @@
   consumer group and `appendfsync always`. One member gives the same durability as that Redis; three members
   survive the loss of a machine. Both sides wait for the disk twice per item. The `limit` is those two
   commits on one member, without a queue.
-- task: enqueuing jobs that do nothing and reading their results, with one worker that runs one job at a time,
-  compared with RQ on the same Redis. RQ's default worker forks for each job; its `SimpleWorker` does not, and
-  cannot survive a crashing job.
 - mirror: looking up a key in a mirror, in a dict, and with a client of a Redis server.
 - transaction: an atomic change of two PostgreSQL databases, compared with two plain commits, with one client
   and with 16 threads. The driver's two-phase commit stores no decision, and so cannot recover. The `limit`
@@ -50,13 +47,11 @@ from typing import Any
 
 from figures import record
 from members.syncobj import SyncObjs
-from noop_tasks import nothing
 
 import coterie
 import coterie.aio
 from coterie._base.ports import free_ports
 from coterie._cluster.recipes.transactions.databases import Threads
-from coterie.tasks import Tasks
 
 Contest = dict[str, Callable[[], float]]
 Rates = dict[str, list[float]]
@@ -71,7 +66,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--seconds", type=float, default=1.0, help="for each measurement")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--only", default="object,read,mirror,queue,task,transaction")
+    parser.add_argument("--only", default="object,read,mirror,queue,transaction")
     chosen = parser.parse_args()
     for name in chosen.only.split(","):
         parts = {
@@ -79,7 +74,6 @@ def main() -> None:
             "read": reads,
             "mirror": mirrors,
             "queue": queues,
-            "task": tasks,
             "transaction": transactions,
         }
         parts[name](chosen.seconds, chosen.rounds)
@@ -292,44 +286,6 @@ def queues(seconds: float, rounds: int) -> None:
     contest("put, take and finish in memory, among waiting tasks", waits, rounds)
 
 
-def tasks(seconds: float, rounds: int) -> None:
-    import rq  # noqa: PLC0415 - only this part needs it
-
-    def jobs(enqueue: Callable[[], Any], result: Callable[[Any], object], count: int) -> float:
-        result(enqueue())  # the worker has started
-        begun = time.perf_counter()
-        for job in [enqueue() for _ in range(count)]:
-            result(job)
-        return count / (time.perf_counter() - begun)
-
-    def start_worker(*command: str, **variables: str) -> None:
-        options: dict[str, Any] = {"cwd": Path(__file__).parent, "env": os.environ | variables}
-        worker = stack.enter_context(subprocess.Popen([sys.executable, "-m", *command], **options))
-        stack.callback(worker.terminate)
-
-    with contextlib.ExitStack() as stack:
-        remote, port = stack.enter_context(redis_server("--appendonly", "yes", "--appendfsync", "always"))
-        runs: Contest = {}
-        for kind in ("Worker", "SimpleWorker"):
-            start_worker(
-                "rq.cli", "worker", "-q", "-u", f"redis://127.0.0.1:{port}", "-w", f"rq.{kind}", kind
-            )
-            enqueue = functools.partial(rq.Queue(kind, remote).enqueue, "os.getpid")
-            runs[f"RQ's {kind}"] = functools.partial(
-                jobs, enqueue, lambda job: job.latest_result(timeout=60), round(50 * seconds)
-            )
-        cluster = stack.enter_context(coterie.Cluster(1, processes=True))
-        command = "coterie", "worker", "noop_tasks", "--concurrency", "1"
-        start_worker(*command, COTERIE_URL=cluster.url, COTERIE_SECRET=cluster.secret.decode())
-        task = Tasks("noop", stack.enter_context(cluster.connect())).task(nothing.__wrapped__)
-        runs["one member"] = functools.partial(
-            jobs, task.enqueue, lambda job: job.result(timeout=60), round(200 * seconds)
-        )
-        rates = contest(title := "a task that does nothing, from enqueue to result", runs, rounds)
-        for peer in ("RQ's Worker", "RQ's SimpleWorker"):
-            publish(title, rates, peer, "one member")
-
-
 def among(tasks: int, seconds: float) -> float:
     """Return the rate of sequential items while many tasks of one event loop wait on the queue."""
 
@@ -453,12 +409,17 @@ def answers(remote: Any) -> bool:
         return False
 
 
-def transactions(seconds: float, rounds: int) -> None:
+def postgres_server() -> contextlib.AbstractContextManager[Any]:
+    """Start a PostgreSQL server, as the tests do."""
     sys.path += [str(Path(__file__).parents[1] / "tests" / name) for name in ("engines", "python")]
     from database_servers import Postgres  # noqa: PLC0415 - needs psycopg and PostgreSQL
 
+    return Postgres()
+
+
+def transactions(seconds: float, rounds: int) -> None:
     with contextlib.ExitStack() as stack:
-        servers = [stack.enter_context(Postgres()) for _ in range(2)]
+        servers = [stack.enter_context(postgres_server()) for _ in range(2)]
         client = stack.enter_context(stack.enter_context(coterie.Cluster(3, processes=True)).connect())
         for server in servers:
             with server.connect() as connection:

@@ -8,7 +8,8 @@
 - faults: 1,000 requests while one of the two servers is killed and comes back, or is stopped for three
   seconds. Prints how many requests failed or took longer than a second.
 
-Needs nginx, haproxy, wrk and hey, as Debian has them. The contestants take turns, and the figures are medians of the rounds.
+Needs nginx, haproxy, wrk and hey, which `scripts/proxy-tools.sh` provides. The contestants take turns, and the figures are
+medians of the rounds.
 Targets: the CPU time is at most nginx's, and 1.2 times that with a connection for each request.
 """
 

@@ -31,7 +31,8 @@ ROOT = Path(__file__).resolve().parents[1]
 #: The command of each table. The table is made from all figures that the command records.
 TABLES = {
     "members": "bench_members.py --without inside,follower --kills 3",
-    "recipes": "bench_kit.py --only object,mirror,queue,task,transaction",
+    "recipes": "bench_kit.py --only object,mirror,queue,transaction",
+    "tasks": "bench_tasks.py",
     "backends": "bench_engines.py",
     "pool": "bench_pool.py --quick --only 'map of small ints;map of dataclasses;map of array rows;map of items;"
     "imap;apply;1 MB in and out;import,;Executor: submit'",
@@ -55,17 +56,17 @@ ABRIDGED = {"arrays", "Zarr", "netCDF", "cluster arrays", "balancers"}
 #: The rows of the README: a title, a table, a peer, and a pattern. Several matching workloads count by their
 #: geometric mean.
 HEADLINES = [
+    ("14 programs on a pool", "programs", "multiprocessing", ""),
+    ("an imaging and a genomics program", "readers", "dask.array", ""),
+    ("20 xarray workflows on Zarr files", "Zarr", "Dask with flox", ""),
+    ("counting words in files", "bags", "dask.bag", "word count"),
+    ("database jobs on 1 member", "tasks", "RQ's SimpleWorker", "receipt"),
     ("durable writes on 3 members, 256 in flight", "members", "etcd", "put, 256 in flight"),
     ("8 clients contend for a lock on 3 members", "members", "etcd", "one lock"),
     ("16 consumers of a queue on 1 member", "recipes", "Redis stream", "16 consumers, jobs of 0 ms, one"),
     ("16 consumers of a queue on 3 members", "recipes", "Redis stream", "16 consumers, jobs of 0 ms, three"),
-    ("background tasks that do nothing", "recipes", "RQ's Worker", ""),
-    ("real programs on a pool", "programs", "multiprocessing", ""),
     ("starting a pool", "pool", "multiprocessing", "import,"),
-    ("arrays in memory", "arrays", "dask.array", ""),
-    ("xarray on Zarr files", "Zarr", "Dask with flox", ""),
-    ("counting words in files", "bags", "dask.bag", "word count"),
-    ("proxying HTTP requests", "proxy", "nginx", "keep-alive"),
+    ("proxying HTTP requests, by CPU time", "proxy", "nginx", "keep-alive"),
 ]
 # The range of a row's speedups is shown if the greatest is this many times the least.
 SPREAD = 1.2
@@ -87,7 +88,7 @@ def measure(name: str, directory: Path) -> list[Figure]:
             command, cwd=ROOT, env=os.environ | {VARIABLE: str(unfinished)}, check=False
         ).returncode:
             sys.exit(
-                f"{script} has failed, so no page was changed. To go on: python benches/publish.py --resume"
+                f"{script} has failed, so no page was changed. To go on: make bench TABLES=--resume"
             )
         unfinished.rename(file)
     return [Figure(*json.loads(line)) for line in file.read_text(encoding="utf-8").splitlines()]
