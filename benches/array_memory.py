@@ -34,7 +34,8 @@ class Nowhere:
     """A target for `da.store` that discards the data."""
 
     def __init__(self, shape: tuple[int, ...]) -> None:
-        self.shape, self.elements = shape, 0
+        self.shape = shape
+        self.elements = 0
 
     def __setitem__(self, key: Any, block: Any) -> None:
         self.elements += block.size
@@ -74,7 +75,8 @@ def measure(name: str, source: str, side: int, limit: str) -> None:
     with tempfile.TemporaryDirectory() as folder:
         x = generated(side) if source == "generated" else mapped(side, folder)
         before = anonymous()
-        peak, done = before, threading.Event()
+        peak = before
+        done = threading.Event()
 
         def sample() -> None:
             nonlocal peak

@@ -188,7 +188,8 @@ def measure(module: str, name: str, scale: float, threads: int) -> float:
     xp = importlib.import_module("numpy" if module == "limit" else module)
     make, chunks, work = WORK[name]
     if module == "limit":
-        module, work = "numpy", lambda _xp, x: LEAST[name](x)
+        module = "numpy"
+        work = lambda _xp, x: LEAST[name](x)  # noqa: E731 - like the workloads in the table
     data = make(np, scale)
     if module == "dask.array":
         import dask  # noqa: PLC0415
@@ -287,7 +288,8 @@ def main() -> None:
                 seconds[module].append(json.loads(done.stdout.splitlines()[-1]))
         record(name, "dask.array", "s", theirs=seconds["dask.array"], ours=seconds["coterie.array"])
         medians = {module: statistics.median(times) * 1e3 for module, times in seconds.items()}
-        ours, dask = medians["coterie.array"], medians["dask.array"]
+        ours = medians["coterie.array"]
+        dask = medians["dask.array"]
         numpy, limit = (f"{medians[each]:.4g}" if each in medians else "-" for each in ("numpy", "limit"))
         print(f"{name:40} {ours:9.4g} {dask:9.4g} {numpy:>9} {dask / ours:7.1f} {limit:>9}", flush=True)
 

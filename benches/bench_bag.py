@@ -45,7 +45,8 @@ import figures
 Counts = dict[str, int]
 # How many keys the records of `--shuffle` have.
 KEYS = 10_000
-USER, MS = operator.itemgetter("user"), operator.itemgetter("ms")
+USER = operator.itemgetter("user")
+MS = operator.itemgetter("ms")
 
 
 def words(line: str) -> Iterator[tuple[str, int]]:
@@ -237,7 +238,8 @@ def make(folder: Path, files: int) -> None:
     ]
     weights = list(itertools.accumulate(1 / place for place in range(1, 50_001)))
     for number in range(files):
-        text, records = folder / f"{number}.txt", folder / f"{number}.jsonl"
+        text = folder / f"{number}.txt"
+        records = folder / f"{number}.jsonl"
         if not text.exists():
             found = draw.choices(vocabulary, cum_weights=weights, k=1_800_000)
             text.write_text("".join(" ".join(found[at : at + 10]) + "\n" for at in range(0, len(found), 10)))
@@ -265,9 +267,11 @@ def measure(work: str, contestant: str, files: list[str]) -> dict[str, Any]:
     program = WORK[work][1][contestant]
     module = contestant.removesuffix(", slow")
     importlib.import_module({"loop": "json", "coterie": "coterie.bag"}.get(module, module))
-    start, before = time.perf_counter(), os.times()
+    start = time.perf_counter()
+    before = os.times()
     found = program(files)
-    seconds, after = time.perf_counter() - start, os.times()
+    seconds = time.perf_counter() - start
+    after = os.times()
     peaks = [
         resource.getrusage(who).ru_maxrss >> 10 for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)
     ]
@@ -290,9 +294,11 @@ def shuffle(size: float, memory: str) -> None:
 
     count = int(size * 1e6) // KEYS * KEYS
     records = bag.range(count, npartitions=max(1, int(size * 16))).map(record)
-    start, before = time.perf_counter(), os.times()
+    start = time.perf_counter()
+    before = os.times()
     lengths = records.groupby(0).map_values(len).compute(memory_limit=memory)
-    seconds, after = time.perf_counter() - start, os.times()
+    seconds = time.perf_counter() - start
+    after = os.times()
     if dict(lengths) != dict.fromkeys(range(KEYS), count // KEYS):
         sys.exit("the groups are wrong")
     program, worker = (
@@ -353,7 +359,8 @@ def main() -> None:
 
 def show(work: str, found: dict[str, list[dict[str, Any]]]) -> None:
     """Print the medians of each contestant's measurements, and its memory."""
-    row, medians = [], {}
+    row = []
+    medians = {}
     for name in CONTESTANTS:
         seconds, cpu = (
             statistics.median(one[key] for one in found[name]) if found[name] else None

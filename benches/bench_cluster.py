@@ -46,7 +46,8 @@ def _three_sums(x: Any) -> Any:
 
 def array_workloads(directory: Path, scale: int) -> Workloads:
     """Return workloads on `scale` times 256 MB, in compressed chunks of 8 MB."""
-    rows, random = 16_000 * scale, coterie.array.random.default_rng(0).random
+    rows = 16_000 * scale
+    random = coterie.array.random.default_rng(0).random
     wide, tall, out = (str(directory / name) for name in ("wide.zarr", "tall.zarr", "out.zarr"))
     coterie.array.to_zarr(random((rows, 2000), chunks=(500, 2000)).round(3), wide)
     coterie.array.to_zarr(random((rows * 40, 50), chunks=(20_000, 50)).round(3), tall)
@@ -89,7 +90,8 @@ def array_workloads(directory: Path, scale: int) -> Workloads:
 
 
 def _timed(work: Callable[..., Any], *args: Any) -> tuple[float, int, Any]:
-    before, began = traffic(), time.perf_counter()
+    before = traffic()
+    began = time.perf_counter()
     result = work(*args)
     return time.perf_counter() - began, traffic() - before - getattr(result, "nbytes", 0), result
 
@@ -100,7 +102,8 @@ def compare(address: str, workloads: Workloads, rounds: int, *, with_dask: bool)
     print(f"{'workload':32}{'ours':>8}{'Dask':>8}{'ratio':>7}{'traffic':>10}{'of data':>9}")
     for name, (ours, theirs, size) in workloads.items():
         runs = [(_timed(ours, address), _timed(theirs) if with_dask else None) for _ in range(rounds + 1)][1:]
-        own, sent = statistics.median(one[0] for one, _ in runs), runs[-1][0][1]
+        own = statistics.median(one[0] for one, _ in runs)
+        sent = runs[-1][0][1]
         other = statistics.median(one[0] for _, one in runs if one) if with_dask else np.nan
         if runs[-1][1] and isinstance(
             runs[-1][0][2], (np.ndarray, float)
@@ -153,13 +156,15 @@ def plan(directory: Path) -> None:
             raise _Planned(len(tasks), sum(memoryview(frame).nbytes for frame in sent.frames))
 
     with DaskServer(0) as server, distributed.Client(server.address.replace("dask:", "tcp:")) as client:
-        client.nthreads, client._send_to_scheduler = lambda: {"workers": 100}, intercept  # noqa: SLF001
+        client.nthreads = lambda: {"workers": 100}
+        client._send_to_scheduler = intercept  # noqa: SLF001
         for (name, program), da in itertools.product(programs.items(), (dask.array, coterie.array)):
             began = time.perf_counter()
             try:
                 program(da.from_zarr(store)).compute(scheduler=client)
             except _Planned as planned:
-                (tasks, size), seconds = planned.args, time.perf_counter() - began
+                tasks, size = planned.args
+                seconds = time.perf_counter() - began
                 print(f"{name:8}{da.__name__:14}{tasks:9,} tasks{size / 1e6:6.1f} MB{seconds:6.1f} s")
         del client._send_to_scheduler  # noqa: SLF001
 

@@ -35,7 +35,8 @@ SECONDS = 0.5
 
 def rate(pair: Callable[[], None]) -> float:
     """Return the calls of `pair` per second."""
-    begun, count = time.perf_counter(), 0
+    begun = time.perf_counter()
+    count = 0
     while (spent := time.perf_counter() - begun) < SECONDS:
         pair()
         count += 1

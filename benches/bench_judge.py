@@ -95,9 +95,11 @@ def main() -> None:
 
 def against_porcupine(files: list[Path], porcupine: Path | None, rounds: int) -> None:
     if porcupine is not None and shutil.which("go"):
-        theirs, source = measured(porcupine, files[0].parent), "measured now"
+        theirs = measured(porcupine, files[0].parent)
+        source = "measured now"
     else:
-        theirs, source = PORCUPINE, "as recorded"
+        theirs = PORCUPINE
+        source = "as recorded"
     ours: dict[str, float] = {}
     ratios: dict[str, float] = {}
     for file in files:
@@ -112,7 +114,8 @@ def against_porcupine(files: list[Path], porcupine: Path | None, rounds: int) ->
         ours[file.stem] = median(times) * 1e6
         if file.stem in theirs:
             ratios[file.stem] = theirs[file.stem] / ours[file.stem]
-    slowest, least = max(ours, key=ours.__getitem__), min(ratios, key=ratios.__getitem__)
+    slowest = max(ours, key=ours.__getitem__)
+    least = min(ratios, key=ratios.__getitem__)
     hardest = max(ratios, key=theirs.__getitem__)
     print(f"{len(ratios)} histories of etcd, porcupine {source}:")
     print(

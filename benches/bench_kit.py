@@ -99,7 +99,9 @@ def publish(title: str, rates: Rates, peer: str, ours: str) -> None:
 
 def measured(run: Callable[[], float]) -> tuple[float, float, float]:
     """Return a rate, and the CPU time per change in this process and on the whole machine."""
-    begun, mine, whole = time.perf_counter(), time.process_time(), busy()
+    begun = time.perf_counter()
+    mine = time.process_time()
+    whole = busy()
     speed = run()
     count = speed * (time.perf_counter() - begun)
     return speed, (time.process_time() - mine) / count, (busy() - whole) / count
@@ -115,7 +117,8 @@ def busy() -> float:
 
 def rate(call: Callable[[], object], seconds: float) -> float:
     """Return the calls of `call` per second."""
-    count, begun = 0, time.perf_counter()
+    count = 0
+    begun = time.perf_counter()
     while (now := time.perf_counter()) < begun + seconds:
         call()
         count += 1
@@ -131,7 +134,8 @@ def objects(seconds: float, rounds: int) -> None:
     ):
         other = SyncObjs("tuned", free_ports(3), Path(folder) / "syncobj")
         try:
-            prices, mirror = client.object("prices", dict), client.mirror("watched/")
+            prices = client.object("prices", dict)
+            mirror = client.mirror("watched/")
             rates = contest(
                 "changes, one after the other",
                 {
@@ -167,7 +171,8 @@ async def in_flight(cluster: coterie.Cluster, window: int, seconds: float) -> fl
     async with coterie.aio.connect(cluster.url, secret=cluster.secret) as client:
         prices = await client.object("prices", dict)
         change: Callable[[], Awaitable[None]] = lambda: prices.update(key="x" * 256)  # noqa: E731 - typed
-        count, begun = 0, time.perf_counter()
+        count = 0
+        begun = time.perf_counter()
 
         async def work() -> None:
             nonlocal count
@@ -189,7 +194,8 @@ def reads(seconds: float, rounds: int) -> None:
         return 10_000 * rate(lambda: timer.timeit(10_000), seconds)
 
     with coterie.connect("memory:") as client:
-        shared, other = client.object("values", dict), ReplDict()
+        shared = client.object("values", dict)
+        other = ReplDict()
         shared.update(values)
         other.rawData().update(values)
         for key in values:
@@ -204,7 +210,9 @@ class Stream:
     def __init__(self, port: int, name: str) -> None:
         import redis  # noqa: PLC0415 - only some parts need it
 
-        self.redis, self.name, self.consumer = redis.Redis("127.0.0.1", port), name, str(os.getpid())
+        self.redis = redis.Redis("127.0.0.1", port)
+        self.name = name
+        self.consumer = str(os.getpid())
         with contextlib.suppress(redis.ResponseError):  # another process has made it
             self.redis.xgroup_create(name, "workers", "0", mkstream=True)
 
@@ -291,7 +299,8 @@ def among(tasks: int, seconds: float) -> float:
 
     async def run() -> float:
         async with coterie.aio.connect("memory:", timeout=60) as client:
-            jobs, finished = client.queue("jobs"), asyncio.Queue[None]()
+            jobs = client.queue("jobs")
+            finished = asyncio.Queue[None]()
 
             async def work() -> None:
                 while True:
@@ -301,7 +310,8 @@ def among(tasks: int, seconds: float) -> float:
             workers = [asyncio.create_task(work()) for _ in range(tasks)]
             await jobs.put(ITEM)
             await finished.get()
-            count, begun = 0, time.perf_counter()
+            count = 0
+            begun = time.perf_counter()
             while (took := time.perf_counter() - begun) < seconds:
                 await jobs.put(ITEM)
                 await finished.get()
@@ -316,9 +326,11 @@ def among(tasks: int, seconds: float) -> float:
 
 def consume(kind: Callable[[str], Any], consumers: int, count: int, job: float) -> float:
     """Return the rate at which processes drain a backlog, `count` items each."""
-    name, context = next(NAMES), multiprocessing.get_context("forkserver")
+    name = next(NAMES)
+    context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(["__main__", "redis"])
-    producer, barrier = kind(name), context.Barrier(consumers + 1, timeout=300)
+    producer = kind(name)
+    barrier = context.Barrier(consumers + 1, timeout=300)
     with ThreadPoolExecutor(16) as threads:
         list(threads.map(lambda _: producer.put(), range(consumers * (count + 1))))
     processes = [
@@ -349,7 +361,8 @@ def redis_server(*options: str) -> Iterator[tuple[Any, int]]:
     """Run a Redis server, and yield a client and the port."""
     import redis  # noqa: PLC0415 - only some parts need it
 
-    program, port = shutil.which("redis-server") or ".venv/engines/bin/redis-server", free_ports(1)[0]
+    program = shutil.which("redis-server") or ".venv/engines/bin/redis-server"
+    port = free_ports(1)[0]
     with tempfile.TemporaryDirectory() as folder:
         command = [
             program,

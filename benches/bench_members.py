@@ -67,7 +67,8 @@ def main() -> None:
 def compete(alive: dict[str, object], chosen: argparse.Namespace, directory: Path) -> None:
     seconds = chosen.seconds
     etcd, outside, inside, lease = (alive[name] for name in ("etcd", "outside", "inside", "lease"))
-    plain, tuned = alive["PySyncObj"], alive["PySyncObj tuned"]
+    plain = alive["PySyncObj"]
+    tuned = alive["PySyncObj tuned"]
     assert isinstance(etcd, Etcd) and isinstance(outside, Ours) and isinstance(inside, Ours)  # noqa: PT018
     assert isinstance(lease, Ours) and isinstance(plain, SyncObjs) and isinstance(tuned, SyncObjs)  # noqa: PT018
     contests: dict[str, Contest] = {

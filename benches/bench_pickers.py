@@ -43,12 +43,15 @@ def random_choice(backends: int, _weights: list[int]) -> Pair:
 
 def weighted_random(_backends: int, weights: list[int]) -> Pair:
     sums = list(itertools.accumulate(weights))
-    draw, find, total = random.Random(1).random, bisect.bisect, sums[-1]
+    draw = random.Random(1).random
+    find = bisect.bisect
+    total = sums[-1]
     return (lambda: find(sums, draw() * total)), (lambda _backend, _latency: None)
 
 
 def weighted_round_robin(backends: int, weights: list[int]) -> Pair:
-    current, total = [0] * backends, sum(weights)
+    current = [0] * backends
+    total = sum(weights)
 
     def pick() -> int:
         best = 0
@@ -77,10 +80,12 @@ def least_connections(backends: int, _weights: list[int]) -> Pair:
 
 
 def two_choices(backends: int, _weights: list[int]) -> Pair:
-    load, draw = [0] * backends, random.Random(1).random
+    load = [0] * backends
+    draw = random.Random(1).random
 
     def pick() -> int:
-        best, other = int(draw() * backends), int(draw() * backends)
+        best = int(draw() * backends)
+        other = int(draw() * backends)
         if load[other] < load[best]:
             best = other
         load[best] += 1
@@ -93,8 +98,12 @@ def two_choices(backends: int, _weights: list[int]) -> Pair:
 
 
 def peak_ewma(backends: int, _weights: list[int], decay: float = 10.0) -> Pair:
-    load, latency, stamp = [0] * backends, [0.0] * backends, [0.0] * backends
-    draw, clock, exp = random.Random(1).random, time.monotonic, math.exp
+    load = [0] * backends
+    latency = [0.0] * backends
+    stamp = [0.0] * backends
+    draw = random.Random(1).random
+    clock = time.monotonic
+    exp = math.exp
 
     def cost(backend: int, now: float) -> float:
         expected = latency[backend] * exp((stamp[backend] - now) / decay)
@@ -102,7 +111,8 @@ def peak_ewma(backends: int, _weights: list[int], decay: float = 10.0) -> Pair:
 
     def pick() -> int:
         now = clock()
-        best, other = int(draw() * backends), int(draw() * backends)
+        best = int(draw() * backends)
+        other = int(draw() * backends)
         if cost(other, now) < cost(best, now):
             best = other
         load[best] += 1
@@ -153,7 +163,8 @@ def main() -> None:
     for backends in map(int, arguments.backends.split(",")):
         weights = [1 + backend % 5 for backend in range(backends)]
         for policy, python in PYTHON.items():
-            one, other = python(backends, weights), ours(policy, backends, weights)
+            one = python(backends, weights)
+            other = ours(policy, backends, weights)
             decisions = max(1_000, min(100_000, int(5e7 / nanoseconds(one, 200))))
             rounds = [
                 (nanoseconds(one, decisions), nanoseconds(other, decisions)) for _ in range(arguments.rounds)

@@ -44,14 +44,16 @@ from figures import record
 
 MIB = 1 << 20
 # In seconds: the timeout of one measurement, and the time budget for the rounds of one workload.
-TIMEOUT, SPAN = 60, 90
+TIMEOUT = 60
+SPAN = 90
 
 
 class Contestant:
     """One interface for all pools and executors."""
 
     def __init__(self, name: str, workers: int) -> None:
-        self.name, self.workers = name, workers
+        self.name = name
+        self.workers = workers
         self.is_executor = name in ("loky", "futures", "executor", "ThreadPoolExecutor")
 
     @functools.cached_property
@@ -192,7 +194,9 @@ class Prepared:
     """A map of items that are made once for each count."""
 
     def __init__(self, pool: Contestant, make: Callable[[int], Any]) -> None:
-        self.pool, self.make, self.items = pool, make, list[Any]()
+        self.pool = pool
+        self.make = make
+        self.items = list[Any]()
 
     def __call__(self, count: int) -> None:
         if len(self.items) != count:
@@ -350,7 +354,8 @@ def learn(program: str) -> Callable[[Contestant], float]:
 
             coterie.joblib.register()
         chance = np.random.default_rng(0)
-        small, large = chance.normal(size=(200, 5)), chance.normal(size=(100_000, 50))
+        small = chance.normal(size=(200, 5))
+        large = chance.normal(size=(100_000, 50))
         wide = chance.normal(size=(5000, 20))
         ridge = linear_model.Ridge()
         programs: dict[str, Callable[[], object]] = {
@@ -459,8 +464,10 @@ def bare_ints() -> float:
     Meanwhile the caller creates the results of the previous round. It frees them afterwards, as the caller of a map must.
     No item is sent, claimed or awaited.
     """
-    count, context = 1 << 20, get_context("fork")
-    shared, barrier = mmap.mmap(-1, 8 * count), context.Barrier(3)
+    count = 1 << 20
+    context = get_context("fork")
+    shared = mmap.mmap(-1, 8 * count)
+    barrier = context.Barrier(3)
 
     def work(worker: int) -> None:
         while True:
@@ -489,7 +496,8 @@ def bare_start() -> None:
     """
     importlib.import_module("multiprocessing.pool")
     importlib.import_module("coterie._coterie")
-    (ended, end), (replies, reply) = os.pipe(), os.pipe()
+    ended, end = os.pipe()
+    replies, reply = os.pipe()
     if (template := os.fork()) == 0:
         os.read(ended, 1)
         os._exit(0)
@@ -518,7 +526,8 @@ def mapping(number: int) -> dict[str, int]:
 
 def round_trip() -> float:
     """Microseconds for a round trip between two processes that sleep on pipes: the cost of two wake-ups."""
-    there, back = os.pipe(), os.pipe()
+    there = os.pipe()
+    back = os.pipe()
     child = os.fork()
     if child == 0:
         while os.read(there[0], 1) != b"x":
@@ -537,7 +546,8 @@ def round_trip() -> float:
 
 def warm_copy(mebibytes: int) -> Callable[[], float]:
     def run() -> float:
-        source, target = np.ones(mebibytes * MIB // 8), np.ones(mebibytes * MIB // 8)
+        source = np.ones(mebibytes * MIB // 8)
+        target = np.ones(mebibytes * MIB // 8)
         return max(mebibytes * MIB / timed(lambda: np.copyto(target, source)) / 1e9 for _ in range(30))
 
     return run
@@ -612,7 +622,8 @@ def measure(work: str, name: str, workers: int) -> float:
 def apart(*words: str, peaks: list[float] | None = None) -> float | None:
     """Run one measurement in a separate process, and append its process tree's peak memory to `peaks`."""
     command = [sys.executable, __file__, *words]
-    end, peak = time.perf_counter() + TIMEOUT, 0.0
+    end = time.perf_counter() + TIMEOUT
+    peak = 0.0
     with (
         tempfile.TemporaryFile("w+") as said,
         subprocess.Popen(command, stdout=said, stderr=said, process_group=0) as run,

@@ -199,7 +199,8 @@ def measure(
             record(TITLES[work], peer, "s", theirs=seconds[peer.lower()], ours=seconds["coterie"])
     first = median(cost for cost, _ in found["nginx"])
     for name, rows in found.items():
-        cost, rate = median(cost for cost, _ in rows), median(rate for _, rate in rows)
+        cost = median(cost for cost, _ in rows)
+        rate = median(rate for _, rate in rows)
         if work == "steady":
             print(f"  {name:8} 99 % in {rate:6.2f} ms")
         else:

@@ -27,8 +27,11 @@ import tifffile
 from bench_xarray import Measurement, in_a_process, measured, median_of
 from figures import record
 
-FRAMES, SIDE = 96, 1024
-VARIANTS, SAMPLES, VARIANTS_PER_CHUNK = 40_000, 2000, 2000
+FRAMES = 96
+SIDE = 1024
+VARIANTS = 40_000
+SAMPLES = 2000
+VARIANTS_PER_CHUNK = 2000
 
 
 def write_data(directory: Path) -> None:
@@ -114,7 +117,8 @@ def main() -> None:
         for name in options.names or PROGRAMS:
             modules = ("dask.array", "coterie.array") * options.rounds
             runs = [in_a_process(run, module, name, Path(directory)) for module in modules]
-            theirs, ours = median_of(runs[::2]), median_of(runs[1::2])
+            theirs = median_of(runs[::2])
+            ours = median_of(runs[1::2])
             for actual, wanted in zip(ours.sample, theirs.sample, strict=True):
                 np.testing.assert_allclose(actual, wanted, rtol=1e-3, atol=1e-3, err_msg=name)
             times = [one.seconds for one in runs]

@@ -44,7 +44,9 @@ class CoterieCrowd:
 
     def __init__(self, address: tuple[str, bytes], numbers: range, each: int) -> None:
         url, secret = address
-        self._watches, self._locks, self._losses = [], [], []
+        self._watches = []
+        self._locks = []
+        self._losses = []
         for number in numbers:
             client = coterie.connect(url, secret=secret, timeout=PATIENCE)
             first = client.status().revision + 1
@@ -65,7 +67,8 @@ class CoterieCrowd:
 
     def losses(self) -> tuple[int, int]:
         """Return the number of lost locks, and of watches that do not get their event."""
-        lost, deadline = sum(loss.is_set() for loss in self._losses), time.monotonic() + PATIENCE
+        lost = sum(loss.is_set() for loss in self._losses)
+        deadline = time.monotonic() + PATIENCE
         batches = (watch.next_batch(max(deadline - time.monotonic(), 0)) for watch in self._watches)
         return lost, sum(len(batch) != 1 for batch in batches)
 
@@ -106,7 +109,9 @@ class EtcdCluster:
         self._etcd = Etcd(server, Path(), folder)
         self.address = (self._etcd.endpoints(), TTL, PATIENCE)
         writer = EtcdWriter(self._etcd.endpoints(), PATIENCE)
-        self.put_many, self.leases, self.close = writer.put_many, writer.leases, self._etcd.close
+        self.put_many = writer.put_many
+        self.leases = writer.leases
+        self.close = self._etcd.close
 
     def restart_leader(self, *, kill: bool) -> None:
         self._etcd.restart_leader(signal.SIGKILL if kill else signal.SIGTERM)
@@ -124,7 +129,8 @@ def serve_crowd(pipe: Connection, crowd: Callable[..., Any], *arguments: Any) ->
 
 @contextlib.contextmanager
 def crowds(cluster: Any, chosen: argparse.Namespace) -> Iterator[list[Connection]]:
-    context, pipes = multiprocessing.get_context("spawn"), []
+    context = multiprocessing.get_context("spawn")
+    pipes = []
     with contextlib.ExitStack() as stack:
         for first in range(chosen.processes):
             ours, theirs = context.Pipe()
@@ -152,7 +158,9 @@ def measure(name: str, cluster: Any, chosen: argparse.Namespace) -> None:
     with contextlib.closing(cluster), crowds(cluster, chosen) as pipes:
         cluster.put_many([f"other/{number}" for number in range(chosen.writes)])
         ask_all(pipes)
-        leases, latencies, done = cluster.leases(), [], threading.Event()
+        leases = cluster.leases()
+        latencies = []
+        done = threading.Event()
 
         def restart() -> None:
             try:

@@ -87,7 +87,8 @@ def main() -> None:
     options = arguments.parse_args()
     nodes = [f"10.{i >> 16 & 255}.{i >> 8 & 255}.{i & 255}:11211" for i in range(options.nodes)]
     keys = [f"user:{i}:session" for i in range(options.keys)]
-    ring, fast = ConsistentHash(nodes), ConsistentHash(nodes, hash="xxh3")
+    ring = ConsistentHash(nodes)
+    fast = ConsistentHash(nodes, hash="xxh3")
     contestants: dict[str, Callable[[list[str]], Any]] = {
         "uhashring, loop": loop(HashRing(nodes).get_node),
         "plain Python md5, loop": loop(PlainRing(nodes, md5_number).get),

@@ -97,7 +97,8 @@ class Measurement(NamedTuple):
 
 
 def write_data(directory: Path, years: int) -> None:
-    rng, days = np.random.default_rng(0), pd.date_range("2001", f"{2000 + years}-12-31")
+    rng = np.random.default_rng(0)
+    days = pd.date_range("2001", f"{2000 + years}-12-31")
     coordinates = {"time": days, "lat": np.linspace(-89, 89, 120), "lon": np.arange(0, 360, 1.5)}
     climate = (
         10 * np.sin(days.dayofyear.values / 58)[:, None, None]
@@ -142,13 +143,13 @@ def counter(file: str, name: str) -> int:
 
 def measured(work: Callable[[], Any]) -> Measurement:
     Path("/proc/self/clear_refs").write_text("5")  # resets the peak
-    memory, read, start = counter("status", "VmRSS"), counter("io", "rchar"), time.perf_counter()
+    memory = counter("status", "VmRSS")
+    read = counter("io", "rchar")
+    start = time.perf_counter()
     result = work()
-    seconds, memory, read = (
-        time.perf_counter() - start,
-        counter("status", "VmHWM") - memory,
-        counter("io", "rchar") - read,
-    )
+    seconds = time.perf_counter() - start
+    memory = counter("status", "VmHWM") - memory
+    read = counter("io", "rchar") - read
     return Measurement(seconds, memory / 1e3, read / 1e6, result)
 
 
@@ -240,7 +241,8 @@ def compare(source: str, directory: Path, options: argparse.Namespace) -> None:
         runs = [
             in_a_process(run_workflow, manager, *settings) for manager in ("dask", "coterie") * options.rounds
         ]
-        theirs, ours = median_of(runs[::2]), median_of(runs[1::2])
+        theirs = median_of(runs[::2])
+        ours = median_of(runs[1::2])
         np.testing.assert_allclose(ours.sample, theirs.sample, rtol=1e-3, atol=1e-3, err_msg=name)
         ratios.append(theirs.seconds / ours.seconds)
         times = [run.seconds for run in runs]

@@ -87,9 +87,7 @@ def measure(name: str, directory: Path) -> list[Figure]:
         if subprocess.run(
             command, cwd=ROOT, env=os.environ | {VARIABLE: str(unfinished)}, check=False
         ).returncode:
-            sys.exit(
-                f"{script} has failed, so no page was changed. To go on: make bench TABLES=--resume"
-            )
+            sys.exit(f"{script} has failed, so no page was changed. To go on: make bench TABLES=--resume")
         unfinished.rename(file)
     return [Figure(*json.loads(line)) for line in file.read_text(encoding="utf-8").splitlines()]
 
@@ -165,7 +163,8 @@ def chart(rows: Sequence[Headline]) -> str:
     """Return an SVG of bars on a logarithmic scale, which begin at the peer's speed."""
     logarithms = [0, *(math.log(ratio) for *_, ratio in rows)]
     scale = 220 / (max(logarithms) - min(logarithms) or 1)
-    origin, height = 366 - scale * min(logarithms), 28 * len(rows) + 52
+    origin = 366 - scale * min(logarithms)
+    height = 28 * len(rows) + 52
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 640 {height}" width="640" role="img" font-family="system-ui, sans-serif" font-size="13" fill="#111827">',
         "<title>How many times as fast as other tools Coterie is</title>",
@@ -173,7 +172,8 @@ def chart(rows: Sequence[Headline]) -> str:
         '<text x="320" y="26" text-anchor="middle" font-weight="bold">Times as fast as the other tool (logarithmic scale)</text>',
     ]
     for number, (title, peer, ratio) in enumerate(rows):
-        top, end = 42 + 28 * number, origin + scale * math.log(ratio)
+        top = 42 + 28 * number
+        end = origin + scale * math.log(ratio)
         color = "#2563eb" if ratio >= 1 else "#dc2626"
         parts += [
             f'<text x="356" y="{top + 14}" text-anchor="end">{escape(title)} <tspan fill="#4b5563">({escape(peer)})</tspan></text>',

@@ -96,7 +96,8 @@ def array(work: Callable[[Any], Any]) -> Turns:
 
 
 def owners(kind: type[Any]) -> Turns:
-    nodes, keys = kind([f"node-{number}" for number in range(100)]), [f"key-{n}" for n in range(200_000)]
+    nodes = kind([f"node-{number}" for number in range(100)])
+    keys = [f"key-{n}" for n in range(200_000)]
     yield lambda: [nodes.get(key) for key in keys]
 
 

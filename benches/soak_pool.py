@@ -114,7 +114,10 @@ def main() -> None:
     arguments.add_argument("--seed", type=int, default=1)
     options = arguments.parse_args()
     drawn = random.Random(options.seed)
-    start, done, number, told = time.perf_counter(), 0, 0, 0
+    start = time.perf_counter()
+    done = 0
+    number = 0
+    told = 0
     settled: Figures | None = None
     with Pool(options.workers) as pool:
         while done < options.tasks:

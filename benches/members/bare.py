@@ -32,7 +32,9 @@ def batch_of(keys: Collection[str]) -> bytes:
 
 def serve(file: Path, client: Connection, followers: list[Connection]) -> None:
     """Store batches until an empty one arrives."""
-    history, index, revisions = [], dict[bytes, int](), itertools.count()
+    history = []
+    index = dict[bytes, int]()
+    revisions = itertools.count()
     with file.open("wb", buffering=0) as log, file.with_suffix(".snap").open("wb", buffering=0) as snapshot:
         while batch := client.recv_bytes():
             for follower in followers:
@@ -75,7 +77,8 @@ def three_processes(directory: Path) -> Iterator[Connection]:
 
 def put_many(directory: Path, batch: int, seconds: float) -> dict[str, float]:
     """Write `batch` values with each call."""
-    took, keys = list[float](), [f"key-{number}" for number in range(batch)]
+    took = list[float]()
+    keys = [f"key-{number}" for number in range(batch)]
     with three_processes(directory) as leader:
         begun = time.perf_counter()
         while (one := time.perf_counter()) < begun + seconds:
@@ -92,7 +95,8 @@ def keep(directory: Path, window: int, seconds: float) -> dict[str, float]:
 
 
 async def _keep(leader: Connection, window: int, seconds: float) -> dict[str, float]:
-    loop, begun = asyncio.get_running_loop(), time.perf_counter()
+    loop = asyncio.get_running_loop()
+    begun = time.perf_counter()
     waiting: dict[str, asyncio.Future[None]] = {}
     took: list[float] = []
 

@@ -40,9 +40,12 @@ class Etcd:
     """A cluster of three etcd members; `load` is the path of `etcdload`."""
 
     def __init__(self, server: str, load: Path, directory: Path) -> None:
-        self._server, self._load, self._directory = server, load, directory
+        self._server = server
+        self._load = load
+        self._directory = directory
         ports = free_ports(6)
-        self._clients, self._peers = ports[:3], ports[3:]
+        self._clients = ports[:3]
+        self._peers = ports[3:]
         self._processes: list[subprocess.Popen[bytes]] = []
         directory.mkdir(parents=True)
         for number in range(3):

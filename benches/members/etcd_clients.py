@@ -44,7 +44,8 @@ def decode(message: bytes) -> dict[int, list[Any]]:
         byte = next(rest, 0)
         return byte if byte < 0x80 else byte & 0x7F | varint(rest) << 7
 
-    rest, fields = iter(message), defaultdict(list)
+    rest = iter(message)
+    fields = defaultdict(list)
     while key := varint(rest):
         number = varint(rest)
         fields[key >> 3].append(bytes(itertools.islice(rest, number)) if key & 7 else number)
@@ -56,7 +57,8 @@ class EtcdWriter:
 
     def __init__(self, endpoints: list[str], patience: float) -> None:
         self._channels = itertools.cycle([grpc.insecure_channel(endpoint) for endpoint in endpoints])
-        self._channel, self._patience = next(self._channels), patience
+        self._channel = next(self._channels)
+        self._patience = patience
 
     def _call(self, method: str, request: bytes, timeout: float) -> dict[int, list[Any]]:
         deadline = time.monotonic() + self._patience
@@ -92,7 +94,8 @@ class EtcdCrowd:
 
     def __init__(self, address: tuple[list[str], int, float], numbers: range, each: int) -> None:
         self._endpoints, self._ttl, self._patience = address
-        self._each, self._watches = each, len(numbers) * each
+        self._each = each
+        self._watches = len(numbers) * each
         self._lost: set[int] = set()
         self._notified: set[bytes] = set()
         self._tasks: list[asyncio.Task[None]] = []
@@ -143,7 +146,8 @@ class EtcdCrowd:
 
     async def _lock(self, number: int) -> None:
         async def lock(index: int) -> int:
-            deadline, key = time.monotonic() + self._patience, b"jobs/%d/%d" % (number, index)
+            deadline = time.monotonic() + self._patience
+            key = b"jobs/%d/%d" % (number, index)
             # A busy etcd answers "request timed out".
             while time.monotonic() < deadline:
                 call = self._channels[number].unary_unary

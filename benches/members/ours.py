@@ -46,7 +46,8 @@ class Ours:
 
     def put(self, seconds: float, size: int = 256) -> dict[str, float]:
         """Measure sequential writes."""
-        put, value = self.client().kv.put, b"x" * size
+        put = self.client().kv.put
+        value = b"x" * size
         return self._repeat(seconds, lambda number: put(f"key-{number % 1000}", value))
 
     def get(self, seconds: float) -> dict[str, float]:
@@ -62,7 +63,8 @@ class Ours:
 
     def put_many(self, batch: int, seconds: float, size: int = 256) -> dict[str, float]:
         """Write `batch` values with each call."""
-        client, value = self.client(), b"x" * size
+        client = self.client()
+        value = b"x" * size
         items = {f"key-{number}": value for number in range(batch)}
         told = self._repeat(seconds, lambda _: client.kv.put_many(items))
         return {**told, "rate": told["rate"] * batch}
@@ -154,13 +156,16 @@ class Ours:
 
     def _gap(self, happens: Callable[[], object], seconds: float) -> float:
         """Return the longest time without a write after `happens` is called, in milliseconds."""
-        ended, longest, last = threading.Event(), [0.0], [time.perf_counter()]
+        ended = threading.Event()
+        longest = [0.0]
+        last = [time.perf_counter()]
 
         def write() -> None:
             while not ended.is_set():
                 self._client.kv.put("gap", b"x" * 16)
                 now = time.perf_counter()
-                longest[0], last[0] = max(longest[0], now - last[0]), now
+                longest[0] = max(longest[0], now - last[0])
+                last[0] = now
 
         thread = threading.Thread(target=write)
         thread.start()

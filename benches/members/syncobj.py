@@ -45,7 +45,8 @@ def serve(profile: str, address: str, others: list[str], size: int) -> None:
         def put(self, key: str, value: str) -> None:
             self._values[key] = value
 
-    store, value = Store(), "x" * size
+    store = Store()
+    value = "x" * size
     for line in sys.stdin:
         verb, *numbers = line.split()
         if verb == "leader":
@@ -62,7 +63,8 @@ def serve(profile: str, address: str, others: list[str], size: int) -> None:
 
 def write(store: Any, value: str, seconds: float) -> dict[str, float]:
     """Measure sequential writes."""
-    took, begun = [], time.perf_counter()
+    took = []
+    begun = time.perf_counter()
     while time.perf_counter() < begun + seconds:
         one = time.perf_counter()
         store.put(f"key-{len(took) % 1000}", value, sync=True, timeout=5)
@@ -73,19 +75,22 @@ def write(store: Any, value: str, seconds: float) -> dict[str, float]:
 def write_on(store: Any, value: str, seconds: float) -> dict[str, float]:
     """Write again and again, even after failures, and return the longest time without a write."""
     last = time.perf_counter()
-    until, longest = last + seconds, 0.0
+    until = last + seconds
+    longest = 0.0
     while time.perf_counter() < until:
         try:
             store.put("gap", value, sync=True, timeout=0.5)
         except Exception:  # noqa: BLE001 - any error means that there is no leader
             continue
-        longest, last = max(longest, time.perf_counter() - last), time.perf_counter()
+        longest = max(longest, time.perf_counter() - last)
+        last = time.perf_counter()
     return {"gap_ms": longest * 1e3}
 
 
 def keep(store: Any, value: str, window: int, seconds: float, success: object) -> dict[str, float]:
     """Keep `window` writes in flight."""
-    room, took = threading.Semaphore(window), []
+    room = threading.Semaphore(window)
+    took = []
 
     def hear(begun: float) -> Any:
         def heard(_result: object, error: object) -> None:
@@ -95,7 +100,8 @@ def keep(store: Any, value: str, window: int, seconds: float, success: object) -
 
         return heard
 
-    begun, number = time.perf_counter(), 0
+    begun = time.perf_counter()
+    number = 0
     while time.perf_counter() < begun + seconds:
         room.acquire()
         store.put(f"key-{number % 1000}", value, callback=hear(time.perf_counter()))
@@ -116,7 +122,9 @@ class SyncObjs:
 
     def __init__(self, profile: str, ports: list[int], directory: Path, size: int = 256) -> None:
         directory.mkdir(parents=True)
-        self._profile, self._directory, self._size = profile, directory, size
+        self._profile = profile
+        self._directory = directory
+        self._size = size
         self._addresses = [f"127.0.0.1:{port}" for port in ports]
         self._processes = [self._start(number) for number in range(len(ports))]
         self.leader()

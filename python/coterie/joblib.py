@@ -284,7 +284,8 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
         n_jobs = n_jobs or self.default_n_jobs
         if n_jobs < 0 and engine is not None:
-            self._engine = opened = choice.opened(engine)
+            opened = choice.opened(engine)
+            self._engine = opened
             return max(opened.size + 1 + n_jobs, 1)
         # As in joblib, -1 means all CPUs, and -2 all but one.
         return n_jobs if n_jobs > 0 else max(cpus.available() + 1 + n_jobs, 1)
@@ -355,7 +356,8 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             func = _Call(func, self._files)
         # On a cluster, pass the batch as an argument, because only arguments are searched for `_SentOnce` pickles.
         sent_once = self._sent_once
-        function, args = (func, []) if sent_once is None else (operator.call, [sent_once.changed(func)])
+        function = func if sent_once is None else operator.call
+        args = [] if sent_once is None else [sent_once.changed(func)]
         return self._pool.apply_async(
             function, args, {}, lambda value: done((value, None)), lambda error: done((None, error))
         )

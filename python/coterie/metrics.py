@@ -338,8 +338,9 @@ def _latency(latency: reports.Latency | None, /, **labels: str) -> _Metric:
                 samples.append(_Sample(f"{name}_bucket", own | {"le": bound}, float(count)))
             samples.append(_Sample(f"{name}_sum", own, float(histogram["sum"])))
             samples.append(_Sample(f"{name}_count", own, float(counts[-1])))
-    text = "Time from a request to its answer, without watches and locks."
-    return _Metric(name, "histogram", text, samples)
+    return _Metric(
+        name, "histogram", "Time from a request to its answer, without watches and locks.", samples
+    )
 
 
 def _member(member: Member, name: str, first_term: int) -> Iterator[_Metric]:
@@ -362,8 +363,11 @@ def _member(member: Member, name: str, first_term: int) -> Iterator[_Metric]:
     yield gauge("etcd_server_has_leader", "Whether the member knows a leader.", status["leader"] is not None)
     yield gauge("etcd_server_is_leader", "Whether the member is the leader.", status["role"] == "leader")
     yield gauge("etcd_server_is_learner", "Whether the member is an observer.", status["role"] == "observer")
-    text = "Raft terms since the metrics server started. Each term has at most one leader."
-    yield counter("etcd_server_leader_changes_seen", text, max(0, status["term"] - first_term))
+    yield counter(
+        "etcd_server_leader_changes_seen",
+        "Raft terms since the metrics server started. Each term has at most one leader.",
+        max(0, status["term"] - first_term),
+    )
     committed = status["commit"]
     applied = status["applied"]
     yield gauge("etcd_server_proposals_committed_total", "The last committed entry of the log.", committed)
@@ -378,11 +382,15 @@ def _member(member: Member, name: str, first_term: int) -> Iterator[_Metric]:
     yield gauge("etcd_debugging_mvcc_watcher_total", "Watches that the member serves.", report.get("watches"))
     yield gauge("coterie_client_connections", "Open connections of clients.", report.get("connections"))
     yield counter("coterie_disk_syncs", "Syncs of the write-ahead log.", status["syncs"])
-    text = "Free space on the disk with the member's data."
-    yield gauge("coterie_disk_free_bytes", text, report.get("disk_free"))
-    text = "The time of the fastest of the last three syncs, or of a longer one that still runs."
+    yield gauge(
+        "coterie_disk_free_bytes", "Free space on the disk with the member's data.", report.get("disk_free")
+    )
     sync_seconds = max(report.get("sync_seconds") or 0, report.get("syncing_for") or 0)
-    yield gauge("coterie_disk_sync_seconds", text, sync_seconds)
+    yield gauge(
+        "coterie_disk_sync_seconds",
+        "The time of the fastest of the last three syncs, or of a longer one that still runs.",
+        sync_seconds,
+    )
     for kind, count in status["network"].items():
         yield counter(f"coterie_network_{kind}", f"Connections, frames or bytes: {kind}.", count)
     yield gauge("coterie_has_majority", "Whether a majority confirms the leader.", store is not None)
@@ -390,11 +398,17 @@ def _member(member: Member, name: str, first_term: int) -> Iterator[_Metric]:
     yield gauge("coterie_store_revision", "The revision of the store.", store and store.revision)
     yield gauge("coterie_store_keys", "Keys, with those of locks and elections.", store and store.keys)
     yield gauge("coterie_store_leases", "Leases.", store and store.leases)
-    text = "Whether the store refuses new data, because it was full."
-    yield gauge("coterie_store_alarm", text, store and store.alarm)
+    yield gauge(
+        "coterie_store_alarm",
+        "Whether the store refuses new data, because it was full.",
+        store and store.alarm,
+    )
     yield gauge("coterie_archive_runs", "Whether a process archives the cluster.", archive and archive.runs)
-    text = "Whether changes are missing in the archive."
-    yield gauge("coterie_archive_has_gap", text, archive and bool(archive.gap))
+    yield gauge(
+        "coterie_archive_has_gap",
+        "Whether changes are missing in the archive.",
+        archive and bool(archive.gap),
+    )
 
 
 def _pool(pool: Pool | AsyncPool | Executor, name: str) -> Iterator[_Metric]:

@@ -381,7 +381,8 @@ impl WorkerLane {
         let words = self.end.words();
         // If the worker claims an item meanwhile, the compare-and-swap fails and the unclaimed items are counted again.
         let recalled = words.worker.claim.fetch_update(Ordering::SeqCst, Ordering::Acquire, |seen| {
-            let ((claimed, handed), count) = (halves(seen), spare(unclaimed(seen)));
+            let (claimed, handed) = halves(seen);
+            let count = spare(unclaimed(seen));
             (count > 0).then_some(joined(claimed, handed.wrapping_sub(count as u32)))
         });
         let Ok(count) = recalled.map(|seen| spare(unclaimed(seen))) else { return 0 };

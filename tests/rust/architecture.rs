@@ -40,6 +40,23 @@ fn modules_use_only_the_modules_below_them() {
 }
 
 #[test]
+fn the_modules_of_arrays_use_each_other_in_no_circle() {
+    let sources = sources(&["array/"]);
+    let mut uses = BTreeMap::<&str, Vec<&str>>::new();
+    for source in &sources {
+        let module = first_word(&source.name["array/".len()..]);
+        let used = source.modules_used("super").chain(source.modules_used("crate"));
+        uses.entry(module).or_default().extend(used.filter(|used| *used != module));
+    }
+    assert!(uses["run"].contains(&"error"), "the imports were not found");
+    while let Some((&leaf, _)) = uses.iter().find(|(_, used)| !used.iter().any(|one| uses.contains_key(one)))
+    {
+        uses.remove(leaf);
+    }
+    assert!(uses.is_empty(), "these modules are in a circle, or use one: {:?}", uses.keys());
+}
+
+#[test]
 fn protocols_use_no_clock_no_file_no_socket_and_no_thread() {
     for source in sources(&["core", "pool/scheduler"]) {
         for used in source.modules_used("std") {

@@ -130,7 +130,9 @@ async fn work(
 /// Writes to one endpoint, and moves to the next after each failure. Returns the longest time without an
 /// acknowledged write.
 async fn gap(mut clients: Vec<Client>, until: Instant) -> Duration {
-    let (mut at, mut last, mut longest) = (0, Instant::now(), Duration::ZERO);
+    let mut at = 0;
+    let mut last = Instant::now();
+    let mut longest = Duration::ZERO;
     while Instant::now() < until {
         let count = clients.len();
         let written =
@@ -153,7 +155,8 @@ async fn main() -> Result<(), Failure> {
         std::process::exit(2);
     };
     let endpoints: Vec<&str> = endpoints.split(',').collect();
-    let (count, seconds): (usize, f64) = (count.parse()?, seconds.parse()?);
+    let count: usize = count.parse()?;
+    let seconds: f64 = seconds.parse()?;
     let bytes = rest.first().map_or(Ok(256), |bytes| bytes.parse())?;
     // One HTTP/2 connection serves up to about 16 clients well.
     let channels = count.div_ceil(16).max(endpoints.len());

@@ -54,7 +54,8 @@ fn propose<C: Contestant>(bytes: usize, in_flight: u64, wire: bool, span: Durati
     let leader = trio.elect(None);
     trio.agree();
     let mut command = vec![7; bytes];
-    let (mut proposed, mut compacted) = (0u64, 0);
+    let mut proposed = 0u64;
+    let mut compacted = 0;
     let mut go = |trio: &mut Trio<C>, span: Duration| {
         let start = Instant::now();
         while start.elapsed() < span {
@@ -84,7 +85,8 @@ fn elections<C: Contestant>(span: Duration) -> f64 {
     let mut trio = Trio::<C>::new(false);
     let mut leader = trio.elect(None);
     trio.agree();
-    let (mut count, start) = (0, Instant::now());
+    let mut count = 0;
+    let start = Instant::now();
     while start.elapsed() < span {
         trio.cut = Some(leader);
         leader = trio.elect(Some(leader));
@@ -102,7 +104,8 @@ fn transfers<C: Contestant>(span: Duration) -> f64 {
     let mut trio = Trio::<C>::new(false);
     let mut leader = trio.elect(None);
     trio.agree();
-    let (mut count, start) = (0, Instant::now());
+    let mut count = 0;
+    let start = Instant::now();
     while start.elapsed() < span {
         let next = (leader + 1) % trio::MEMBERS;
         trio.member(leader).transfer(trio::id(next));

@@ -96,7 +96,8 @@ def connect(engine: Any, processes: int | None) -> Cluster:
     if cluster is None or not cluster.is_open:
         if is_client:
             # Store the `Cluster` on Dask's client, to keep the `Cluster` alive for the next use.
-            cluster = engine._coterie_cluster = _identified(engine)  # noqa: SLF001 - our own attribute
+            cluster = _identified(engine)
+            engine._coterie_cluster = cluster  # noqa: SLF001 - our own attribute
         else:
             cluster = _reached(name, getattr(engine, "security", None))
         named[name] = cluster

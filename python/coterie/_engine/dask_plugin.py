@@ -55,7 +55,8 @@ class Handlers(SchedulerPlugin):  # type: ignore[misc] # Dask has no types here
             threads = scheduler.total_nthreads / max(1, len(scheduler.workers))
             return int(max(own_target(target_duration), math.ceil(tasks / max(1, threads))))
 
-        scheduler.adaptive_target = scheduler.handlers["adaptive_target"] = adaptive_target  # type: ignore[method-assign,unused-ignore]
+        scheduler.adaptive_target = adaptive_target  # type: ignore[method-assign,unused-ignore]
+        scheduler.handlers["adaptive_target"] = adaptive_target
         scheduler.handlers.update(
             coterie_run_once=run_once, coterie_unfinished=unfinished, coterie_ask_for=ask_for
         )
@@ -74,7 +75,8 @@ class Handlers(SchedulerPlugin):  # type: ignore[misc] # Dask has no types here
         def undo() -> None:
             # The request handlers stay, because a connected program would wait forever for a missing one.
             scheduler.periodic_callbacks.pop(self.name).stop()
-            scheduler.adaptive_target = scheduler.handlers["adaptive_target"] = own_target  # type: ignore[method-assign,unused-ignore]
+            scheduler.adaptive_target = own_target  # type: ignore[method-assign,unused-ignore]
+            scheduler.handlers["adaptive_target"] = own_target
 
         _after_removal(scheduler, self.name, undo)
 

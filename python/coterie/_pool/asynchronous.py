@@ -185,7 +185,8 @@ class AsyncResults(AsyncIterator[R], Generic[R]):
                 raise StopAsyncIteration
             # Listen before fetching, so that a result that arrives right after the fetch is not missed. The listener
             # must not refer to this iterator, or the pool would keep the iterator alive.
-            arrival = self._arrival = asyncio.get_running_loop().create_future()
+            arrival = asyncio.get_running_loop().create_future()
+            self._arrival = arrival
             runtime.listeners[feed.job.id] = self._loop_queue.waker(arrival)
             if feed.fetch_ready(runtime):
                 continue

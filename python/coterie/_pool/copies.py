@@ -195,7 +195,8 @@ class SharedCopies:
             copy = self._place(memoryview(body))
             if copy is None:
                 return None
-            last = self._function = body, copy
+            last = body, copy
+            self._function = last
         return last[1]
 
     def _place(self, view: memoryview) -> memoryview | None:

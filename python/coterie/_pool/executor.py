@@ -545,7 +545,10 @@ class Executor(ProcessPoolExecutor):
             raise
         results: IMapIterator[R] = IMapIterator(feed)
         # As in `concurrent.futures`, all calls are submitted before the first result is asked for.
-        (feed.top_up if buffersize else feed.exhaust)()
+        if buffersize:
+            feed.top_up()
+        else:
+            feed.exhaust()
         if calls.runtime.threads:
             calls.runtime.core.grow()
         if feed.error is not None:

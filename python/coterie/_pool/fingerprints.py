@@ -44,7 +44,8 @@ class Fingerprint:
     def __init__(self, value: object) -> None:
         self._value = _reference(value)
         self._kind = type(value)
-        self.contents = contents = Contents(value, is_thorough=True)
+        contents = Contents(value, is_thorough=True)
+        self.contents = contents
         # While these objects live, no other object can have one of their addresses.
         self._identified = [_reference(each) for each in contents.identified]
         contents.identified.clear()

@@ -60,11 +60,11 @@ def checked(**given: Any) -> SimpleNamespace:
     for name, is_valid, error, text in _RULES:
         if given[name] is not None and not is_valid(given[name]):
             raise error(f"{name} must be {text}, not {given[name]!r}" if error is ConfigError else text)
-    for name, why in _NOT_FOR_THREADS.items() if given["backend"] == "thread" else ():
-        if given[name] is not None:
+    for name, why in _NOT_FOR_THREADS.items():
+        if given["backend"] == "thread" and given[name] is not None:
             raise ConfigError(f"{name} needs processes: {why}")
-    for name in _NOT_FOR_CLUSTERS if given["engine"] is not None else ():
-        if given[name] not in (None, "process"):
+    for name in _NOT_FOR_CLUSTERS:
+        if given["engine"] is not None and given[name] not in (None, "process"):
             raise ConfigError(f"{name} is for workers on this machine; it cannot be combined with engine=")
     if given["resources"] is not None and given["engine"] is None:
         raise ConfigError("resources are those of a cluster's workers; they need engine=")

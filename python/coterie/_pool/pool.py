@@ -186,7 +186,8 @@ class Pool(multiprocessing.pool.Pool):
             is_multiprocessing=self._is_multiprocessing,
             interpreter=self._interpreter,
         )
-        self._runtime = runtime = Runtime(self, checked)
+        runtime = Runtime(self, checked)
+        self._runtime = runtime
         self._processes = runtime.processes
         self._max_workers = runtime.processes  # dask reads `_max_workers` of an executor
         self._state = RUN

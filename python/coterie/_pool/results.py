@@ -299,7 +299,8 @@ class MapResult(AsyncResult[list[R]]):
         self._chunksize = max(1, chunksize)
         is_observed = self._callback_done is not None
         # Take results in any order, because each one has its own slot in the result list.
-        self._job = job = runtime.core.open_map(self._chunksize, False, is_observed, is_together)
+        job = runtime.core.open_map(self._chunksize, False, is_observed, is_together)
+        self._job = job
         items = items if isinstance(items, Sized) else list(items)
         self._is_list = isinstance(items, (list, tuple, range))
         self._bar = new_bar(runtime.progress, self._count, runtime.name)

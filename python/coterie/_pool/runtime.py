@@ -89,7 +89,8 @@ class Runtime:
         # The reference is weak, because the pool owns the runtime. Unfinished results refer to both the pool and the
         # runtime.
         self.pool = weakref.ref(pool)
-        self.host = host = Host(self)
+        host = Host(self)
+        self.host = host
         remote: Any = None
         if options.engine is None:
             options.processes = options.processes or cpus.available()
@@ -416,7 +417,9 @@ class Runtime:
             kwds = {}
             encoded = None
         # Send a single positional argument by itself, which is cheaper than pickling `(args, kwds)`.
-        style, item = (ONE, args[0]) if len(args) == 1 and not kwds else (CALL, (args, kwds))
+        is_single = len(args) == 1 and not kwds
+        style = ONE if is_single else CALL
+        item = args[0] if is_single else (args, kwds)
         if self.options.seed is not None:
             func, style, (item,) = self.with_seeds(func, style, [item])
         elif encoded is not None:

@@ -326,7 +326,8 @@ class World(_coterie.SimWorld):
             detail = f"{type(error).__name__}: {error}"
         trace = self.trace
         problem = f"{invariant.name}: {detail}"
-        trace._violation = self._violation_mark = (self.steps, self.now, 0, problem)  # noqa: SLF001 - private to this package
+        self._violation_mark = (self.steps, self.now, 0, problem)
+        trace._violation = self._violation_mark  # noqa: SLF001 - private to this package
         # Store the exception, so that the simulation cannot advance past the failure even if the caller catches it.
         message = f"seed {self.seed}, step {self.steps}, {self.now:.6f} s: {problem}"
         self._violated = InvariantViolated(

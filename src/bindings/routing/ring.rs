@@ -298,7 +298,8 @@ impl PyRing {
     /// Return the fraction of keys whose owner in `other` differs, by name, from their owner in this ring.
     fn _moved(&self, py: Python<'_>, other: &Bound<'_, Self>) -> PyResult<f64> {
         // The rings are read one after the other, so that no thread holds the locks of two rings.
-        let ((mine, _), (theirs, _)) = (self.current(py)?, other.get().current(py)?);
+        let (mine, _) = self.current(py)?;
+        let (theirs, _) = other.get().current(py)?;
         Ok(py.detach(|| mine.moved(&*theirs).unwrap_or_else(|| moved(&*mine, &*theirs))))
     }
 

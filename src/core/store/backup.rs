@@ -90,7 +90,8 @@ impl BackupPages {
         // The header is encoded from an empty store, so that the code that reads snapshots can also read a backup.
         let mut store = Store::default();
         store.locks = LockQueues::new(SNAPSHOT_LAYOUT);
-        (store.history.revision, store.history.compacted) = (self.revision, self.revision);
+        store.history.revision = self.revision;
+        store.history.compacted = self.revision;
         store.history.digest = self.digest;
         let mut header = Vec::new();
         store.encode_header(SNAPSHOT_LAYOUT, &mut header);
@@ -111,7 +112,8 @@ impl Store {
         let mut store = Self::read_backup(backup)?;
         store.limits = StoreLimits { quota, revisions_max: 0, ..store.limits };
         let revision = store.history.revision + RESTORED_BY;
-        (store.history.revision, store.history.compacted) = (revision, revision);
+        store.history.revision = revision;
+        store.history.compacted = revision;
         // Rebuild the change log. This drops all its entries, because their revisions now count as compacted.
         store.history.restore_log();
         Ok(store)

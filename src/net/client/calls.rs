@@ -649,8 +649,8 @@ mod tests {
     #[test]
     fn queued_commands_keep_their_order_across_several_sessions() {
         const COMMANDS: usize = 10_000;
-        let ((open, openings), (send, sent)) =
-            (crossbeam_channel::unbounded(), crossbeam_channel::unbounded());
+        let (open, openings) = crossbeam_channel::unbounded();
+        let (send, sent) = crossbeam_channel::unbounded();
         let client = client_of(move |ask, respond| match ask {
             MemberRequest::OpenSession => drop(open.send(respond)),
             MemberRequest::Command { stamp: Some(stamp), command } => drop(send.send((stamp, command))),

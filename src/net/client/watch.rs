@@ -206,7 +206,8 @@ impl Watcher {
         // Without one, the watch needs the current revision, which only a quorum or a leader with a lease can confirm.
         let consistency = if from.is_some() { Consistency::Stale } else { Consistency::Lease };
         let mut watch = WatchQuery { places, ..self.query.clone() };
-        (watch.from, watch.wait) = (from.unwrap_or(0), wait && from.is_some());
+        watch.from = from.unwrap_or(0);
+        watch.wait = wait && from.is_some();
         if subscribe && from.is_some() && self.subscribe(&watch) {
             return;
         }

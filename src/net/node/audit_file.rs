@@ -137,7 +137,10 @@ impl AuditFile {
         while low < high {
             let middle = low.midpoint(high);
             match self.line_from(middle)?.filter(|(line, _)| is_early(line)) {
-                Some((line, end)) => (last, low) = (Some((line, end)), end),
+                Some((line, end)) => {
+                    last = Some((line, end));
+                    low = end;
+                }
                 None => high = middle,
             }
         }

@@ -204,7 +204,8 @@ impl Driver {
 
     fn begin(&mut self, random: Random, records: Vec<RaftRecord>) {
         let now = clock::now();
-        (self.work.now, self.work.observations.started) = (now, now);
+        self.work.now = now;
+        self.work.observations.started = now;
         self.work.own_caller = Caller { name: self.config.name.clone(), is_trusted: true };
         let address = self.network.address();
         let directory = self.directory.path.display();

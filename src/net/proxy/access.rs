@@ -212,7 +212,10 @@ fn append(file: &mut File, mut lines: &[u8], is_torn: &mut bool) -> io::Result<(
     while !lines.is_empty() {
         match file.write(lines) {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-            Ok(count) => (*is_torn, lines) = (lines[count - 1] != b'\n', &lines[count..]),
+            Ok(count) => {
+                *is_torn = lines[count - 1] != b'\n';
+                lines = &lines[count..];
+            }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }

@@ -252,7 +252,8 @@ impl Backends {
     async fn check_all(self: Arc<Self>) {
         let mut checks = JoinSet::new(); // concurrent, so that a hung backend delays no other check
         for (slot, address) in self.addresses.all() {
-            let (backends, (backend, _)) = (Arc::clone(&self), self.backend(slot, address));
+            let backends = Arc::clone(&self);
+            let (backend, _) = self.backend(slot, address);
             if self.has(slot, Doubt::Down) || self.has(slot, Doubt::New) {
                 continue;
             }
@@ -304,7 +305,8 @@ impl Backends {
     /// Chooses a backend that has spare capacity and on which this request has not failed yet. Returns `None` if the
     /// request should wait: a backend may become available when another request or an initial health check finishes.
     fn choose(&self, demand: &BackendDemand<'_>) -> Option<Result<Choice, Failure>> {
-        let (BackendDemand { key, failed, .. }, limit) = (demand, self.dialer.settings.requests_max);
+        let BackendDemand { key, failed, .. } = demand;
+        let limit = self.dialer.settings.requests_max;
         let mut avoided = failed.clone();
         if let Some(limit) = limit {
             let busy = locked(&self.busy);

@@ -488,7 +488,8 @@ mod tests {
         refusal: Option<HandshakeRefusal>,
     ) -> [Outcome; 2] {
         let [dials, accepts] = secrets.map(|words| Some(Secret::new(words?.as_bytes())));
-        let ((mut left, mut right), acceptor) = (connection().await, hello("b"));
+        let (mut left, mut right) = connection().await;
+        let acceptor = hello("b");
         let dialling = dial_in(&mut left, dialler, versions[0], dials.as_ref());
         let accepting = accept(&mut right, &acceptor, versions[1], accepts.as_ref(), |_, _| refusal);
         tokio::join!(dialling, accepting).into()

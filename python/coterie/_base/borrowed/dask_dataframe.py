@@ -41,7 +41,7 @@ def to_array(frame: Any) -> Any:
         for key, task in plan.__dask_graph__().items()
     }
     for number, partition in enumerate(plan.__dask_keys__()):
-        key = (name, number, 0)[: 1 + meta.ndim]
+        key = (name, number) if meta.ndim == 1 else (name, number, 0)
         graph[key] = specs.Task(key, values, specs.TaskRef(partition))
     chunks = ((math.nan,) * plan.npartitions, *((width,) for width in meta.shape[1:]))
     return import_module("dask.array").Array(graph, name, chunks, meta=meta)

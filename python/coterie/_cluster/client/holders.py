@@ -50,7 +50,8 @@ class Labels:
         """Return whether the lock with this key, granted for a request with this label, may be used."""
         # Only members that understand labels create keys with these prefixes. Compute the result from a local
         # variable, because another thread may overwrite `_are_understood`.
-        self._are_understood = is_lock = key.startswith(_LABELED)
+        is_lock = key.startswith(_LABELED)
+        self._are_understood = is_lock
         return is_lock or not label
 
 

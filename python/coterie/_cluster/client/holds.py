@@ -34,7 +34,8 @@ class Holds(Generic[_H]):
         for key, before in [*self._held.items()]:
             if key[0] == owner and before.is_lost():
                 self._held.pop(key, None)
-        self._held[owner, hold.token] = self._latest = hold
+        self._held[owner, hold.token] = hold
+        self._latest = hold
 
     def _find(self, owner: object) -> tuple[object, int] | None:
         keys = [*self._held]

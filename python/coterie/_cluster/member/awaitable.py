@@ -56,7 +56,8 @@ class Member(Client):
         """Start the member, unless it is already running. Raises the same errors as `coterie.Member`."""
 
         def start() -> None:
-            member = self._running = blocking.Member(self._name, **self._options)
+            member = blocking.Member(self._name, **self._options)
+            self._running = member
             timeout = context_of(member).timeout
             core = ClientCore(blocking.runtime_of(member).core.client(self._grace), timeout)
             Client.__init__(self, f"member:{member.name}", core, timeout)

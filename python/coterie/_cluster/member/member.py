@@ -307,7 +307,8 @@ class Member(Client):
         self._member = MemberCore(config)
         # Fall back to `next_secret`, because the leader may already have switched to it and reject the old secret.
         fallback = [] if next_secret is None else [dialer._replace(secret=next_secret, tls=None)]
-        self._runtime = runtime = MemberRuntime(self._member, grace, [dialer, *fallback])
+        runtime = MemberRuntime(self._member, grace, [dialer, *fallback])
+        self._runtime = runtime
         super().__init__(f"member:{name}", runtime.client, timeout)
         self.members = _Members(runtime.client, timeout, runtime.dialers)
         try:

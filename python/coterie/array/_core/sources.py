@@ -207,7 +207,11 @@ class Reader:
             # `getitem` acquires the lock itself, and could wait forever if this thread held it already.
             more = {"asarray": self.asarray is not False, "lock": lock}
             lock = None
-        source, own = with_lock(self.source) if self.getitem is None else (self.source, lock_of(self.source))
+        if self.getitem is None:
+            source, own = with_lock(self.source)
+        else:
+            source = self.source
+            own = lock_of(source)
         with holding(lock), own:  # the user's lock, and then the one that the source's library needs
             block = source[part] if self.getitem is None else self.getitem(source, part, **more)
             if self.asarray is False and not isinstance(block, np.ndarray):

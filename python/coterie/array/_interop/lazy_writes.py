@@ -30,7 +30,8 @@ class _Writes(Layer):
     def __init__(self, arrays: Sequence[Array], targets: Sequence[object]) -> None:
         self.name = f"store-{uuid.uuid4()}"
         self.arrays = arrays
-        self._task = _tasks[self.name] = functools.partial(running.compute, *arrays)
+        self._task = functools.partial(running.compute, *arrays)
+        _tasks[self.name] = self._task
         # Whether workers can write to all targets, as they can if xarray has found a distributed client.
         self._is_shared = all(map(borrowed_xarray.closes_after_writes, targets))
 

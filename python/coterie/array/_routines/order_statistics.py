@@ -46,7 +46,8 @@ def _ranked(
     name = function.__name__
     if not name.endswith("median"):
         # Dask's `percentile` takes the method as its third argument, so a string in `axis` is really the method.
-        axis, method = (None, axis) if isinstance(axis, str) else (axis, method)
+        method = axis if isinstance(axis, str) else method
+        axis = None if isinstance(axis, str) else axis
         q = q.compute() if isinstance(q, Array) else q
         q = q if np.isscalar(q) else np.array(q)
         function = functools.partial(function, q=q, method=method)

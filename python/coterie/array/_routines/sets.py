@@ -205,7 +205,9 @@ def searchsorted(
     def search(a: NDArray, v: NDArray, sorter: NDArray | None = None) -> NDArray:
         return np.searchsorted(a, v, side, sorter)
 
-    letters = [[None], range(v.ndim), [None]][: len(arrays)]
+    letters = [[None], range(v.ndim)]
+    if sorter is not None:
+        letters.append([None])
     return calls.in_pieces(search, "searchsorted", arrays, letters, range(v.ndim), v.chunks, np.int64)
 
 

@@ -215,7 +215,8 @@ class Scheduler:
     def _choose(self) -> Thread:
         until = self.now
         while self.failure is None:
-            self.now = now = self.cluster.advance(until)
+            now = self.cluster.advance(until)
+            self.now = now
             self.answers.resolve()
             for thread in self._test_threads:
                 if thread.can_run(now):

@@ -131,7 +131,8 @@ class Actor:
 
     def _begin(self, delay: float) -> None:
         self.state = "running"
-        self._life = life = _Life(self.name, next(self._simulation.hosts), self._simulation, self._note_crash)
+        life = _Life(self.name, next(self._simulation.hosts), self._simulation, self._note_crash)
+        self._life = life
         real = _MainThread(target=self._main, args=(life,), name=self.name, daemon=True)
         self._simulation.spawn(life, real, delay, is_main=True)
 

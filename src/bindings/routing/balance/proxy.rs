@@ -125,7 +125,8 @@ impl ProxyBalancer {
                 let _ = interpreter::try_attach(|py| shared.report(py));
             }
         })?;
-        let (balancer, view) = (Arc::clone(&balancer.shared), balancer.view.clone());
+        let view = balancer.view.clone();
+        let balancer = Arc::clone(&balancer.shared);
         Ok(Arc::new(Self { balancer, view, wake_logger }))
     }
 

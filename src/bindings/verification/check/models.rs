@@ -54,7 +54,8 @@ impl Rows<'_> {
         mut action: impl FnMut(&HistoryRecord) -> Result<A, String>,
     ) -> PyResult<Vec<Operation<A>>> {
         let mut row = |index: u32| {
-            let (index, record) = (index as usize, &self.table.records[index as usize]);
+            let index = index as usize;
+            let record = &self.table.records[index];
             let object = self.objects.map_or(record.key, |objects| objects[index]);
             let action = action(record).map_err(|what| malformed(index, what))?;
             Ok(Operation { object, action, call: record.call, end: record.end })

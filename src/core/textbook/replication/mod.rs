@@ -276,7 +276,10 @@ impl Protocol for Replication {
         for record in records {
             match record {
                 ReplicationRecord::View(view) => self.view = view,
-                ReplicationRecord::Write(version, value) => (self.version, self.value) = (version, value),
+                ReplicationRecord::Write(version, value) => {
+                    self.version = version;
+                    self.value = value;
+                }
             }
         }
         if self.is_primary() {

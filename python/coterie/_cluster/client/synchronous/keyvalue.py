@@ -214,7 +214,8 @@ class KeyValue(Requester[Core]):
             )
             entries += [Entry(*entry) for entry in part]
             # Read later pages at the first page's revision, so that concurrent writes do not affect the result.
-            revision = entries.revision = seen if revision is None else revision
+            revision = seen if revision is None else revision
+            entries.revision = revision
             if not more or not part or len(entries) == limit:
                 return entries
             bounds = keys_after(part[-1][0], bounds, descending=descending)

@@ -80,7 +80,8 @@ class Overview:
     def _examine(self) -> None:
         # Also ask the members that were discovered earlier, because the given ones may be down.
         addresses = dict.fromkeys([*self._given, *(it.address for it in self._known.members if it.address)])
-        self._facts = facts = gather(_url(addresses), self._dialer)
+        facts = gather(_url(addresses), self._dialer)
+        self._facts = facts
         self._known = facts if facts.members else self._known
         now = time.monotonic()
         totals = {}

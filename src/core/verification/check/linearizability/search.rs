@@ -95,7 +95,8 @@ impl<const N: usize> Search<N> {
     ) -> Option<Verdict> {
         if !self.started {
             self.started = true;
-            let ([placed, seen, used], state) = ([Bits::EMPTY; 3], model.initial());
+            let [placed, seen, used] = [Bits::EMPTY; 3];
+            let state = model.initial();
             let root = SearchNode { placed, seen, used, event: 0, state, before: NONE, next: NONE };
             if plan.events() == 0 || self.reach(model, plan, root, steps) {
                 return Some(Verdict::Linearizable);

@@ -416,7 +416,8 @@ impl<'a> Sweep<'a> {
     /// of them overlap no critical section, also returns their latest call and their earliest end, as a span.
     fn unexplained(&self, until: Option<u32>, next: u32) -> (usize, Option<OperationSpan>) {
         let called = self.refusals[self.explained..].iter().take_while(|refusal| refusal.call <= next);
-        let (mut count, mut all): (usize, Option<OperationSpan>) = (0, None);
+        let mut count: usize = 0;
+        let mut all: Option<OperationSpan> = None;
         for refusal in called {
             count += 1;
             if until.is_none_or(|until| until < refusal.call) && refusal.end <= next {
