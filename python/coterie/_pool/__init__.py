@@ -10,7 +10,6 @@
 - `notebooks.py`: detects the running cell of a notebook, so that each cell gets its own workers.
 - `changes.py`, `fingerprints.py`, `generators.py`: the globals that a cell changes; a notebook's random numbers.
 - `reusable.py`: the workers of joblib's backend.
-- `internals.py`: the private interfaces of the standard library that all of this uses.
 """
 
 from __future__ import annotations

@@ -24,11 +24,12 @@ from multiprocessing.context import BaseContext
 from types import SimpleNamespace
 from typing import Any, Literal, ParamSpec, TypeVar
 
+from coterie._base.borrowed import stdlib
+from coterie._base.borrowed.stdlib import MaybeEncodingError, RemoteTraceback
 from coterie._base.system import at_fork, workers
-from coterie._pool import cpus, internals, stats as statistics
+from coterie._pool import cpus, stats as statistics
 from coterie._pool.failures import set_cause
 from coterie._pool.functions import ONE, STAR, Function
-from coterie._pool.internals import MaybeEncodingError, RemoteTraceback
 from coterie._pool.lazy import Feed, IMapIterator
 from coterie._pool.pool import Pool, runtime_for_call, runtime_of
 from coterie._pool.progress import Watcher
@@ -85,7 +86,7 @@ class Future(concurrent.futures.Future[R]):
         condition = _Condition()
         condition._waiters = []  # noqa: SLF001 - the methods of `threading.Condition` use it
         self._condition: Any = condition
-        self._state = internals.PENDING
+        self._state = stdlib.PENDING
         self._result = None
         self._exception = None
         self._waiters = []
@@ -119,10 +120,10 @@ class Future(concurrent.futures.Future[R]):
         """
         with self._condition:
             is_watched = self._done_callbacks or self._waiters or self._condition._waiters  # noqa: SLF001 - as in `__init__`
-            if is_watched or self._state != internals.PENDING:
+            if is_watched or self._state != stdlib.PENDING:
                 return False
             self._result = value
-            self._state = internals.FINISHED
+            self._state = stdlib.FINISHED
             self._calls = None
         return True
 
@@ -149,7 +150,7 @@ class Future(concurrent.futures.Future[R]):
         with contextlib.suppress(concurrent.futures.InvalidStateError):
             # Notify at once, because `wait` and `as_completed` see a cancellation only after this call.
             # CPython's executors notify only when the canceled future reaches the front of the queue.
-            if self._state == internals.CANCELLED:
+            if self._state == stdlib.CANCELLED:
                 self.set_running_or_notify_cancel()
         return True
 
@@ -194,7 +195,7 @@ class Future(concurrent.futures.Future[R]):
         calls = self._calls
         self._calls = None
         # If the executor broke but a worker thread is still running the call, ignore the error. `_run` sets the result.
-        if self._state == internals.FINISHED or (
+        if self._state == stdlib.FINISHED or (
             calls and calls.runtime.threads and calls.job.runners(self._index)
         ):
             return
@@ -284,7 +285,7 @@ class _ExecutorCalls(Calls[Future[Any]]):
 
     def _join_in_background(self) -> None:
         self.join()
-        internals.forget_current_thread()
+        stdlib.forget_current_thread()
 
     def interrupt(self) -> None:
         """Cancel waiting calls and interrupt running ones, after Ctrl-C.
@@ -426,7 +427,7 @@ class Executor(ProcessPoolExecutor):
             self.__class__ = _with_threads(kind)
             max_workers = min(32, cpus.available() + 4) if max_workers is None else max_workers
             if not thread_name_prefix and not name:
-                thread_name_prefix = f"ThreadPoolExecutor-{internals.next_executor_number()}"
+                thread_name_prefix = f"ThreadPoolExecutor-{stdlib.next_executor_number()}"
         elif thread_name_prefix:
             raise ConfigError(
                 f"the thread name prefix {thread_name_prefix!r} needs backend='thread'; name= names worker processes, "
@@ -734,7 +735,7 @@ def _results_until(deadline: float | None, results: IMapIterator[R], feed: Feed)
 def as_in_futures(error: BaseException) -> BaseException:
     """Return a pool's error as the type that `concurrent.futures` raises."""
     if isinstance(remote := error.__cause__, RemoteTraceback):
-        renamed = internals.executor_traceback(remote.tb)
+        renamed = stdlib.executor_traceback(remote.tb)
         renamed.__cause__ = remote.__cause__
         set_cause(error, renamed)
     if type(error) is WorkerDiedError:
@@ -764,5 +765,5 @@ def _at_exit() -> None:
         calls.join()
 
 
-internals.before_joining_threads(_at_exit)
+stdlib.before_joining_threads(_at_exit)
 at_fork(after_in_child=_unfinished.clear)

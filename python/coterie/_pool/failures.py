@@ -18,8 +18,8 @@ from multiprocessing.reduction import ForkingPickler
 from types import BuiltinFunctionType, MemberDescriptorType, TracebackType
 from typing import Any, cast
 
+from coterie._base.borrowed.stdlib import REDUCERS, MaybeEncodingError, RemoteTraceback
 from coterie._pool.copies import Reduced, Reducers
-from coterie._pool.internals import REDUCERS, MaybeEncodingError, RemoteTraceback
 from coterie._pool.reach import Main
 from coterie.exceptions import TaskError
 

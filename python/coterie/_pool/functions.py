@@ -17,8 +17,8 @@ from multiprocessing.reduction import ForkingPickler
 from types import BuiltinFunctionType, FunctionType, ModuleType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, Literal, cast
 
+from coterie._base.borrowed import stdlib
 from coterie._coterie import PoolCore, PoolEncoder, pool_decode
-from coterie._pool import internals
 from coterie._pool.copies import Call, Reduced, Reducers, SharedCopies, Take, load
 from coterie._pool.failures import tblib_reducers
 from coterie._pool.reach import Main as Main  # noqa: PLC0414 - exported, because each `Dumper` needs one
@@ -90,7 +90,7 @@ def dump_by_name(thing: object, take: Take | None = None, reducers: Reducers | N
 def _extra_reducers(reducers: Reducers) -> Reducers:
     """Return `reducers` together with those of multiprocessing, and those for exceptions that tblib pickles."""
     errors = tblib_reducers() if "tblib" in sys.modules else {}
-    return {**errors, **reducers, **internals.REDUCERS}
+    return {**errors, **reducers, **stdlib.REDUCERS}
 
 
 class LeftOut:

@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterable, Mapping
 from multiprocessing.context import BaseContext
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
+from coterie._base.borrowed.stdlib import CLOSE, INIT, RUN, TERMINATE
 from coterie._pool import forks, options, progress as bars
 from coterie._pool.functions import ONE, STAR, loads
-from coterie._pool.internals import CLOSE, INIT, RUN, TERMINATE
 from coterie._pool.results import AsyncResult, CallResult, MapResult, typed_as, wait_for
 from coterie._pool.runtime import Runtime
 from coterie.exceptions import StoppedError

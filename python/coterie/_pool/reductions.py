@@ -16,8 +16,8 @@ from collections.abc import Callable
 from types import BuiltinFunctionType, FunctionType, MethodType
 from typing import Any, Literal
 
+from coterie._base.borrowed import stdlib
 from coterie._coterie import PoolCore
-from coterie._pool import internals
 from coterie._pool.copies import Reduced
 from coterie._pool.failures import reduce_error
 from coterie._pool.reach import Main
@@ -110,7 +110,7 @@ class Rules:
 
     def _reducer(self, kind: Any) -> Callable[[Any], object] | None:
         """Return the function that reduces an instance; None if the class has the default reduction."""
-        if (registered := internals.REDUCERS.get(kind)) is not None:
+        if (registered := stdlib.REDUCERS.get(kind)) is not None:
             return registered
         if kind is memoryview:
             return self._reduce_view

@@ -15,10 +15,11 @@ from importlib import import_module
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, cast
 
+from coterie._base.borrowed import stdlib
 from coterie._base.system.threads import status as thread_status
 from coterie._base.system.workers import is_background_thread
 from coterie._coterie import PoolCore, PoolFunction, PoolJob, PoolMap
-from coterie._pool import cpus, forks, internals, notebooks
+from coterie._pool import cpus, forks, notebooks
 from coterie._pool.chunks import Chunks, EncodedFunction, is_constant
 from coterie._pool.failures import rebuild_error
 from coterie._pool.functions import CALL, ONE, CallStyle, Function, dump_by_name
@@ -134,7 +135,7 @@ class Runtime:
         self._is_terminated = False
         # This finalizer works as in multiprocessing, and has the same priority. It runs once: on `terminate`, when the
         # pool is garbage collected, or at exit. Its arguments must not refer to the pool or its runtime.
-        self.finalizer = internals.Finalize(self, host.end, args=(self.core,), exitpriority=15)
+        self.finalizer = stdlib.Finalize(self, host.end, args=(self.core,), exitpriority=15)
         with host.forking():
             if not is_late or self.cluster is not None:
                 self._start_workers()

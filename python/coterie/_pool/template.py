@@ -16,6 +16,7 @@ from collections.abc import Iterable, Iterator
 from multiprocessing import process as processes
 from typing import Any
 
+from coterie._base.borrowed import stdlib
 from coterie._base.system.workers import (
     CAN_FORK,
     KILL,
@@ -24,7 +25,7 @@ from coterie._base.system.workers import (
     set_signal_mask,
     unblock_signals,
 )
-from coterie._pool import internals, limits
+from coterie._pool import limits
 from coterie._pool.worker import WorkerSetup, work
 
 REQUEST = struct.Struct("=cii")
@@ -34,7 +35,7 @@ REAP = b"R"
 LEAVE = b"L"
 # Sent in place of an exit status when the process is not a child of the template, so that its status is unknown.
 UNKNOWN = -(1 << 31)
-_RUNS_ATEXIT = CAN_FORK and internals.forks_run_atexit()
+_RUNS_ATEXIT = CAN_FORK and stdlib.forks_run_atexit()
 
 
 # This is not a named tuple, because defining one takes as long as loading a module.
@@ -50,7 +51,7 @@ class Plan:
         self.setup = setup
         self.process = process
         self.names = names  # the format of the workers' names
-        self.identity = internals.own_identity()
+        self.identity = stdlib.own_identity()
         self.parent_id = os.getpid()
         self.parent_name = processes.current_process().name
 
@@ -109,7 +110,7 @@ def serve(channel: socket.socket, plan: Plan) -> None:
 def fork() -> int:
     """Fork as multiprocessing does."""
     # If a worker had its own resource tracker, the shared memory that its tasks opened would be removed when it exits.
-    with internals.keeping_resource_tracker(), warnings.catch_warnings():
+    with stdlib.keeping_resource_tracker(), warnings.catch_warnings():
         # Python 3.12 and later warn when a process with threads forks, even if the threads are fork-safe,
         # as jemalloc's are.
         warnings.simplefilter("ignore", DeprecationWarning)
@@ -134,7 +135,7 @@ def _start(channel: socket.socket, plan: Plan, worker: int, number: int, mask: I
     try:
         # Close the worker's copy of the channel, or the pool would not see end of file when the template dies.
         channel.close()
-        code = internals.run_forked(_process(plan, worker, number), plan.sentinel, runs_atexit=_RUNS_ATEXIT)
+        code = stdlib.run_forked(_process(plan, worker, number), plan.sentinel, runs_atexit=_RUNS_ATEXIT)
     finally:
         os._exit(code)
 
@@ -142,7 +143,7 @@ def _start(channel: socket.socket, plan: Plan, worker: int, number: int, mask: I
 def _process(plan: Plan, worker: int, number: int) -> Any:
     process: Any = plan.process(target=work, args=(plan.setup, worker, plan.sentinel, True))
     # Workers appear as children of the pool's process, not of the template.
-    internals.set_ancestry(process, (*plan.identity, number), plan.parent_id, plan.parent_name)
+    stdlib.set_ancestry(process, (*plan.identity, number), plan.parent_id, plan.parent_name)
     # Tasks may need to start child processes, and multiprocessing forbids that in a daemonic process.
     process.daemon = False
     process.name = plan.worker_name(number)
@@ -177,7 +178,7 @@ def main(channel: int, data: int) -> None:
     with open(data, "rb") as pipe:
         # Two pickles: the first sets `sys.path`, which unpickling the plan may need.
         preparation, tracker, environment, modules = pickle.load(pipe)
-        internals.prepare(preparation, tracker)
+        stdlib.prepare(preparation, tracker)
         plan = pickle.load(pipe)
     os.environ.update(environment)
     plan.setup.apply()  # numeric libraries read their thread limits when they are imported

@@ -10,9 +10,10 @@ import traceback
 from types import FrameType, SimpleNamespace
 from typing import TYPE_CHECKING
 
+from coterie._base.borrowed import stdlib
 from coterie._base.system.workers import accept_ctrl_c
 from coterie._coterie import PoolWorkerChannel, pool_follow
-from coterie._pool import copies, cpus, initialized, internals, limits, notebooks
+from coterie._pool import copies, cpus, initialized, limits, notebooks
 from coterie._pool.failures import dump_failure, unencodable
 from coterie._pool.functions import Dumper, Main, loads
 from coterie._pool.relay import Relay, WorkerRelay
@@ -141,7 +142,7 @@ def work(setup: WorkerSetup, worker: int, sentinel: int, is_forked: bool) -> Non
 
     interrupted = _handle_signals(channel, setup)
     _reseed(setup)
-    internals.forget_executors()
+    stdlib.forget_executors()
     codec = _WorkerCodec()
     try:
         _initialize(setup, worker)
@@ -158,7 +159,7 @@ def work(setup: WorkerSetup, worker: int, sentinel: int, is_forked: bool) -> Non
         setup.relay.report_streams(setup.draws.streams())
     # End the executors that tasks have left open, like joblib's. Python would shut them down at exit, but
     # multiprocessing first waits for their processes, and so would hang.
-    internals.run_threading_atexits()
+    stdlib.run_threading_atexits()
 
 
 def _initialize(setup: WorkerSetup, worker: int) -> None:
@@ -201,7 +202,7 @@ def _handle_signals(channel: PoolWorkerChannel, setup: WorkerSetup) -> object:
 
 def _empty_queues() -> None:
     """Flush the multiprocessing queues that the initializer used, because a failing pool kills workers at once."""
-    flushing = threading.Thread(target=internals.run_finalizers, daemon=True)
+    flushing = threading.Thread(target=stdlib.run_finalizers, daemon=True)
     flushing.start()
     flushing.join(_TIMEOUT)  # a time limit, because a full queue that is never read would block forever
 

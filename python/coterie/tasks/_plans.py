@@ -19,13 +19,13 @@ import traceback
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from importlib import import_module
-from multiprocessing import spawn
 from operator import attrgetter
 from types import FunctionType, ModuleType
 from typing import Any
 
 import cloudpickle  # type: ignore[import-untyped,unused-ignore]
 
+from coterie._base.borrowed import stdlib
 from coterie._base.system import refuse_on_windows, trees
 from coterie._cluster.client.connections import origin_of
 from coterie._cluster.client.synchronous.contexts import context_of
@@ -56,14 +56,14 @@ class Plan:
     origin: str = ""
     modules: list[str] = field(default_factory=list)
     client: Client | None = None
-    #: The argument of `multiprocessing.spawn.prepare`, which imports the script if it is named there.
+    #: The argument of `stdlib.prepare`, which imports the script if it is named there.
     preparation: dict[str, Any] = field(default_factory=dict)
     log_level: int | None = None
 
     def load(self) -> JobStore:
         """Return the store, in a new interpreter."""
         worker_client[:] = [self.client] if self.client else []  # first, because the module may use it
-        spawn.prepare(self.preparation)
+        stdlib.prepare(self.preparation)
         if self.origin:
             _modules.imported(self.origin)
         store: JobStore = pickle.loads(self.loader)()  # noqa: S301 - the worker wrote it
@@ -134,11 +134,7 @@ def _is_portable(client: Client) -> bool:
 def _with_surroundings(plan: Plan, store: JobStore, *, has_script: bool) -> Plan:
     plan.client = None if plan.forwards else store.client
     plan.log_level = logging.root.level if logging.root.handlers else None
-    plan.preparation = {"sys_argv": sys.argv}
-    if has_script:
-        main = sys.modules["__main__"]
-        name = getattr(main.__spec__, "name", None)
-        plan.preparation |= {"init_main_from_name": name} if name else {"init_main_from_path": main.__file__}
+    plan.preparation = stdlib.preparation_of_program(with_script=has_script)
     return plan
 
 

@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from math import inf
 from typing import Any
 
+from coterie._base.borrowed import stdlib
 from coterie._base.system import trees
 from coterie._cluster.connect.jobs import Attempt, JobStore
 from coterie.exceptions import CoterieError, WorkerDiedError
@@ -162,7 +163,6 @@ class JobProcess:
 
 def _arguments(numbers: Sequence[int]) -> list[str]:
     """Return the arguments of an interpreter that runs `_child.main`, with this one's flags and path."""
-    flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]  # noqa: SLF001 - as in multiprocessing
     path = [*map(os.fspath, sys.path)]
     code = f"import sys; sys.path[:] = {path!a}; from {_child.__name__} import main; main({numbers})"
-    return [*flags, "-c", code]
+    return [*stdlib.interpreter_flags(), "-c", code]

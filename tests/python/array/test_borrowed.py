@@ -239,6 +239,7 @@ def test_xarray_has_an_indexing_adapter_and_finds_chunk_managers_by_name() -> No
         f"xarray.core.nputils:{borrowed_xarray.FIT_LINE}",
         f"xarray.core.accessor_dt:{borrowed_xarray.DATE_FIELD}",
         f"{borrowed_xarray.ZARR_BACKEND}:ZarrArrayWrapper.get_array",
+        f"{borrowed_xarray.SCIPY_BACKEND}:ScipyArrayWrapper.get_variable",
         *(f"{module}:BaseNetCDF4Array.get_array" for module in borrowed_xarray.HDF5_BACKENDS),
     ],
 )

@@ -1,14 +1,13 @@
 """The private interfaces of other libraries that Coterie uses, with one module for each library.
 
-A new release of a library may change any of them. The files `test_borrowed.py` in `tests/python/array` and
-`tests/engines` have a test for each, so a failure names what has changed. When they pass with a new release, raise
-`TESTED` in the library's module. Importing a module here does not import its library.
+A new release of a library may change any of them. The files `test_borrowed.py` below `tests` have a test for each, so a
+failure names what has changed. When they pass with a new release, raise `TESTED` in the library's module. Importing a
+module here imports no optional library.
 """
 
 from __future__ import annotations
 
 import functools
-import pkgutil
 import re
 import sys
 import warnings
@@ -40,6 +39,8 @@ def check_release(library: str, version: str, tested: tuple[Release, Release], r
 @functools.cache
 def wrap(path: str, wrapper: Callable[..., Any], *, is_imported_elsewhere: bool = True) -> None:
     """Replace the function or method at ``module:name`` by a wrapper, which gets the original as its first argument."""
+    import pkgutil  # noqa: PLC0415 - it would slow down the start of each pool
+
     owner_path, name = re.split(r"[:.](?=\w+$)", path)
     owners = [pkgutil.resolve_name(owner_path)]
     original = getattr(owners[0], name)

@@ -7,7 +7,7 @@ from __future__ import annotations
 import contextlib
 import posixpath
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from importlib import import_module
 from typing import Any
 
@@ -19,6 +19,7 @@ TESTED = (2025, 6), (2026, 12)
 #: The module of the layers that xarray adds to a file's array for each step of indexing and decoding.
 LAYERS = "xarray.core.indexing"
 #: The modules of the arrays of its backends.
+BACKENDS = "xarray.backends"
 ZARR_BACKEND = "xarray.backends.zarr"
 SCIPY_BACKEND = "xarray.backends.scipy_"
 HDF5_BACKENDS = ("xarray.backends.netCDF4_", "xarray.backends.h5netcdf_")
@@ -106,6 +107,22 @@ def netcdf_location(array: Any) -> tuple[str, str] | None:
     file = next((one for one in names if isinstance(one, str)), None)
     group = getattr(store, "_group", None) or ""
     return (file, posixpath.join("/", group, array.variable_name)) if file else None
+
+
+def library_array(array: object) -> Any:
+    """Return the array of Zarr or of a netCDF library that a backend's array wraps, or else `array` itself."""
+    unwrap = getattr(array, "get_array", None) or getattr(array, "get_variable", None)
+    return array if unwrap is None else unwrap()
+
+
+@contextlib.contextmanager
+def opened_target(target: Any) -> Iterator[Any]:
+    """Yield a target of writes without xarray's wrapper. Then close its file, if other processes write it too."""
+    try:
+        yield library_array(target) if type(target).__module__.startswith("xarray.") else target
+    finally:
+        if closes_after_writes(target):
+            target.datastore.close()
 
 
 def closes_after_writes(target: object) -> bool:

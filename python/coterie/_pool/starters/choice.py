@@ -9,16 +9,17 @@ from multiprocessing import context as contexts
 from types import SimpleNamespace
 from typing import Any
 
+from coterie._base.borrowed import stdlib
 from coterie._base.system import refuse_on_windows
 from coterie._base.system.workers import CAN_FORK, IS_FORK_SAFE
-from coterie._pool import forks, internals, notebooks
+from coterie._pool import forks, notebooks
 from coterie._pool.relay import Relay
 from coterie._pool.starters import CHECKED_FORK, FRESH, Starter
 from coterie._pool.starters.templates import ForkedTemplate, ReserveTemplate
 from coterie._pool.template import Plan
 from coterie._pool.worker import WorkerSetup
 
-_start_method = internals.StartMethod()
+_start_method = stdlib.StartMethod()
 
 
 def chosen_method(context: contexts.BaseContext | None) -> str | None:

@@ -14,7 +14,8 @@ from abc import ABCMeta
 from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any, NoReturn, cast
 
-from coterie._pool import by_value, forks, internals, reach
+from coterie._base.borrowed import stdlib
+from coterie._pool import by_value, forks, reach
 
 _PLAIN = (type(None), bool, int, float, str, bytes)
 
@@ -45,7 +46,7 @@ class CopiedMain(reach.Main):
     def _try_to_copy(self, thing: FunctionType | type) -> None:
         attempt = _Attempt(self._imported)
         # multiprocessing's reducers would let all workers share one connection.
-        refused = [io.TextIOWrapper, *(kind for kind in internals.REDUCERS if hasattr(kind, "fileno"))]
+        refused = [io.TextIOWrapper, *(kind for kind in stdlib.REDUCERS if hasattr(kind, "fileno"))]
         nowhere = cast("io.BytesIO", SimpleNamespace(write=lambda _: None))
         try:
             by_value.Pickler(nowhere, attempt, lambda _: False, dict.fromkeys(refused, _refuse)).dump(thing)
@@ -83,7 +84,7 @@ def _global(name: str) -> object:
 def _pickle_of_sentinel(thing: object) -> bytes | None:
     """Return the pickle of an object that compares by identity and holds only plain values; None for any other."""
     kind: Any = type(thing)
-    has_reducer = kind in internals.REDUCERS or kind in copyreg.dispatch_table
+    has_reducer = kind in stdlib.REDUCERS or kind in copyreg.dispatch_table
     if has_reducer or kind.__module__ == "__main__" or not _has_default_behavior(kind):
         return None
     state = object.__getstate__(thing)

@@ -12,10 +12,10 @@ from collections.abc import Mapping
 from multiprocessing import (
     connection,
     process as processes,
-    resource_tracker,
 )
 from typing import Any
 
+from coterie._base.borrowed import stdlib
 from coterie._base.system.workers import (
     Lifeline,
     block_signals,
@@ -24,7 +24,7 @@ from coterie._base.system.workers import (
     set_signal_mask,
     share,
 )
-from coterie._pool import internals, notebooks
+from coterie._pool import notebooks
 from coterie._pool.functions import dump_by_value
 from coterie._pool.relay import Relay
 from coterie._pool.starters import FRESH, Starter, imported
@@ -95,7 +95,7 @@ class ByContext(Starter):
                 undo.callback(main.update, __file__=main.pop("__file__"))
             # multiprocessing forbids a daemonic process to have children, because they would outlive a killed parent.
             # Workers exit with their parent, so it is safe to lift that ban.
-            undo.enter_context(internals.allowing_children())
+            undo.enter_context(stdlib.allowing_children())
             process = self._context.Process(target=_Work(self, worker))
             process.name = process.name.replace("Process", self._kind)
             environment = {} if self._interpreter is None else self._interpreter.environment
@@ -200,7 +200,7 @@ class FreshTemplate(Template):
         # has started to ignore SIGINT.
         mask = block_signals({signal.SIGINT})
         try:
-            self._pid = internals.start_interpreter(code, kept)
+            self._pid = stdlib.start_interpreter(code, kept)
         finally:
             set_signal_mask(mask)
         os.close(data)
@@ -213,13 +213,12 @@ class FreshTemplate(Template):
         import copy  # noqa: PLC0415 - spawned workers load this module too, and do not need it
 
         # The template must not run the user's script again: definitions of ``__main__`` are sent by value.
-        preparation = internals.preparation_without_script("template")
+        preparation = stdlib.preparation_without_script("template")
         preparation["start_method"] = "fork"
         # Share the resource tracker. The template's own would remove the shared memory that tasks have opened.
-        tracker = resource_tracker.getfd()
-        assert tracker is not None  # noqa: S101 - `getfd` starts the tracker
+        tracker = stdlib.tracker_descriptor()
         plan = copy.copy(self._plan)
-        with internals.lending_descriptors() as lent:
+        with stdlib.lending_descriptors() as lent:
             plan.setup = self._plan.setup.without_initializer()
             if (call := self._plan.setup.initializer_call()) is not None:
                 plan.setup.pickled_call = dump_by_value(call, self.main)

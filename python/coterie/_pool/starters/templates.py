@@ -13,12 +13,13 @@ from multiprocessing import connection
 from types import FunctionType
 from typing import Any
 
+from coterie._base.borrowed import stdlib
 from coterie._base.system.workers import (
     DONT_WAIT,
     KILL,
 )
 from coterie._coterie import pool_await_end
-from coterie._pool import forks, internals, reach, template
+from coterie._pool import forks, reach, template
 from coterie._pool.copies import is_shared
 from coterie._pool.relay import READY
 from coterie._pool.starters import CHECKED_FORK, Starter
@@ -107,7 +108,7 @@ class Template(Starter):
         plan.sentinel, alive = os.pipe()
         self._alive.append(alive)
         plan.numbers = (
-            tuple(internals.next_process_number() for _ in plan.setup.files) if self.starts_early else ()
+            tuple(stdlib.next_process_number() for _ in plan.setup.files) if self.starts_early else ()
         )
         self._numbers = deque(enumerate(plan.numbers))
         try:
@@ -118,7 +119,7 @@ class Template(Starter):
         if self._numbers:
             # Register this object as a child in place of the initial workers, so that the pool can open before
             # their process ids arrive. `multiprocessing.active_children` calls `_popen.poll()` on each child.
-            internals.children().add(self)
+            stdlib.children().add(self)
 
     def _create_process(self, theirs: socket.socket) -> None:
         """Start the template's process, which serves `theirs`, and set `_pid`."""
@@ -148,7 +149,7 @@ class Template(Starter):
         with self._lock:
             self._read_first_pids(until=worker)
             if (pid := self._begun.pop(worker, None)) is None:
-                number = internals.next_process_number()
+                number = stdlib.next_process_number()
                 pid = self._register_worker(worker, number, self._ask(START, worker, number))
         # If the fork failed, the template replies with the negated errno.
         if pid < 0:
@@ -164,7 +165,7 @@ class Template(Starter):
     def _register_worker(self, worker: int, number: int, pid: int) -> int:
         if pid > 0:
             self._workers[worker] = WorkerProcess(pid, self._plan.worker_name(number))
-            internals.children().add(self._workers[worker])
+            stdlib.children().add(self._workers[worker])
         return pid
 
     def reap(self, worker: int) -> int | None:
@@ -176,7 +177,7 @@ class Template(Starter):
                 status = UNKNOWN
             # The status is lost if the worker's template has died. Report 255, as multiprocessing's forkserver does.
             child.exitcode = 255 if status == UNKNOWN else status
-            internals.children().discard(child)
+            stdlib.children().discard(child)
             return None if status == UNKNOWN else status
 
     def dismiss(self) -> None:
@@ -221,7 +222,7 @@ class Template(Starter):
             self._pid = 0
 
     def leave(self) -> None:
-        internals.children().difference_update([self, *self._workers.values()])
+        stdlib.children().difference_update([self, *self._workers.values()])
         self._channel.close()
         while self._alive:
             os.close(self._alive.pop())
@@ -273,7 +274,7 @@ class ForkedTemplate(Template):
 
     def _create_process(self, theirs: socket.socket) -> None:
         # Flush the streams, or each worker would inherit the buffered text and write it again.
-        internals.flush_streams()
+        stdlib.flush_streams()
         self._pid = template.fork()
         if self._pid == 0:
             with template.until_exit():

@@ -47,14 +47,16 @@ def _layers(source: object) -> list[Any]:
 def unwrapped(source: object) -> Any:
     """Return the array that xarray's layers wrap: its backend's array or, for Zarr, the Zarr array itself."""
     inner = _layers(source)[-1]
-    return inner.get_array() if is_from(inner, borrowed_xarray.ZARR_BACKEND) else inner
+    return borrowed_xarray.library_array(inner) if is_from(inner, borrowed_xarray.ZARR_BACKEND) else inner
 
 
 def lock_of(thing: object) -> AbstractContextManager[object]:
     """Return the lock that a thread has to hold while it reads from an object, or writes to it."""
     inner = _layers(thing)[-1]
     # All of xarray's backends are thread-safe, except the netCDF ones.
-    unsafe = _XARRAY_NETCDF_MODULES if is_from(inner, "xarray.backends") else ("xarray", *_HDF5_MODULES)
+    unsafe = (
+        _XARRAY_NETCDF_MODULES if is_from(inner, borrowed_xarray.BACKENDS) else ("xarray", *_HDF5_MODULES)
+    )
     return library_lock if is_from(inner, *unsafe) else nullcontext()
 
 
@@ -136,7 +138,7 @@ def _stored_chunk(source: object, shape: tuple[int, ...]) -> tuple[int, ...] | N
     with lock_of(source):
         variable = unwrapped(source)
         if is_from(variable, *borrowed_xarray.HDF5_BACKENDS):
-            variable = variable.get_array()
+            variable = borrowed_xarray.library_array(variable)
         if is_from(variable, borrowed_xarray.SCIPY_BACKEND, "numpy"):
             return (1,) * len(shape)
         if not is_from(variable, "zarr", *_HDF5_MODULES) or tuple(variable.shape) != shape:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import os
 import pickle
@@ -16,6 +15,7 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
+from coterie._base.borrowed import xarray as borrowed_xarray
 from coterie._base.system import files, paths
 from coterie.array._core import chunking, dask_graphs, foreign, running
 from coterie.array._core.base import Array
@@ -261,15 +261,10 @@ def _region(source: Array, target: object, region: Any) -> _Region:
 
 def _unlimited(target: Any) -> list[int]:
     """Return the axes along which a variable of a netCDF file grows when it is written to."""
-    with lock_of(target), contextlib.ExitStack() as afterwards:
-        if getattr(getattr(target, "datastore", None), "autoclose", False):  # other processes write the file
-            afterwards.callback(target.datastore.close)
-        if type(target).__module__.startswith("xarray."):
-            unwrap = getattr(target, "get_array", None) or getattr(target, "get_variable", None)
-            target = target if unwrap is None else unwrap()
-        if hasattr(target, "get_dims"):
-            return [axis for axis, one in enumerate(target.get_dims()) if one.isunlimited()]
-    return [0] if getattr(target, "isrec", False) else []  # a record variable of SciPy's netCDF module
+    with lock_of(target), borrowed_xarray.opened_target(target) as variable:
+        if hasattr(variable, "get_dims"):
+            return [axis for axis, one in enumerate(variable.get_dims()) if one.isunlimited()]
+    return [0] if getattr(variable, "isrec", False) else []  # a record variable of SciPy's netCDF module
 
 
 def _grown(

@@ -1,14 +1,14 @@
 """Replaces the clocks, locks, threads and event loops of the standard library while a test runs.
 
 Each replacement behaves like its original in a thread that is not simulated. So it does no harm if a module keeps one.
-This is the only module that relies on the internals of `threading`, `queue`, `concurrent.futures` and `asyncio`.
+The replacements rely on how `threading`, `queue` and `asyncio` wait.
 """
 
 from __future__ import annotations
 
 import _thread
 import asyncio
-import concurrent.futures.thread
+import concurrent.futures.thread  # noqa: F401 - its global lock must exist before locks are replaced
 import contextlib
 import functools
 import os
@@ -20,7 +20,7 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from types import ModuleType
 from typing import Any
 
@@ -287,12 +287,6 @@ def _uses() -> Iterator[tuple[object, str, object]]:
                 for key, value in [*namespace.items()]:
                     if id(value) in _REPLACEMENTS:
                         yield module, key, _REPLACEMENTS[id(value)]
-
-
-def forget_executors(threads: Iterable[threading.Thread]) -> None:
-    """Drop the work that executors have queued for threads that a simulation has ended. It would never be freed."""
-    for thread in threads:
-        vars(concurrent.futures.thread)["_threads_queues"].pop(thread, None)
 
 
 @contextlib.contextmanager

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from itertools import zip_longest
 from typing import Any, overload
 
+from coterie._base.borrowed import stdlib
 from coterie._cluster.client.arguments import refused, seconds as checked_seconds
 from coterie.sim._shrink import kind_of
 from coterie.testing import _options
@@ -19,7 +20,7 @@ from coterie.testing._actors import report
 from coterie.testing._actors.clients import ClientProcess, forwarding_real_clients
 from coterie.testing._actors.escapes import Escapes
 from coterie.testing._actors.events import site_of
-from coterie.testing._actors.patches import forget_executors, patched
+from coterie.testing._actors.patches import patched
 from coterie.testing._actors.plans import KINDS, ActorFault, FaultKind, FixedPlan, Plan, RandomPlan
 from coterie.testing._actors.playing import player_of
 from coterie.testing._actors.scheduler import StuckError
@@ -286,7 +287,7 @@ def _running(simulation: Simulation) -> Iterator[None]:
         logging.disable()
         try:
             simulation.close()
-            forget_executors(scheduler.started)
+            stdlib.drop_queued_work(scheduler.started)
         finally:
             logging.disable(disabled)
             if collects:

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Literal
 
+from coterie._base.borrowed import stdlib
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import refused, seconds as checked_seconds
 from coterie._cluster.client.keys import encoded
@@ -74,8 +75,7 @@ def _check_function(function: object) -> None:
 
 def _is_awaited(thread: Thread) -> bool:
     # The idle threads of an executor end with the program, although they are no daemons.
-    target = getattr(thread.real, "_target", None)
-    return not thread.real.daemon and getattr(target, "__module__", "") != "concurrent.futures.thread"
+    return not thread.real.daemon and not stdlib.is_executor_thread(thread.real)
 
 
 @public("coterie.testing")

@@ -1,6 +1,6 @@
-"""The private interfaces of the standard library that pools use. A failure names what a new Python has changed.
+"""The private interfaces of the standard library that Coterie uses. A failure names what a new Python has changed.
 
-`coterie._pool.internals` uses most of them. The others are attributes that Coterie's subclasses supply.
+`coterie._base.borrowed.stdlib` uses most of them. The others are attributes that Coterie's subclasses supply.
 """
 
 from __future__ import annotations
@@ -12,13 +12,14 @@ import multiprocessing.pool
 import operator
 import re
 import sys
+import threading
 from importlib import import_module
 from pathlib import Path
 
 import pytest
 
 import coterie
-from coterie._pool import internals
+from coterie._base.borrowed import stdlib
 
 UNIX = pytest.mark.unix("fork")
 WINDOWS = pytest.mark.skipif(sys.platform != "win32", reason="only Windows has this module")
@@ -57,6 +58,7 @@ NAMES = [
     ("threading", "_threading_atexits.pop", None),
     pytest.param("multiprocessing.popen_spawn_posix", "_DupFd", ["fd"], marks=UNIX),
     pytest.param("multiprocessing.resource_tracker", "_resource_tracker._fd", None, marks=UNIX),
+    pytest.param("multiprocessing.resource_tracker", "getfd", [], marks=UNIX),
     pytest.param("multiprocessing.util", "spawnv_passfds", ["path", "args", "passfds"], marks=UNIX),
     pytest.param(
         "multiprocessing.popen_spawn_win32", "Popen.duplicate_for_child", ["self", "handle"], marks=WINDOWS
@@ -78,7 +80,7 @@ def test_a_private_name_exists_and_takes_our_arguments(
 
 @pytest.mark.parametrize("state", ["PENDING", "CANCELLED", "FINISHED"])
 def test_a_state_of_futures_has_the_value_that_we_spell_out(state: str) -> None:
-    assert getattr(concurrent.futures._base, state) == getattr(internals, state)
+    assert getattr(concurrent.futures._base, state) == getattr(stdlib, state)
 
 
 def test_our_future_has_every_attribute_that_the_base_class_sets() -> None:
@@ -88,6 +90,19 @@ def test_our_future_has_every_attribute_that_the_base_class_sets() -> None:
 def test_a_process_has_the_attributes_that_we_read_and_set() -> None:
     used = {"_config", "_identity", "_parent_name", "_parent_pid", "_popen"}
     assert used - vars(multiprocessing.Process()).keys() == set()
+
+
+def test_the_threads_of_an_executor_are_recognized() -> None:
+    with concurrent.futures.ThreadPoolExecutor(1) as executor:
+        assert stdlib.is_executor_thread(executor.submit(threading.current_thread).result())
+    assert not stdlib.is_executor_thread(threading.Thread(target=print))
+
+
+@UNIX
+def test_a_fork_treats_the_resource_tracker_and_atexit_only_in_the_ways_that_we_repeat() -> None:
+    source = inspect.getsource(import_module("multiprocessing.popen_fork"))
+    assert ("resource_tracker" in source) == ("_fork_intent.preserve_fd = True" in source)
+    assert ("_run_exitfuncs" in source) == stdlib.forks_run_atexit()
 
 
 def test_the_script_is_named_only_by_the_keys_that_we_remove() -> None:
@@ -109,7 +124,12 @@ def test_a_subclass_replaces_every_public_method_of_its_base(ours: type, theirs:
     assert public - vars(ours).keys() - {"Process"} == set()
 
 
-def test_no_other_module_of_the_pool_uses_a_private_name_of_these_modules() -> None:
-    private = re.compile(r"(?:atexit|contexts?|process(?:es)?|spawn|threading|util)\._[a-z]")
-    sources = Path(internals.__file__).parent.rglob("*.py")
-    assert [path.name for path in sources if private.search(path.read_text("utf-8"))] == ["internals.py"]
+def test_no_other_module_uses_a_private_name_of_these_modules() -> None:
+    private = re.compile(
+        r"\b_?(?:atexit|contexts|processes|spawn|subprocess|threading|util)\._[a-z]|init_main_"
+    )
+    in_pool = re.compile(r"(?:context|process)\._[a-z]")
+    package = Path(coterie.__file__).parent
+    users = {path.name for path in package.rglob("*.py") if private.search(path.read_text("utf-8"))}
+    users |= {path.name for path in package.glob("_pool/**/*.py") if in_pool.search(path.read_text("utf-8"))}
+    assert users == {"stdlib.py"}

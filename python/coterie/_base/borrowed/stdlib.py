@@ -1,7 +1,8 @@
-"""The private interfaces of multiprocessing, `concurrent.futures`, `threading` and `atexit` that pools use.
+"""The private interfaces of multiprocessing, `concurrent.futures`, `threading` and `atexit`.
 
-Any release of Python may change them. `tests/python/pool/test_internals.py` names each one that has changed. It also
-covers the private attributes that `Pool`, `Executor`, `Future` and the results supply to their base classes.
+Any release of Python may change them. `tests/python/pool/test_borrowed.py` names each one that has changed. It also
+covers the private attributes that `Pool`, `Executor`, `Future` and the results supply to their base classes, and
+those that `_base/system` needs only on Windows.
 
 Every worker imports this module, so the functions import what only they need.
 """
@@ -76,8 +77,8 @@ class StartMethod:
 
 def children() -> set[object]:
     """Return the set that `multiprocessing.active_children` looks through. A forked child has a new one."""
-    found: set[object] = _processes._children
-    return found
+    processes: set[object] = _processes._children
+    return processes
 
 
 def next_process_number() -> int:
@@ -167,12 +168,35 @@ def preparation_without_script(name: str) -> dict[str, Any]:
     return preparation
 
 
-def prepare(preparation: dict[str, Any], tracker: int) -> None:
-    """Make this new interpreter resemble its parent, and share the parent's resource tracker."""
+def preparation_of_program(*, with_script: bool) -> dict[str, Any]:
+    """Return what `prepare` needs to give a new interpreter this one's arguments, and optionally its script."""
+    preparation: dict[str, Any] = {"sys_argv": sys.argv}
+    if with_script:
+        main = sys.modules["__main__"]
+        if name := getattr(main.__spec__, "name", None):
+            preparation["init_main_from_name"] = name
+        else:
+            preparation["init_main_from_path"] = main.__file__
+    return preparation
+
+
+def tracker_descriptor() -> int:
+    """Return the descriptor of the resource tracker, which is started if necessary."""
+    return int(import_module("multiprocessing.resource_tracker").getfd())
+
+
+def prepare(preparation: dict[str, Any], tracker: int | None = None) -> None:
+    """Make this new interpreter resemble its parent, and share the parent's resource `tracker` if given."""
     from multiprocessing import resource_tracker, spawn
 
     spawn.prepare(preparation)
-    resource_tracker._resource_tracker._fd = tracker  # type: ignore[attr-defined]
+    if tracker is not None:
+        resource_tracker._resource_tracker._fd = tracker  # type: ignore[attr-defined]
+
+
+def interpreter_flags() -> list[str]:
+    """Return the flags that this interpreter was started with, such as ``-O``."""
+    return list(_util._args_from_interpreter_flags())
 
 
 def start_interpreter(code: str, kept: Iterable[int]) -> int:
@@ -180,7 +204,7 @@ def start_interpreter(code: str, kept: Iterable[int]) -> int:
     from multiprocessing import spawn
 
     command = os.fsencode(spawn.get_executable())
-    flags = map(os.fsencode, _util._args_from_interpreter_flags())
+    flags = map(os.fsencode, interpreter_flags())
     return int(_util.spawnv_passfds(command, [command, *flags, b"-c", code.encode()], sorted(kept)))
 
 
@@ -227,6 +251,19 @@ def forget_executors() -> None:
     """Forget the threads of the parent's executors. They do not exist after a fork, and must not be joined."""
     getattr(sys.modules.get("concurrent.futures.thread"), "_threads_queues", {}).clear()
     getattr(sys.modules.get("concurrent.futures.process"), "_threads_wakeups", {}).clear()
+
+
+def is_executor_thread(thread: threading.Thread) -> bool:
+    """Return whether a running thread belongs to a `ThreadPoolExecutor`."""
+    target = getattr(thread, "_target", None)
+    return getattr(target, "__module__", "") == "concurrent.futures.thread"
+
+
+def drop_queued_work(threads: Iterable[threading.Thread]) -> None:
+    """Drop the work that executors have queued for threads that were ended by force. It would never be freed."""
+    queues = getattr(sys.modules.get("concurrent.futures.thread"), "_threads_queues", {})
+    for thread in threads:
+        queues.pop(thread, None)
 
 
 def next_executor_number() -> int:
