@@ -2,7 +2,8 @@
 
 - `pool.py`, `executor.py`, `asynchronous.py`: the interfaces of multiprocessing, `concurrent.futures` and asyncio.
 - `options.py`, `runtime.py`, `host.py`: a pool's options; its state; the core's callbacks and the pool's end.
-- `results.py`, `lazy.py`, `outcome.py`, `stats.py`, `progress.py`: results, statistics, and progress bars.
+- `results.py`, `outcome.py`, `stats.py`, `progress.py`: results, statistics, and progress bars.
+- `lazy.py`, `submitter.py`, `read_ahead.py`: the results of a lazy map; its input; how far it runs ahead.
 - `reductions.py`, `functions.py`, `by_value.py`, `reach.py`, `initialized.py`, `chunks.py`, `copies.py`: pickling.
 - `starters/`, `template.py`, `worker.py`: starting workers, and the workers' main function.
 - `forks.py`: whether this process can be forked; `starters/choice.py` acts on the answer.

@@ -552,9 +552,9 @@ class Executor(ProcessPoolExecutor):
             feed.exhaust()
         if calls.runtime.threads:
             calls.runtime.core.grow()
-        if feed.error is not None:
+        if feed.submitter.error is not None:
             feed.exhaust()  # The items that were read before the input raised its exception still run.
-            raise feed.error
+            raise feed.submitter.error
         return _results_until(deadline, results, feed)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:

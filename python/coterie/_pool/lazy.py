@@ -1,4 +1,4 @@
-"""Lazy maps: a `Feed` submits the input and collects the results, and an `IMapIterator` reads them."""
+"""Lazy maps: a `Feed` paces the input and collects the results, and an `IMapIterator` reads them."""
 
 from __future__ import annotations
 
@@ -6,21 +6,18 @@ import contextlib
 import itertools
 import multiprocessing.pool
 import operator
-import queue
-import sys
 import threading
 import time
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Sized
+from collections.abc import Iterable, Sized
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
-from coterie._coterie import PoolEncoder, PoolFunction
-from coterie._pool.chunks import is_constant
-from coterie._pool.functions import ONE, STAR, CallStyle, Function, call_with
+from coterie._pool.functions import ONE, CallStyle, Function
 from coterie._pool.progress import bar as new_bar
 from coterie._pool.read_ahead import WINDOW_MAX, ReadAhead
 from coterie._pool.results import CHUNK_MAX, seconds_until
 from coterie._pool.runtime import Runtime
+from coterie._pool.submitter import Submitter
 
 R = TypeVar("R")
 
@@ -28,10 +25,6 @@ R = TypeVar("R")
 # results keep arriving, and `_PAUSE_MAX` otherwise.
 _PAUSE_MIN = 0.005
 _PAUSE_MAX = 0.05
-# Containers whose iterators never block and run no user code, so that any thread may read many items at once.
-_CONTAINERS: tuple[Iterable[object], ...] = ([], (), range(0), set(), {}, {}.values(), {}.items(), "", b"")
-_PLAIN_ITERATORS = frozenset(type(iter(each)) for each in _CONTAINERS)
-_SCALARS = frozenset({int, float, bool, type(None)})
 _VIEWS: tuple[type, ...] = (type({}.keys()), type({}.values()), type({}.items()))
 _MUTABLE_CONTAINERS = frozenset({list, set, dict, deque, defaultdict, OrderedDict, *_VIEWS})
 
@@ -64,34 +57,8 @@ def _length_of(iterable: Iterable[object]) -> int | None:
     return None
 
 
-class _Sender:
-    """A thread that submits the items which a map has taken, while the map's iterator blocks."""
-
-    def __init__(self) -> None:
-        # True asks the thread to submit, and False stops it.
-        self._calls: queue.SimpleQueue[bool] = queue.SimpleQueue()
-        self._is_started = False
-        self.is_called = False
-
-    def call(self, offer: Callable[[bool], None]) -> None:
-        """Have the thread call `offer` soon, for items that are not the last."""
-        self.is_called = True
-        if not self._is_started:
-            self._is_started = True
-            threading.Thread(target=self._run, args=[offer], name="coterie-send", daemon=True).start()
-        self._calls.put(True)
-
-    def stop(self) -> None:
-        self._calls.put(False)
-
-    def _run(self, offer: Callable[[bool], None]) -> None:
-        while self._calls.get():
-            self.is_called = False  # reset first, so that the next input item wakes this thread again
-            offer(False)
-
-
 class Feed:
-    """Submits the input of a lazy map, and collects its results in `ready`.
+    """Tells the `Submitter` of a lazy map when to submit, and collects the results in `ready`.
 
     While results are being read, only a window of items is taken from the input in advance. The window starts small and
     doubles each time the reader has to wait, up to a few milliseconds' worth of work. After `start`, a background
@@ -117,91 +84,69 @@ class Feed:
         chunksize = min(chunksize, CHUNK_MAX)
         iterable = _copy_if_mutable(iterable) if window is None else iterable
         total = _length_of(iterable)
-        dumper = runtime.host.dumps
-        self._rules = dumper.rules
-        self._is_local = runtime.cluster is None
-        has_state = self._is_local and not runtime.threads and not is_constant(func, dumper.main)
-        func = runtime.with_changes(func, iterable)
-        func, style, iterable = runtime.with_seeds(func, style, iterable)
-        self._input = iter(iterable)
-        self._is_plain = type(self._input) in _PLAIN_ITERATORS
-        if has_state and not self._is_plain and not dumper.needs_pickle(func):
-            # The iterator may change the function's object, so each item takes the function along, as in
-            # multiprocessing. That cannot send a function by value, which is too slow to repeat for each item.
-            func, style, self._input = _with_function(func, style, self._input)
-        self._function: PoolFunction | None
-        self._function, self._chunks = runtime.define_map(func, style, iterable, chunksize, fails_once=False)
-        self.job = runtime.core.open_map(chunksize, is_sorted, is_observed, True)
+        self.submitter = Submitter(
+            runtime, func, iterable, chunksize, style=style, is_sorted=is_sorted, is_observed=is_observed
+        )
+        self.job = self.submitter.job
         self.bar = new_bar(runtime.progress, total, runtime.name)
         # `runtime` and `_pool` are None once the map has ended. Until then, the map keeps its pool from being garbage
         # collected, as in multiprocessing.
         self.runtime: Runtime | None = runtime
         self._pool = runtime.pool()
-        self._chunksize = chunksize
         self._outcomes = outcomes
-        self._has_threads = runtime.threads
-        self._window_min = (window or 2 * runtime.expected_size + 2) * chunksize
-        self._window = self._window_min
-        self._window_max = max(self._window_min, 0 if window else WINDOW_MAX)
+        self._window = (window or 2 * runtime.expected_size + 2) * chunksize
+        self._window_max = max(self._window, 0 if window else WINDOW_MAX)
         self.ready: deque[Any] = deque()
         # The batches of results that have left the job, but have not reached `ready`.
         self._fetched: list[Any] = []
-        self.collected = 0
-        self._offered = 0
-        # `_begun` holds the results of unfinished chunks, by chunk index. `_count` is the total number of items, or
-        # `sys.maxsize` until the input has ended.
+        # The results of unfinished chunks, by chunk index.
         self._begun: defaultdict[int, dict[int, object]] = defaultdict(dict)
-        self._count = sys.maxsize
-        # `is_sealed` says whether all input has been submitted. `error` is the exception that ended the input, if any.
-        self.is_sealed = False
-        self.error: BaseException | None = None
-        # Four locks: `reading` is held while the caller waits for results, `_drawing` while items are taken from
-        # the input, `_offering` while they are submitted, and `_collecting` while results move to `ready`.
+        # `reading` is held while the caller waits for results, and `_collecting` while results move to `ready`.
         self.reading = threading.RLock()
-        self._drawing = threading.RLock()
-        self._offering = threading.RLock()
         self._collecting = threading.RLock()
-        # The items that were taken from the input but not yet submitted.
-        self._drawn: list[object] = []
-        self._sender = _Sender()
-        # Whether the pool had no room for more items after the last submission.
-        self._is_full = False
-        self.in_background = False
-        self.is_cancelled = False
+        self._is_cancelled = False
         self.is_abandoned = False
-        self.is_exhausted = False
         self._wanted = threading.Event()
-        self._has_offered = threading.Event()
-        self._read_ahead = ReadAhead(self._window_min, total)
+        self._read_ahead = ReadAhead(self._window, total)
         runtime.feeds[self.job.id] = self
+
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether the map was canceled, or has lost items to Ctrl-C."""
+        return self._is_cancelled or self.submitter.is_interrupted
+
+    @property
+    def is_sealed(self) -> bool:
+        """Whether all input has been submitted."""
+        return self.submitter.is_sealed
 
     def start(self) -> Feed:
         """Run the map to its end, whether or not its results are read."""
-        self.in_background = True
+        self.submitter.in_background = True
         try:
             self.top_up()
         except BaseException:  # after Ctrl-C, nobody would submit the rest
             self.end()
             raise
-        if not self.is_sealed:
+        if not self.submitter.is_sealed:
             threading.Thread(target=self._run, name="coterie-imap", daemon=True).start()
         return self
 
     def top_up(self) -> None:
         """Fill the window, or ask the background thread to fill it."""
-        if self._is_plain or not self.in_background:
-            self._fill_window()
+        if self.submitter.is_plain or not self.submitter.in_background:
+            self.submitter.fill(self._window)
         elif not self._wanted.is_set():
             self._wanted.set()
 
     def wait(self, timeout: float | None) -> bool:
         """Wait for a result, or briefly for more input if no item is in flight. Return False on timeout."""
         # Clear the event before the comparison below, so that an item submitted after the comparison is not missed.
-        if self._has_offered.is_set():
-            self._has_offered.clear()
-        if self._offered <= self.collected and not self.is_sealed:
+        if self.submitter.has_offered.is_set():
+            self.submitter.has_offered.clear()
+        if self.submitter.offered <= self.submitter.collected and not self.submitter.is_sealed:
             pause = _PAUSE_MAX if timeout is None else min(timeout, _PAUSE_MAX)
-            return self._has_offered.wait(pause) or timeout != 0
+            return self.submitter.has_offered.wait(pause) or timeout != 0
         self.grow_window()
         return self.job.wait(timeout)
 
@@ -211,20 +156,20 @@ class Feed:
 
     def exhaust(self) -> None:
         """Submit all remaining input, no matter how many results are unread."""
-        self.is_exhausted = True
-        while not self.in_background and self._has_input():
-            self._draw(WINDOW_MAX)
+        self.submitter.is_exhausted = True
+        while not self.submitter.in_background and self.submitter.has_input():
+            self.submitter.draw(WINDOW_MAX)
 
     def fetch_ready(self, runtime: Runtime) -> bool:
         """Fetch the results that have arrived; return False if the caller has to wait for more."""
         self.top_up()
         # Check whether the runtime is alive before collecting the results, so that no late result is missed.
         is_alive = runtime.is_alive()
-        progress = self.job.progress() if self.is_sealed or not is_alive else (0, 0, False)
+        progress = self.job.progress() if self.submitter.is_sealed or not is_alive else (0, 0, False)
         has_new = bool(self.collect())
         is_over = progress is not None and progress[2]
-        if self.bar is not None and (self.collected or is_over):
-            self.bar.to(self.collected)
+        if self.bar is not None and (self.submitter.collected or is_over):
+            self.bar.to(self.submitter.collected)
         if has_new:
             self.top_up()
         elif self.is_cancelled:
@@ -235,10 +180,10 @@ class Feed:
             self.end()
             if not is_over:
                 raise runtime.termination_error()
-            if self.error is not None:
+            if self.submitter.error is not None:
                 # Raise the input's exception only after the results of the items that preceded it.
-                self.ready.append(_Raised(self.error))
-                self.error = None
+                self.ready.append(_Raised(self.submitter.error))
+                self.submitter.error = None
         return True
 
     def collect(self) -> list[object]:
@@ -256,7 +201,7 @@ class Feed:
                     Outcome(index, error=value) if failed else Outcome(index, value)
                     for index, failed, value in itertools.chain(*self._fetched)
                 ]
-            elif self._chunksize > 1:
+            elif self.submitter.chunksize > 1:
                 finished = self._finished_chunks()
                 for number in finished:
                     values += self._begun[number].values()
@@ -266,7 +211,7 @@ class Feed:
             runtime = self.runtime
             if values and runtime is not None:
                 runtime.catch_up()
-                self.collected += len(values)
+                self.submitter.collected += len(values)
             self._fetched = []
             self.ready.extend(() if self.is_abandoned or runtime is None else values)
             for number in finished:
@@ -276,11 +221,11 @@ class Feed:
     def _finished_chunks(self) -> Iterable[int]:
         """Add the fetched results to their chunks. As in multiprocessing, a chunk's results are delivered together."""
         finished: dict[int, None] = {}
-        size = self._chunksize
+        size = self.submitter.chunksize
         for first, results, failures in itertools.chain(*self._fetched):
             indexed = enumerate(_with_failures(results, failures), first)
             for number in range(first // size, (first + len(results) - 1) // size + 1):
-                end = min((number + 1) * size, self._count)
+                end = min((number + 1) * size, self.submitter.total)
                 chunk = self._begun[number]
                 chunk.update(itertools.islice(indexed, end - max(first, number * size)))
                 if len(chunk) == end - number * size:
@@ -291,14 +236,14 @@ class Feed:
         """Discard the results from now on. The items still run."""
         self.is_abandoned = True
         self.ready.clear()
-        if self.is_sealed and self.runtime is not None:
+        if self.submitter.is_sealed and self.runtime is not None:
             self.job.abandon()
             self._release()
 
     def cancel(self) -> None:
         """Cancel the items that no worker has started."""
         if self.runtime is not None:
-            self.is_cancelled = True
+            self._is_cancelled = True
             self.end()  # a reader that waits for a result then releases the lock
             with self.reading:
                 self.ready.clear()
@@ -314,123 +259,28 @@ class Feed:
         self.runtime = None
         self._pool = None
         if runtime is not None:
+            self.submitter.stop()
             if self.bar is not None:
                 self.bar.close()
             runtime.feeds.pop(self.job.id, None)
-            self._function = None  # frees the shared memory that a large function occupies
-            self._sender.stop()
             runtime.copies.release(at_once=self.is_abandoned)  # no later result would trigger the release
-
-    def _has_input(self) -> bool:
-        return self.runtime is not None and not self.is_sealed
-
-    def _fill_window(self) -> None:
-        if self._has_input():
-            with self._drawing:
-                self._draw(self.job.wanted_items(self._window))
-
-    def _draw(self, count: int) -> None:
-        """Take about `count` items from the input, in whole chunks, and submit them."""
-        size = self._chunksize
-        count = -(-count // size) * size
-        with self._drawing:
-            if count <= 0 or not self._has_input() or (not self._is_plain and self._check_full()):
-                return
-            before = self._offered
-            items = itertools.islice(self._input, count)
-            is_paused = False
-            try:
-                if self._is_plain:
-                    self._drawn.extend(items)
-                else:
-                    is_paused = self._draw_singly(items)
-            except BaseException as error:
-                if not isinstance(error, Exception) and (self._is_plain or not self.in_background):
-                    raise  # Ctrl-C in the reader's thread
-                self.error = error
-            with self._offering:
-                is_last = not is_paused and self._offered + len(self._drawn) - before < count
-                self._offer(is_last or (self._is_plain and not operator.length_hint(self._input)))
-
-    def _check_full(self) -> bool:
-        """Return whether an iterator must not be advanced until some of this map's items have finished."""
-        can_wait = self._offered > self.collected and (self.in_background or not self.is_exhausted)
-        self._is_full = can_wait and not self.job.has_room()
-        return self._is_full
-
-    def _draw_singly(self, items: Iterable[object]) -> bool:
-        """Take items one at a time from an iterator that may block, or may reuse one object for successive items.
-
-        Returns whether it has stopped early, because the pool is full.
-        """
-        drawn = self._drawn
-        size = self._chunksize
-        has_threads = self._has_threads
-        sender = self._sender
-        snapshot = PoolEncoder(self._rules).snapshot
-        # An item is encoded here only if it cannot share objects with its chunk or its function.
-        may_encode = self._chunks is None and self._is_local
-        may_change = False
-        for item in items:
-            if type(item) in _SCALARS or has_threads:
-                drawn.append(item)
-            elif not snapshot(item, drawn, may_encode):
-                may_change = True
-            if may_change:  # Pickle a mutable or large item's chunk before the iterator advances.
-                if not len(drawn) % size:
-                    self._offer(False)
-                    may_change = False
-            elif not sender.is_called and not len(drawn) % size:
-                # These items cannot change, so let the sender thread submit them in batches. That thread gets
-                # the GIL as soon as the iterator blocks.
-                sender.call(self._offer)
-            if self._is_full and not len(drawn) % size:
-                return True
-        return False
-
-    def _offer(self, is_last: bool) -> None:
-        """Submit the complete chunks in `_drawn`, and also the remaining items if the input has ended."""
-        with self._offering:
-            # As in multiprocessing, the items of an incomplete chunk are lost if the input raises an exception.
-            count = len(self._drawn)
-            count -= 0 if is_last and self.error is None else count % self._chunksize
-            batch = self._drawn[:count]
-            self._drawn[:count] = ()
-            if (function := self._function) is None or self.is_sealed or not (batch or is_last):
-                return
-            if is_last:
-                self._count = self._offered + count
-            # The core pickles an iterator's items immediately, but may pickle a list's items later.
-            is_pickled_now = self.in_background and not self._is_plain
-            try:
-                self.job.offer(function, iter(batch) if is_pickled_now else batch, is_last, self._chunks)
-            except BaseException:  # after Ctrl-C, the rest of the batch is missing, so the map must not go on
-                self.is_cancelled = True
-                raise
-            self.is_sealed = is_last
-            self._offered += count
-            self._check_full()
-        if is_last:
-            self._sender.stop()
-        if not self._has_offered.is_set():
-            self._has_offered.set()
 
     def _run(self) -> None:
         """Consume the input until it ends or the pool stops."""
         runtime = self.runtime
         pause = _PAUSE_MIN
-        while runtime is not None and self._has_input() and runtime.is_alive():
+        while runtime is not None and self.submitter.has_input() and runtime.is_alive():
             if self._wanted.is_set():
                 self._wanted.clear()
-                self._fill_window()
-            offered = self._offered
-            if self.is_sealed or self._wanted.wait(pause):
+                self.submitter.fill(self._window)
+            offered = self.submitter.offered
+            if self.submitter.is_sealed or self._wanted.wait(pause):
                 continue
             pause = min(2 * pause, _PAUSE_MAX)
-            if offered == self._offered and (count := self._count_ahead()) > 0:
+            if offered == self.submitter.offered and (count := self._count_ahead()) > 0:
                 pause = _PAUSE_MIN
-                self._draw(count)
-        self._sender.stop()
+                self.submitter.draw(count)
+        self.submitter.stop_sender()
         if self.is_abandoned:
             self.job.abandon()
             self._release()
@@ -444,16 +294,11 @@ class Feed:
                     self._read_ahead.measure(values)
             finally:
                 self.reading.release()
-        unfinished = self._offered - (self.job.progress() or (0,))[0]
-        read = self.collected - len(self.ready)
-        return self._read_ahead.count(self._offered, unfinished, read, is_exhausted=self.is_exhausted)
-
-
-def _with_function(
-    func: Function, style: CallStyle, items: Iterator[object]
-) -> tuple[Function, CallStyle, Iterator[object]]:
-    """Return the function, the style and the items of the same map, in which each item carries `func`."""
-    return call_with, STAR, zip(itertools.repeat(func), itertools.repeat(style), items)
+        unfinished = self.submitter.offered - (self.job.progress() or (0,))[0]
+        read = self.submitter.collected - len(self.ready)
+        return self._read_ahead.count(
+            self.submitter.offered, unfinished, read, is_exhausted=self.submitter.is_exhausted
+        )
 
 
 def _with_failures(results: list[Any], failures: list[int]) -> list[Any]:
@@ -510,7 +355,7 @@ class IMapIterator(multiprocessing.pool.IMapIterator, Generic[R]):  # type: igno
                         feed.runtime.interrupt(feed.job, None)
                     finally:
                         feed.cancel()
-                elif feed.is_cancelled or not feed.in_background:
+                elif feed.is_cancelled or not feed.submitter.in_background:
                     feed.cancel()
                 raise
             if feed.is_cancelled:
@@ -523,7 +368,7 @@ class IMapIterator(multiprocessing.pool.IMapIterator, Generic[R]):  # type: igno
     def __del__(self) -> None:
         feed = self._feed
         # Let the map finish on its own if it can. It cannot if input remains and no background thread is submitting it.
-        if feed.in_background or (feed.is_sealed and feed.is_exhausted):
+        if feed.submitter.in_background or (feed.submitter.is_sealed and feed.submitter.is_exhausted):
             feed.abandon()
         else:
             feed.end()

@@ -96,7 +96,7 @@ def test_a_pool_can_be_joined_after_the_start_of_a_lazy_map_was_interrupted():
 def test_a_lazy_map_does_not_skip_the_items_whose_submission_was_interrupted():
     with Pool(1, ignore_ctrl_c) as pool:
         feed = Feed(runtime_of(pool), id, [0] * 8 + [Interrupting()] * 2 + [0] * 100, 2)
-        feed.in_background = True  # but without a thread, so that the reader submits all items
+        feed.submitter.in_background = True  # but without a thread, so that the reader submits all items
         results = IMapIterator(feed)
         with pytest.raises(KeyboardInterrupt):
             list(results)

@@ -76,7 +76,7 @@ def test_endless_input_pauses_while_large_results_are_unread(pool: Pool, monkeyp
 
     def watched(feed: lazy.Feed) -> int:
         count = count_ahead(feed)
-        if count <= 0 and len(feed.ready) == feed._offered:
+        if count <= 0 and len(feed.ready) == feed.submitter.offered:
             paused.release()
         return count
 
