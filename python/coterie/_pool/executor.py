@@ -546,10 +546,8 @@ class Executor(ProcessPoolExecutor):
             raise
         results: IMapIterator[R] = IMapIterator(feed)
         # As in `concurrent.futures`, all calls are submitted before the first result is asked for.
-        if buffersize:
-            feed.top_up()
-        else:
-            feed.exhaust()
+        submit = feed.top_up if buffersize else feed.exhaust
+        submit()
         if calls.runtime.threads:
             calls.runtime.core.grow()
         if feed.submitter.error is not None:

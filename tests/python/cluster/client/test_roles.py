@@ -186,6 +186,20 @@ def test_the_recipes_work_with_the_prefixes_that_the_manual_names(
             use(client)
 
 
+def test_a_consumer_that_may_not_read_the_items_is_not_told_that_there_are_none(
+    cluster: coterie.Cluster, admin: Client
+) -> None:
+    admin.queue("x").put("item")
+    admin.roles.grant("ann", write="coterie/queue/x/", lock="coterie/lease/")
+    with connect(cluster, "ann") as ann:
+        jobs = ann.queue("x")
+        with pytest.raises(coterie.AuthError, match="read"):
+            jobs.get(timeout=0)
+        admin.roles.grant("ann", read="coterie/queue/x/live/")
+        with jobs.get(timeout=TIMEOUT) as job:
+            assert job.value == b"item"
+
+
 @pytest.mark.slow
 def test_roles_are_kept_by_restarts_snapshots_and_backups(tmp_path: Path) -> None:
     def check(url: str, secret: bytes) -> None:

@@ -260,6 +260,39 @@ def test_a_closed_queue_finishes_its_items_and_leaves_nothing(connect: Connect) 
     assert take(client.queue("jobs")) == (b"next", 1)
 
 
+@pytest.mark.parametrize("last_step", ["close", "done"])
+def test_a_queue_that_closes_does_not_give_back_the_item_that_get_is_returning(
+    last_step: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with coterie.connect("memory:") as client, ThreadPoolExecutor(1) as threads:
+        jobs = client.queue("jobs")
+        for _ in range(2):
+            jobs.put("job")
+        earlier = jobs.get()
+        consumer = jobs._consumer
+        add, settle = consumer.in_progress.add, consumer._settle
+        is_taken, is_settling = threading.Event(), threading.Event()
+
+        def add_late(*arguments):
+            is_taken.set()
+            assert is_settling.wait(30)
+            add(*arguments)
+
+        def report_and_settle():
+            is_settling.set()
+            settle()
+
+        monkeypatch.setattr(consumer.in_progress, "add", add_late)
+        monkeypatch.setattr(consumer, "_settle", report_and_settle)
+        getting = threads.submit(jobs.get)
+        assert is_taken.wait(30)
+        for step in (earlier.done, jobs.close) if last_step == "close" else (jobs.close, earlier.done):
+            step()
+        with getting.result(30):
+            assert client.queue("jobs").counts() == {"waiting": 0, "running": 1, "failed": 0}
+        assert client.queue("jobs").qsize() == 0
+
+
 def test_an_item_that_a_closing_client_gave_back_is_not_reported_as_lost() -> None:
     async def finish_while_closing(steps: int) -> None:
         async with coterie.aio.connect("memory:") as client:

@@ -35,6 +35,7 @@ from coterie._cluster.recipes.queues.asynchronous.watches import QueueWatch, ann
 from coterie._cluster.recipes.queues.backlog import Layout, Offer, Retries, Return, StoredItem, unchanged
 from coterie._cluster.recipes.queues.items import ItemsInProgress, Requests
 from coterie.exceptions import (
+    AuthError,
     CoterieError,
     LockLostError,
     OverloadedError,
@@ -183,7 +184,7 @@ class QueueConsumer(Uncopied):
             self.watch.check()
             if offer.kind == "taken" and offer.item is not None:
                 self.in_progress.add(offer.item, owner())
-        except (OverloadedError, UnavailableError):
+        except (AuthError, OverloadedError, UnavailableError):
             raise  # the request had no effect
         except BaseException:
             self.requests.lost.add(request)
@@ -254,7 +255,7 @@ class QueueConsumer(Uncopied):
         if self.state is State.CLOSED:
             # Ignore a failure to delete the consumer's key, because the item itself is finished.
             with contextlib.suppress(CoterieError):
-                await self.leave()
+                await self._leave_unless_draining()
         if not succeeded and self.in_progress.are_withdrawn:
             raise StoppedError(f"the client is closed, and has given the item back to {self.name!r}")
         if not succeeded:
@@ -275,6 +276,12 @@ class QueueConsumer(Uncopied):
         name = f"the queue {self.name!r}"
         self.watch.stop(name)
         self.chooser.stop(name)
+        if self.state is State.CLOSED:
+            await self._leave_unless_draining()
+
+    async def _leave_unless_draining(self) -> None:
+        # An open request of another thread may be past its last check, and then hands its item to the program.
+        await self._settle()
         if self.state is State.CLOSED:
             await self.leave()
 
