@@ -3,7 +3,7 @@
     python benches/publish.py [--resume] [TABLE…]
 
 Nothing is written unless all benchmarks succeed. Their measurements are kept in `target/figures`, and `--resume`
-continues an interrupted run. If tables are named, all other figures stay as they are.
+continues an interrupted run. If tables are named, all other figures stay as they are, as does the README.
 In a page, a table stands between `<!-- figures: NAME -->` and `<!-- end of figures -->`.
 """
 
@@ -126,36 +126,39 @@ def extremes(figures: Sequence[Figure]) -> list[Figure]:
     return [figure for figure in figures if figure in outermost or figure.speedup < 1]
 
 
+def speedup_with_range(figure: Figure) -> str:
+    """Return a figure's speedup, and the range of its rounds if they differ much."""
+    least = min(figure.speedups)
+    greatest = max(figure.speedups)
+    if greatest < SPREAD * least:
+        return speedup(figure.speedup)
+    return f"{speedup(figure.speedup)} ({rounded(least, 2)}–{rounded(greatest, 2)})"
+
+
 def table(figures: Sequence[Figure], *, is_abridged: bool = False) -> str:
-    """Return a table of the docs. With only one peer, a column is named after it, and a mean follows."""
+    """Return a table with a row for each workload. With only one peer, the header names it, and a mean follows."""
     has_one_peer = len({figure.peer for figure in figures}) == 1
-    peer_column = figures[0].peer if has_one_peer else "Its result"
-    rows = [["Workload", "Compared with", peer_column, "Coterie", "Speedup"]]
-    for figure in extremes(figures) if is_abridged else figures:
-        speedups = figure.speedups
-        shown = speedup(figure.speedup)
-        if max(speedups) >= SPREAD * min(speedups):
-            shown += f" ({rounded(min(speedups), 2)}–{rounded(max(speedups), 2)})"
-        results = (quantity(median(each), figure.unit) for each in (figure.theirs, figure.ours))
-        rows.append([figure.workload, figure.peer, *results, shown])
-    if not has_one_peer:
-        return markdown(rows)
-    if len(figures) > 1:
+    shown = extremes(figures) if is_abridged else figures
+    rows = [["Workload", "Coterie", f"Speedup over {figures[0].peer}" if has_one_peer else "Speedup over"]]
+    for workload in dict.fromkeys(figure.workload for figure in shown):
+        compared = [figure for figure in shown if figure.workload == workload]
+        if has_one_peer:
+            speedups = speedup_with_range(compared[0])
+        else:
+            speedups = "; ".join(f"{figure.peer}: {speedup_with_range(figure)}" for figure in compared)
+        rows.append([workload, quantity(median(compared[0].ours), compared[0].unit), speedups])
+    if has_one_peer and len(figures) > 1:
         title = f"*geometric mean of all {len(figures)}*" if is_abridged else "*geometric mean*"
-        rows.append([title, "", "", "", speedup(geometric_mean(each.speedup for each in figures))])
-    return markdown([[workload, *cells] for workload, _, *cells in rows])
+        rows.append([title, "", speedup(geometric_mean(each.speedup for each in figures))])
+    return markdown(rows)
 
 
-def headlines(tables: Tables, readme: str) -> list[Headline]:
-    """Return the rows of the README. A row whose table was not measured keeps the figure that it has in `readme`."""
-    published = dict(re.findall(r"(?m)^\| (.+?) \| .+? \| \**([\d.]+)\** \|$", readme))
+def headlines(tables: Tables) -> list[Headline]:
+    """Return the rows of the README."""
     rows = []
     for title, name, peer, part in HEADLINES:
-        if name in tables:
-            figures = [each for each in tables[name] if each.peer == peer and part in each.workload]
-            rows.append((title, peer, geometric_mean(each.speedup for each in figures)))
-        else:
-            rows.append((title, peer, float(published[title])))
+        figures = [each for each in tables[name] if each.peer == peer and part in each.workload]
+        rows.append((title, peer, geometric_mean(each.speedup for each in figures)))
     return rows
 
 
@@ -203,19 +206,16 @@ def filled(page: str, contents: Mapping[str, str]) -> str:
 
 
 def write(tables: Tables, root: Path) -> None:
-    """Write the pages and the chart of the project in `root`."""
-    rows = headlines(tables, (root / "README.md").read_text(encoding="utf-8"))
-    summary = [
-        ["Work", "Compared with", "Times as fast"],
-        *([title, peer, speedup(ratio)] for title, peer, ratio in rows),
-    ]
+    """Write the pages of the project in `root`. The headlines and their chart come only from a run of all tables."""
     contents = {name: table(figures, is_abridged=name in ABRIDGED) for name, figures in tables.items()}
-    contents["headlines"] = markdown(summary)
     if tables.keys() == TABLES.keys():
+        rows = headlines(tables)
+        summary = [[title, peer, speedup(ratio)] for title, peer, ratio in rows]
+        contents["headlines"] = markdown([["Work", "Compared with", "Times as fast"], *summary])
         contents["machine"] = machine()
+        (root / "docs/pictures/speed.svg").write_text(chart(rows), encoding="utf-8")
     for page in (root / "README.md", root / "docs/benchmarks.md"):
         page.write_text(filled(page.read_text(encoding="utf-8"), contents), encoding="utf-8")
-    (root / "docs/pictures/speed.svg").write_text(chart(rows), encoding="utf-8")
 
 
 def main() -> None:

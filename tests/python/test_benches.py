@@ -23,12 +23,20 @@ def test_a_table_shows_losses_in_bold_and_the_range_of_rounds_that_differ(publis
         publish.Figure("put", "peer", "/s", [1000, 1000, 1000], [7000, 8000, 12_345]),
     ]
     assert publish.table(figures).splitlines() == [
-        "| Workload | peer | Coterie | Speedup |",
-        "|---|---|---|---|",
-        "| start | 20.0 ms | 40.0 ms | **0.50** |",
-        "| put | 1,000/s | 8,000/s | 8.0 (7.0–12) |",
-        "| *geometric mean* |  |  | 2.0 |",
+        "| Workload | Coterie | Speedup over peer |",
+        "|---|---|---|",
+        "| start | 40.0 ms | **0.50** |",
+        "| put | 8,000/s | 8.0 (7.0–12) |",
+        "| *geometric mean* |  | 2.0 |",
     ]
+
+
+def test_a_workload_has_one_row_for_all_its_peers(publish) -> None:
+    figures = [
+        publish.Figure("put", "slow", "/s", [100], [200]),
+        publish.Figure("put", "fast", "/s", [400], [200]),
+    ]
+    assert publish.table(figures).splitlines()[2:] == ["| put | 200/s | slow: 2.0; fast: **0.50** |"]
 
 
 def test_an_abridged_table_keeps_the_extremes_every_loss_and_the_mean_of_all(publish) -> None:
@@ -36,19 +44,20 @@ def test_an_abridged_table_keeps_the_extremes_every_loss_and_the_mean_of_all(pub
     figures = [publish.Figure(f"at {each}", "peer", "/s", [1], [each]) for each in speedups]
     *rows, mean = publish.table(figures, is_abridged=True).splitlines()[2:]
     assert [row.split()[2] for row in rows] == ["0.5", "32", "0.125", "16", "0.25"]
-    assert mean == "| *geometric mean of all 8* |  |  | 2.2 |"
+    assert mean == "| *geometric mean of all 8* |  | 2.2 |"
 
 
-def test_a_run_of_one_table_changes_only_that_table_and_its_headline(publish, tmp_path: Path) -> None:
+def test_a_run_of_one_table_changes_only_that_table(publish, tmp_path: Path) -> None:
     (tmp_path / "docs/pictures").mkdir(parents=True)
     for page in ["README.md", "docs/benchmarks.md"]:
         shutil.copy(ROOT / page, tmp_path / page)
     publish.write({"programs": [publish.Figure("program", "multiprocessing", "s", [77], [1])]}, tmp_path)
     before, after = (set((root / "README.md").read_text("utf-8").splitlines()) for root in (ROOT, tmp_path))
-    assert after - before == {"| real programs on a pool | multiprocessing | 77 |"}
+    assert after == before
     before, after = (
         set((root / "docs/benchmarks.md").read_text("utf-8").splitlines()) for root in (ROOT, tmp_path)
     )
+    assert "| program | 1.00 s | 77 |" in after
     assert all("77" in line or "---" in line or "Workload" in line for line in after - before)
 
 

@@ -132,4 +132,4 @@ def test_no_other_module_uses_a_private_name_of_these_modules() -> None:
     package = Path(coterie.__file__).parent
     users = {path.name for path in package.rglob("*.py") if private.search(path.read_text("utf-8"))}
     users |= {path.name for path in package.glob("_pool/**/*.py") if in_pool.search(path.read_text("utf-8"))}
-    assert users == {"stdlib.py"}
+    assert users == {"stdlib.py", "win32_spawn.py"}  # the latter replaces a module that only Windows has
