@@ -16,8 +16,8 @@ _LOCKS_HELP = """
 Prints one line for each client that holds or waits for a lock, a semaphore or an election, sorted by name and
 then in the order of the requests.
 
-The time is when the client asked for the lock, by that client's clock. Semaphores, elections, and clients of
-release 0.4.0 or earlier have no host, process and time.
+The time is when the client asked for the lock, by that client's clock. Semaphores and elections
+have no host, process and time.
 
 With --json, each client is one line with the fields name, kind, holds, token, host, pid and since (seconds since
 1970). A name that is not UTF-8 appears as name_base64 instead.

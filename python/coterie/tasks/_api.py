@@ -57,8 +57,7 @@ class Tasks(HasStore):
         Seconds for which the result of a job is kept. Here and elsewhere, a `timedelta` can stand for seconds.
     result_budget
         The space for all results, in bytes or like ``"1 GiB"``. The oldest results are evicted to stay within it. On
-        Coterie's members, results also use at most an eighth of the store's free space. Below format 8, each result
-        takes a lease, and a worker that has reached ``leases_max`` waits for one to expire.
+        Coterie's members, results also use at most an eighth of the store's free space.
     **settings
         `tries`, `ttl` and `retry_delays`, as for `coterie.client.Client.queue`.
 

@@ -277,12 +277,13 @@ def test_an_item_whose_block_fails_comes_again_and_then_is_a_failure(connect: Co
     assert take(jobs) == b"poison"
 
 
-def test_an_item_that_is_taken_without_with_comes_again(connect: Connect) -> None:
+def test_an_item_that_is_taken_without_with_comes_again(connect: Connect, caplog) -> None:
     jobs = connect().queue("jobs")
     jobs.put("job")
     job = jobs.get(timeout=5)
     with pytest.warns(ResourceWarning, match="neither done nor given back"):
         del job
+    assert "an item of 'jobs' was neither done nor given back" in caplog.text
     with connect().queue("jobs").get(timeout=5) as job:
         assert job.tries == 2
     with pytest.raises(TypeError, match="not dict"):

@@ -644,7 +644,7 @@ class Client(BaseClient):
     async def disarm(self, *, timeout: float | None = None) -> None:
         """Clear the out-of-space alarm, so that a store that has reached its quota accepts new data again.
 
-        From format 8 on, the store does that by itself once it has enough room.
+        A fully upgraded cluster does that by itself once it has enough room.
 
         Raises
         ------

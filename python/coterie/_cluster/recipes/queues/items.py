@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import logging
 import os
 import warnings
 import weakref
@@ -12,6 +13,8 @@ from typing import Protocol
 from coterie._cluster.recipes.following.copies import Uncopied
 from coterie._cluster.recipes.queues.backlog import Retries, Return, StoredItem, described
 from coterie.exceptions import RequestError, StoppedError
+
+_log = logging.getLogger("coterie.client")
 
 
 class Requests:
@@ -74,6 +77,7 @@ class ItemState(enum.Enum):
 
 
 class _Consumer(Protocol):
+    name: str
     retries: Retries
 
     def finish_later(self, item: StoredItem, returned: Return | None) -> bool: ...
@@ -131,8 +135,11 @@ class TakenItem(Uncopied):
         queue = self._queue
         stored = self._stored
         if queue.finish_later(stored, queue.retries.after_failure(stored, "garbage collected")):
-            message = f"{self!r} was neither done nor given back, so it goes back to the queue: use it in a with statement"
-            warnings.warn(message, ResourceWarning, stacklevel=2, source=self)
+            problem = (
+                "was neither done nor given back, so it goes back to the queue: use it in a with statement"
+            )
+            _log.warning("an item of %r %s", queue.name, problem)  # Python hides a `ResourceWarning`
+            warnings.warn(f"{self!r} {problem}", ResourceWarning, stacklevel=2, source=self)
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.value!r}, tries={self.tries})"

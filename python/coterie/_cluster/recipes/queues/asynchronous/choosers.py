@@ -26,7 +26,7 @@ from coterie._cluster.recipes.queues.backlog import (
     is_unwritable,
     unchanged,
 )
-from coterie.exceptions import AuthError, OverloadedError, RequestError, StoppedError
+from coterie.exceptions import OverloadedError, RequestError, StoppedError
 
 # Seconds that the local copy of the queue waits for an expected event before it rereads all keys.
 _EVENT_TIMEOUT = 2.0
@@ -42,7 +42,6 @@ class Chooser:
         #: The chooser that has answered last. Items are given back through it.
         self.current: MemberChooser | CopyChooser = self.members
         self._new_copy = functools.partial(CopyChooser, context, keys, tries, ttl)
-        self._check_readable = functools.partial(context.kv.entry, keys.items)
         self._asks_again_at = inf
 
     async def take(self, consumer: str, watch: QueueWatch, *, isolates: bool) -> Offer:
@@ -52,10 +51,7 @@ class Chooser:
                 offer = await self.members.take(consumer, watch.freed_at, isolates=isolates)
             except (OverloadedError, StoppedError):
                 raise
-            except RequestError as error:
-                if isinstance(error, AuthError):
-                    # A copy needs permissions on fewer keys, but would stay empty if the user may not read the items.
-                    await self._check_readable()
+            except RequestError:  # also for a missing permission, because a copy needs fewer keys
                 with watch.changed:  # so that concurrent callers create only one copy
                     self._asks_again_at = time.monotonic() + _ASK_AGAIN
                     if self.current is self.members:

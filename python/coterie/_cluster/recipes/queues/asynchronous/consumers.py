@@ -35,7 +35,6 @@ from coterie._cluster.recipes.queues.asynchronous.watches import QueueWatch, ann
 from coterie._cluster.recipes.queues.backlog import Layout, Offer, Retries, Return, StoredItem, unchanged
 from coterie._cluster.recipes.queues.items import ItemsInProgress, Requests
 from coterie.exceptions import (
-    AuthError,
     CoterieError,
     LockLostError,
     OverloadedError,
@@ -184,7 +183,7 @@ class QueueConsumer(Uncopied):
             self.watch.check()
             if offer.kind == "taken" and offer.item is not None:
                 self.in_progress.add(offer.item, owner())
-        except (AuthError, OverloadedError, UnavailableError):
+        except (OverloadedError, UnavailableError):
             raise  # the request had no effect
         except BaseException:
             self.requests.lost.add(request)

@@ -151,8 +151,8 @@ class WorkQueue(Uncopied, Closing):
     hands them out one at a time, so that a job that kills its process does not make the others fail. A thread or task
     that already has one of them can take more.
 
-    The members choose each item, so a consumer's memory does not depend on the length of the queue. On etcd, and with
-    members before format 6, each consumer keeps a copy of the queue, which suits a few hundred thousand small items.
+    The members choose each item, so a consumer's memory does not depend on the length of the queue. On etcd,
+    each consumer keeps a copy of the queue, which suits a few hundred thousand small items.
 
     A full store refuses `put`, but consumers keep working, and so free up space. A consumer that starts then has each
     item for only `ttl`, so a longer job may run twice. In a full store, consumers that keep a copy count tries
@@ -257,7 +257,7 @@ class WorkQueue(Uncopied, Closing):
     async def failure_reasons(self) -> list[tuple[bytes, str]]:
         """Return the value of each failed item, with the reason why its last try failed, oldest first.
 
-        A reason has at most 300 characters. It is empty if the consumer ran release 0.4.0 or earlier.
+        A reason has at most 300 characters.
 
         Examples
         --------

@@ -36,7 +36,6 @@ from coterie._cluster.recipes.queues.synchronous.leases import ConsumerLease
 from coterie._cluster.recipes.queues.synchronous.producers import check_usable
 from coterie._cluster.recipes.queues.synchronous.watches import QueueWatch, announce
 from coterie.exceptions import (
-    AuthError,
     CoterieError,
     LockLostError,
     OverloadedError,
@@ -185,7 +184,7 @@ class QueueConsumer(Uncopied):
             self.watch.check()
             if offer.kind == "taken" and offer.item is not None:
                 self.in_progress.add(offer.item, owner())
-        except (AuthError, OverloadedError, UnavailableError):
+        except (OverloadedError, UnavailableError):
             raise  # the request had no effect
         except BaseException:
             self.requests.lost.add(request)
