@@ -6,8 +6,12 @@ VENV := .venv
 BIN := $(VENV)/bin
 DIST := dist
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
-# Every pip below `make` installs the versions in this file; with `PINS=`, the newest. pip splits its variables at spaces.
-PINS := constraints.txt
+PYTHONS := $(shell sed -n 's/.*"Programming Language :: Python :: \(3\.[0-9]*\)".*/\1/p' pyproject.toml)
+PYTHON_SERIES := $(shell $(or $(wildcard $(BIN)/python),$(PYTHON)) -c 'import sys; print("%d.%d" % sys.version_info[:2])' 2> /dev/null)
+# Every pip below `make` installs the versions in this file; with `PINS=`, the newest. A Python that is newer than
+# the file gets the newest, too, because the pinned packages have no wheels for it.
+PINS := $(if $(filter-out $(PYTHONS),$(PYTHON_SERIES)),,constraints.txt)
+# pip splits its variables at spaces.
 SPACE := $(subst ,, )
 export PIP_CONSTRAINT := $(if $(PINS),file://$(subst $(SPACE),%20,$(CURDIR))/$(PINS))
 export PIP_BUILD_CONSTRAINT := $(PIP_CONSTRAINT)
@@ -39,7 +43,6 @@ endif
 on_linux = $(if $(IS_MACOS),,$(1))
 
 # CI uses the newest supported Python. Ray, h5py and numexpr have no wheels for it, so their tests need an earlier one.
-PYTHONS := $(shell sed -n 's/.*"Programming Language :: Python :: \(3\.[0-9]*\)".*/\1/p' pyproject.toml)
 ENGINES_PYTHON := 3.14
 # $(call make_with,NAME,VERSION) is a `make` that installs into .venv-NAME, with that version of Python.
 make_with = python=$$(scripts/python.sh $(2)) && $(MAKE) --no-print-directory VENV=.venv-$(1) PYTHON="$$python"
@@ -62,9 +65,9 @@ TESTS := venv build-tests& set-up-tests build-tests $(PACKAGE) test-rust test-py
 SLOW_TESTS := test-units test-rust-slow wheel test-python-slow $(call on_linux,test-chaos test-power)
 CHECKS := set-up check-pins lint& wheel docs& check-stubs typing lint notebooks docs
 # With .ci/run, these run every test. `coverage` runs all of tests/python and tests/engines, whatever their markers.
-NIGHTLY := coverage test-rust-slow worlds test-applications test-fuzz test-chaos test-power test-upgrade test-mixed test-pythons test-lowest \
-	test-newest test-source test-doctor soak-pool test-portable-pool test-free-threaded test-scientific check-macos wheels test-arm \
-	test-windows
+NIGHTLY := coverage test-rust-slow worlds test-applications test-fuzz test-chaos test-power test-upgrade test-next-format test-mixed \
+	test-pythons test-lowest test-newest test-source test-doctor soak-pool test-portable-pool test-free-threaded test-scientific \
+	check-macos test-arm test-windows
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
@@ -119,7 +122,8 @@ fix: set-up ## make automatic changes: formatting, safe fixes of lints, the clie
 	$(MAKE) --no-print-directory stubs
 
 .PHONY: clean
-clean: ## remove what was built, but not cargo's target
+clean: ## remove what was installed and built, but not cargo's builds
+	rm -rf target/pythons target/cross/rust
 	rm -rf $(VENV) .venv-* $(DIST) wheelhouse $(EXTENSION).so docs/_build docs/api .mypy_cache .pytest_cache .ruff_cache .hypothesis
 
 .PHONY: help-all
@@ -151,6 +155,7 @@ set-up-engines: $(VENV)/.engines
 
 $(MADE):
 	@scripts/requirements.sh $(PYTHON) $(CARGO)
+	$(if $(PINS),,@echo "Python $(PYTHON_SERIES) gets the newest packages instead of those in constraints.txt.")
 	$(PYTHON) -m venv --clear $(VENV)
 	$(INSTALL) --upgrade pip
 	@touch $@
@@ -171,8 +176,13 @@ $(VENV)/.engines $(VENV)/.scientific: $(VENV)/.%: $(VENV)/.test
 	$(INSTALL) --group $*
 	@touch $@
 
-$(VENV)/.cross $(VENV)/.pins: $(VENV)/.%: $(VENV)/.builder
-	$(INSTALL) --group $*
+$(VENV)/.cross: $(VENV)/.builder
+	$(INSTALL) --group cross
+	@touch $@
+
+# This installs no other group, whose pins may be the ones that need repair.
+$(VENV)/.pins: $(MADE) pyproject.toml $(PINS)
+	$(INSTALL) --group pins
 	@touch $@
 
 $(VENV)/.bench: $(VENV)/.engines
@@ -267,7 +277,7 @@ test-faults: set-up-tests $(PACKAGE) ## a few seconds of `test-chaos` and of `te
 
 .PHONY: test-chaos
 test-chaos: set-up-tests wheel ## faults of real processes, networks and disks: nothing is lost, stale or locked twice
-	$(BIN)/python -m pytest -q -s tests/chaos/test_chaos.py tests/chaos/test_holders.py
+	COTERIE_CHAOS_SECONDS=$${COTERIE_CHAOS_SECONDS:-40} $(BIN)/python -m pytest -q -s tests/chaos/test_chaos.py tests/chaos/test_holders.py
 
 .PHONY: test-power
 test-power: set-up-tests wheel ## the power of all members fails again and again: acknowledged writes survive
@@ -340,6 +350,10 @@ test-engines-ci:
 test-nightly: ## all tests that .ci/run leaves out; takes hours, and needs Debian on x86-64 and micromamba
 	@KEEP_GOING=yes $(TIMED) test-nightly $(NIGHTLY)
 
+.PHONY: list-nightly
+list-nightly: ## print the parts of `make test-nightly`; NIGHTLY="worlds test-fuzz" selects some
+	@echo $(NIGHTLY)
+
 .PHONY: test-newest
 test-newest: wheel ## the Python tests, types and docs, on the newest Python with the newest packages
 	rm -rf .venv-newest
@@ -351,7 +365,7 @@ test-pythons: wheel ## the wheel on each supported Python, and CPython's own poo
 		python=$$(scripts/python.sh $$version) && scripts/test-wheel.sh "$$python" $(DIST)/*.whl || exit; \
 	done
 	$(call make_with,$(firstword $(PYTHONS)),$(firstword $(PYTHONS))) test-cpython MODES=fork,thread
-	$(call make_with,$(lastword $(PYTHONS)),$(lastword $(PYTHONS))) test-cpython MODES=forkserver,thread
+	$(call make_with,$(lastword $(PYTHONS)),$(lastword $(PYTHONS))) test-cpython MODES=forkserver,spawn,thread
 
 # Each run takes new seeds, and prints them.
 WORLDS_FROM ?= $(shell date +%s)000
@@ -369,7 +383,7 @@ chaos: set-up wheel ## the chaos tests for SECONDS seconds each; COTERIE_CHAOS_S
 	COTERIE_CHAOS_SECONDS=$(SECONDS) $(BIN)/python -m pytest -s -o faulthandler_timeout=0 tests/chaos/test_chaos.py tests/chaos/test_holders.py
 
 .PHONY: test-fuzz
-test-fuzz: ## each fuzz target for a moment, on random input
+test-fuzz: venv ## each fuzz target for a moment, on random input
 	$(CARGO) test $(DEV_BUILD) --workspace --test targets
 
 .PHONY: test-doctor
@@ -385,6 +399,10 @@ fuzz: ## fuzz targets, guided by coverage (FUZZ_SECONDS=600 each, FUZZ="frames::
 test-upgrade: set-up-tests wheel ## open what each release has stored, and replace its members by those of this build
 	$(BIN)/python -m pytest -q tests/python/test_release.py tests/python/test_stored_releases.py
 	CARGO="$(CARGO)" scripts/test-upgrade.sh $(FEATURES)
+
+.PHONY: test-next-format
+test-next-format: ## upgrade from this build to one with a raised format, and downgrade again
+	RELEASES=next CARGO="$(CARGO)" scripts/test-upgrade.sh $(FEATURES)
 
 MIXED_SEEDS ?= 10
 PYTHON_BEFORE ?= target/tags/python-e267bc4/bin/python target/tags/python-8ebf0b9/bin/python
@@ -504,7 +522,7 @@ test-windows: set-up-tests $(VENV)/.pins wheel ## a wheel for Windows under Wine
 	scripts/wine.sh $(BIN) scripts/test-windows.sh $(PARTS)
 
 .PHONY: test-arm
-test-arm: $(VENV)/.cross ## after `make wheels`: the README's examples and the pool's ring buffers on ARM, under qemu-user
+test-arm: wheels ## the README's examples and the pool's ring buffers on ARM, under qemu-user
 	scripts/test-arm.sh $(BIN) wheelhouse/*manylinux*aarch64.whl
 
 .PHONY: test-free-threaded

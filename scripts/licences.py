@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Check the crates against deny.toml. Advisories are skipped if their database cannot be reached.
+"""Check the crates against deny.toml. Advisories change daily, so they have a job of their own in ci.yml.
 
 The wheel of cargo-deny fails on the package ids of newer versions of cargo. So this script stands in for
 cargo when cargo-deny asks for `cargo metadata`, and gives it the old form of the ids. Newer versions of
@@ -19,42 +19,10 @@ REAL_CARGO = "COTERIE_REAL_CARGO"  # set while this script stands in for cargo
 def main() -> int:
     if cargo := os.environ.get(REAL_CARGO):
         return stand_in(cargo, sys.argv[1:])
-    checks = subprocess.run(deny("licenses", "bans", "sources"), env=environment(), check=False)
-    if checks.returncode:
-        return checks.returncode
-    return check_advisories()
-
-
-def deny(*checks: str) -> list[str]:
-    return [
-        os.environ.get("CARGO_DENY", "cargo-deny"),
-        "--locked",
-        "--workspace",
-        "--all-features",
-        "check",
-        *checks,
-    ]
-
-
-def environment() -> dict[str, str]:
-    return os.environ | {"CARGO": str(Path(__file__).resolve()), REAL_CARGO: os.environ.get("CARGO", "cargo")}
-
-
-def check_advisories() -> int:
-    command = deny("advisories")
-    try:
-        done = subprocess.run(
-            command, env=environment(), check=False, capture_output=True, text=True, timeout=60
-        )
-    except subprocess.TimeoutExpired:
-        print("advisories skipped: their database did not answer within a minute")
-        return 0
-    said = done.stdout + done.stderr
-    if done.returncode and "failed to fetch advisory database" in said:
-        print("advisories skipped: their database cannot be had from here")
-        return 0
-    print(said)
-    return done.returncode
+    command = [os.environ.get("CARGO_DENY", "cargo-deny"), "--locked", "--workspace", "--all-features"]
+    command += ["check", "licenses", "bans", "sources"]
+    variables = {"CARGO": str(Path(__file__).resolve()), REAL_CARGO: os.environ.get("CARGO", "cargo")}
+    return subprocess.run(command, env=os.environ | variables, check=False).returncode
 
 
 def stand_in(cargo: str, arguments: list[str]) -> int:

@@ -27,7 +27,7 @@ def pypi_pins(*options: str) -> str:
     groups = set(SETTINGS["dependency-groups"]) - UNPINNED_GROUPS
     command = [sys.executable, "-m", "uv", "pip", "compile", "pyproject.toml", "--all-extras", "--universal"]
     command += [f"--python-version={PYTHONS[0]}", *(f"--group={group}" for group in sorted(groups))]
-    command += ["--quiet", "--refresh", "--native-tls", "--no-header", "--no-annotate", *options]
+    command += ["--quiet", "--refresh", "--system-certs", "--no-header", "--no-annotate", *options]
     return subprocess.check_output(command, text=True)
 
 

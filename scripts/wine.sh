@@ -30,7 +30,7 @@ command_for() {
 
 # Wine and MinGW, with those of their dependencies that this machine lacks.
 install_wine() {
-    local apt=$home/apt mirror options package zlib
+    local apt=$home/apt mirror options package zlib libraries
     mkdir -p "$apt"/{lists/partial,cache/archives/partial,parts}
     # shellcheck disable=SC2016
     mirror=$(apt-get indextargets --no-release-info --format '$(REPO_URI)' 'Created-By: Packages' | grep -E '/debian/?$' | sed -n 1p)
@@ -50,7 +50,8 @@ install_wine() {
     printf 'Wine builtin DLL' | dd of="$zlib" bs=32 seek=2 conv=notrunc,sync status=none
     ln -sf wineserver64 "$usr/lib/wine/wineserver"
     ln -sf "$usr/bin/$mingw-gcc-win32" "$home/bin/$mingw-gcc"
-    command_for wine "exec \"$usr/lib/wine/wine64\" \"\$@\""
+    libraries=$usr/lib/x86_64-linux-gnu:$home/debian/lib/x86_64-linux-gnu
+    command_for wine "LD_LIBRARY_PATH=\"$libraries\" exec \"$usr/lib/wine/wine64\" \"\$@\""
     command_for wineserver "exec \"$usr/lib/wine/wineserver64\" \"\$@\""
 }
 

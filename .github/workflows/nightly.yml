@@ -10,7 +10,22 @@ permissions:
   contents: read
 
 jobs:
-  the-rest:
+  parts:
+    runs-on: ubuntu-latest
+    outputs:
+      names: ${{ steps.list.outputs.names }}
+    steps:
+      - uses: actions/checkout@v6
+      - id: list
+        run: echo "names=$(make list-nightly | jq --raw-input --compact-output 'split(" ")')" >> "$GITHUB_OUTPUT"
+
+  # Each part has a job of its own, because a job has limited time and disk space.
+  part:
+    needs: parts
+    strategy:
+      fail-fast: false
+      matrix:
+        name: ${{ fromJSON(needs.parts.outputs.names) }}
     uses: ./.github/workflows/debian.yml
     with:
-      command: CI=true make test-nightly PYTHON="$(scripts/python.sh 3.15)"
+      command: CI=true make test-nightly NIGHTLY=${{ matrix.name }} PYTHON="$(scripts/python.sh 3.15)"

@@ -98,7 +98,7 @@ def test_the_files_of_a_failed_run_are_kept_and_named(
 @pytest.mark.slow
 @pytest.mark.skipif(
     "COTERIE_CHAOS_SECONDS" not in os.environ,
-    reason="for `make chaos`: the machine must carry 300 kB/s on each connection",
+    reason="for `make test-chaos`: the machine must carry 300 kB/s on each connection",
 )
 def test_a_large_value_arrives_over_slow_lines_and_costs_no_lock_and_no_election(tmp_path: Path) -> None:
     # The value takes five seconds to the leader, and as long from there to the others. A busy machine may make
