@@ -10,7 +10,7 @@ import psycopg
 
 from coterie.tasks import Tasks
 
-logging.getLogger("coterie.tasks").disabled = True  # it would log each job
+logging.getLogger("coterie.tasks").setLevel(logging.WARNING)  # it would log each job
 tasks = Tasks("shop")
 
 
