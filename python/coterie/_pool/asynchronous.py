@@ -222,8 +222,8 @@ class Pool:
     Results that arrive together reach the event loop through a single callback. One pool may serve several
     event loops.
 
-    Inputs must be ordinary iterables, not asynchronous ones. They are pickled on the event loop's thread in
-    small pieces, so that other asyncio tasks can run in between.
+    Inputs must be ordinary iterables, not asynchronous ones. They are read and pickled on the event loop's
+    thread, in small pieces. An iterator may therefore use that thread's objects, but stalls the loop if it blocks.
 
     Examples
     --------

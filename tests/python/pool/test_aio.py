@@ -204,6 +204,15 @@ def test_a_closed_pool_finishes_its_accepted_work() -> None:
     run(main())
 
 
+def test_the_input_is_read_on_the_thread_of_the_loop() -> None:
+    async def main() -> None:
+        async with aio.Pool(2) as pool:
+            readers = (threading.get_ident() for _ in range(50))
+            assert {reader async for reader in pool.imap(int, readers)} == {threading.get_ident()}
+
+    run(main())
+
+
 @pytest.mark.slow
 def test_an_endless_input_is_drawn_as_it_is_read() -> None:
     drawn = []
