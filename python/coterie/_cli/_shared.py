@@ -32,7 +32,7 @@ _OPTION_FOR = {
 # Matches a parameter name in an error message: a leading `name:`, a word in backticks, or a snake_case word.
 _PARAMETER = re.compile(r"^(?P<first>\w+): |`(?P<quoted>\w+)`|\b(?P<long>[a-z]+(?:_[a-z]+)+)\b")
 # Matches the advice in the error about a wrong secret. That advice suits Python programs, but not commands.
-_PYTHON_ADVICE = re.compile(r"pass it as `secret`; `connect` reads COTERIE_SECRET( [a-z]+)*")
+_PYTHON_ADVICE = re.compile(r"pass it as `secret`; `connect\(url\)` reads COTERIE_SECRET( [a-z]+)*")
 
 
 class Parser(argparse.ArgumentParser):

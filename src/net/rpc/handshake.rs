@@ -108,7 +108,7 @@ pub enum HandshakeRefusal {
     },
     /// The proof that an end knows the secret is missing or wrong.
     #[error(
-        "the secret differs from the cluster's: pass it as `secret`; `connect` reads COTERIE_SECRET except on loopback"
+        "the secret differs from the cluster's: pass it as `secret`; `connect(url)` reads COTERIE_SECRET except on loopback"
     )]
     #[tag(3)]
     Secret,
