@@ -122,8 +122,8 @@ fix: set-up ## make automatic changes: formatting, safe fixes of lints, the clie
 	$(MAKE) --no-print-directory stubs
 
 .PHONY: clean
-clean: ## remove what was installed and built, but not cargo's builds
-	rm -rf target/pythons target/cross/rust
+clean: ## remove what was installed and built, but not cargo's builds for this machine
+	rm -rf target/pythons target/cross/rust target/wine
 	rm -rf $(VENV) .venv-* $(DIST) wheelhouse $(EXTENSION).so docs/_build docs/api .mypy_cache .pytest_cache .ruff_cache .hypothesis
 
 .PHONY: help-all
@@ -180,9 +180,9 @@ $(VENV)/.cross: $(VENV)/.builder
 	$(INSTALL) --group cross
 	@touch $@
 
-# This installs no other group, whose pins may be the ones that need repair.
+# This must succeed when the pins need repair, even that of uv itself.
 $(VENV)/.pins: $(MADE) pyproject.toml $(PINS)
-	$(INSTALL) --group pins
+	$(INSTALL) --group pins || PIP_CONSTRAINT= $(INSTALL) --group pins
 	@touch $@
 
 $(VENV)/.bench: $(VENV)/.engines

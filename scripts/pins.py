@@ -18,8 +18,14 @@ HEADER = """\
 # These packages would hold back NumPy for everything else.
 UNPINNED_GROUPS = {"scientific"}
 PROGRAMS = ["python-freethreading=3.14", "postgresql", "redis-server"]
-# scripts/cross.sh needs these in the same version.
-RUST = ["rust", "rust-std-aarch64-apple-darwin", "rust-std-aarch64-unknown-linux-gnu"]
+# scripts/cross.sh and scripts/wine.sh need these in the same version.
+RUST = [
+    "rust",
+    "rust-src",
+    "rust-std-aarch64-apple-darwin",
+    "rust-std-aarch64-unknown-linux-gnu",
+    "rust-std-x86_64-pc-windows-msvc",
+]
 
 
 def pypi_pins(*options: str) -> str:

@@ -17,7 +17,10 @@ jobs:
     steps:
       - uses: actions/checkout@v6
       - id: list
-        run: echo "names=$(make list-nightly | jq --raw-input --compact-output 'split(" ")')" >> "$GITHUB_OUTPUT"
+        shell: bash
+        run: |
+          names=$(make list-nightly | jq --raw-input --compact-output 'split(" ")')
+          echo "names=$names" >> "$GITHUB_OUTPUT"
 
   # Each part has a job of its own, because a job has limited time and disk space.
   part:
