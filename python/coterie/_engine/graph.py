@@ -150,6 +150,10 @@ class Engine(ABC):
         self.wait(handles, progress)
         return self.fetch(handles)
 
+    def cancelling_on_error(self, handles: Sequence[Handle]) -> contextlib.AbstractContextManager[None]:  # noqa: ARG002 - for subclasses
+        """Return a context in which an exception, Ctrl-C included, cancels those of these tasks that have not run."""
+        return contextlib.nullcontext()
+
     def own(self, handle: Handle) -> Any:
         """Return the reference of a handle, which must belong to this engine."""
         if handle.engine is not self:
@@ -170,18 +174,24 @@ class Polled(Engine):
         bar = new_bar(progress, total, "tasks")
         done = 0
         try:
-            while not self._poll(handles):
-                if bar is not None and (unfinished := self._unfinished(graphs)) is not None:
-                    bar.to(done := max(done, total - unfinished))
+            with self.cancelling_on_error(handles):
+                while not self._poll(handles):
+                    if bar is not None and (unfinished := self._unfinished(graphs)) is not None:
+                        bar.to(done := max(done, total - unfinished))
             if bar is not None:
                 bar.to(total)
+        finally:
+            if bar is not None:
+                bar.close()
+
+    @contextlib.contextmanager
+    def cancelling_on_error(self, handles: Sequence[Handle]) -> Iterator[None]:
+        try:
+            yield
         except BaseException:
             with contextlib.suppress(Exception):  # canceling fails if the connection is lost
                 self._cancel(handles)
             raise
-        finally:
-            if bar is not None:
-                bar.close()
 
     @abstractmethod
     def _poll(self, handles: Sequence[Handle]) -> bool:

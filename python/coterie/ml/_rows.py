@@ -219,18 +219,19 @@ class Rows:
             self._pieces = cluster.row_tasks(nodes, engine, ranges)
             if self._keeps and not engine.is_local:
                 self._pieces = engine.start(self._pieces)
-        name = name.strip("_") or "pass"
-        dtypes = [array.dtype for array in self._arrays]
-        tasks = [
-            Task(name, _on_worker, call, merge, dtypes, first, [cut - cuts[0] for cut in cuts], piece)
-            for (first, cuts), piece in zip(self._cuts, self._pieces, strict=True)
-        ]
-        while len(tasks) > plan.FAN:
-            groups = [tasks[start : start + plan.FAN] for start in range(0, len(tasks), plan.FAN)]
-            tasks = [Task(f"merge {name}", _merged_trees, group) for group in groups]
-        handles = engine.start(tasks)
-        # Wait for the kept rows too, so that Ctrl-C or an error cancels the tasks that read them.
-        engine.wait([*handles, *(piece for piece in self._pieces if isinstance(piece, Handle))])
+        kept = [piece for piece in self._pieces if isinstance(piece, Handle)]
+        with engine.cancelling_on_error(kept):
+            name = name.strip("_") or "pass"
+            dtypes = [array.dtype for array in self._arrays]
+            tasks = [
+                Task(name, _on_worker, call, merge, dtypes, first, [cut - cuts[0] for cut in cuts], piece)
+                for (first, cuts), piece in zip(self._cuts, self._pieces, strict=True)
+            ]
+            while len(tasks) > plan.FAN:
+                groups = [tasks[start : start + plan.FAN] for start in range(0, len(tasks), plan.FAN)]
+                tasks = [Task(f"merge {name}", _merged_trees, group) for group in groups]
+            handles = engine.start(tasks)
+            engine.wait([*handles, *kept])
         tree: _MergeTree[_T] = _merged_trees(engine.fetch(handles))
         return tree.total()
 

@@ -247,8 +247,13 @@ def test_a_shuffle_that_needs_dasks_cluster_runs_there(lengths: Any, client: Any
 
 @pytest.mark.slow
 @pytest.mark.requires(package="distributed")
-def test_ctrl_c_in_fit_cancels_the_tasks_that_read_the_rows(client: Any, tmp_path: Any) -> None:
+@pytest.mark.parametrize("moment", ["any", "submitting"])
+def test_ctrl_c_in_fit_cancels_the_tasks_that_read_the_rows(client, tmp_path, monkeypatch, moment) -> None:
     started, released = tmp_path / "started", tmp_path / "released"
+    if moment == "submitting":
+        # The first graph reads the rows. The second is held back until Ctrl-C comes.
+        submissions = iter([client.get, lambda *_, **__: wait_for_file(released)])
+        monkeypatch.setattr(client, "get", lambda *args, **options: next(submissions)(*args, **options))
 
     def held_back(block: Any) -> Any:
         if not started.exists():
