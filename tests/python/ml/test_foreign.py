@@ -253,7 +253,7 @@ def test_ctrl_c_in_fit_cancels_the_tasks_that_read_the_rows(client, tmp_path, mo
     if moment == "submitting":
         # The first graph reads the rows. The second is held back until Ctrl-C comes.
         submissions = iter([client.get, lambda *_, **__: wait_for_file(released)])
-        monkeypatch.setattr(client, "get", lambda *args, **options: next(submissions)(*args, **options))
+        monkeypatch.setattr(client, "get", lambda *args, **options: next(submissions)(*args, **options))  # noqa: PLW0108 - each call takes the next one
 
     def held_back(block: Any) -> Any:
         if not started.exists():
