@@ -196,6 +196,34 @@ def test_silent_connections_are_replaced(mortal: Server, proxy: Any) -> None:
         assert not kept.lost.wait(20)
 
 
+def test_a_handshake_without_an_answer_is_repeated_whatever_the_ttl(mortal: Server, proxy: Any) -> None:
+    """A ZooKeeper server that is starting may accept a connection, and never answer on it."""
+    with coterie.connect(mortal.behind(proxy), timeout=30) as client:
+        lock = client.lock("job", ttl=600)
+        assert lock.acquire(timeout=30)
+        mortal.pause()
+        proxy.reset(lambda _source, _target: True)
+        time.sleep(1)  # so that the request is not sent on the old connection
+        with ThreadPoolExecutor(1) as thread:
+            released = thread.submit(lock.release)
+            eventually(proxy.silence, "the client does not connect again")
+            mortal.resume()
+            released.result()
+        assert client.lock("job").acquire(timeout=30)
+
+
+def test_zookeeper_may_take_seconds_for_a_handshake(servers, proxy: Any) -> None:
+    url = servers("zookeeper").behind(proxy)
+    with coterie.connect(url, timeout=60) as client:
+        lock = client.lock("slow", ttl=600)
+        assert lock.acquire(timeout=30)
+        # The delay applies to the connection and to the answer, so a handshake takes 2.2 to 6.6 seconds.
+        with proxy.links([("zookeeper", "client")], Link(delay=2.2)):
+            proxy.reset(lambda _source, _target: True)
+            lock.release()
+        assert client.lock("slow").acquire(timeout=30)
+
+
 def test_waiters_outlast_a_paused_server_with_few_threads(mortal: Server) -> None:
     with coterie.connect(mortal.url, timeout=1) as one, coterie.connect(mortal.url, timeout=30) as other:
         held = other.lock("job", ttl=600)

@@ -27,6 +27,9 @@ _RELIABLE_SHARE = 0.74
 _TTL_MAX = 2_000_000.0
 # If a request has waited this many seconds and no data has arrived, the connection may be dead.
 _SILENT = 0.3
+# The first timeout for connecting, and for the handshake, in seconds. Kazoo would wait for as long as the session's
+# requested timeout, but a server that is starting may accept a connection and never answer on it.
+_CONNECT_TIMEOUT = 2.0
 
 
 class _Handler(SequentialThreadingHandler):  # type: ignore[misc] # kazoo has no types
@@ -45,18 +48,29 @@ class _Handler(SequentialThreadingHandler):  # type: ignore[misc] # kazoo has no
         self._limit = limit
         self._prepare = prepare
         self._on_data = on_data
+        # None unless the session is connecting.
+        self._connect_timeout: float | None = None
 
     def create_connection(self, *arguments: object, **named: Any) -> object:
-        # Limit this attempt, so that there is time to try the other servers before the session expires.
+        if self._connect_timeout is None:
+            self._connect_timeout = _CONNECT_TIMEOUT
+        elif now() - self.began_at >= self._connect_timeout:
+            # The last attempt has timed out, perhaps only because the server is slow.
+            self._connect_timeout *= 2
         self.began_at = now()
         self._prepare()
-        named["timeout"] = min(named.get("timeout") or self._limit, self._limit)
+        # Limit this attempt, so that there is time to try the other servers before the session expires.
+        named["timeout"] = min(named.get("timeout") or inf, self._limit, self._connect_timeout)
         self.connection = super().create_connection(*arguments, **named)
         fork_safe.add(self.connection)
         return self.connection
 
-    def select(self, *arguments: object, **named: object) -> object:
-        ready = super().select(*arguments, **named)
+    def note_connected(self) -> None:
+        """Record that a server has answered the handshake."""
+        self._connect_timeout = None
+
+    def select(self, readers: object, writers: object, errors: object, timeout: float) -> object:
+        ready = super().select(readers, writers, errors, min(timeout, self._connect_timeout or inf))
         if self.connection in ready[0]:
             self._on_data()
         return ready
@@ -119,6 +133,7 @@ class Session(logging.LoggerAdapter[logging.Logger]):
             self.refused = None
             self._unanswered_since = inf
             self._connecting_took = now() - self._handler.began_at
+            self._handler.note_connected()
             self._settled.set()
         else:
             if self._settled.is_set():
