@@ -7,7 +7,6 @@ from waiting import TIMEOUT
 
 import coterie
 from paths import Relay
-from proxy import has_dialled
 
 
 class OpenCluster(coterie.Cluster):
@@ -33,6 +32,10 @@ class PrivateCluster(OpenCluster):
         self._gates = []
         super().__init__(directory)
 
+    @property
+    def private_url(self):
+        return "coterie://" + ",".join(f"127.0.0.1:{gate.port}" for gate in self._gates)
+
     def _start(self, number):
         if not self._gates:
             pairs = zip(self.ports, free_ports(3), strict=True)
@@ -48,8 +51,9 @@ class PrivateCluster(OpenCluster):
         }
         return self._host(name, self._settings | own)
 
-    def _is_member(self, client_port, gate_port):
-        return has_dialled([member.pid for member in self._members if member], client_port, gate_port)
+    def _is_member(self, hello):
+        """Only a member's hello has an advertised address."""
+        return any(b"127.0.0.1:%d" % gate.port in hello for gate in self._gates)
 
     def close(self):
         super().close()

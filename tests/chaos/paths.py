@@ -41,10 +41,10 @@ def pass_packets(connection):
 class Relay:
     """A TCP proxy that gives each connection to the next of its target ports that accepts it.
 
-    `admits` gets the client's port and the relay's, and says whether to serve the client.
+    `admits` gets the first bytes that a client sends, and says whether to serve it. All connections wait meanwhile.
     """
 
-    def __init__(self, targets, port, admits=lambda _client, _relay: True):
+    def __init__(self, targets, port, admits=None):
         self.port = port
         self._targets = deque(targets)
         self._admits = admits
@@ -98,11 +98,15 @@ class Relay:
         with contextlib.suppress(OSError, asyncio.CancelledError), contextlib.ExitStack() as stack:
             stack.callback(self._clients.discard, to_client)
             stack.callback(to_client.transport.abort)
-            address = to_client.get_extra_info("peername")
-            if address and self._admits(address[1], self.port):
-                from_server, to_server = await self._connect()
-                stack.callback(to_server.transport.abort)
-                await asyncio.gather(_copy(from_client, to_server), _copy(from_server, to_client))
+            first_bytes = b""
+            if self._admits:
+                first_bytes = await from_client.read(1 << 16)
+                if not self._admits(first_bytes):
+                    return
+            from_server, to_server = await self._connect()
+            stack.callback(to_server.transport.abort)
+            to_server.write(first_bytes)
+            await asyncio.gather(_copy(from_client, to_server), _copy(from_server, to_client))
 
     async def _connect(self):
         targets = list(self._targets)

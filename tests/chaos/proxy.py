@@ -252,12 +252,6 @@ class Proxy:
                 each.close()
 
 
-def has_dialled(processes: list[int], dialler: int, listener: int) -> bool:
-    """Whether one of the processes has made the connection between these two ports."""
-    inode = f"socket:[{_inode(dialler, listener)}]"
-    return any(_has(process, inode) for process in processes)
-
-
 def _prepare(connection: socket.socket) -> None:
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_WINDOW_CLAMP, _WINDOW)

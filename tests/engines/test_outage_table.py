@@ -176,6 +176,17 @@ def run_table(cluster_for, subtests):
     return run
 
 
+def test_a_client_cannot_reach_the_advertised_addresses_of_the_private_cluster(cluster_for):
+    """Otherwise the holders would leave their paths, and the faults would hit nothing."""
+    cluster = cluster_for("members", "forwarder")
+    cluster.wait_for_leader(TIMEOUT)
+    with (
+        pytest.raises(coterie.UnavailableError),
+        coterie.connect(cluster.private_url, secret=cluster.secret, timeout=2) as client,
+    ):
+        client.kv.get("key")
+
+
 def test_a_lock_and_a_claim_survive_a_short_outage_of_the_holder_or_its_path(run_table):
     run_table([(fault, short_outage) for fault in ("lost_packets", "paused_client", "restarted_proxy")])
 
