@@ -26,13 +26,15 @@ use crate::wire::{bytes_of, hexadecimal};
 const SETTINGS: WalSettings = WalSettings { segment_bytes: 512, version: VERSION };
 /// The oldest version that can still be read.
 const FIRST: u16 = 1;
+/// The version that a wheel writes.
+const NEWEST: u16 = 8;
 
 type Pinned = BTreeMap<String, String>;
 
 #[test]
 fn all_versions_since_the_first_are_readable() {
     assert_eq!(VERSION_MIN, FIRST, "when version 1 is given up, its pins go, too");
-    assert!((FIRST + 6..=FIRST + 7).contains(&VERSION));
+    assert_eq!(VERSION, NEWEST + u16::from(cfg!(feature = "raised-version")));
 }
 
 #[test]
