@@ -427,7 +427,7 @@ class Executor(ProcessPoolExecutor):
             self.__class__ = _with_threads(kind)
             max_workers = min(32, cpus.available() + 4) if max_workers is None else max_workers
             if not thread_name_prefix and not name:
-                thread_name_prefix = f"ThreadPoolExecutor-{stdlib.next_executor_number()}"
+                thread_name_prefix = f"ThreadPoolExecutor-{stdlib.next_executor_number(ThreadPoolExecutor)}"
         elif thread_name_prefix:
             raise ConfigError(
                 f"the thread name prefix {thread_name_prefix!r} needs backend='thread'; name= names worker processes, "

@@ -77,6 +77,17 @@ def test_threads_are_named_by_their_prefix() -> None:
         Executor(1, thread_name_prefix="loader")
 
 
+def test_a_program_can_replace_the_standard_thread_executor(monkeypatch) -> None:
+    def replacement(max_workers):
+        return Executor(max_workers, backend="thread")
+
+    monkeypatch.setattr("concurrent.futures.ThreadPoolExecutor", replacement)
+    monkeypatch.setattr("concurrent.futures.thread.ThreadPoolExecutor", replacement)
+    with replacement(1) as executor:
+        thread = executor.submit(threading.current_thread).result()
+    assert thread.name.startswith("ThreadPoolExecutor-")
+
+
 def test_a_thread_keeps_its_initializers_context_and_not_the_callers() -> None:
     with (
         decimal.localcontext(prec=9),

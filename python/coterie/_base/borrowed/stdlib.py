@@ -266,11 +266,12 @@ def drop_queued_work(threads: Iterable[threading.Thread]) -> None:
         queues.pop(thread, None)
 
 
-def next_executor_number() -> int:
-    """Return the next number for the names of a `ThreadPoolExecutor`'s threads."""
-    from concurrent.futures import ThreadPoolExecutor
+def next_executor_number(executor_class: Any) -> int:
+    """Return the next number for the names of a `ThreadPoolExecutor`'s threads.
 
-    return int(ThreadPoolExecutor._counter())  # type: ignore[attr-defined]
+    The caller passes the class, because the program may since have replaced it in `concurrent.futures`.
+    """
+    return int(executor_class._counter())
 
 
 def executor_traceback(text: str) -> BaseException:
