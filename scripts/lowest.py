@@ -7,4 +7,6 @@ from pathlib import Path
 
 project = tomllib.loads(Path("pyproject.toml").read_text(encoding="utf-8"))["project"]
 extras = (need for extra in sys.argv[1:] for need in project["optional-dependencies"][extra])
-print(*sorted({need.replace(">=", "==") for need in (*project["dependencies"], *extras)}))
+pins = {need.replace(">=", "==") for need in (*project["dependencies"], *extras)}
+# The shell splits the output at spaces, also at those in a marker.
+print(*sorted(pin.replace(" ", "") for pin in pins))
