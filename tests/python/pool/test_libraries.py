@@ -25,7 +25,7 @@ FORKED = {
     "matplotlib": "import matplotlib.figure as f; f.Figure().savefig(io.BytesIO())",
     "h5py": "h5py.File(io.BytesIO(), 'w').create_dataset('x', data=x, compression='gzip')",
     "netCDF4": "netCDF4.Dataset('x', 'w', diskless=True).close()",
-    "xarray": "xarray.DataArray(x).rolling(dim_0=3).mean()",
+    "xarray": "xarray.set_options(use_numbagg=False); xarray.DataArray(x).rolling(dim_0=3).mean()",
     "zarr": "zarr.array(x, chunks=(100, 100))[:]",
     "dask": "import dask.array; dask.array.from_array(x, 100).sum().compute(num_workers=2, pool=Threads(2))",
     "statsmodels": "from statsmodels.api import OLS; OLS(x[:, 0], x[:, 1:50]).fit()",
@@ -43,6 +43,7 @@ NOT_FORKED_AFTER_USE = {
     "xgboost": "xgboost.train({}, xgboost.DMatrix(x, x[:, 0]), 1)",
     "lightgbm": "lightgbm.train({'verbose': -1, 'num_threads': 2}, lightgbm.Dataset(x, x[:, 0].copy()), 1)",
     "numba": "numba.vectorize(['f8(f8)'], target='parallel')(lambda a: a + 1)(x)",
+    "numbagg": "numbagg.move_mean(x, window=3)",  # xarray uses it if it is installed
     "jax": "jax.numpy.exp(x).block_until_ready()",
     "polars": "polars.DataFrame({'k': x.ravel() > 0.5}).group_by('k').len()",
 }
