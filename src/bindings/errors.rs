@@ -11,7 +11,17 @@ use pyo3::types::PyDict;
 use pyo3::{PyTypeInfo, import_exception};
 
 macro_rules! import_exceptions {
-    ($($name:ident)*) => { $(import_exception!(coterie.exceptions, $name);)* };
+    ($($name:ident)*) => {
+        $(import_exception!(coterie.exceptions, $name);)*
+
+        /// Fills PyO3's caches of the classes, which must not be half filled at a fork. See [`crate::cached`].
+        pub(super) fn import_classes(py: Python<'_>) -> PyResult<()> {
+            // PyO3 would panic if this import failed.
+            py.import("coterie.exceptions")?;
+            $(py.get_type::<$name>();)*
+            Ok(())
+        }
+    };
 }
 import_exceptions!(
     _MembersFullError AuthError CompactedError ConfigError EmptyRingError InternalError InvariantViolated

@@ -13,6 +13,7 @@ mod array;
 mod awaitables;
 mod bag;
 mod bell;
+mod cached;
 mod cluster;
 mod errors;
 mod guard;
@@ -91,6 +92,7 @@ mod _coterie {
     // If this function took the module, the generated stub would allow any name.
     #[pymodule_init]
     fn init(py: pyo3::Python<'_>) -> pyo3::PyResult<()> {
+        super::errors::import_classes(py)?;
         super::logger::install(py);
         super::interpreter::install(py)
     }

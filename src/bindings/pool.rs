@@ -45,12 +45,13 @@ use pyo3::exceptions::PyKeyboardInterrupt;
 use pyo3::gc::PyVisit;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyMemoryView};
-use pyo3::{IntoPyObjectExt, PyTraverseError, intern};
+use pyo3::{IntoPyObjectExt, PyTraverseError};
 use stopwatch::Spent;
 pub(super) use work::{PoolWorkerChannel, pool_follow};
 
 use super::errors::{StoppedError, config, internal};
 use super::{guard, interpreter};
+use crate::cached::intern;
 
 /// The engine behind a pool. Use `coterie.Pool`.
 #[pyclass(frozen, module = "coterie._coterie")]

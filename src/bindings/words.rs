@@ -29,7 +29,7 @@ pub(crate) trait PythonValue: Sized {
 /// Returns the Python class `$name` from `$module`. Each call site imports the class once and caches it.
 macro_rules! class {
     ($py:expr, $module:expr, $name:expr) => {{
-        static CLASS: pyo3::sync::PyOnceLock<pyo3::Py<pyo3::types::PyType>> = pyo3::sync::PyOnceLock::new();
+        static CLASS: $crate::cached::Cached<pyo3::types::PyType> = $crate::cached::Cached::new();
         CLASS.import($py, $module, $name)
     }};
 }

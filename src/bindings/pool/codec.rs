@@ -16,13 +16,14 @@ use coterie_pool::store::ItemOffer;
 use pyo3::PyTraverseError;
 use pyo3::buffer::PyBuffer;
 use pyo3::exceptions::PyValueError;
+use pyo3::ffi;
 use pyo3::gc::PyVisit;
 use pyo3::prelude::*;
 use pyo3::types::{IntoPyDict, PyByteArray, PyBytes, PyFloat, PyInt, PyMemoryView, PyString, PyTuple};
-use pyo3::{ffi, intern};
 
 use super::super::{errors, guard};
 use super::encoding::{Decoder, Encoder, PoolItem};
+use crate::cached::intern;
 
 /// A table of objects that this process's threads pass to each other by handle. A handle's lower half is a slot
 /// index. Its upper half counts how often that slot has been used, so a stale handle never refers to a later object.

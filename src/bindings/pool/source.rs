@@ -1,14 +1,15 @@
 //! Reads the items of a map, and finds the chunks whose items share objects.
 #![forbid(unsafe_code)]
 
+use pyo3::PyTraverseError;
 use pyo3::gc::PyVisit;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyIterator, PyList, PyRange, PyRangeMethods, PyTuple};
-use pyo3::{PyTraverseError, intern};
 
 use super::PoolFunction;
 use super::codec;
 use super::encoding::{Encoder, ObjectIndex, PoolItem};
+use crate::cached::intern;
 
 /// While a chunk is checked, its items are kept in encoded form up to this many bytes. Later ones are only scanned.
 const ENCODED_AHEAD_MAX: usize = 1 << 25;

@@ -6,10 +6,11 @@ use std::sync::{Arc, Mutex};
 use coterie_macros::shielded;
 use coterie_net::system::locked;
 use coterie_net::system::sockets::{RawSocket, WakeupChannel};
+use pyo3::PyTraverseError;
 use pyo3::gc::PyVisit;
 use pyo3::prelude::*;
-use pyo3::{PyTraverseError, intern};
 
+use crate::cached::intern;
 use crate::guard::{self, ProcessBound};
 
 /// The result of a call, which the event loop's thread converts to a Python object or an exception.

@@ -5,9 +5,7 @@ use std::ptr;
 
 use hashbrown::HashTable;
 use pyo3::ffi::{self, Py_ssize_t};
-use pyo3::intern;
 use pyo3::prelude::*;
-use pyo3::sync::PyOnceLock;
 use pyo3::types::{
     PyBool, PyByteArray, PyBytes, PyDict, PyFloat, PyFrozenSet, PyList, PyMemoryView, PySet, PyString,
     PyTuple,
@@ -22,6 +20,7 @@ use super::{
     HAS_DICT_ITEMS, HAS_LIST_ITEMS, HAS_STATE, HAS_STATE_SETTER, INSTANCE, INT32, INT64, LIST, LONG_LENGTH,
     MEMO, NEW, NONE, NUMBERED, READONLY_BUFFER, REFERENCE, SET, STR, TRUE, TUPLE,
 };
+use crate::cached::{Cached, intern};
 
 /// The maximum length of a cached key, in bytes.
 const SHORT: usize = 30;
@@ -30,7 +29,7 @@ const KEYS: usize = 128;
 /// A bound on the nesting that no encoder reaches, so that a corrupt message cannot overflow the stack.
 const DEPTH_MAX: u32 = 3 * super::DEPTH_MAX;
 
-static LOADS: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
+static LOADS: Cached<PyAny> = Cached::new();
 
 /// Decodes the messages of a batch.
 #[derive(Default)]

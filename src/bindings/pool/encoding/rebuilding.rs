@@ -2,12 +2,13 @@
 
 use std::ptr;
 
+use pyo3::ffi;
 use pyo3::prelude::*;
-use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyDict, PyString, PyTuple, PyType};
-use pyo3::{ffi, intern};
 
-static GETATTR: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
+use crate::cached::{Cached, intern};
+
+static GETATTR: Cached<PyAny> = Cached::new();
 
 /// Calls `class.__new__(class, *arguments)`.
 pub(super) fn new_object<'py>(

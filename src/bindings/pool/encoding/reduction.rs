@@ -4,10 +4,9 @@ use std::ptr;
 
 use coterie_pool::arena::THRESHOLD;
 use pyo3::buffer::PyBuffer;
+use pyo3::ffi;
 use pyo3::prelude::*;
-use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyBytes, PyDict, PyList, PyString, PyTuple};
-use pyo3::{ffi, intern};
 
 use super::super::call;
 use super::super::codec::{LentBytes, references};
@@ -17,9 +16,10 @@ use super::{
     BUFFER, BYTEARRAY, BYTES, CACHED_MAX, CALL, CONSTANT, HAS_DICT_ITEMS, HAS_LIST_ITEMS, HAS_STATE,
     HAS_STATE_SETTER, INSTANCE, LIST, MEMO, NEW, READONLY_BUFFER, TUPLE,
 };
+use crate::cached::{Cached, intern};
 
-static PICKLE_BUFFER: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
-static NEW_OBJECT: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
+static PICKLE_BUFFER: Cached<PyAny> = Cached::new();
+static NEW_OBJECT: Cached<PyAny> = Cached::new();
 
 /// What the rules have answered about the classes and constants of a batch.
 pub(super) struct Reductions {

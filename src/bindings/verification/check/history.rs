@@ -1,14 +1,15 @@
 //! A history as a table of numbers. Each value, key and process is interned once, whichever model is used.
 
 use coterie_core::verification::check::linearizability::{NEVER, NOTHING, SequenceKind, ValueNumber};
+use pyo3::PyTraverseError;
 use pyo3::gc::PyVisit;
 use pyo3::prelude::*;
 use pyo3::types::{
     IntoPyDict, PyBool, PyBytes, PyDict, PyFrozenSet, PyInt, PyList, PySet, PyString, PyTuple,
 };
-use pyo3::{PyTraverseError, intern};
 
 use super::malformed;
+use crate::cached::intern;
 use crate::errors;
 
 /// The outcome of a recorded operation.
