@@ -398,8 +398,11 @@ def test_no_result_is_converted_in_silence(chunks):
     x = da.arange(4.0, chunks=2)
     with pytest.raises(TypeError, match="dtype='bool'"):
         x.map_blocks(lambda block: block > 1, dtype=x.dtype, chunks=chunks).compute()
+    # In a free-threaded build, `pytest.warns` does not see the warnings of the engine's threads.
+    scheduler = "synchronous" if getattr(sys.flags, "context_aware_warnings", False) else None
     with pytest.warns(RuntimeWarning, match="dtype='float64'"):
-        assert x.map_blocks(lambda block: block + 1, dtype="f4", chunks=chunks).compute().dtype == "f4"
+        result = x.map_blocks(lambda block: block + 1, dtype="f4", chunks=chunks).compute(scheduler=scheduler)
+    assert result.dtype == "f4"
 
 
 @pytest.mark.parametrize(

@@ -238,7 +238,11 @@ def test_in_a_notebook_cells_are_known_to_workers(backend: str, kernel: Kernel) 
     assert kernel.run("pool.map(lambda x: 1 // x, [0])") == "ZeroDivisionError"
     assert "<table>" in kernel.end(kernel.begin("pool.stats()"))[0]["data"]["text/html"]
     # After `join`, all output of the workers has arrived.
-    assert kernel.run("pool.apply(print, ('from a worker',)); pool.close(); pool.join()") == "from a worker\n"
+    cell = "pool.apply(print, ('from a worker',)); pool.close(); pool.join()"
+    if backend == "thread" and getattr(sys.flags, "thread_inherit_context", False):
+        # In a free-threaded build, the output of any thread goes to the cell that has started it.
+        cell = f"pool.close(); pool = coterie.Pool(2, backend='thread'); {cell}"
+    assert kernel.run(cell) == "from a worker\n"
 
 
 @pytest.mark.slow

@@ -140,6 +140,8 @@ def test_keys_and_values_are_a_mapping() -> None:
 @pytest.mark.slow
 def test_greenlets_go_on_while_one_waits() -> None:
     program = """
+import warnings
+warnings.filterwarnings("ignore", "The global interpreter lock .* module 'gevent")
 from gevent import monkey; monkey.patch_all()
 import coterie, gevent
 order = []

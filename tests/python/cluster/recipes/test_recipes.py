@@ -608,6 +608,8 @@ time.sleep(0.5)
 @pytest.mark.slow
 def test_greenlets_share_objects_and_queues() -> None:
     code = """
+import warnings
+warnings.filterwarnings("ignore", "The global interpreter lock .* module 'gevent")
 from gevent import monkey; monkey.patch_all()
 import coterie, gevent
 with coterie.connect("memory:", timeout=30) as client:
