@@ -250,6 +250,28 @@ def test_a_loop_that_only_polls_lets_time_pass(world):
     assert 2 < world.now < 3
 
 
+def test_a_slow_machine_keeps_no_object_of_an_actor_alive():
+    """A dropped mirror closes its watch, so a longer life would change the run of a seed."""
+    real_lock = threading.Lock()
+    real_lock.acquire()
+    delays = [1.5]
+
+    def use_slowly():
+        used = set()
+        real_lock.acquire(timeout=delays.pop() if delays else 0)
+        return weakref.ref(used)
+
+    survivors = []
+
+    @actors(seeds=1, faults=[])
+    def test(world):
+        world.start(lambda: survivors.append(use_slowly()()))
+        world.run()
+
+    test()
+    assert survivors[0] is None
+
+
 # Clients
 
 

@@ -26,6 +26,9 @@ NEVER = 2**63
 EPOCH = 1_800_000_000
 # A thread that stays in one function for this many real seconds, without a step, is stuck.
 _STUCK_SECONDS = 10
+# Frames are compared only once a turn has taken this long. A reference to a frame delays the finalizers of its
+# variables, so the run of a seed would depend on the machine's speed.
+_SLOW_TURN_SECONDS = 3
 # A thread that catches `Ended` this often is left waiting forever.
 _ENDINGS_MAX = 200
 _DEBUGGERS = "bdb", "pydevd", "_pydevd_bundle", "debugpy"
@@ -239,13 +242,19 @@ class Scheduler:
         if thread is not self.main:
             thread.gate.acquire()
             return self.check(thread)
-        place: object = None
+        turns = self.turns
+        turn_seconds = 0
+        frame = None
         seconds = 0
         while not thread.gate.acquire(timeout=1):
+            turn_seconds = turn_seconds + 1 if turns == self.turns else 0
+            turns = self.turns
+            if turn_seconds < _SLOW_TURN_SECONDS:
+                frame = None
+                continue
             running = self._running
+            seconds = seconds + 1 if frame is frame_of(running) else 0
             frame = frame_of(running)
-            seconds = seconds + 1 if place == (self.turns, frame) else 0
-            place = self.turns, frame
             if seconds >= _STUCK_SECONDS and frame is not None and not _is_debugged(frame):
                 raise StuckError(running, frame)
         return None
