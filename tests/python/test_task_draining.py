@@ -60,15 +60,18 @@ def test_a_drain_keeps_time_limits(tasks, sleep):
 
 def test_an_asynchronous_test_drains_on_its_own_loop(tasks):
     loops = []
+    timeouts = []
 
     @tasks.around_job
     async def patience():
-        async with asyncio.timeout(0.01):
+        async with asyncio.timeout(None) as timeout:
+            timeouts.append(timeout)
             yield
 
     @tasks.task(tries=1)
     async def hang():
         loops.append(asyncio.get_running_loop())
+        timeouts[-1].reschedule(loops[-1].time() + 0.01)
         await asyncio.Event().wait()
 
     async def test():
