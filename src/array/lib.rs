@@ -128,4 +128,4 @@ pub use solve::{compute, compute_block, explain};
 pub use sort::sort_lines;
 pub use split::cuts;
 pub use view::Axis;
-pub use workers::any_function_running;
+pub use workers::{ThreadWrapper, any_function_running, wrap_threads};

@@ -10,7 +10,7 @@
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, OnceLock, PoisonError};
 use std::thread;
 use std::time::Duration;
 
@@ -29,6 +29,16 @@ const STACK: usize = 16 << 20;
 /// The number of threads that are running functions (lower 32 bits), and their process id (upper 32 bits). A
 /// forked child inherits the count but not the threads, so it ignores the count unless the id is its own.
 static RUNNING: AtomicU64 = AtomicU64::new(0);
+
+/// Calls the work of a thread, with any set-up and clean-up around it.
+pub type ThreadWrapper = fn(Box<dyn FnOnce() + '_>);
+
+static WRAPPER: OnceLock<ThreadWrapper> = OnceLock::new();
+
+/// Makes each thread that runs functions do its work inside `wrapper`. The first wrapper stays.
+pub fn wrap_threads(wrapper: ThreadWrapper) {
+    WRAPPER.get_or_init(|| wrapper);
+}
 
 /// A guard that counts a thread as running. Dropping it decrements the count, even after a panic.
 struct Running;
@@ -70,9 +80,15 @@ pub(super) fn watched(
         let thread = thread::Builder::new().name("coterie-array".into()).stack_size(STACK);
         let started = thread.spawn(move || {
             let _running = running;
-            // A panic leaves part of the result unwritten, so it must be reported to the caller.
-            if let Err(panic) = catch_unwind(AssertUnwindSafe(job)) {
-                let _ = ended.send(message(&*panic).into());
+            let work = || {
+                // A panic leaves part of the result unwritten, so it must be reported to the caller.
+                if let Err(panic) = catch_unwind(AssertUnwindSafe(job)) {
+                    let _ = ended.send(message(&*panic).into());
+                }
+            };
+            match WRAPPER.get() {
+                Some(wrapper) => wrapper(Box::new(work)),
+                None => work(),
             }
             drop(ended);
         });

@@ -32,6 +32,58 @@ static ATTACHED: ThreadCount = ThreadCount::new();
 thread_local! {
     /// Whether this is the thread that finalizes the interpreter.
     static IS_EXITING: Cell<bool> = const { Cell::new(false) };
+    static THREAD_STATE: Cell<ThreadState> = const { Cell::new(ThreadState::Temporary) };
+}
+
+/// What becomes of a native thread's state in the interpreter, which holds its values of `threading.local`.
+#[derive(Clone, Copy, PartialEq)]
+enum ThreadState {
+    /// Each call of Python creates a state, and deletes it.
+    Temporary,
+    /// The next call creates a state, and keeps it.
+    Wanted,
+    /// A call is using the kept state.
+    InUse,
+    /// The kept state waits for the next call.
+    Idle,
+}
+
+/// A guard for a native thread's outermost call of Python.
+struct NativeCall;
+
+impl NativeCall {
+    fn begin() -> Self {
+        if THREAD_STATE.get() == ThreadState::Idle {
+            THREAD_STATE.set(ThreadState::InUse);
+        }
+        Self
+    }
+}
+
+impl Drop for NativeCall {
+    fn drop(&mut self) {
+        if THREAD_STATE.get() == ThreadState::InUse {
+            THREAD_STATE.set(ThreadState::Idle);
+        }
+    }
+}
+
+/// Runs the work of a native thread, all of whose calls of Python share one thread state. A user's function can then
+/// keep a connection in a `threading.local`, as on any Python thread.
+pub(super) fn with_thread_state<R>(work: impl FnOnce() -> R) -> R {
+    THREAD_STATE.set(ThreadState::Wanted);
+    let result = work();
+    if THREAD_STATE.get() == ThreadState::Idle {
+        // If it is too late to attach, the interpreter deletes the state when it ends.
+        try_attach(|_| {
+            THREAD_STATE.set(ThreadState::Temporary);
+            // SAFETY: this undoes the call in `try_attach`. The state is deleted when this thread detaches.
+            unsafe { ffi::PyGILState_Release(ffi::PyGILState_STATE::PyGILState_LOCKED) };
+        });
+    } else {
+        THREAD_STATE.set(ThreadState::Temporary);
+    }
+    result
 }
 
 /// Runs `body` attached to the interpreter, or returns `None` if it is too late for that.
@@ -44,7 +96,19 @@ pub(super) fn try_attach<R>(body: impl FnOnce(Python<'_>) -> R) -> Option<R> {
     // Count this thread before reading the flag. The exiting thread sets the flag before it reads the count, so at
     // least one of the two sees the other.
     let _counted = ATTACHED.enter();
-    if IS_ENDING.load(SeqCst) { None } else { Python::try_attach(body) }
+    if IS_ENDING.load(SeqCst) {
+        return None;
+    }
+    // The call begins before this thread attaches, because PyO3 then runs pending finalizers.
+    let _call = NativeCall::begin();
+    Python::try_attach(|py| {
+        if THREAD_STATE.get() == ThreadState::Wanted {
+            // SAFETY: this thread is attached, so the call only counts one more user of its state.
+            unsafe { ffi::PyGILState_Ensure() };
+            THREAD_STATE.set(ThreadState::InUse);
+        }
+        body(py)
+    })
 }
 
 /// Runs `body` attached to the interpreter. If it is too late for that, never returns. So use [`try_attach`] in a
@@ -62,7 +126,8 @@ pub(super) fn attach<R>(body: impl FnOnce(Python<'_>) -> R) -> R {
 /// Returns whether Python has started this thread, or the thread is inside a call of [`attach`].
 pub(super) fn is_python_thread() -> bool {
     // SAFETY: the function may be called at any time.
-    !unsafe { ffi::PyGILState_GetThisThreadState() }.is_null()
+    let has_state = !unsafe { ffi::PyGILState_GetThisThreadState() }.is_null();
+    has_state && THREAD_STATE.get() != ThreadState::Idle
 }
 
 /// Returns whether the interpreter is being finalized. Other threads may then be parked, so do not wait for them.

@@ -114,6 +114,14 @@ impl PoolHost for PyHost {
         self.report(|host| host.call_method0("dismiss").map(drop));
     }
 
+    fn run_dispatcher(&self, work: &dyn Fn()) {
+        // Deleting the thread state runs finalizers, so no thread may fork until that is over.
+        let _inside = interpreter::with_thread_state(|| {
+            work();
+            gate::enter()
+        });
+    }
+
     fn notify(&self, notices: Vec<PoolNotice>) {
         self.attach(|host| {
             for notice in notices {

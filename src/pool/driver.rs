@@ -57,6 +57,10 @@ pub trait PoolHost: Send + Sync {
     fn dismiss(&self);
     /// Delivers notices to Python.
     fn notify(&self, notices: Vec<PoolNotice>);
+    /// Calls the work of the thread that delivers notices, with any set-up and clean-up around it.
+    fn run_dispatcher(&self, work: &dyn Fn()) {
+        work();
+    }
 }
 
 /// An event that one of the pool's threads reports to Python.

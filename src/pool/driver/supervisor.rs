@@ -73,7 +73,8 @@ impl Pool {
     pub fn watch(self: &Arc<Self>) -> io::Result<()> {
         let mut threads = locked(&self.threads);
         threads.push(self.spawn(Self::supervise, Self::give_up)?);
-        threads.push(self.spawn(Self::dispatch, |_| ())?);
+        let dispatch = |pool: &Self| pool.host.run_dispatcher(&|| pool.dispatch());
+        threads.push(self.spawn(dispatch, |_| ())?);
         Ok(())
     }
 
