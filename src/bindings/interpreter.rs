@@ -74,16 +74,25 @@ pub(super) fn with_thread_state<R>(work: impl FnOnce() -> R) -> R {
     THREAD_STATE.set(ThreadState::Wanted);
     let result = work();
     if THREAD_STATE.get() == ThreadState::Idle {
-        // If it is too late to attach, the interpreter deletes the state when it ends.
-        try_attach(|_| {
-            THREAD_STATE.set(ThreadState::Temporary);
-            // SAFETY: this undoes the call in `try_attach`. The state is deleted when this thread detaches.
-            unsafe { ffi::PyGILState_Release(ffi::PyGILState_STATE::PyGILState_LOCKED) };
-        });
+        delete_thread_state();
     } else {
         THREAD_STATE.set(ThreadState::Temporary);
     }
     result
+}
+
+/// Deletes this thread's idle state. If it is too late for that, the interpreter deletes the state when it ends.
+fn delete_thread_state() {
+    try_attach(|py| {
+        THREAD_STATE.set(ThreadState::Temporary);
+        // In these versions, the deletion crashes if a finalizer attaches again, as SQLite's do. So they run first.
+        if py.version_info() < (3, 12, 4) {
+            // SAFETY: this thread is attached, and runs no Python code.
+            unsafe { ffi::PyThreadState_Clear(ffi::PyThreadState_Get()) };
+        }
+        // SAFETY: this undoes the call in `try_attach`. The state is deleted when this thread detaches.
+        unsafe { ffi::PyGILState_Release(ffi::PyGILState_STATE::PyGILState_LOCKED) };
+    });
 }
 
 /// Runs `body` attached to the interpreter, or returns `None` if it is too late for that.

@@ -1,6 +1,7 @@
 """A user's function can keep a connection in a `threading.local`, although it runs on a native thread."""
 
 import contextlib
+import decimal
 import multiprocessing.pool
 import sqlite3
 import threading
@@ -15,6 +16,7 @@ import coterie.array as da
 class Session:
     def __init__(self, closed):
         self.connection = sqlite3.connect(":memory:")
+        self.connection.create_function("zero", 0, int)  # `close` releases it through PyGILState_Ensure
         self.closed = closed
 
     def __del__(self):
@@ -47,6 +49,17 @@ def test_a_thread_of_an_array_opens_one_session_and_closes_it(threads):
     assert x.compute(num_workers=threads).tolist() == list(range(100))
     assert 1 <= len(database.opened) <= threads
     assert sorted(database.closed) == sorted(database.opened)
+
+
+def test_a_block_does_not_get_the_context_of_an_earlier_block():
+    def precision(block):
+        seen = np.array(block) + decimal.getcontext().prec
+        decimal.getcontext().prec = 3
+        return seen
+
+    with decimal.localcontext():
+        x = da.zeros(10, chunks=1).map_blocks(precision, dtype=float)
+        assert x.compute(num_workers=1).tolist() == [decimal.DefaultContext.prec] * 10
 
 
 @pytest.mark.parametrize("backend", ["process", "thread", "standard library"])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextvars
 import math
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from itertools import chain, pairwise
@@ -31,7 +32,8 @@ def _computing(function: Function, *arguments: object) -> NDArray:
     before = this_thread.is_computing
     this_thread.is_computing = True
     try:
-        return np.asarray(function(*arguments))
+        # What one block sets, as with `np.seterr`, must not affect the next block on this thread.
+        return np.asarray(contextvars.copy_context().run(function, *arguments))
     finally:
         this_thread.is_computing = before
 
