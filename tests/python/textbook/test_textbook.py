@@ -297,7 +297,12 @@ def test_five_writers_in_threads_end_with_one_value(capsys: pytest.CaptureFixtur
         thread.join()
     assert len({node.data for node in nodes}) == 1
     lines = capsys.readouterr().out.splitlines()
-    assert "Node 3 received new data from Node 1: 10" in lines
+    # The order of the threads decides which value wins, and who passes it on.
+    winner = nodes[0].data
+    informed = {
+        line.partition(" received new data from ")[0] for line in lines if line.endswith(f": {winner}")
+    }
+    assert informed == {f"Node {node.id}" for node in nodes if node.id * 10 != winner}
     assert len(lines) <= 4 * 5, "each value reaches each node once at most"
 
 
