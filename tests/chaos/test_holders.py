@@ -98,6 +98,9 @@ class Scene:
             "pause": (cluster.pause, cluster.resume),
             "isolate": (cluster.isolate, lambda _: cluster.heal()),
         }
+        if isinstance(cluster, PrivateCluster):
+            # An empty member connects as a client in order to join, and this cluster's gates refuse all clients.
+            del faults["wipe"]
         name = self._random.choice(list(faults))
         member = self._random.choice([cluster.wait_for_leader(TIMEOUT), self._random.randrange(3)])
         return name, during(*faults[name], member)
