@@ -115,6 +115,8 @@ fn mixed_releases_replicate_both_ways_and_an_older_member_gets_a_snapshot() {
     make_leader(&group, "a");
     group.kill("c");
     write_many(&group, "a", 4_000);
+    // On a busy machine, the leader can change during the writes.
+    make_leader(&group, "a");
     group.start_one("c");
     caught_up(&group, "c", "a");
     let by = format!("{:016x}", group.members["a"].id().0);
