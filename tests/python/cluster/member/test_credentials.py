@@ -20,6 +20,7 @@ from waiting import TIMEOUT, eventually
 import coterie
 from coterie import AuthError, ConfigError, Member, UnavailableError, _coterie
 from coterie.__main__ import main
+from coterie._base.system.files import replace as replace_file
 from coterie._cluster.operations.certificates import issue
 
 OLD, NEW = "the old secret of this test", "the new secret of this test"
@@ -39,7 +40,7 @@ def is_refused(call: Callable[[], object]) -> bool:
 def replace(file: Path, text: str) -> None:
     beside = file.with_suffix(".new")
     beside.write_bytes(text.encode())
-    beside.replace(file)
+    replace_file(beside, file)  # on Windows, this waits for a member that is reading the file
 
 
 class Members(contextlib.ExitStack):
