@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+import sysconfig
 import threading
 import time
 from pathlib import Path
@@ -94,8 +95,9 @@ def test_ctrl_c_ends_the_wait_for_a_future() -> None:
     may_end = threading.Event()
     with Executor(1, backend="thread") as executor:
         future = executor.submit(may_end.wait, TIMEOUT)
-        # On Unix, the signal must reach the thread that waits.
-        send = signal.raise_signal if IS_WINDOWS else lambda number: signal.pthread_kill(main, number)
+        # Where signals can fail to wake the thread that waits, the test sends one that never does.
+        may_miss = IS_WINDOWS or sysconfig.get_config_var("Py_GIL_DISABLED")
+        send = signal.raise_signal if may_miss else lambda number: signal.pthread_kill(main, number)
         main = threading.get_ident()
         timer = threading.Timer(0.05, send, [signal.SIGINT])
         with pytest.raises(KeyboardInterrupt):  # noqa: PT012 - the signal may come before the wait

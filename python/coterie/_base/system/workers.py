@@ -16,8 +16,9 @@ CAN_FORK = sys.platform != "win32"
 IS_FORK_SAFE = sys.platform not in ("win32", "darwin")
 #: Whether a worker can map a part of the pool's shared memory as a private copy.
 CAN_COPY_ON_WRITE = sys.platform == "linux"
-#: Whether Ctrl-C ends a wait for a lock, an event or a condition.
-ARE_WAITS_INTERRUPTIBLE = sys.platform != "win32"
+#: Whether Ctrl-C ends a wait for a lock, an event or a condition. Free-threaded Python spins before it sleeps, and
+#: handles a signal from that time only after the wait.
+ARE_WAITS_INTERRUPTIBLE = sys.platform != "win32" and "t" not in sys.abiflags
 
 # Seconds between two checks for Ctrl-C, where it does not end a wait.
 _SLICE = 0.1
