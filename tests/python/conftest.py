@@ -20,7 +20,7 @@ import threadpoolctl
 from consoles import pytest_configure  # noqa: F401 - a hook
 from hypothesis import HealthCheck, settings
 from simulating import SIMULATION, pytest_pyfunc_call  # noqa: F401 - a hook
-from systems import skip_on_windows
+from systems import is_wine, skip_on_windows, wake_event_loops_each_second
 
 import coterie
 from coterie.testing import _options
@@ -31,6 +31,9 @@ POOL_TESTS = Path(__file__).with_name("pool").resolve(strict=True)
 # No example fails because the machine is busy.
 settings.register_profile("patient", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("patient")
+
+if is_wine():
+    wake_event_loops_each_second()
 
 
 def public_modules() -> list[ModuleType]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import ctypes
 import re
 import sys
@@ -27,6 +28,16 @@ REASONS = {
 
 def is_wine() -> bool:
     return IS_WINDOWS and hasattr(ctypes.windll.ntdll, "wine_get_version")
+
+
+def wake_event_loops_each_second() -> None:
+    """Work around Wine, under which `call_soon_threadsafe` sometimes leaves asyncio's loop asleep."""
+    select = asyncio.IocpProactor.select
+
+    def select_briefly(proactor, timeout=None):
+        return select(proactor, 1 if timeout is None else min(timeout, 1))
+
+    asyncio.IocpProactor.select = select_briefly
 
 
 def is_private(path: Path) -> bool:
