@@ -279,7 +279,8 @@ impl StoreAndModel {
 
     /// Sets the clocks, and checks that the store has foreseen which reads that changes.
     fn check_overdue_keys(&mut self) {
-        let keys = self.plain.state().keys().cloned().map(KeyRange::One).chain([KeyRange::all()]);
+        let ranges = |key: &Bytes| [KeyRange::One(key.clone()), KeyRange::prefix(key.clone())];
+        let keys = self.plain.state().keys().flat_map(ranges).chain([KeyRange::all()]);
         let queries = keys.map(|keys| StoreQuery::Range(RangeQuery::of(keys)));
         let is_quiet = |query: &StoreQuery| !self.store.reads_overdue_key(query, self.clock);
         let before: Vec<_> =
@@ -488,6 +489,43 @@ fn assert_round_trip<T: Encode + Decode + PartialEq + Debug>(value: &T) {
     for cut in 0..bytes.len().min(40) {
         assert!(T::from_bytes(bytes.slice(..cut), VERSION).is_err());
     }
+}
+
+// ── Deadlines of migrated locks ────────────────────────────────────────────────────────────────────────────
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Returns an upgraded store in which lease 1 took the lock `door` under version 1. The lease ends after `ttl`.
+fn with_migrated_lock(ttl: Duration) -> StoreAndModel {
+    let mut pair = StoreAndModel::new(StoreLimits::default());
+    let grant = StoreCommand::Grant { lease: 1, ttl, home: LeaseTerms::NO_HOLDER };
+    let acquire = StoreCommand::Acquire { name: bytes("door"), lease: 1, value: Bytes::new(), wait: false };
+    for step in [Step::Command(grant), Step::Command(acquire), Step::Upgrade(SEMANTICS), Step::Clock(0)] {
+        pair.take(step);
+    }
+    pair
+}
+
+fn put_with(key: Bytes, lease: PutLease) -> StoreCommand {
+    StoreCommand::Put(Put { lease, ..Put::new(key, bytes("v")) })
+}
+
+#[test]
+fn the_old_key_of_a_migrated_lock_is_overdue_with_the_lock() {
+    let mut pair = with_migrated_lock(SECOND);
+    pair.take(Step::Command(put_with(lock_key(b"door", 1), PutLease::None)));
+    pair.take(Step::Clock(1_000));
+    assert_eq!(pair.store.status().keys, 0);
+}
+
+#[test]
+fn the_old_key_of_a_migrated_lock_leaves_no_deadline_behind() {
+    let mut pair = with_migrated_lock(60 * SECOND);
+    pair.take(Step::Command(put_with(lock_key(b"door", 1), PutLease::For(SECOND))));
+    pair.take(Step::Command(StoreCommand::Release { name: bytes("door"), lease: 1 }));
+    pair.take(Step::Command(put_with(lock_key(b"door", 1), PutLease::None)));
+    pair.take(Step::Clock(1_000));
+    assert_eq!(pair.store.status().keys, 1);
 }
 
 // ── Bugs of other implementations ──────────────────────────────────────────────────────────────────────────

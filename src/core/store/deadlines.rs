@@ -14,6 +14,7 @@ use coterie_macros::Wire;
 
 use super::leases::TTL_MAX;
 use super::order::KeyId;
+use super::places::QueuePlace;
 use super::{
     CommandOutcome, DEADLINES_FROM, KeyRange, LeaseChange, LeaseId, LeaseTerms, RangeQuery, ReadAt,
     Refusable, Store, StoreQuery, StoreRefusal,
@@ -139,14 +140,19 @@ impl Store {
             return false;
         }
         if let KeyRange::One(key) = keys {
-            return self.deadline_of(key).is_some_and(|deadline| deadline <= time);
+            let is_overdue = |key: &[u8]| self.deadline_of(key).is_some_and(|deadline| deadline <= time);
+            return is_overdue(key) || self.migrated_place(key).is_some_and(|place| is_overdue(&place));
         }
         let own = self.deadlines.keys.range(..(time + 1, 0));
         let own = own.map(|(_, key_id)| &self.history.slot(*key_id).key[..]);
         let leases = self.deadlines.leases.range(..(time + 1, 0));
         let leased = leases.filter_map(|(_, lease)| self.leases.get(lease)).flat_map(|lease| &lease.keys);
         let mut overdue = own.chain(leased.map(|key| &key[..]));
-        overdue.by_ref().take(COMPARED_MAX).any(|key| keys.contains(key)) || overdue.next().is_some()
+        let is_read = |key: &[u8]| {
+            keys.contains(key)
+                || QueuePlace::read(key).is_some_and(|place| keys.contains(&place.ordinary_key()))
+        };
+        overdue.by_ref().take(COMPARED_MAX).any(is_read) || overdue.next().is_some()
     }
 
     /// Refuses a time to live that is zero or too long.

@@ -7,7 +7,7 @@ use crate::store::leases::move_key;
 use crate::store::locks::{EndedWait, LockQueues, WaitingCommands};
 use crate::store::places::{QueuePlace, place_of_version_1, places_of};
 use crate::store::versions::{KeyHistory, KeyVersion};
-use crate::store::{KeyEvent, KeyRange, WatchQuery};
+use crate::store::{KeyEvent, KeyRange, LeaseId, WatchQuery};
 
 impl Store {
     /// If `watch` targets a lock's queue, returns the reserved key ranges that now hold that queue.
@@ -59,6 +59,16 @@ impl Store {
         self.answer_ended_waits(ended);
     }
 
+    /// If `key` is the old key of a migrated place, returns the key of that place. Deleting the place deletes both.
+    pub(in crate::store) fn migrated_place(&self, key: &[u8]) -> Option<Bytes> {
+        let slash = key.iter().rposition(|byte| *byte == b'/')?;
+        let digits = std::str::from_utf8(&key[slash + 1..]).ok()?;
+        let lease = LeaseId::from_str_radix(digits, 16).ok()?;
+        let create_revision = |key: &[u8]| Some(self.history.get(key)?.latest.origin().create_revision);
+        let created = create_revision(key)?;
+        self.locks.keys(&key[..slash], lease).find(|place| create_revision(place) == Some(created))
+    }
+
     /// Deletes the old version 1 key of each migrated place that has just been deleted. The old key is
     /// recognized by having the same create revision as the place, which can only result from the migration.
     pub(super) fn delete_ordinary_keys(&mut self) {
@@ -70,12 +80,10 @@ impl Store {
             let Some(ordinary) = self.history.find(&place.ordinary_key()) else { continue };
             let created = before.origin().create_revision;
             let revision = self.revision() + 1;
-            let KeyHistory { key, latest, .. } = self.history.slot(ordinary);
+            let latest = &self.history.slot(ordinary).latest;
             // A key has at most one version per revision, so skip a key that this revision has changed.
             if latest.origin().create_revision == created && latest.mod_revision < revision {
-                move_key(&mut self.leases, key, latest.lease(), 0);
-                self.history.delete(revision, &[ordinary]);
-                self.changed_keys.push(ordinary);
+                self.delete_slots(&[ordinary]);
             }
         }
     }
