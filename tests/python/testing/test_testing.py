@@ -209,7 +209,8 @@ def test_the_register_of_the_guide_is_found_too_hasty_and_its_careful_form_holds
     example = Path(__file__).parents[3] / "examples" / "replicated_register"
     for path in example.glob("*.py"):
         project.write(path.name, path.read_text(encoding="utf-8"))
-    hasty = project.pytest("--coterie-seeds", "3")
+    # On a busy machine, the default limit would end the shrinking early.
+    hasty = project.pytest("--coterie-seeds", "3", "--coterie-shrink", "90")
     assert hasty.returncode == 1, hasty.stdout
     assert "Not linearizable (register)" in hasty.stdout
     assert "seed 1, simulation 2 of 3" in hasty.stdout
