@@ -14,6 +14,7 @@ use coterie_core::replica::{Consistency, SessionId, SessionStamp};
 use coterie_core::store::{self, Put, Revision, StoreAnswer, StoreCommand, StoreQuery};
 
 use super::batches::{self, BatchSupport};
+use super::failure::is_denial;
 use super::leases::LeaseRenewer;
 use super::stamps::Stamps;
 use super::transport::Transport;
@@ -518,7 +519,7 @@ impl ClientInner {
             Ok(_) => Err(ClientFailure::Internal("the answer to a command has the wrong type")),
             // This arm must come before the arms that retry. A retry uses a new stamp, so a command that was already
             // applied would be applied again.
-            Err(_) if waiting.uncertain => Err(ClientFailure::Unknown),
+            Err(error) if waiting.uncertain && !is_denial(&error) => Err(ClientFailure::Unknown),
             // The command was not applied in this session, so it is sent in a new one.
             Err(ReplicaError::SessionExpired) if has_tries => return self.send(waiting),
             Err(error) => return self.back_off_or_fail(waiting, self.failure(error)),
@@ -703,5 +704,16 @@ mod tests {
         assert_eq!(put([ReplicaError::Unknown, ReplicaError::TimedOut]), ClientFailure::Unknown);
         assert_eq!(put([ReplicaError::Unknown, ReplicaError::SessionExpired]), ClientFailure::Unknown);
         assert_eq!(put([ReplicaError::SessionExpired, stopped()]), ended);
+    }
+
+    #[test]
+    fn a_denial_settles_an_unknown_outcome_but_refused_credentials_do_not() {
+        let retry = |why: &str| put([ReplicaError::Unknown, ReplicaError::Unauthorized(why.to_owned())]);
+        for why in
+            ["the client \"web\" may not write all keys", "a client without a name may not lock anything"]
+        {
+            assert_eq!(retry(why), ClientFailure::Auth(why.to_owned()));
+        }
+        assert_eq!(retry("the certificate of \"n0\" is no longer that of a member"), ClientFailure::Unknown);
     }
 }

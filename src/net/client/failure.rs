@@ -13,6 +13,16 @@ fn unavailable(why: &str) -> String {
     }
 }
 
+/// Returns whether the caller's roles forbid a request. For a command, that is the result which its session has
+/// stored, so it holds for every attempt.
+///
+/// Refused credentials say nothing about earlier attempts. Released members tell the two apart only by their text.
+pub(super) fn is_denial(error: &ReplicaError) -> bool {
+    let ReplicaError::Unauthorized(why) = error else { return false };
+    let Some((caller, _)) = why.split_once(" may not ") else { return false };
+    caller.starts_with("the client ") || caller.starts_with("a client ")
+}
+
 /// Why a call failed. Unless the failure is [`ClientFailure::Unknown`], the request had no effect and never will.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ClientFailure {

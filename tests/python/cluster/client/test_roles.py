@@ -30,9 +30,7 @@ def named(cluster: coterie.Cluster, user: str) -> bytes:
 
 
 def connect(cluster: coterie.Cluster, user: str) -> Client:
-    # To the leader: a client that moves there sends its write again, and then a denial leaves the outcome unknown.
-    url = f"coterie://{cluster._addresses[cluster.wait_for_leader(TIMEOUT)]}"
-    return coterie.connect(url, secret=named(cluster, user), timeout=TIMEOUT)
+    return coterie.connect(cluster.url, secret=named(cluster, user), timeout=TIMEOUT)
 
 
 @pytest.fixture(scope="module")
@@ -104,6 +102,28 @@ def test_everything_else_is_denied_by_name_and_changes_nothing(admin: Client, an
     with pytest.raises(coterie.AuthError, match=f'the client "ann" may not {what}.*coterie roles grant NAME'):
         DENIED[what](ann)
     assert admin.status().revision == before
+
+
+@pytest.mark.slow
+@pytest.mark.unix("pause")
+@pytest.mark.parametrize("what", ['write "bob/1"', 'write "a"', 'lock "door"'])
+def test_a_command_that_was_sent_twice_is_denied_by_name(what):
+    with (
+        coterie.Cluster(3, processes=True, timeout=TIMEOUT) as cluster,
+        cluster.connect(timeout=TIMEOUT) as admin,
+    ):
+        admin.kv.put(ROLES_KEY, "on")
+        admin.roles.grant("ann", write="ann/", lock="ann/")
+        leader = cluster.wait_for_leader(TIMEOUT)
+        url = f"coterie://{cluster._addresses[leader]}"
+        with coterie.connect(url, secret=named(cluster, "ann"), timeout=TIMEOUT) as ann:
+            # The client now has a session and a lease, so the forbidden command is its next request.
+            with ann.lock("ann/door"):
+                ann.kv["ann/1"] = "1"
+            cluster.pause(leader)
+            with pytest.raises(coterie.AuthError, match=f"may not {what}"):
+                DENIED[what](ann)
+            cluster.resume(leader)
 
 
 def test_ranges_and_watches_show_only_what_may_be_seen(admin: Client, ann: Client) -> None:
