@@ -14,6 +14,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reas
 _COMMON = """
 import concurrent.futures as cf, functools, multiprocessing as mp, os, queue, signal, sys, threading, time
 fork = mp.get_context("fork")
+def wait_for_signal():
+    # Python delays a handler until the end of a sleep that begins just after the signal, so the sleeps are short.
+    for _ in range(6000): time.sleep(0.01)
 """
 _STANDARD = """
 from multiprocessing.pool import ThreadPool
@@ -44,7 +47,7 @@ with Threads(1) as executor:
 cleaned, started = fork.RawValue("i", 0), fork.Event()
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
 def work():
-    try: started.set(); time.sleep(60)
+    try: started.set(); wait_for_signal()
     finally: cleaned.value = 1
 with Pool(1) as pool:
     pool.apply_async(work); started.wait()
@@ -53,7 +56,7 @@ print(cleaned.value)
     "terminate waits for a slow handler": """
 saved, started = fork.RawValue("i", 0), fork.Event()
 def save(*_): time.sleep(1.5); saved.value = 1; os._exit(0)
-def work(): started.set(); time.sleep(60)
+def work(): started.set(); wait_for_signal()
 with Pool(1, signal.signal, (signal.SIGTERM, save)) as pool:
     pool.apply_async(work); started.wait()
 print(saved.value)
