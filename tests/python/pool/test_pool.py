@@ -647,6 +647,8 @@ def test_many_threads_map_at_the_same_time() -> None:
 @pytest.mark.slow
 @pytest.mark.unix("signals")
 def test_a_map_that_never_waits_lets_signals_and_threads_in() -> None:
+    # Seconds of work. Free-threaded Python writes 8 bytes for each result before the map begins.
+    count = 10**8
     ticked: list[float] = []
 
     def tick_and_signal(pool: Pool) -> None:
@@ -668,9 +670,9 @@ def test_a_map_that_never_waits_lets_signals_and_threads_in() -> None:
             other = threading.Thread(target=tick_and_signal, args=(pool,))
             other.start()
             with pytest.raises(InterruptedError, match="enough"):
-                pool.map(abs, range(10**9))
+                pool.map(abs, range(count))
             other.join()
-            assert pool.stats().done < 10**9, "the signal was handled before the map's end"
+            assert pool.stats().done < count, "the signal was handled before the map's end"
             assert pool.map(abs, [-1]) == [1], "the pool goes on"
     finally:
         signal.signal(signal.SIGUSR1, before)
