@@ -742,6 +742,33 @@ fn a_lost_forward_is_resent_if_it_is_stamped() {
     assert_eq!(world.value(C), "x");
 }
 
+#[test]
+fn a_deposed_leaders_commands_complete_though_the_log_never_reaches_their_indexes() {
+    let letters = "abcdefghijklmnopqrstuvwxyz";
+    // Depending on how much the others write, A catches up by entries, by a snapshot, or by both.
+    for writes in 0..12 {
+        let mut settings = ReplicaSettings::default();
+        settings.raft.snapshot_log_entries = 8;
+        settings.raft.retained_entries = 0;
+        let mut world = World::led_by_a(settings);
+        let session = world.open_session(A);
+        world.isolate(A);
+        let mut asked = Vec::new();
+        for (sequence, letter) in (0..).zip(letters.chars()) {
+            asked.push(world.append(A, &letter.to_string(), Some(stamp(session, sequence)), ms(10_000)));
+        }
+        world.run(ms(2_000));
+        for _ in 0..writes {
+            world.append(B, "-", None, ms(1_000));
+            world.run(ms(20));
+        }
+        world.heal();
+        world.run(ms(2_000));
+        assert!(asked.iter().all(|asked| world.is_done(*asked)), "after {writes} writes");
+        assert_eq!(world.value(A), "-".repeat(writes) + letters);
+    }
+}
+
 // ── Bugs of other implementations (each test names its issue) ──────────────────────────────────────────────
 
 #[test]

@@ -912,6 +912,7 @@ impl Replica {
                 answers.answer_caller(&mut waiter, Err(ReplicaError::Unknown), out);
             }
         });
+        self.proposals.requeue_before(snapshot.id.last.term, gathered);
     }
 
     /// Handles the application's report of the entries that it has applied.

@@ -133,8 +133,9 @@ pub(super) struct Proposal {
 }
 
 /// The commands that this member proposed as leader and whose outcome is still unknown. The outcome is known
-/// only once an entry is committed at the command's index. Until then, an entry that was overwritten locally
-/// may still be committed, and an entry that is stored on many members may still be lost (redpanda#3003).
+/// only once an entry is committed at the command's index, or one of a later term at a lower index. Until then, an
+/// entry that was overwritten locally may still be committed, and an entry that is stored on many members may still
+/// be lost (redpanda#3003).
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Proposals {
     /// The proposals of the latest term in which this member led, in the order of the log.
@@ -184,6 +185,21 @@ impl Proposals {
             self.current.pop_front();
         }
         self.earlier.retain_mut(|proposal| proposal.first > run.last() || !decide(proposal));
+        self.requeue_before(run.term, gathered);
+    }
+
+    /// Requeues the undecided commands of the terms before `term`, which is that of the last committed entry.
+    ///
+    /// Terms never decrease along a log, so these commands cannot be committed any more. The log of an idle cluster
+    /// would never reach their indexes.
+    pub(super) fn requeue_before(&mut self, term: Term, gathered: &mut GatheredCommands) {
+        if self.current.front().is_some_and(|proposal| proposal.term < term) {
+            self.earlier.extend(self.current.drain(..));
+        }
+        for mut proposal in self.earlier.extract_if(.., |proposal| proposal.term < term) {
+            let last = proposal.first + proposal.parcel.waiters.len() as u64 - 1;
+            proposal.lose(last, |command, waiter| gathered.push(command, waiter));
+        }
     }
 
     /// Calls `lost` for each command at an index up to `through`. The outcome of these commands is unknown, because a
