@@ -753,6 +753,10 @@ fn a_deposed_leaders_commands_complete_though_the_log_never_reaches_their_indexe
         let mut world = World::led_by_a(settings);
         let session = world.open_session(A);
         world.isolate(A);
+        // Nobody waits for these any more when A returns, so they are not sent again to fill the log.
+        for _ in 0..20 {
+            world.append(A, "expired", None, ms(100));
+        }
         let mut asked = Vec::new();
         for (sequence, letter) in (0..).zip(letters.chars()) {
             asked.push(world.append(A, &letter.to_string(), Some(stamp(session, sequence)), ms(10_000)));
