@@ -342,7 +342,12 @@ set-up-ci: set-up
 
 .PHONY: test-engines-ci
 test-engines-ci:
-	$(call make_with,engines,$(ENGINES_PYTHON)) engines SERVERS=backends MARKED=ci
+	$(call make_with,engines,$(ENGINES_PYTHON)) engines SERVERS=backends MARKED="ci and not alone"
+
+# Ray's head fails unless its agents start within 15 seconds, which no setting changes. Beside linters they may not.
+.PHONY: test-engines-alone
+test-engines-alone:
+	$(call make_with,engines,$(ENGINES_PYTHON)) engines SERVERS=backends MARKED="ci and alone"
 
 ## Long tests
 

@@ -63,8 +63,11 @@ class ClusterServer:
                 return
             if time.monotonic() > until or self._processes[0].poll() is not None:
                 self.stop()
-                raise RuntimeError(f"the cluster does not start:\n{(self.directory / 'output').read_text()}")
+                raise RuntimeError(f"the cluster does not start:\n{self._output()}")
             time.sleep(0.05)
+
+    def _output(self) -> str:
+        return (self.directory / "output").read_text()
 
     def stop(self) -> None:
         """End all processes."""
@@ -140,6 +143,11 @@ class RayServer(ClusterServer):
         # gRPC's fork handlers sometimes crash the process that Ray starts for a new client.
         self._run("-c", program, GRPC_ENABLE_FORK_SUPPORT="0", RAY_TMPDIR=str(self.directory))
         self._wait_for_port(client)
+
+    def _output(self) -> str:
+        # If the raylet fails, the head reports only a timeout.
+        logs = self.directory.glob("ray/session_latest/logs/raylet.err")
+        return super()._output() + "".join(log.read_text() for log in logs)
 
 
 def traffic() -> int:

@@ -408,7 +408,7 @@ def ray_address(ray_server: RayServer) -> Iterator[str]:
         yield ray_server.address
 
 
-@pytest.fixture(scope="module", params=["dask", "ray"])
+@pytest.fixture(scope="module", params=["dask", pytest.param("ray", marks=pytest.mark.alone)])
 def cluster_address(request: pytest.FixtureRequest) -> str:
     """The address of each of these clusters in turn."""
     return str(request.getfixturevalue(f"{request.param}_address"))

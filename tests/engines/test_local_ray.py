@@ -104,6 +104,7 @@ with coterie.Pool(1, engine="ray") as pool:
 """
 
 
+@pytest.mark.alone
 def test_a_real_ray_has_sockets_on_loopback_only_and_keeps_the_home_directory(tmp_path: Path) -> None:
     output = output_of("-c", PROGRAM, env={"HOME": str(tmp_path)}, timeout=110)
     report = json.loads(output.splitlines()[-1])
