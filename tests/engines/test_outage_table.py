@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import gc
 import itertools
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -36,6 +37,17 @@ def promised_outage(ttl):
 
 def sleep_until(moment):
     time.sleep(max(0, moment - time.monotonic()))
+
+
+@pytest.fixture(scope="module", autouse=True)
+def short_garbage_collections():
+    """Keep the garbage collector away from the objects of earlier tests.
+
+    A scan of them can take seconds. It stops the relays, which run in this process, and so prolongs an outage.
+    """
+    gc.freeze()
+    yield
+    gc.unfreeze()
 
 
 @pytest.fixture(scope="module")
@@ -96,8 +108,9 @@ class Cell:
 
 def short_outage(cell):
     cell.await_worst_moment()
+    ends_at = time.monotonic() + promised_outage(cell.ttl)
     with getattr(cell.holder, cell.fault)():
-        time.sleep(promised_outage(cell.ttl))
+        sleep_until(ends_at)
     cell.check_nothing_is_lost()
 
 
@@ -156,10 +169,13 @@ def run_table(cluster_for, subtests):
             # No lease begins until all processes have started, which keeps the machine busy.
             for cell in checks:
                 cell.holder.ask("connect")
+
+            def take(cell):
+                cell.take(clients[cell.cluster])
+                stack.callback(cell.rival.close)
+
             with ThreadPoolExecutor(len(checks) + len(clients)) as threads:
-                list(threads.map(lambda cell: cell.take(clients[cell.cluster]), checks))
-                for cell in checks:
-                    stack.callback(cell.rival.close)
+                list(threads.map(take, checks))
                 outcomes = {cell: threads.submit(check, cell) for cell, check in checks.items()}
 
                 def hit_leader(cell):
