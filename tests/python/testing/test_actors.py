@@ -610,6 +610,74 @@ def test_a_loop_that_catches_everything_still_ends_with_the_run():
     assert set(threading.enumerate()) <= before
 
 
+# Finalizers
+
+
+class Connection:
+    def __init__(self, close):
+        self.close = close
+
+    def __del__(self):
+        self.close()
+
+
+@pytest.fixture
+def unraisable(monkeypatch):
+    """The types of the exceptions that Python reports with "Exception ignored"."""
+    types = []
+    monkeypatch.setattr(sys, "unraisablehook", lambda report: types.append(report.exc_type))
+    return types
+
+
+@pytest.mark.parametrize(
+    "close",
+    [
+        pytest.param(lambda _: time.sleep(1), id="sleep"),
+        pytest.param(lambda _: threading.Event().wait(1), id="lock"),
+        pytest.param(lambda _: threading.Thread().start(), id="thread"),
+        pytest.param(lambda client: client.kv.delete("key"), id="request"),
+    ],
+)
+def test_a_finalizer_after_the_end_of_a_run_reports_nothing(close, unraisable):
+    def serve():
+        _connection = Connection(functools.partial(close, coterie.connect()))
+        time.sleep(100)
+
+    running(serve, seconds=5)()
+    assert unraisable == []
+
+
+def test_a_run_can_end_while_a_finalizer_waits(unraisable):
+    def serve():
+        Connection(lambda: time.sleep(100))
+
+    running(serve, seconds=5)()
+    assert unraisable == []
+
+
+def test_a_failure_that_interrupts_a_finalizer_of_the_test_is_reported_once(unraisable):
+    def fail():
+        raise KeyError("broken")
+
+    @calm
+    def test(world):
+        world.start(fail)
+        Connection(lambda: time.sleep(1))
+
+    assert "RAISES KeyError" in report_of(test, KeyError)
+    assert unraisable == []
+
+
+def test_a_bug_in_a_finalizer_is_reported(unraisable):
+    def serve():
+        Connection(lambda: 1 / 0)
+
+    hook = sys.unraisablehook
+    running(serve)()
+    assert set(unraisable) == {ZeroDivisionError}
+    assert sys.unraisablehook is hook
+
+
 # Failures
 
 

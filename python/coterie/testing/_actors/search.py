@@ -7,6 +7,7 @@ import functools
 import gc
 import inspect
 import logging
+import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import zip_longest
@@ -267,8 +268,28 @@ def _simulating() -> Iterator[None]:
     """Prepare the process for the runs of a test."""
     if current.thread is not None:
         raise UnfitTestError("a test of coterie.testing.actors cannot run inside another one")
-    with patched(), forwarding_real_clients(), lines.installed():
+    with patched(), forwarding_real_clients(), lines.installed(), _ignoring_interrupted_finalizers():
         yield
+
+
+@contextlib.contextmanager
+def _ignoring_interrupted_finalizers() -> Iterator[None]:
+    """Keep Python from reporting the exceptions that the end of a run causes in finalizers."""
+    previous_hook = sys.unraisablehook
+
+    def hook(unraisable: sys.UnraisableHookArgs) -> None:
+        if current.thread is not None:
+            scheduler = current.simulation.scheduler
+            # The test's failure is not lost, because the next step raises it again.
+            if scheduler.is_over or unraisable.exc_value is scheduler.failure:
+                return
+        previous_hook(unraisable)
+
+    sys.unraisablehook = hook
+    try:
+        yield
+    finally:
+        sys.unraisablehook = previous_hook
 
 
 @contextlib.contextmanager
