@@ -51,6 +51,8 @@ async def visit():
         return [await (await client.counter("visits")).add(), os.getpid()]
 """
 GUNICORN = ["gunicorn", "--no-control-socket", "--workers=2", "--timeout=120", "--bind=fd://{}"]
+# If a worker dies during a health check, uvicorn replaces it only after this timeout. The test kills two workers.
+UVICORN = ["uvicorn", "--workers=2", f"--timeout-worker-healthcheck={TIMEOUT / 3:.0f}", "--fd={}"]
 
 
 def host_of(directory: Path) -> int:
@@ -63,9 +65,7 @@ def host_of(directory: Path) -> int:
     [
         pytest.param(WSGI, GUNICORN, id="gunicorn"),
         pytest.param(WSGI, [*GUNICORN, "--preload"], id="gunicorn-preload"),
-        pytest.param(
-            ASGI, ["uvicorn", "--workers=2", "--timeout-worker-healthcheck=120", "--fd={}"], id="uvicorn"
-        ),
+        pytest.param(ASGI, UVICORN, id="uvicorn"),
         pytest.param(
             ASGI,
             [*GUNICORN, "--preload", "--worker-class=uvicorn_worker.UvicornWorker"],
