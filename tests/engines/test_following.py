@@ -5,6 +5,9 @@ from __future__ import annotations
 import _thread
 import logging
 import operator
+import signal
+import subprocess
+import sys
 import threading
 import time
 import uuid
@@ -88,6 +91,66 @@ def test_ctrl_c_stops_the_running_tasks(name: str, cluster_address: str, tmp_pat
         (tmp_path / "after").mkdir()
         bag.from_sequence([tmp_path / "after"] * 2).map(meet).compute()
     assert len(list(calls.iterdir())) < 1000
+
+
+INTERRUPTED_AT_EACH_LOCK = """
+import itertools, signal, sys, threading
+from coterie import bag
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+enter = threading.Condition.__enter__
+
+def enter_and_interrupt(condition):
+    global locks_left
+    enter(condition)
+    caller = sys._getframe(1)
+    if caller.f_code.co_name == "__del__":  # Python drops what a finalizer raises
+        return
+    is_grpc = caller.f_globals["__name__"].startswith("grpc")
+    if is_grpc and threading.current_thread() is threading.main_thread():
+        locks_left -= 1
+        if locks_left == 0:
+            signal.raise_signal(signal.SIGINT)
+
+def compute():
+    assert bag.range(4, npartitions=2).sum().compute(engine=sys.argv[1]) == 6
+
+compute()
+threading.Condition.__enter__ = enter_and_interrupt
+for position in itertools.count(1):
+    locks_left = position
+    try:
+        compute()
+    except KeyboardInterrupt:
+        compute()
+    else:
+        assert locks_left > 0, "an interrupt was lost"
+        assert position > 1, "gRPC took no lock"
+        break
+threading.Condition.__enter__ = enter
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.alone
+def test_ray_still_answers_after_ctrl_c_at_any_lock_of_grpc(ray_address: str) -> None:
+    subprocess.run([sys.executable, "-c", INTERRUPTED_AT_EACH_LOCK, ray_address], check=True, timeout=240)
+
+
+@pytest.mark.slow
+@pytest.mark.alone
+def test_a_second_ctrl_c_ends_a_request_to_ray(ray_address: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    survived = []
+
+    def get(*_args: Any, **_options: Any) -> None:
+        for press in ("first", "second"):
+            signal.raise_signal(signal.SIGINT)
+            survived.append(press)
+
+    monkeypatch.setattr("ray.get", get)
+    with pytest.raises(KeyboardInterrupt):
+        bag.range(4, npartitions=2).sum().compute(engine=ray_address)
+    assert survived == ["first"]
 
 
 @pytest.mark.slow

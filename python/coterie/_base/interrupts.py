@@ -28,3 +28,14 @@ class Uninterrupted:
             signal.signal(signal.SIGINT, self._handler)
             if self._received is not None:
                 self._handler(*self._received)
+
+
+class FirstInterruptDelayed(Uninterrupted):
+    """Delays one Ctrl-C, and lets a second one through. This is for blocks that wait for a server."""
+
+    def _record(self, *signal_and_frame: object) -> None:
+        if self._received is None:
+            self._received = signal_and_frame
+        elif self._handler is not None:
+            self._received = None
+            self._handler(*signal_and_frame)

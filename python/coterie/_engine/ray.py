@@ -6,12 +6,13 @@ import contextlib
 import math
 import os
 import pkgutil
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError, Future, InvalidStateError
 from typing import Any
 
 import ray
 
+from coterie._base.interrupts import FirstInterruptDelayed
 from coterie._engine import local_ray, modules
 from coterie._engine.clusters import PERSIST_AGAIN, Cluster, kept, lock, named
 from coterie._engine.graph import Handle, Output, Source, Task, calls, constant
@@ -47,7 +48,9 @@ def connect(engine: str, processes: int | None) -> Cluster:
     if cluster is not None and not cluster.is_open:
         cluster.close()
         cluster = None
-    if ray.is_initialized():
+    with _delaying_ctrl_c():
+        is_connected = ray.is_initialized()
+    if is_connected:
         if "://" in engine and engine != getattr(cluster, "address", None):
             raise ConfigError(
                 f"this program is already connected to a Ray cluster other than {engine}; engine='ray' uses that cluster"
@@ -77,6 +80,21 @@ def _close(connection: object) -> None:
         if connection is not None and connection is _opened:
             _opened = None
             ray.shutdown()
+
+
+@contextlib.contextmanager
+def _delaying_ctrl_c() -> Iterator[None]:
+    """Keep Ctrl-C out of a request to a ``ray://`` address.
+
+    A KeyboardInterrupt inside gRPC can leave its channel locked, and then no later request gets an answer.
+    """
+    with FirstInterruptDelayed() if ray.util.client.ray.is_connected() else contextlib.nullcontext():
+        yield
+
+
+@_delaying_ctrl_c()
+def _put(value: object) -> object:
+    return ray.put(value)
 
 
 class _Graph:
@@ -116,12 +134,13 @@ class RayCluster(Cluster):
     def is_open(self) -> bool:
         return super().is_open and _session() is self._session
 
+    @_delaying_ctrl_c()
     def _count(self) -> int:
         return int(ray.cluster_resources().get("CPU", 0))
 
     @property
     def memory(self) -> float:
-        with self._translating():
+        with self._translating(), _delaying_ctrl_c():
             return float(ray.cluster_resources().get("memory", math.inf)) / self.size
 
     def _remote(
@@ -140,7 +159,7 @@ class RayCluster(Cluster):
     def _send_modules(self) -> None:
         self.require_open()
         if (sent := modules.of_script()) is not self._modules:
-            self._modules_reference = sent and ray.put(sent)
+            self._modules_reference = sent and _put(sent)
             self._modules = sent
 
     def start(self, sources: Sequence[Source]) -> list[Handle]:
@@ -159,10 +178,11 @@ class RayCluster(Cluster):
             for task, pickled, dependencies in calls(sources):
                 parcel = constant(task)
                 if parcel is None or task in wanted:
-                    results[task] = self._remote(task, pickled, list(map(value, dependencies)), **options)
-                    graph.pending.append(results[task][-1])
+                    with _delaying_ctrl_c():
+                        results[task] = self._remote(task, pickled, list(map(value, dependencies)), **options)
+                        graph.pending.append(results[task][-1])
                 else:
-                    results[task] = [parcel if size_of(parcel) < _SMALL else ray.put(parcel)]
+                    results[task] = [parcel if size_of(parcel) < _SMALL else _put(parcel)]
         except BaseException:
             self._cancel([Handle(self, None, graph)])
             raise
@@ -172,6 +192,7 @@ class RayCluster(Cluster):
                 graph.ends[value(source)] = results[source.task if isinstance(source, Output) else source][-1]
         return [one if isinstance(one, Handle) else Handle(self, value(one), graph) for one in sources]
 
+    @_delaying_ctrl_c()
     def _poll(self, handles: Sequence[Handle]) -> bool:
         self.require_open()
         ends = list({handle.graph.ends[self.own(handle)] for handle in handles})
@@ -192,8 +213,10 @@ class RayCluster(Cluster):
     def _cancel(self, handles: Sequence[Handle]) -> None:
         for graph in {handle.graph for handle in handles}:
             for end in reversed(graph.pending):
-                ray.cancel(end)
+                with _delaying_ctrl_c():
+                    ray.cancel(end)
 
+    @_delaying_ctrl_c()
     def _gather(self, references: list[object]) -> list[object]:
         return list(ray.get(references))
 
