@@ -95,8 +95,11 @@ def test_ctrl_c_stops_the_running_tasks(name: str, cluster_address: str, tmp_pat
 
 INTERRUPTED_AT_EACH_LOCK = """
 import itertools, signal, sys, threading
+import ray
 from coterie import bag
 
+# Ray can abort in `CompletePendingTask` when tasks as short as these are canceled.
+ray.cancel = lambda reference: None
 signal.signal(signal.SIGINT, signal.default_int_handler)
 enter = threading.Condition.__enter__
 
