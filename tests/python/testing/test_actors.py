@@ -246,9 +246,9 @@ def test_a_loop_that_only_polls_lets_time_pass(world):
 
     world.start(poll, world.client)
     world.start(poll_in_loop, world.client)
-    world.start(lambda client: (time.sleep(2), client.kv.put("ready", "")), world.client)
+    world.start(lambda client: (time.sleep(0.2), client.kv.put("ready", "")), world.client)
     world.run()
-    assert 2 < world.now < 3
+    assert 0.2 < world.now < 0.3
 
 
 def test_a_slow_machine_keeps_no_object_of_an_actor_alive():
