@@ -743,6 +743,26 @@ fn a_lost_forward_is_resent_if_it_is_stamped() {
 }
 
 #[test]
+fn a_follower_accepts_an_answer_about_a_lease_that_comes_after_its_retry() {
+    for loses_first_attempt in [false, true] {
+        let mut world = World::three();
+        let timeout = world.settings.raft.election_timeout;
+        // The answer takes four messages, because the leader must confirm that it leads.
+        for fifths in 1..=3 {
+            world.faults.latency = timeout * fifths / 5;
+            world.run(timeout * 2);
+        }
+        world.faults.loss = f64::from(loses_first_attempt);
+        let asked = world.ask(B, ReplicaRequest::Lease { lease: 7, renew: true, deadline: Instant::NEVER });
+        world.run(ms(1));
+        world.faults.loss = 0.0;
+        world.run(timeout * 5);
+        assert_eq!(world.leader(), Some(A));
+        assert_eq!(world.answer(asked), Some(&Err(ReplicaError::LeaseNotFound)));
+    }
+}
+
+#[test]
 fn a_deposed_leaders_commands_complete_though_the_log_never_reaches_their_indexes() {
     let letters = "abcdefghijklmnopqrstuvwxyz";
     // Depending on how much the others write, A catches up by entries, by a snapshot, or by both.

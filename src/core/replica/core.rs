@@ -279,7 +279,7 @@ impl Protocol for Replica {
             ReplicaRequest::Lease { lease, renew, deadline } => {
                 if self.admit(now, id, 0, deadline, out) {
                     let asker = CommandSource::Client(id);
-                    let renewal = Renewal { asker, lease, renew, deadline, came: now, due: None };
+                    let renewal = Renewal::new(asker, lease, renew, deadline, now);
                     self.renewals.gathered.push(renewal);
                 }
                 return;

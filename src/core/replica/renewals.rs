@@ -31,6 +31,21 @@ pub(super) struct Renewal {
     /// The lease's expiry time as of `came`. The reply ignores later extensions of the lease, because this
     /// member may have lost its leadership before it made them.
     pub(super) due: Option<Instant>,
+    /// The token of an attempt that got no answer in time. The next attempt reuses it, so that a late answer still
+    /// counts. Otherwise no answer would ever count while answers take longer than the retry interval.
+    overdue_token: Option<RequestToken>,
+}
+
+impl Renewal {
+    pub(super) const fn new(
+        asker: CommandSource,
+        lease: LeaseId,
+        renew: bool,
+        deadline: Instant,
+        now: Instant,
+    ) -> Self {
+        Self { asker, lease, renew, deadline, came: now, due: None, overdue_token: None }
+    }
 }
 
 /// A request that was sent to the leader of a term.
@@ -77,9 +92,10 @@ impl Renewals {
     /// Records that these requests are sent to a leader. Returns the message to send.
     pub(super) fn forward(&mut self, at: Instant, to: Leader, renewals: &[Renewal]) -> ReplicaMessage {
         let mut asks = Vec::with_capacity(renewals.len());
-        for &renewal in renewals {
-            asks.push((self.token, (renewal.lease, renewal.renew)));
-            self.forwarded.insert(self.token, SentRenewal { to, at, renewal });
+        for mut renewal in renewals.iter().copied() {
+            let token = renewal.overdue_token.take().unwrap_or(self.token);
+            asks.push((token, (renewal.lease, renewal.renew)));
+            self.forwarded.insert(token, SentRenewal { to, at, renewal });
             self.token += 1;
         }
         ReplicaMessage::AskLeases { term: to.term, asks }
@@ -94,10 +110,11 @@ impl Renewals {
     /// Requeues each request that was sent earlier than the time `before`, or that was sent to the leader of
     /// a term earlier than `term`.
     pub(super) fn reclaim(&mut self, before: Instant, term: Term) {
-        self.forwarded.retain(|_, sent| {
-            let lost = sent.at < before || sent.to.term < term;
+        self.forwarded.retain(|&token, sent| {
+            let is_overdue = sent.at < before;
+            let lost = is_overdue || sent.to.term < term;
             if lost {
-                self.gathered.push(sent.renewal);
+                self.gathered.push(Renewal { overdue_token: is_overdue.then_some(token), ..sent.renewal });
             }
             !lost
         });

@@ -57,7 +57,7 @@ impl Replica {
             let asker = CommandSource::Peer(from, token);
             self.answers.pending += 1;
             if leads && self.answers.pending <= self.settings.pending_max {
-                self.renewals.gathered.push(Renewal { asker, lease, renew, deadline, came: now, due: None });
+                self.renewals.gathered.push(Renewal::new(asker, lease, renew, deadline, now));
             } else {
                 let refusal = LeaseReply::Refused { term: self.raft.term(), leader: self.raft.leader() };
                 self.answers.answer_lease(asker, refusal, out);
