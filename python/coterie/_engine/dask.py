@@ -262,10 +262,18 @@ class DaskCluster(Cluster):
             entry = operator.call, _ENTER, VERSIONS, self._send_plugins()
         graph, keys = _translated(sources, entry, lambda name, *_: (f"{name}-{token}", next(ids)), self._key)
         started = [key for key, one in zip(keys, sources, strict=True) if not isinstance(one, Handle)]
-        futures = iter(self._get(graph, started, **task_options.get()) if started else ())
         groups = Counter(key[0] for key, task in graph.items() if task.func is not operator.getitem)
         record = _Started(list(groups), groups.total())
-        return [one if isinstance(one, Handle) else Handle(self, next(futures), record) for one in sources]
+        try:
+            futures = iter(self._get(graph, started, **task_options.get()) if started else ())
+            return [
+                one if isinstance(one, Handle) else Handle(self, next(futures), record) for one in sources
+            ]
+        except BaseException:
+            # The graph may have been sent. A notebook keeps the traceback, whose futures would keep the tasks running.
+            with contextlib.suppress(Exception):  # canceling fails if the connection is lost
+                self._client.cancel([distributed.Future(key, self._client) for key in started])
+            raise
 
     def _key(self, handle: Handle) -> object:
         future = self.own(handle)

@@ -171,10 +171,11 @@ class Polled(Engine):
             self.own(handle)
         graphs = list({id(handle.graph): handle.graph for handle in handles}.values())
         total = sum(graph.total for graph in graphs)
-        bar = new_bar(progress, total, "tasks")
+        bar = None
         done = 0
         try:
             with self.cancelling_on_error(handles):
+                bar = new_bar(progress, total, "tasks")
                 while not self._poll(handles):
                     if bar is not None and (unfinished := self._unfinished(graphs)) is not None:
                         bar.to(done := max(done, total - unfinished))

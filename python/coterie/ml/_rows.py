@@ -217,10 +217,11 @@ class Rows:
             ranges = [range(cuts[0], cuts[-1]) for _, cuts in self._cuts]
             nodes = dask_graphs.connected(list(map(node, self._arrays)), engine)
             self._pieces = cluster.row_tasks(nodes, engine, ranges)
-            if self._keeps and not engine.is_local:
-                self._pieces = engine.start(self._pieces)
         kept = [piece for piece in self._pieces if isinstance(piece, Handle)]
         with engine.cancelling_on_error(kept):
+            if self._keeps and not engine.is_local and not kept:
+                kept += engine.start(self._pieces)
+                self._pieces = kept
             name = name.strip("_") or "pass"
             dtypes = [array.dtype for array in self._arrays]
             tasks = [

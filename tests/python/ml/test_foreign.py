@@ -231,6 +231,7 @@ def test_rows_and_labels_that_dask_shuffled_differently_get_a_warning() -> None:
 def client() -> Iterator[Any]:
     distributed = pytest.importorskip("distributed")
     options = {"n_workers": 1, "threads_per_worker": 1, "dashboard_address": None, "host": "127.0.0.1"}
+    options["scheduler_kwargs"] = {"dashboard_address": "127.0.0.1:0"}  # otherwise it takes port 8787
     with distributed.Client(processes=False, protocol="tcp", **options) as client:
         yield client
 
@@ -267,6 +268,38 @@ def test_ctrl_c_in_fit_cancels_the_tasks_that_read_the_rows(client, tmp_path, mo
         # Like a notebook, this keeps the traceback, whose frames refer to the tasks.
         with pytest.raises(KeyboardInterrupt) as _kept:
             ml.KMeans(2, engine=client).fit(X)
+        eventually(lambda: not client.cluster.scheduler.tasks, "the scheduler has tasks")
+    finally:
+        released.touch()
+
+
+@pytest.mark.slow
+@pytest.mark.requires(package="distributed")
+@pytest.mark.parametrize("moment", ["sent", "progress bar"])
+@pytest.mark.parametrize("job", ["fit", "sum"])
+def test_ctrl_c_before_the_wait_cancels_the_tasks(client, tmp_path, monkeypatch, job, moment) -> None:
+    started = tmp_path / "started"
+    released = tmp_path / "released"
+    send = client.get
+
+    def held_back(block):
+        started.touch()
+        wait_for_file(released)
+        return block
+
+    def interrupt(*_futures):
+        wait_for_file(started)
+        raise KeyboardInterrupt
+
+    if moment == "sent":
+        monkeypatch.setattr(client, "get", lambda *args, **options: interrupt(send(*args, **options)))
+    else:
+        monkeypatch.setattr("coterie._engine.graph.new_bar", interrupt)
+    X = da.from_array(TABLE, chunks=(10, -1)).map_blocks(held_back, dtype=float)
+    jobs = {"fit": lambda: ml.KMeans(2, engine=client).fit(X), "sum": lambda: X.sum().compute(engine=client)}
+    try:
+        with pytest.raises(KeyboardInterrupt) as _kept:
+            jobs[job]()
         eventually(lambda: not client.cluster.scheduler.tasks, "the scheduler has tasks")
     finally:
         released.touch()
