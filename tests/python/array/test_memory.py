@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from pathlib import Path
 
 import numpy as np
@@ -11,6 +12,7 @@ from programs import output_of
 
 import coterie.array as da
 from coterie.array._core import calls
+from coterie.array._routines import ranking
 
 # Each with data that are not in memory. The results are small, or are summed up. These need a temporary file or are
 # too large for `test_footprints.py`, which has all functions.
@@ -65,6 +67,21 @@ def test_no_operation_needs_much_more_than_its_memory_limit() -> None:
     assert list(peaks) == WORK
     # NumPy's functions and the allocator need some memory of their own. The whole array has 152 MiB.
     assert {work: peak for work, peak in peaks.items() if peak > 60} == {}
+
+
+def test_few_results_pile_up_behind_a_slow_piece(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(calls, "PIECE", 1)
+    monkeypatch.setattr(ranking, "thread_count", lambda: 2)
+    finished = []
+
+    def find(piece, start):
+        if start == 0:
+            time.sleep(0.2)
+        finished.append(start)
+        return list(piece)
+
+    assert ranking._fold(find, list.__add__, np.arange(40)) == list(range(40))
+    assert finished.index(0) < 4
 
 
 @pytest.mark.slow

@@ -6,12 +6,14 @@ thread, so the array can stay in a file, and they use all CPUs.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import math
 import time
-from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from itertools import islice, pairwise
+from collections import deque
+from collections.abc import Callable, Generator, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from itertools import pairwise
 from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
@@ -38,35 +40,55 @@ _SAMPLE = 1 << 18  # the size of the sample that estimates the values near a ran
 _SORTED = 1 << 21  # the maximum number of elements around a rank that the last round sorts
 _SAMPLED = 1 / 6  # the largest fraction to sample; above it, `in_two_passes` needs as much memory as a copy
 _LEAST = 1 << 10  # the minimum sample size; a smaller sample would hardly narrow the range around a rank
+_PIECE_MIN = 1 << 16  # with smaller pieces, the calls would cost more than the work
 _LONG_LINE = 1 << 10  # NumPy sorts shorter lines quickly on every CPU
 
 
-def _pieces(array: NDArray, start: int = 0) -> Iterator[tuple[int, NDArray]]:
+def _pieces(array: NDArray, size: int, start: int = 0) -> Iterator[tuple[int, NDArray]]:
     """Yield views of an array in C order, each with the flat index of its first element."""
-    if array.size <= calls.PIECE or not array.ndim:
+    if array.size <= size or not array.ndim:
         yield start, array
         return
     row = array.size // len(array)
-    step = calls.PIECE // row
+    step = size // row
     # If a single row is larger than a piece, divide each row.
     for first in range(0, len(array), step or 1):
-        yield from _pieces(array[first : first + step] if step else array[first], start + first * row)
+        yield from _pieces(array[first : first + step] if step else array[first], size, start + first * row)
 
 
-def _fold(function: Callable[[NDArray, int], _T], merge: Callable[[_T, _T], _T], array: NDArray) -> _T:
-    """Call a function for the elements of each piece, and join the results in their order."""
+def _map_pieces(function: Callable[[NDArray, int], _T], array: NDArray, size: int) -> Generator[_T]:
+    """Yield a function's result for each piece, in order. At most two results per thread wait in memory."""
     count = max(thread_count(), 1)
-    pieces = _pieces(array)
+    pending: deque[Future[_T]] = deque()
+
+    def call(start: int, piece: NDArray) -> _T:
+        return function(piece.ravel(), start)
+
+    with ThreadPoolExecutor(count) as threads:
+        for start, piece in _pieces(array, size):
+            pending.append(threads.submit(call, start, piece))
+            if len(pending) == 2 * count:
+                yield pending.popleft().result()
+        while pending:
+            yield pending.popleft().result()
+
+
+def _fold(
+    function: Callable[[NDArray, int], _T],
+    merge: Callable[[_T, _T], _T],
+    array: NDArray,
+    piece_max: float = math.inf,
+) -> _T:
+    """Call a function for the elements of each piece, and join the results in their order."""
     # Merge two results only if they cover the same number of pieces. The merges then form a balanced binary
     # tree, so no result is copied many times.
     joined: list[tuple[int, _T]] = []
-    with ThreadPoolExecutor(count) as threads:
-        # Submit only a few pieces per thread at a time, because `map` queues all work at once and keeps the results.
-        while batch := list(islice(pieces, 8 * count)):
-            for result in threads.map(lambda piece: function(piece[1].ravel(), piece[0]), batch):
-                joined.append((1, result))
-                while len(joined) > 1 and joined[-2][0] == joined[-1][0]:
-                    joined[-2:] = [(2 * joined[-1][0], merge(joined[-2][1], joined[-1][1]))]
+    size = int(min(calls.PIECE, piece_max))
+    with contextlib.closing(_map_pieces(function, array, size)) as results:
+        for result in results:
+            joined.append((1, result))
+            while len(joined) > 1 and joined[-2][0] == joined[-1][0]:
+                joined[-2:] = [(2 * joined[-1][0], merge(joined[-2][1], joined[-1][1]))]
     return functools.reduce(merge, (result for _, result in joined))
 
 
@@ -354,7 +376,7 @@ class TooManyError(Exception):
 
 def first_indices(array: NDArray, values: NDArray, indices: NDArray) -> NDArray:
     """Lower each entry of `indices` to the index at which its value first occurs in `array`."""
-    for start, piece in _pieces(array):
+    for start, piece in _pieces(array, calls.PIECE):
         distinct_values, first = np.unique(piece, return_index=True)
         np.minimum.at(indices, np.searchsorted(values, distinct_values), first + start)
     return indices
@@ -387,7 +409,8 @@ def distinct(
             merged.append(counts)
         return merged
 
-    return _fold(find, merge, array)
+    # All elements of a piece may be distinct, so a small memory limit needs small pieces.
+    return _fold(find, merge, array, max(most, _PIECE_MIN))
 
 
 def is_large(a: Array) -> bool:
