@@ -124,9 +124,10 @@ impl PendingCommand {
 /// keep the results of all later commands.
 const SPAN_MAX: usize = 4096;
 
-/// The timeout for one `OpenSession` request. It is short because a command that is queued later may have an
-/// earlier deadline than the command that triggered the request.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
+/// The initial and maximum timeout of an `OpenSession` request. It starts short, because a command that is queued
+/// later may have an earlier deadline. It doubles after each unanswered request, because the cluster may be slow.
+const OPEN_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+const OPEN_TIMEOUT_MAX: Duration = Duration::from_secs(32);
 
 /// How often a command is resent at once if its outcome is unknown or its session has expired. An unknown outcome is
 /// retried after that, too, but with pauses.
@@ -451,14 +452,36 @@ impl ClientInner {
         sessions.retire();
         sessions.queue = Some(queue);
         drop(sessions);
-        self.open_session(deadline - self.now());
+        self.open_session(deadline - self.now(), OPEN_TIMEOUT_MIN);
     }
 
-    fn open_session(self: &Arc<Self>, timeout: Duration) {
-        self.submit(timeout.min(OPEN_TIMEOUT), MemberRequest::OpenSession, Self::session_answered);
+    fn open_session(self: &Arc<Self>, time_left: Duration, limit: Duration) {
+        let timeout = time_left.min(limit);
+        let checks = (1..=timeout.as_secs()).map(Duration::from_secs);
+        for pause in checks.filter(|pause| *pause < timeout) {
+            self.run_later(pause, Self::fail_overdue_commands);
+        }
+        self.submit(timeout, MemberRequest::OpenSession, move |inner, reply| {
+            inner.session_answered(reply, limit);
+        });
     }
 
-    fn session_answered(self: &Arc<Self>, reply: MemberResult) {
+    /// Fails the commands whose deadlines have passed while they waited for a session.
+    fn fail_overdue_commands(self: &Arc<Self>) {
+        let time = self.now();
+        let mut sessions = locked(&self.sessions);
+        let ClientSessions { current: None, queue: Some(queue), .. } = &mut *sessions else { return };
+        let (overdue, others) = queue.drain(..).partition(|waiting| waiting.deadline <= time);
+        *queue = others;
+        drop(sessions);
+        for waiting in overdue {
+            self.back_off_or_fail(waiting, self.failure(ReplicaError::TimedOut));
+        }
+    }
+
+    fn session_answered(self: &Arc<Self>, reply: MemberResult, limit: Duration) {
+        let is_unanswered = reply == Err(ReplicaError::Unknown);
+        let next_limit = if is_unanswered { (limit * 2).min(OPEN_TIMEOUT_MAX) } else { limit };
         let mut sessions = locked(&self.sessions);
         // If there is no queue, the client was closed in the meantime and has already failed the queued commands.
         let ClientSessions { current: None, queue: Some(queue), .. } = &mut *sessions else { return };
@@ -475,8 +498,7 @@ impl ClientInner {
             Err(ReplicaError::Unknown) => self.failure(ReplicaError::TimedOut),
             Err(error) => self.failure(error),
         };
-        // An `OpenSession` request times out after at most `OPEN_TIMEOUT`. Send another one for the commands
-        // that still have time left.
+        // Send another request for the commands that still have time left.
         let time = self.now();
         let again = matches!(failure, ClientFailure::Unavailable(_)) && !self.is_closed();
         let (retried, failed): (VecDeque<_>, VecDeque<_>) =
@@ -489,7 +511,7 @@ impl ClientInner {
             self.back_off_or_fail(waiting, failure.clone());
         }
         if let Some(timeout) = timeout {
-            self.open_session(timeout);
+            self.open_session(timeout, next_limit);
         }
     }
 
@@ -667,6 +689,45 @@ mod tests {
         assert!(openings.is_empty());
         let expected = (0..COMMANDS).map(|n| (1 + (n / SPAN_MAX) as SessionId, command(n).to_bytes()));
         assert!(sent.try_iter().map(|(stamp, command)| (stamp.session, command)).eq(expected));
+    }
+
+    /// A member that needs ten seconds for each request. It times out those with less time, and keeps the others.
+    struct SlowMember(crossbeam_channel::Sender<(MemberRequest, AnswerHandler)>);
+
+    impl Transport for SlowMember {
+        fn submit(&self, timeout: Duration, ask: MemberRequest, respond: AnswerHandler) {
+            if timeout < Duration::from_secs(10) {
+                respond(Err(ReplicaError::Unknown));
+            } else {
+                let _ = self.0.send((ask, respond));
+            }
+        }
+
+        fn member(&self) -> Option<NodeId> {
+            None
+        }
+
+        fn close(&self) {}
+    }
+
+    #[test]
+    fn a_session_opens_on_a_slow_cluster_and_commands_time_out_meanwhile() {
+        let patience = Duration::from_secs(10);
+        let (keep, kept) = crossbeam_channel::unbounded();
+        let client = Client::new(Arc::new(SlowMember(keep)), ClientSettings::default());
+        client.command(&command(0), Duration::from_secs(60), |_| {});
+        let (_, open) = kept.recv_timeout(patience).expect("an attempt with enough time");
+
+        let (sender, answers) = crossbeam_channel::unbounded();
+        client.command(&command(1), Duration::from_millis(10), move |answer| drop(sender.send(answer)));
+        assert!(matches!(answers.recv_timeout(patience), Ok(Err(ClientFailure::Unavailable(_)))));
+
+        open(Ok(asks::MemberAnswer::Session(7)));
+        let (sent, _) = kept.try_recv().expect("the first command");
+        assert!(
+            matches!(sent, MemberRequest::Command { command: bytes, .. } if bytes == command(0).to_bytes())
+        );
+        assert!(kept.is_empty());
     }
 
     #[test]
