@@ -88,7 +88,11 @@ def thread_count(scheduler: object = None, threads: int | None = None, num_worke
         scheduler = dask_settings.get("scheduler")
     name = scheduler.lower() if isinstance(scheduler, str) else getattr(scheduler, "__name__", "")
     alone = name in (*choice.ALONE, "get_sync") or this_thread.deep
-    return 0 if alone else threads or num_workers or _cpu_count(cpus.sharers)
+    if alone:
+        return 0
+    if chosen := threads or num_workers:
+        return chosen
+    return _cpu_count(cpus.sharers) if this_thread.workers is None else this_thread.workers
 
 
 def compute(
@@ -208,9 +212,11 @@ def compute(
         # Nested computations, such as finding an unknown length, use the same engine.
         with scheduling, choice.use_engine(remote):
             return _results(args, lambda nodes: cluster.compute(nodes, remote, progress), {"engine": remote})
-    if not (threads or num_workers) and (num_workers := dask_settings.num_workers()):
+    is_chosen = bool(threads or num_workers) or not workers or this_thread.workers is not None
+    if not is_chosen and (num_workers := dask_settings.num_workers()):
         workers = thread_count(scheduler, None, num_workers)
-    waiting = 0 if threads or num_workers or not workers else REMOTE_THREADS
+        is_chosen = True
+    waiting = 0 if is_chosen else REMOTE_THREADS
     limit = None if memory_limit is None else parse_bytes(memory_limit)
 
     def run(nodes: list[ArrayNode]) -> Sequence[ArrayBlock]:
@@ -224,7 +230,8 @@ def compute(
                     bar.to(100)
         return blocks
 
-    return _results(args, run, {**local, "memory_limit": memory_limit})
+    with inside(workers=workers if is_chosen else None):
+        return _results(args, run, {**local, "memory_limit": memory_limit})
 
 
 def _has_numpy_chunks(thing: Any) -> bool:

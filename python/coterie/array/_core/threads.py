@@ -13,13 +13,14 @@ class _Context(threading.local):
     deep = False  # a user's function is running: arrays that it computes use only this thread
     traces = False  # a user's function is being traced: arrays cannot be computed or changed
     spills = False  # results go to a function that needs whole arrays: large ones may be stored in files
+    workers: int | None = None  # the number of threads that the user chose; inner computations inherit it
 
 
 this_thread = _Context()
 
 
 @contextmanager
-def inside(**changes: bool) -> Iterator[None]:
+def inside(**changes: int | None) -> Iterator[None]:
     """Set attributes of `this_thread` inside a ``with`` block."""
     before = {name: getattr(this_thread, name) for name in changes}
     vars(this_thread).update(changes)
