@@ -17,6 +17,7 @@ Files of earlier releases have no readings, no create revisions and no versions.
 
 from __future__ import annotations
 
+import _thread
 import base64
 import contextlib
 import hashlib
@@ -27,10 +28,9 @@ import threading
 import time
 import zlib
 from collections.abc import Callable, Iterable
-from concurrent.futures import Future, wait
 from importlib import import_module
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from coterie import _coterie
 from coterie._base.durable import make_directories, write_durably
@@ -115,6 +115,43 @@ def milliseconds() -> int:
     return int(time.time() * 1000)
 
 
+class _Access(Generic[_T]):
+    """A call in another thread, whose caller may be interrupted at any point.
+
+    `Future` and `Thread.start` wait on a `Condition`, which can turn a `KeyboardInterrupt` into a `RuntimeError`.
+    """
+
+    _value: _T
+
+    def __init__(self, action: Callable[[], _T]) -> None:
+        self._action = action
+        self._error: BaseException | None = None
+        self._is_done = False
+        self._running = threading.Lock()
+        self._running.acquire()
+
+    def run(self) -> None:
+        """Make the call, and wake the caller."""
+        try:
+            self._value = self._action()
+        except BaseException as error:  # noqa: BLE001 - raised in the caller's thread
+            self._error = error
+        self._is_done = True
+        self._running.release()
+
+    def wait(self, timeout: float | None) -> None:
+        """Wait until the call has ended."""
+        if not self._is_done and not self._running.acquire(timeout=-1 if timeout is None else timeout):
+            raise TimeoutError(f"it has not answered for {timeout:.0f} s")
+
+    def result(self, timeout: float | None) -> _T:
+        """Wait for the call's value, or raise its exception."""
+        self.wait(timeout)
+        if self._error is not None:
+            raise self._error
+        return self._value
+
+
 class Location:
     """The directory or the object store of an archive. Files are written atomically.
 
@@ -127,7 +164,7 @@ class Location:
         #: Seconds after which an unresponsive location counts as unavailable; None uses the storage library's timeout.
         self.timeout: float | None = None
         # The latest storage operation. It keeps running even if its caller has stopped waiting.
-        self._accessing: Future[Any] | None = None
+        self._accessing: _Access[Any] | None = None
         # The fsspec file system, or None for a local directory. It is `Any` because fsspec has no type hints.
         self._files: Any = None
         self._path = address
@@ -165,24 +202,17 @@ class Location:
 
     def _in_time(self, action: Callable[[], _T], timeout: float | None) -> _T:
         """Call a function with a timeout. It runs in another thread, because a hanging call cannot be interrupted."""
-        outcome: Future[_T] = Future()
-
-        def run() -> None:
-            try:
-                outcome.set_result(action())
-            except BaseException as error:  # noqa: BLE001 - raised in the caller's thread
-                outcome.set_exception(error)
-
-        def finish(seconds: float | None) -> None:
-            if self._accessing is not None and not wait([self._accessing], seconds).done:
-                raise TimeoutError(f"it has not answered for {seconds:.0f} s")
-
         # Run one access at a time, so that an abandoned write cannot overwrite a later write.
-        finish(self.timeout)
-        threading.Thread(target=run, name="coterie-place", daemon=True).start()
-        self._accessing = outcome
-        finish(timeout)
-        return outcome.result()
+        if self._accessing is not None:
+            self._accessing.wait(self.timeout)
+        access = _Access(action)
+        self._accessing = access
+        try:
+            _thread.start_new_thread(access.run, ())
+        except RuntimeError:  # the system has no thread left
+            self._accessing = None
+            raise
+        return access.result(timeout)
 
     def claim(self, held: contextlib.ExitStack) -> bool:
         """Lock a directory until `held` is closed. Return False if another process holds the lock.
