@@ -10,6 +10,9 @@ wheel() {
     local wheels=$CARGO_TARGET_DIR/wheels
     rm -rf "$wheels"
     maturin build --quiet --release --locked --target "$CARGO_BUILD_TARGET" --out "$wheels"
+    # The services that wine.sh started have ended if the build took over a minute.
+    wineserver --persistent=60 < /dev/null > /dev/null 2>&1 || true # it may be running
+    wine cmd /c exit < /dev/null > /dev/null 2>&1
     wine-python -m pip install --quiet --no-index --no-deps --force-reinstall "Z:$(echo "$wheels"/*.whl)"
 }
 
