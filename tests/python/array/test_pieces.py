@@ -8,6 +8,7 @@ import dask
 import numpy as np
 import pytest
 import xarray as xr
+from counted import Counted
 
 import coterie.array as da
 from coterie.array._core import calls
@@ -82,12 +83,8 @@ def test_only_the_delayed_objects_that_are_needed_are_computed() -> None:
 
 @pytest.mark.parametrize(("minlength", "passes"), [(7, 1), (9, 1), (6, 2), (0, 2)])
 def test_counts_within_minlength_take_one_pass(minlength: int, passes: int) -> None:
-    data, read = np.arange(200) % 7, []
-
-    def noted(block: Any) -> Any:
-        read.append(1)
-        return block
-
-    counts = da.bincount(da.from_array(data, 50).map_blocks(noted, meta=data[:0]), data / 2, minlength)
+    data = np.arange(200) % 7
+    source = Counted(data)
+    counts = da.bincount(da.from_array(source, 50), data / 2, minlength)
     np.testing.assert_array_equal(counts.compute(), np.bincount(data, data / 2, minlength))
-    assert len(read) == 4 * passes
+    assert sum(source.reads) == 200 * passes

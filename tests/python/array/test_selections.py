@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from counted import Counted
 
 import coterie.array as da
 
@@ -267,19 +268,14 @@ def test_elements_of_any_type_are_used_as_in_numpy(kind: str, use: str) -> None:
 
 
 def test_histograms_between_lazy_limits_read_their_source_twice() -> None:
-    read = []
-
-    def count(block: Any) -> Any:
-        read.append(len(block))
-        return block
-
     a = np.random.default_rng(0).normal(size=1000)
-    x = da.from_array(a, chunks=100).map_blocks(count, dtype=float)
+    source = Counted(a)
+    x = da.from_array(source, chunks=100)
     for limits in (None, (x.min(), x.max())):
-        read.clear()
+        source.reads.clear()
         counts, edges = da.histogram(x, 7, limits)
         np.testing.assert_array_equal(counts, np.histogram(a, 7)[0])
-        assert sum(read) == 2000
+        assert sum(source.reads) == 2000
         np.testing.assert_allclose(edges, np.histogram(a, 7)[1])
 
 

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
 import sys
 import tempfile
+from pathlib import Path
 from typing import IO
 
 if sys.platform == "win32":
@@ -83,6 +85,12 @@ else:
             return os.lseek(descriptor, 0, os.SEEK_CUR) - len(data)
         finally:
             os.close(descriptor)
+
+
+def free_space(path: str) -> int:
+    """Return the number of bytes by which such a file can grow."""
+    # Windows needs a directory. On Linux, the path's directory is in `/proc`, which is another file system.
+    return shutil.disk_usage(Path(path).parent if sys.platform == "win32" else path).free
 
 
 def _write(descriptor: int, data: bytes) -> None:

@@ -21,6 +21,7 @@ from coterie.array._core.expressions import (
     Block,
     BlockFunction,
     Call,
+    Opaque,
     Operation,
     View,
     flattened,
@@ -36,7 +37,7 @@ from coterie.array._core.types import NDArray
 _alive: weakref.WeakSet[object] = weakref.WeakSet()
 
 
-class Chunks(BlockFunction):
+class Chunks(Opaque):
     """Gives the engine the chunks of a Dask array, or the value of a delayed object as a single chunk."""
 
     def __init__(self, collection: Any, convert: Callable[[object, Block], NDArray]) -> None:
@@ -85,6 +86,13 @@ class Argument:
     def value(self) -> object:
         """The computed object. Each computation sets it anew."""
         return self.collection.compute()
+
+
+def layers_of(function: BlockFunction) -> list[Hashable]:
+    """Return the names of the layers of Dask's tasks that a function needs."""
+    inputs = [function] if isinstance(function, Chunks) else function.delayed
+    graphs = [one.collection.dask for one in inputs if one.collection is not None]
+    return [name for graph in graphs for name in getattr(graph, "layers", graph)]
 
 
 def merged(inputs: Iterable[Any], keys: list[Hashable]) -> Any:

@@ -6,8 +6,9 @@ expressions that were built for the earlier slots, and returns the expression fo
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple, get_args
+from typing import Any, ClassVar, NamedTuple, Self, get_args
 
 import numpy as np
 
@@ -66,6 +67,18 @@ class BlockFunction:
 
     def __call__(self, block: Block, region: Region, blocks: list[ArrayBlock]) -> NDArray | ArrayNode:
         return self.call(block, region, blocks)
+
+
+class Opaque(BlockFunction):
+    """A function that runs a user's code, which may return another block each time."""
+
+    #: Programs without such functions need not search their expressions.
+    alive: ClassVar[weakref.WeakSet[Opaque]] = weakref.WeakSet()
+
+    def __new__(cls, *_: object) -> Self:  # unlike `__init__`, this also runs for copies and pickles
+        function = super().__new__(cls)
+        cls.alive.add(function)
+        return function
 
 
 class Memory(NamedTuple):
@@ -243,6 +256,20 @@ def inputs_of(operation: Operation) -> list[int]:
             return [slot for _, slot in operation.parts]
         case _:
             return [operation.source]
+
+
+def shape_of(operation: Operation, inputs: Sequence[list[int]]) -> list[int]:
+    """Return the shape of an operation's result, given the shapes of its inputs."""
+    match operation:
+        case Memory():
+            return list(np.asarray(operation.elements).shape)
+        case Fold():
+            axes = zip(inputs[0], operation.reduced, strict=True)
+            return [length for length, is_reduced in axes if not is_reduced]
+        case Scan():
+            return inputs[0]
+        case _:
+            return operation.shape
 
 
 def _supported(node: ArrayNode | None) -> ArrayNode:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import collections
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import numpy as np
@@ -26,6 +26,10 @@ class Unresolved:
 
     def check_as_input(self) -> None:
         """Raise an error if another `Unresolved` cannot be computed from this one."""
+
+    def runs(self) -> Sequence[object]:
+        """Return the inputs, grouped by the run of the engine that reads them."""
+        return [self.inputs]
 
     def step(self, resolver: Resolver) -> object:
         """Return the array, which may be unresolved in turn. `resolver` has already resolved this step's inputs."""
@@ -51,11 +55,15 @@ class Resolver:
         from_numpy: Callable[[NDArray, ChunksLike], Array],
         memory_limit: float | str | None,
         keep_remotely: Callable[[Array], Array | None],
+        share: Callable[[list[list[Array]]], list[tuple[Array, Array]]],
     ) -> None:
         self._compute = compute
         self._from_numpy = from_numpy
         #: Persists an array on the cluster that runs the computation, or returns None if there is no cluster.
         self.keep_remotely = keep_remotely
+        self._share = share
+        # Inputs by their ids, each with the array that `sharing.replacements` has put in its place.
+        self._replacements: dict[int, tuple[Array, Array]] = {}
         self._resolved: dict[Unresolved, Any] = {}
         self._memory: dict[int, tuple[Array, NDArray]] = {}
         self._uses: collections.Counter[Unresolved] = collections.Counter()
@@ -66,26 +74,34 @@ class Resolver:
         """Replace unresolved arrays by their elements, or by arrays that the engine can compute."""
         steps = list(map(unresolved_of, arrays))
         # Count all uses before resolving the first array. Otherwise a shared input would be dropped too soon.
-        for step in filter(None, steps):
-            self._expect(step)
-        resolved = [self.resolve(step) if step else one for one, step in zip(arrays, steps, strict=True)]
+        self._expect(filter(None, steps), arrays)
+        pairs = zip(arrays, steps, strict=True)
+        resolved = [self.resolve(step) if step else self._known(one) for one, step in pairs]
         return [self._take(one) if isinstance(one, Array) else one for one in resolved]
 
-    def _expect(self, unresolved: Unresolved) -> None:
-        """Count how often each array is used in resolving `unresolved`."""
-        # Count a step's inputs only on its first use, because the step runs only once.
-        stack = [] if unresolved in self._uses else [unresolved]
-        self._uses[unresolved] += 1
+    def _expect(self, wanted: Iterable[Unresolved], others: Sequence[Array] = ()) -> None:
+        """Count how often each array is used in resolving `wanted`, and keep what the steps and `others` share."""
+        runs = [list(others)]
+        stack = list(wanted)
         while stack:
-            for one in stack.pop().needs:
-                if one not in self._uses:
-                    stack.append(one)
-                self._uses[one] += 1
+            step = stack.pop()
+            # Count a step's inputs only on its first use, because the step runs only once.
+            if step not in self._uses:
+                stack += step.needs
+                runs += map(arrays_in, step.runs())
+            self._uses[step] += 1
+        self._replacements |= {id(pair[0]): pair for pair in self._share(runs)}
+
+    def _for_several_uses(self, result: object) -> object:
+        """Return a step's result in a form that several runs can read without calling a user's function again."""
+        arrays = arrays_in(result)
+        replacements = {id(old): new for old, new in self._share([arrays, arrays])}
+        return map_arrays(lambda array: replacements.get(id(array), array), result)
 
     def resolve(self, unresolved: Unresolved) -> Any:
         """Return an unresolved array, or several, with all lengths known."""
         if unresolved not in self._uses:
-            self._expect(unresolved)
+            self._expect([unresolved])
         steps: dict[Unresolved, object] = {}
         stack = [unresolved]  # instead of recursion, as an expression may have thousands of steps
         while stack:
@@ -103,13 +119,13 @@ class Resolver:
             result = steps[top]
             if (following := unresolved_of(result)) is not None and following is not top:
                 if following not in self._resolved:
-                    self._expect(following)
+                    self._expect([following])
                     stack.append(following)
                     continue
                 result = self._resolved[following]
             elif isinstance(result, Array) and self._uses[top] > 1 and result.size <= self._largest:
                 result = self.keep_result(self.compute(result), result.chunks)
-            self._resolved[top] = result
+            self._resolved[top] = self._for_several_uses(result) if self._uses[top] > 1 else result
             for one in top.needs:
                 self._forget(one)
         return self._resolved[unresolved]
@@ -130,7 +146,7 @@ class Resolver:
 
     def _known(self, array: Array) -> Array:
         if (unresolved := unresolved_of(array)) is None:
-            return array
+            return self._replacements[id(array)][1] if id(array) in self._replacements else array
         resolved: Array = self._resolved[unresolved]
         # Verify the lengths that were declared in advance. An expression like `x / len(x)` may already rely on them.
         pairs = zip(array.shape, resolved.shape, strict=False)

@@ -22,7 +22,7 @@ from coterie._coterie import ArrayBlock, ArrayNode, array_compute, array_explain
 from coterie._engine import choice
 from coterie._pool import cpus, progress as bars
 from coterie._pool.progress import Watcher
-from coterie.array._core import calls, dask_graphs, dask_settings, foreign, homes, misfits
+from coterie.array._core import calls, dask_graphs, dask_settings, foreign, homes, misfits, sharing, spilling
 from coterie.array._core.base import (
     Array,
     arrays_in,
@@ -168,6 +168,10 @@ def compute(
     it is faster than 1 GB/s, or if the file would take more than half of the free disk space. A whole intermediate
     array goes to a file if it takes more than half of the limit, or of the machine's or container's memory.
 
+    If several steps need the blocks of your function or of a Dask object, as in ``x[x > 0]``, the blocks are kept.
+    Beyond 128 MiB or an eighth of the limit, they go to a temporary file. If that fails, or would take more than half
+    of the free disk space, they are computed again, with a ``RuntimeWarning``. On a cluster, they stay on the workers.
+
     On a cluster, `memory_limit` raises an error, and `threads` and `num_workers` cause a warning. A task computes
     whole chunks, up to about 100 MB or 1/24 of a worker's memory per thread; until a worker exists, the plan assumes
     256 MiB per thread. The blocks of your functions are spread over about 64 tasks or more, or 1,024 if the cluster
@@ -288,7 +292,20 @@ def _resolver(settings: _Settings) -> Resolver:
         engine = cluster_for([array], settings)
         return None if engine is None else _persist_remotely([array], engine, progress=False)[0]
 
-    return Resolver(compute_inputs, from_numpy, settings.get("memory_limit"), keep_remotely)
+    share = functools.partial(sharing.replacements, keep=functools.partial(_kept, settings))
+    return Resolver(compute_inputs, from_numpy, settings.get("memory_limit"), keep_remotely, share)
+
+
+def _kept(settings: _Settings, arrays: list[Array]) -> list[Array]:
+    """Compute arrays for the later steps of a computation, and return arrays that read the results."""
+    engine = engine_for(arrays, settings.get("engine"), settings.get("scheduler"))
+    if engine is not None and not engine.is_local:
+        return _persist_remotely(arrays, engine, progress=False)
+    # A local pool gets its inputs from this process's memory.
+    room = spilling.ROOM if engine is None else math.inf
+    if (limit := settings.get("memory_limit")) is not None:
+        room = min(room, parse_bytes(limit) / 8)
+    return spilling.keep(arrays, room, functools.partial(compute, **settings))
 
 
 def resolve(unresolved: Unresolved) -> Any:

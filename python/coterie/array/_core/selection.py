@@ -24,6 +24,9 @@ class Filtered(Unresolved):
         super().__init__(values, mask)
         self.values, self.mask = self.inputs
 
+    def runs(self) -> Sequence[object]:
+        return [self.mask, self.values]
+
     def step(self, resolver: Resolver) -> Array:
         values, mask = resolver.known(self.inputs)
         is_large = not is_unresolved([values, mask]) and values.size > calls.PIECE

@@ -27,6 +27,10 @@ class AwaitsLengths(Unresolved):
         super().__init__(tuple(args), kwargs, values)
         self._function = function
 
+    def runs(self) -> Sequence[object]:
+        args, kwargs, values = self.inputs
+        return [values, (args, kwargs)]
+
     def step(self, resolver: Resolver) -> object:
         args, kwargs, values = resolver.known(self.inputs)
         if values is not None:
@@ -47,15 +51,18 @@ class AwaitsElements(AwaitsLengths):
 
 
 class AwaitsBlocks(Unresolved):
-    """A function that computes an array block by block. It returns the elements, and the blocks' lengths as chunks."""
+    """A function that computes an array block by block.
 
-    def __init__(self, function: Callable[[], tuple[NDArray, ChunksLike]]) -> None:
-        super().__init__()
+    It takes the resolved `inputs`, and returns the elements, and the blocks' lengths as chunks.
+    """
+
+    def __init__(self, function: Callable[..., tuple[NDArray, ChunksLike]], *inputs: object) -> None:
+        super().__init__(*inputs)
         self._function = function
 
     def step(self, resolver: Resolver) -> Array:
         with np.errstate(all="ignore"):
-            return resolver.keep_result(*self._function())
+            return resolver.keep_result(*self._function(*resolver.known(self.inputs)))
 
 
 class Part(Unresolved):

@@ -2,18 +2,32 @@
 
 from __future__ import annotations
 
+import operator
 import pickle
+from collections.abc import Callable
 
 import numpy as np
 
 from coterie._coterie import ArrayNode
-from coterie.array._core import portable
+from coterie.array._core import calls, portable
 from coterie.array._core.base import Array, new_array, state_of
 from coterie.array._core.cluster.programs import Program, Sent
-from coterie.array._core.expressions import Call, Memory, last_operation, operations_of
+from coterie.array._core.expressions import Call, Memory, flattened, last_operation
 from coterie.array._core.memory import distinct
 from coterie.array._core.sources import Reader
 from coterie.array._core.stored import is_from, is_remote, is_shared_store, unwrapped
+from coterie.array._core.unresolved import resolved_inputs
+
+
+class _ResultOf:
+    """Pickles as the result of a call, which is made when the pickle is loaded."""
+
+    def __init__(self, function: Callable[..., object], *args: object) -> None:
+        self._function = function
+        self._args = args
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return self._function, self._args
 
 
 def expression(x: Array) -> bytes | None:
@@ -25,9 +39,16 @@ def expression(x: Array) -> bytes | None:
     if _is_computed(x):
         return None  # pickle the elements instead, which later releases can load too
     room = max(1 << 20, 4 * x.nbytes) if x.nbytes >= 0 else np.inf  # the size may be nan
+    # Pickle the inputs first and as one program, so that they still share their operations when they are loaded.
+    inputs = list(map(calls.node, resolved_inputs(x)))
+    positions: dict[int, int] = {}
 
     def reduced(thing: object) -> tuple[object, ...] | None:
         nonlocal room
+        if thing is x:  # the program is complete, so its results can be referred to
+            positions.update({id(node): position for position, node in enumerate(inputs)})
+        if id(thing) in positions:
+            return operator.getitem, (loaded, positions[id(thing)])
         if isinstance(thing, Array):
             state = state_of(thing)
             return new_array, (state.node, thing.chunks, thing.dtype, state.unresolved)
@@ -43,7 +64,8 @@ def expression(x: Array) -> bytes | None:
         return None
 
     try:
-        return portable.dumps(x, reduced)
+        loaded = _ResultOf(_nodes, _program(*inputs))
+        return portable.dumps(_ResultOf(operator.getitem, (loaded, x), 1), reduced)
     except Exception:  # noqa: BLE001 - each object refuses in its own way
         return None
 
@@ -55,17 +77,21 @@ def _is_computed(x: Array) -> bool:
     return isinstance(operation, Memory) and distinct(np.asarray(operation.elements)).size == x.size
 
 
-def _program(node: ArrayNode) -> Program:
+def _program(*nodes: ArrayNode) -> Program:
     program = Program()
-    for slot, operation in enumerate(operations_of(node)):
+    operations, program.results = flattened(nodes)
+    for slot, operation in enumerate(operations):
         if isinstance(operation, Call) and operation.function.stays_here:
             raise pickle.PicklingError
         array = np.asarray(operation.elements) if isinstance(operation, Memory) else None
         program.add(slot, slot, operation if array is None else Sent(distinct(array), list(array.shape)))
-        program.results = [slot]
     return program
 
 
+def _nodes(program: Program) -> list[ArrayNode]:
+    return program.build()[0]
+
+
 def _node(program: Program) -> ArrayNode:
-    (node,), _ = program.build()
+    (node,) = _nodes(program)
     return node

@@ -24,7 +24,7 @@ from coterie.array._core.base import (
 )
 from coterie.array._core.calls import node
 from coterie.array._core.dask_graphs import Argument
-from coterie.array._core.expressions import Block, BlockSpan, Region
+from coterie.array._core.expressions import Block, BlockFunction, BlockSpan, Opaque, Region
 from coterie.array._core.homes import Home
 from coterie.array._core.masks import MASKED, has_mask, is_masked, with_mask
 from coterie.array._core.selection import selection_of
@@ -273,7 +273,8 @@ def call_blocks(
         # Copy the arrays, because later assignments to the caller's arrays must not change the result.
         pairs, kwargs = map_arrays(lambda array: array.copy(), [pairs, kwargs])
         compute = functools.partial(_after_inputs, function, pairs, functools.partial(again, kwargs=kwargs))
-        return promise(AwaitsBlocks(compute), chunks, dtype)
+        by_position = {at: array for at, (array, letters) in enumerate(pairs) if letters is not None}
+        return promise(AwaitsBlocks(compute, by_position), chunks, dtype)
     lists = [
         None if letters is None else _list_cuts(arg, letters, out_ind) if as_lists else []
         for arg, letters in pairs
@@ -289,7 +290,7 @@ def call_blocks(
     first_whole = len(chunked)  # `call` may be pickled, so it must not refer to the arrays
     arrays = [array.array if isinstance(array, Blocks) else array for array, _ in chunked] + whole
     spans += [[None] * array.ndim for array in whole]
-    inputs = list(zip(map(node, arrays), spans, strict=True))
+    nodes = list(map(node, arrays))
     dtypes = [array.dtype for array in arrays]
 
     def call(block: Block, blocks: Sequence[NDArray | Array]) -> object:
@@ -308,13 +309,14 @@ def call_blocks(
     # The engine can hold the results only if their size in bytes is known in advance. Otherwise Python collects them.
     is_unknown = any(math.isnan(length) for parts in chunks for length in parts)
     if is_unknown or dtype.hasobject or calls.is_open(dtype):
-        return _collected(call, name, dtypes, inputs, chunks, dtype, stays_here)
+        plain = [from_node(one, array.chunks, array.dtype) for one, array in zip(nodes, arrays, strict=True)]
+        return _collected(call, name, plain, spans, chunks, dtype, stays_here)
 
     def checked(block: Block, region: Region, blocks: list[NDArray]) -> NDArray:
         shape = tuple(end - start for start, end in region)
         return (declared if is_users else exact)(fitting(call(block, blocks), shape, name), dtype, name)
 
-    adapted = calls.wrap(checked, name, dtypes, dtype)
+    adapted: BlockFunction = Opaque(calls.wrap(checked, name, dtypes, dtype).call)
     others = [*(arg for arg, letters in pairs if letters is None), *(kwargs or {}).values()]
     # A trace is reused for all similar blocks, so it is valid only if the other arguments are immutable.
     is_traced = tracing.is_traceable(traced) and all(map(tracing.is_plain, others))
@@ -327,6 +329,7 @@ def call_blocks(
     adapted.home = home
     adapted.delayed = delayed
     adapted.is_users = is_users
+    inputs = list(zip(nodes, spans, strict=True))
     expression = ArrayNode.call(
         adapted, name, inputs, [cut[-1] for cut in cuts], dtype.str, cuts, elastic=False, borrows=is_traced
     )
@@ -335,23 +338,30 @@ def call_blocks(
     return result
 
 
-def _after_inputs(function: _Function, pairs: Pairs, again: Callable[..., Array]) -> tuple[NDArray, Chunks]:
+def _after_inputs(
+    function: _Function,
+    pairs: Pairs,
+    again: Callable[..., Array],
+    resolved: Mapping[int, Array] | None = None,
+) -> tuple[NDArray, Chunks]:
     """Call a function on blocks of inputs that the engine cannot represent: of unknown length, or of objects.
 
-    `again` is `call_blocks` with all arguments bound, except the function and the pairs.
+    `again` is `call_blocks` with all arguments bound, except the function and the pairs. `resolved` has the resolved
+    arrays of the pairs, by position. An array that release 0.5.0 has pickled does not pass it.
     """
     known = list(pairs)
     objects: dict[int, NDArray] = {}
     for position, (array, letters) in enumerate(pairs):
+        given = (resolved or {}).get(position, array)
         if letters is None or not is_unresolved(array):
+            known[position] = given, letters
             continue
         # `count()` stores the lengths in its argument. Pass a copy, as a later computation may find other lengths.
-        counted = array.copy()
+        counted = given.copy()
         if selection_of(array):
             running.count(counted)
-        # If the array is still unresolved after counting, or has the wrong number of blocks, compute it as a
-        # NumPy array and divide that into blocks.
-        if is_unresolved(counted) or counted.numblocks != array.numblocks:
+        # A selection of numbers keeps its blocks. Compute any other input as a NumPy array, and divide that.
+        if not selection_of(array) or is_unresolved(counted) or counted.numblocks != array.numblocks:
             whole = np.asarray(counted, object if array.dtype == object else None, order="C")
             parts = tuple(map(_completed, array.chunks, whole.shape))
             if array.dtype.hasobject:
@@ -423,16 +433,18 @@ def _listed(block: NDArray | Array, cuts: list[tuple[int, list[int]]]) -> object
 def _collected(
     call: Callable[..., object],
     name: str,
-    dtypes: Sequence[DType],
-    inputs: Sequence[tuple[ArrayNode, Sequence[BlockSpan]]],
+    arrays: Sequence[Array],
+    spans: Sequence[Sequence[BlockSpan]],
     chunks: Sequence[Shape],
     dtype: DType,
     stays_here: bool,
 ) -> Array:
     """Return an array whose blocks have unknown shapes or sizes, and are joined only after all are computed."""
     blocks = tuple(map(len, chunks))
+    dtypes = [array.dtype for array in arrays]
 
-    def compute() -> tuple[NDArray, Chunks | int]:
+    def compute(*known: Array) -> tuple[NDArray, Chunks | int]:
+        inputs = list(zip(map(node, known), spans, strict=True))
         results = np.empty(blocks, object)
 
         def keep(block: Block, _region: Region, given: list[NDArray]) -> NDArray:
@@ -454,7 +466,7 @@ def _collected(
                 results[block] = result
         return calls.joined(results, dtype, name)
 
-    return promise(AwaitsBlocks(compute), chunks, dtype)
+    return promise(AwaitsBlocks(compute, *arrays), chunks, dtype)
 
 
 def map_blocks(

@@ -109,7 +109,7 @@ class _Distinct(Unresolved):
         self._counts = return_counts
 
     def step(self, resolver: Resolver) -> Sequence[Array | NDArray]:
-        (ar,) = self.inputs
+        (ar,) = resolver.known(self.inputs)
         # Limit the number of distinct values, because merging needs several arrays, each with eight bytes per value.
         # `ranking.sorts` is false for booleans and float16, which have too few possible values to need a limit.
         most = resolver.limit / 128 if ranking.sorts(ar.dtype) else math.inf

@@ -36,6 +36,7 @@ from coterie.array._core.expressions import (
     Scan,
     View,
     inputs_of,
+    shape_of,
     with_index_array,
 )
 from coterie.array._core.homes import Persisted
@@ -292,26 +293,24 @@ def parsed(operations: Sequence[Operation]) -> tuple[list[Step], list[ArrayNode]
         operation = one._replace(axes=list(map(with_index_array, one.axes))) if isinstance(one, View) else one
         nodes.append(node := operation.build(nodes))
         inputs = [steps[slot] for slot in inputs_of(operation)]
-        name, shape = _name_and_shape(operation, inputs)
+        shape = shape_of(operation, [step.shape for step in inputs])
+        name = _name_of(operation)
         # A view, a reshape or a cast takes its input's name, which is more informative on a dashboard.
         name = inputs[0].name if name in ("view", "reshape", "cast") and inputs else name
         steps.append(Step(operation, inputs, shape, node.kind, name, len(steps), node=node))
     return steps, nodes
 
 
-def _name_and_shape(operation: Operation, inputs: list[Step]) -> tuple[str, list[int]]:
+def _name_of(operation: Operation) -> str:
     match operation:
-        case Map() | Call():
-            return operation.name, operation.shape
+        case Map() | Call() | Fold():
+            return operation.name
         case Memory():
-            return "memory", list(np.asarray(operation.elements).shape)
-        case Fold():
-            axes = zip(inputs[0].shape, operation.reduced, strict=True)
-            return operation.name, [length for length, is_reduced in axes if not is_reduced]
+            return "memory"
         case Scan():
-            return f"cumulative {operation.name}", inputs[0].shape
+            return f"cumulative {operation.name}"
         case _:
-            return _NAMES[type(operation)], operation.shape
+            return _NAMES[type(operation)]
 
 
 def _followed(step: Step, source: Step) -> Grid:
