@@ -132,6 +132,19 @@ def test_a_final_result_may_have_other_shapes_than_declared(draws):
     assert da.compute(pairs, x[x > 0.5])[0].shape == (8,)
 
 
+@pytest.mark.parametrize("limit", [None, "100 MiB"])
+def test_a_function_on_a_small_selection_from_a_cluster_runs_here(limit):
+    x = da.arange(8, chunks=4).persist(engine=InProcess())
+    seen = []
+
+    def note(block):
+        seen.extend(block)
+        return block
+
+    assert x[x > 2].map_blocks(note, dtype=x.dtype).sum().compute(memory_limit=limit) == 25
+    assert sorted(seen) == [3, 4, 5, 6, 7]
+
+
 def copied(elements):
     return da.from_array(elements, 2).map_blocks(np.copy, dtype=elements.dtype)
 

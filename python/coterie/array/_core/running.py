@@ -42,7 +42,7 @@ from coterie.array._core.selection import Filtered
 from coterie.array._core.stored import REMOTE_THREADS
 from coterie.array._core.threads import inside, refuse_in_trace, this_thread
 from coterie.array._core.types import NDArray
-from coterie.array._core.unresolved import promise, resolved_inputs
+from coterie.array._core.unresolved import AwaitsBlocks, promise, resolved_inputs
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
@@ -234,6 +234,8 @@ def compute(
                     bar.to(100)
         return blocks
 
+    if limit is not None:  # it applies only to this machine, so no step may choose a cluster
+        local = {**local, "scheduler": "threads" if workers else "sync"}
     with inside(workers=workers if is_chosen else None):
         return _results(args, run, {**local, "memory_limit": memory_limit})
 
@@ -317,7 +319,9 @@ def homes_of(arrays: Iterable[object]) -> list[homes.Home]:
     """Return the `Home` objects in the expressions of these arrays. Each of them names an engine."""
     if not homes.alive:  # most programs have no cluster, and need not search their expressions
         return []
-    nodes = [node(one) for array in arrays if isinstance(array, Array) for one in resolved_inputs(array)]
+    # `AwaitsBlocks` chooses its own engine, after its inputs are resolved.
+    inputs = [resolved_inputs(array, (AwaitsBlocks,)) for array in arrays if isinstance(array, Array)]
+    nodes = map(node, itertools.chain.from_iterable(inputs))
     return [one.home for one in functions_in(operations_of(*nodes)) if one.home is not None]
 
 

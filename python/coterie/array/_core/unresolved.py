@@ -83,8 +83,11 @@ def promise(unresolved: Unresolved, chunks: Sequence[Shape], dtype: DTypeLike | 
     return new_array(None, tuple(chunks), np.dtype(dtype), unresolved)
 
 
-def resolved_inputs(source: Array) -> list[Array]:
-    """Return the resolved arrays from which `source` is computed, or `[source]` if it is already resolved."""
+def resolved_inputs(source: Array, ignored: tuple[type[Unresolved], ...] = ()) -> list[Array]:
+    """Return the resolved arrays from which `source` is computed, or `[source]` if it is already resolved.
+
+    The search stops at steps of the `ignored` classes.
+    """
     if (last := unresolved_of(source)) is None:
         return [source]
     inputs = []
@@ -92,6 +95,8 @@ def resolved_inputs(source: Array) -> list[Array]:
     stack = [last]
     while stack:
         unresolved = stack.pop()
+        if isinstance(unresolved, ignored):
+            continue
         inputs += [one for one in arrays_in(unresolved.inputs) if unresolved_of(one) is None]
         stack += set(unresolved.needs) - seen
         seen.update(unresolved.needs)
