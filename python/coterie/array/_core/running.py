@@ -234,10 +234,17 @@ def compute(
                     bar.to(100)
         return blocks
 
-    if limit is not None:  # it applies only to this machine, so no step may choose a cluster
-        local = {**local, "scheduler": "threads" if workers else "sync"}
     with inside(workers=workers if is_chosen else None):
-        return _results(args, run, {**local, "memory_limit": memory_limit})
+        return _results(args, run, _with_limit(local, memory_limit))
+
+
+def _with_limit(local: _Settings, memory_limit: float | str | None) -> _Settings:
+    """Add a memory limit to the settings for a computation's steps."""
+    if memory_limit is None:
+        return local
+    # The limit applies only to this machine, so no step may choose a cluster.
+    scheduler = "threads" if thread_count(**local) else "sync"
+    return {**local, "scheduler": scheduler, "memory_limit": memory_limit}
 
 
 def _has_numpy_chunks(thing: Any) -> bool:
