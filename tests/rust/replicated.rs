@@ -56,6 +56,14 @@ fn a_past_disk_stall_does_not_delay_elections_for_long() {
     }
 }
 
+/// This seed draws one message in flight, insistent clients, and a member that loses half of its messages for
+/// good. As the leader, that member would commit every command too late for its client.
+#[test]
+#[ignore = "slow"]
+fn a_scenario_with_lasting_losses_allows_progress() {
+    scenarios::run_replicated(1_798_829_011_349).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
 #[test]
 #[ignore = "slow"]
 fn a_replica_simulation_is_deterministic() {
