@@ -116,4 +116,9 @@ done
 # Wine's services would inherit the output of the first program, and keep it open. They end a minute after the last one.
 wineserver --persistent=60 < /dev/null > /dev/null 2>&1 || true # it may be running
 wine cmd /c exit < /dev/null > /dev/null 2>&1
+# Linux may place a new process's heap on an address that Wine needs, and `CreateProcess` then fails with error 1359.
+# Fixed addresses prevent that, but some containers do not allow them.
+if setarch --addr-no-randomize true 2> /dev/null; then
+    exec setarch --addr-no-randomize "${@:2}"
+fi
 exec "${@:2}"
