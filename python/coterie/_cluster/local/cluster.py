@@ -54,7 +54,7 @@ class Cluster:
         Run each member in a child process, which exits with this process. By default, the members run in threads
         of this process.
     timeout : float, default 10.0
-        Seconds within which a leader must be elected.
+        Seconds within which a leader must be elected. Before that, each child process has 30 seconds to start.
     **settings
         Settings of each member; see `Member`. Here, `audit` names a directory, which gets one file for each member.
 
@@ -330,6 +330,8 @@ class Cluster:
     # Internals
 
     def _wait_until_formed(self, timeout: float) -> None:
+        # A child process answers once it has started, which can take much longer than the election.
+        self._statuses()
         # Wait for all members, because some may not know yet that they belong to the cluster when the first leader
         # is elected. If the leader were killed at that point, no new one could be elected until it came back.
         until = time.monotonic() + timeout

@@ -59,6 +59,14 @@ def test_a_new_cluster_outlives_its_first_leader_at_once() -> None:
 
 
 @pytest.mark.slow
+def test_slow_interpreters_do_not_use_up_the_time_for_the_first_election(tmp_path, monkeypatch):
+    (tmp_path / "sitecustomize.py").write_text("import time; time.sleep(10)")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    with Cluster(3, processes=True, timeout=10) as cluster:
+        assert cluster.wait_for_leader(TIMEOUT) in range(3)
+
+
+@pytest.mark.slow
 def test_nothing_that_was_acknowledged_is_lost_when_leaders_are_killed(cluster: Cluster) -> None:
     with cluster.connect(timeout=TIMEOUT) as client:
         for number in range(3):
