@@ -271,7 +271,10 @@ class Cluster:
         self._members[self._number(number)] = None
 
     def restart(self, number: MemberName) -> None:
-        """Start a killed or stopped member again, with the data in its directory."""
+        """Start a killed or stopped member again, with the data in its directory.
+
+        This returns before the member has joined the others, and a child process may still be starting.
+        """
         number = self._number(number)
         if self._members[number] is not None:
             raise ConfigError(f"member {number} runs; kill(), stop() or resume() it first")
