@@ -204,3 +204,35 @@ class TestTheFile:
         monkeypatch.setenv("TMPDIR", str(tmp_path / "absent"))
         with pytest.warns(RuntimeWarning, match="absent.*TMPDIR"):
             check("a mask", copied(drawn()), drawn())
+
+
+# These compute their edges when they are called, and their counts later.
+HISTOGRAMS = {
+    "no range": lambda x, xp: xp.histogram(x),
+    "a rule": lambda x, xp: xp.histogram(x, "auto"),
+    "weights": lambda x, xp: xp.histogram(x * 2, weights=x, density=True),
+    "two dimensions": lambda x, xp: xp.histogram2d(x, x * x, weights=x),
+    "one range of two": lambda x, xp: xp.histogram2d(x, x, range=[(0, 0.7), None]),
+    "edges for one axis": lambda x, xp: xp.histogram2d(x, x, bins=[3, [0, 0.5]]),
+    "rows": lambda x, xp: xp.histogramdd(x.reshape(-1, 3), 2),
+}
+
+
+@pytest.mark.parametrize("place", ["memory", "cluster"])
+@pytest.mark.parametrize("change", [-0.1, 0.1, np.nan])
+@pytest.mark.parametrize("program", HISTOGRAMS)
+def test_a_histogram_raises_instead_of_losing_elements(program, change, place):
+    engine = InProcess() if place == "cluster" else None
+    offset = np.zeros(())
+    x = da.from_array(drawn(), chunks=12).map_blocks(lambda block: block + offset, dtype=float)
+    counts = HISTOGRAMS[program](x, da)[0]
+    np.testing.assert_allclose(counts.compute(engine=engine), HISTOGRAMS[program](drawn(), np)[0])
+    offset += change
+    with pytest.raises(ValueError, match=r"call persist\(\)"):
+        counts.compute(engine=engine)
+
+
+@pytest.mark.parametrize("bins", [4, "auto"])
+def test_a_histogram_of_unknown_length_computes_its_input_once(bins, draws):
+    counts, _ = da.histogram(of_unknown_length(mapped(draws)), bins)
+    np.testing.assert_array_equal(counts.compute(), np.histogram(drawn(), bins)[0])

@@ -18,7 +18,7 @@ from coterie.array._core.dispatch import like
 from coterie.array._core.interface import SplitEvery
 from coterie.array._core.memory import from_numpy
 from coterie.array._core.resolver import Unresolved
-from coterie.array._core.running import compute, replaced
+from coterie.array._core.running import compute, may_vary, replaced
 from coterie.array._core.types import ArrayLike, DType, NDArray, Shape
 from coterie.array._core.unresolved import AwaitsElements, AwaitsLengths, Part, promise
 from coterie.array._routines import ranking
@@ -78,7 +78,8 @@ def histogram(
 ) -> tuple[Array, Any]:
     """Count the elements in each bin, as :func:`numpy.histogram` does.
 
-    Without `range`, the limits are computed immediately. If `bins` or `range` are lazy, the edges are, too.
+    Without `range`, the limits are computed immediately. If your own function later returns elements beyond them,
+    computing the counts raises ``ValueError``. If `bins` or `range` are lazy, the edges are, too.
 
     >>> counts, edges = da.histogram(da.arange(10), bins=2, range=(0, 10))
     >>> counts.compute(), edges
@@ -103,25 +104,44 @@ def histogram(
     # Use the same bin edges for all pieces, so that their counts can be added.
     a, edges, limits = _edges(a, bins, range, weights)
     size = len(edges) - 1
+    is_checked = range is None and np.ndim(bins) == 0 and may_vary([a])
+    counted = _block_counter(a.dtype, bins, edges, limits, is_checked)
+    kind = np.dtype(np.int64) if weights is None else weights.dtype
+    counts = _summed(counted, "histogram", [a] if weights is None else [a, weights], (size,), kind)
+    if density:
+        counts = counts / np.diff(edges).astype(float) / counts.sum()
+    return counts, edges
 
+
+def _block_counter(
+    dtype: DType, bins: Any, edges: NDArray, limits: Any, is_checked: bool
+) -> Callable[..., NDArray]:
+    """Return a function that computes the histogram of one block."""
     # `array_bins` is much faster than NumPy, and gives the same counts whenever NumPy would use double precision.
-    is_exact = a.dtype == float or (a.dtype.kind in "iu" and a.dtype.itemsize < 8)
+    is_exact = dtype == np.float64 or (dtype.kind in "iu" and dtype.itemsize < 8)
     is_native = np.ndim(bins) == 0 and is_exact and edges.dtype == float
 
     def counted(block: NDArray, weights: NDArray | None = None) -> NDArray:
+        if is_checked:
+            _check_within(block, edges)
         if is_native and weights is None:
             # The compiled function needs contiguous, aligned doubles.
             return np.frombuffer(array_bins(np.require(block, float, ["C", "A"]).ravel(), edges), np.int64)
         if np.ndim(bins):
             return np.histogram(block, edges, weights=weights)[0]
         # Pass the bin count and limits, not the edges, because NumPy is faster if it knows that the bins are equal.
-        return np.histogram(block, size, limits, weights=weights)[0]
+        return np.histogram(block, len(edges) - 1, limits, weights=weights)[0]
 
-    kind = np.dtype(np.int64) if weights is None else weights.dtype
-    counts = _summed(counted, "histogram", [a] if weights is None else [a, weights], (size,), kind)
-    if density:
-        counts = counts / np.diff(edges).astype(float) / counts.sum()
-    return counts, edges
+    return counted
+
+
+def _check_within(block: NDArray, edges: NDArray) -> None:
+    """Raise an error unless the edges, which come from an earlier computation of the array, cover a block."""
+    if block.size and not edges[0] <= block.min() <= block.max() <= edges[-1]:
+        raise ValueError(
+            "the histogram would lose elements, because your function returned other values when the edges were "
+            "computed; call persist() on the array first, or pass range="
+        )
 
 
 def _shape(thing: ArrayLike) -> Shape:
@@ -133,6 +153,7 @@ def _edges(a: Array, bins: Any, limits: Any, weights: Array | None) -> tuple[Arr
     """Return `a`, the edges of the bins, and their range. An `a` of unknown length may be computed first."""
     if isinstance(bins, str):
         # A binning rule such as "auto" needs all elements to choose the number of bins.
+        a = _countable(a)
         edges = np.histogram_bin_edges(a.compute(), bins, limits, weights)
         return a, edges, (edges[0], edges[-1])
     if np.ndim(bins) == 0 and limits is None:
@@ -226,7 +247,7 @@ def histogramdd(
     """Count points in multidimensional bins, as :func:`numpy.histogramdd` does.
 
     `sample` has a row for each point, or it is a sequence of arrays with a coordinate each. Without `range`, the
-    limits are computed immediately.
+    limits are computed immediately, as in `histogram`. So are lazy `bins` and a lazy `range`.
 
     >>> da.histogramdd(([0, 1], [0, 1]), bins=(2, 1), range=((0, 1), (0, 1)))[0].compute()
     array([[1.],
@@ -245,7 +266,10 @@ def histogramdd(
     bins, range = replaced(lambda lazy: compute(*lazy), (bins, range))  # both may contain lazy arrays
     each_bins: Any = [bins] * count if np.isscalar(bins) else list(bins)
     corners = np.zeros((1, count), np.result_type(*(one.dtype for one in arrays)))
-    if range is None and not all(map(np.ndim, each_bins)):
+    # The axes whose limits come from the elements. NumPy checks the lengths of the arguments below.
+    pairs = zip(each_bins, [None] * count if range is None else range, strict=False)
+    open_axes = [axis for axis, (number, span) in enumerate(pairs) if span is None and not np.ndim(number)]
+    if open_axes:
         arrays = [_countable(one) for one in arrays]
         limits = _limits(arrays if is_listed else [arrays[0][:, column] for column in builtins.range(count)])
         corners = np.array(limits).T if arrays[0].size else corners[:0]
@@ -253,9 +277,12 @@ def histogramdd(
     edges = np.histogramdd(corners, deepcopy(each_bins), range)[1]
     inputs = arrays if weights is None else [*arrays, asarray(weights).ravel()]
     has_weights = weights is not None  # `counted` must not hold them, because it is pickled for a cluster
+    checked_axes = open_axes if open_axes and may_vary(arrays) else []
 
     def counted(*blocks: NDArray) -> NDArray:
         points = blocks[:count] if is_listed else blocks[0]
+        for axis in checked_axes:
+            _check_within(blocks[axis] if is_listed else blocks[0][:, axis], edges[axis])
         return np.histogramdd(points, edges, weights=blocks[-1] if has_weights else None)[0]
 
     shape = tuple(len(one) - 1 for one in edges)
