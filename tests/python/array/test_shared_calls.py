@@ -236,3 +236,13 @@ def test_a_histogram_raises_instead_of_losing_elements(program, change, place):
 def test_a_histogram_of_unknown_length_computes_its_input_once(bins, draws):
     counts, _ = da.histogram(of_unknown_length(mapped(draws)), bins)
     np.testing.assert_array_equal(counts.compute(), np.histogram(drawn(), bins)[0])
+
+
+@pytest.mark.parametrize("change", [-1e-15, 1e-15])
+@pytest.mark.parametrize("program", HISTOGRAMS)
+def test_a_histogram_counts_elements_that_rounding_moves_beyond_its_edges(program, change):
+    offset = np.zeros(())
+    x = da.from_array(drawn(), chunks=12).map_blocks(lambda block: block + offset, dtype=float)
+    counts = HISTOGRAMS[program](x, da)[0]
+    offset += change
+    np.testing.assert_allclose(counts.compute(), HISTOGRAMS[program](drawn(), np)[0])

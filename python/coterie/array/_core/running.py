@@ -34,7 +34,7 @@ from coterie.array._core.base import (
     with_chunks,
 )
 from coterie.array._core.calls import node
-from coterie.array._core.expressions import Opaque, functions_in, operations_of
+from coterie.array._core.expressions import functions_in, operations_of
 from coterie.array._core.masks import Masked, parts_of
 from coterie.array._core.memory import from_numpy
 from coterie.array._core.resolver import Resolver, Unresolved, unresolved_of
@@ -320,14 +320,6 @@ def _kept(settings: _Settings, arrays: list[Array]) -> list[Array]:
 def resolve(unresolved: Unresolved) -> Any:
     """Return an unresolved array, or several, with all lengths known. This computes the inputs that determine them."""
     return _resolver({}).resolve(unresolved)
-
-
-def may_vary(arrays: Iterable[Array]) -> bool:
-    """Return whether the expressions of these arrays call a user's function."""
-    if not Opaque.alive:
-        return False
-    inputs = itertools.chain.from_iterable(map(resolved_inputs, arrays))
-    return any(isinstance(one, Opaque) for one in functions_in(operations_of(*map(node, inputs))))
 
 
 def homes_of(arrays: Iterable[object]) -> list[homes.Home]:

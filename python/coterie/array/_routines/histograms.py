@@ -18,7 +18,7 @@ from coterie.array._core.dispatch import like
 from coterie.array._core.interface import SplitEvery
 from coterie.array._core.memory import from_numpy
 from coterie.array._core.resolver import Unresolved
-from coterie.array._core.running import compute, may_vary, replaced
+from coterie.array._core.running import compute, replaced
 from coterie.array._core.types import ArrayLike, DType, NDArray, Shape
 from coterie.array._core.unresolved import AwaitsElements, AwaitsLengths, Part, promise
 from coterie.array._routines import ranking
@@ -104,8 +104,8 @@ def histogram(
     # Use the same bin edges for all pieces, so that their counts can be added.
     a, edges, limits = _edges(a, bins, range, weights)
     size = len(edges) - 1
-    is_checked = range is None and np.ndim(bins) == 0 and may_vary([a])
-    counted = _block_counter(a.dtype, bins, edges, limits, is_checked)
+    covers_all = range is None and np.ndim(bins) == 0
+    counted = _block_counter(a.dtype, bins, edges, limits, covers_all)
     kind = np.dtype(np.int64) if weights is None else weights.dtype
     counts = _summed(counted, "histogram", [a] if weights is None else [a, weights], (size,), kind)
     if density:
@@ -114,7 +114,7 @@ def histogram(
 
 
 def _block_counter(
-    dtype: DType, bins: Any, edges: NDArray, limits: Any, is_checked: bool
+    dtype: DType, bins: Any, edges: NDArray, limits: Any, covers_all: bool
 ) -> Callable[..., NDArray]:
     """Return a function that computes the histogram of one block."""
     # `array_bins` is much faster than NumPy, and gives the same counts whenever NumPy would use double precision.
@@ -122,8 +122,8 @@ def _block_counter(
     is_native = np.ndim(bins) == 0 and is_exact and edges.dtype == float
 
     def counted(block: NDArray, weights: NDArray | None = None) -> NDArray:
-        if is_checked:
-            _check_within(block, edges)
+        if covers_all:
+            block = _within(block, edges)
         if is_native and weights is None:
             # The compiled function needs contiguous, aligned doubles.
             return np.frombuffer(array_bins(np.require(block, float, ["C", "A"]).ravel(), edges), np.int64)
@@ -135,13 +135,22 @@ def _block_counter(
     return counted
 
 
-def _check_within(block: NDArray, edges: NDArray) -> None:
-    """Raise an error unless the edges, which come from an earlier computation of the array, cover a block."""
-    if block.size and not edges[0] <= block.min() <= block.max() <= edges[-1]:
-        raise ValueError(
-            "the histogram would lose elements, because your function returned other values when the edges were "
-            "computed; call persist() on the array first, or pass range="
-        )
+def _within(block: NDArray, edges: NDArray) -> NDArray:
+    """Return a block that lies within edges from an earlier computation of its array, or raise an error."""
+    low = edges[0]
+    high = edges[-1]
+    if not block.size or low <= block.min() <= block.max() <= high:
+        return block
+    if block.dtype.kind == "f":
+        # A sum in the expression may be rounded differently this time, for example on a cluster.
+        epsilon = np.finfo(block.dtype).eps
+        clipped = block.clip(low, high)
+        if np.allclose(block, clipped, rtol=8 * epsilon, atol=np.sqrt(epsilon) * (high - low)):
+            return clipped
+    raise ValueError(
+        "the histogram would lose elements, because the array had other values when the edges were computed; "
+        "call persist() on the array first, or pass range="
+    )
 
 
 def _shape(thing: ArrayLike) -> Shape:
@@ -277,12 +286,13 @@ def histogramdd(
     edges = np.histogramdd(corners, deepcopy(each_bins), range)[1]
     inputs = arrays if weights is None else [*arrays, asarray(weights).ravel()]
     has_weights = weights is not None  # `counted` must not hold them, because it is pickled for a cluster
-    checked_axes = open_axes if open_axes and may_vary(arrays) else []
 
     def counted(*blocks: NDArray) -> NDArray:
-        points = blocks[:count] if is_listed else blocks[0]
-        for axis in checked_axes:
-            _check_within(blocks[axis] if is_listed else blocks[0][:, axis], edges[axis])
+        points: Any = blocks[:count] if is_listed else blocks[0]
+        if open_axes:
+            points = list(points if is_listed else points.T)
+        for axis in open_axes:
+            points[axis] = _within(points[axis], edges[axis])
         return np.histogramdd(points, edges, weights=blocks[-1] if has_weights else None)[0]
 
     shape = tuple(len(one) - 1 for one in edges)
