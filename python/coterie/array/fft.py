@@ -20,7 +20,7 @@ import numpy as np
 
 from coterie.array._core import calls
 from coterie.array._core.base import Array, known_shape
-from coterie.array._core.dispatch import like
+from coterie.array._core.dispatch import ignores_dask_masks, like
 from coterie.array._core.types import ArrayLike, Axes, ChunksLike, DTypeLike, NDArray
 from coterie.array._routines import creation, elementwise
 from coterie.array._routines.arguments import axes_of
@@ -169,7 +169,7 @@ def fft_wrap(
         f"Apply :func:`numpy.fft.{kind}` lazily.\n\n>>> lazy = da.fft.{kind}(da.ones((4, 4), chunks=2))"
     )
     # Register only NumPy's own functions for dispatch, so that wrapping another function does not affect other code.
-    return like(fft_func)(transform) if module is np.fft else transform
+    return ignores_dask_masks(like(fft_func)(transform) if module is np.fft else transform)
 
 
 fft = fft_wrap(np.fft.fft)
@@ -232,6 +232,7 @@ def _shifted(x: ArrayLike, axes: Axes, sign: int) -> Array:
     return rolled.rechunk({one: -1 for one in shifted_axes if len(x.chunks[one]) == 1})
 
 
+@ignores_dask_masks
 @like(np.fft.fftshift)
 def fftshift(x: ArrayLike, axes: Axes = None) -> Array:
     """Move the frequency zero to the middle, as :func:`numpy.fft.fftshift` does.
@@ -242,6 +243,7 @@ def fftshift(x: ArrayLike, axes: Axes = None) -> Array:
     return _shifted(x, axes, 1)
 
 
+@ignores_dask_masks
 @like(np.fft.ifftshift)
 def ifftshift(x: ArrayLike, axes: Axes = None) -> Array:
     """Undo :func:`fftshift`, as :func:`numpy.fft.ifftshift` does.

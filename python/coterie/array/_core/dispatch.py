@@ -14,12 +14,13 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Mapping, Sequence
+from importlib import import_module
 from typing import Any, TypeVar, cast
 
 import numpy as np
 
-from coterie.array._core.base import arrays_in, is_unresolved
-from coterie.array._core.foreign import admit_all
+from coterie.array._core.base import arrays_in, is_unresolved, map_arrays
+from coterie.array._core.foreign import admit_all, has_masked_chunks
 from coterie.array._core.inference import call_on_ones, describe
 from coterie.array._core.masks import is_masked, refuse_mask
 from coterie.array._core.selection import before_selection
@@ -51,6 +52,20 @@ def like(numpy_function: Function, elementwise: bool = False) -> Callable[[_F], 
         return cast("_F", either)
 
     return decorate
+
+
+def ignores_dask_masks(function: _F) -> _F:
+    """Pass a function Dask's masked arrays without their masks, because NumPy's function of that name ignores them."""
+
+    def elements(x: object) -> object:
+        return import_module("dask.array.ma").getdata(x)
+
+    @functools.wraps(function)
+    def unmasking(*args: object, **kwargs: object) -> object:
+        args, kwargs = map_arrays(elements, (args, kwargs), has_masked_chunks)
+        return function(*args, **kwargs)
+
+    return cast("_F", unmasking)
 
 
 def register_by_name(functions: Mapping[str, Function]) -> None:

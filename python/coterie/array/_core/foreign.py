@@ -1,6 +1,7 @@
 """The one entrance for data from other libraries: `admit`.
 
     Dask's arrays and data frames            stay lazy, keep their chunks, and are computed together
+    Dask's masked arrays                     are read at once to see if they have masked elements, and then stay lazy
     xarray objects with chunks               give their arrays
     Zarr and similar arrays                  are read lazily, in multiples of their stored chunks
     HDF5 and netCDF variables                get such chunks, but are read at once, so that their file may be closed
@@ -27,13 +28,13 @@ from coterie._engine import layers
 from coterie._engine.scope import default_client, is_future, is_instance
 from coterie.array._core import calls, chunking, dask_graphs, stored
 from coterie.array._core.base import Array, from_node, map_arrays
-from coterie.array._core.expressions import Block
+from coterie.array._core.expressions import Block, functions_in, operations_of
 from coterie.array._core.masks import Masked
 from coterie.array._core.memory import from_numpy
 from coterie.array._core.resolver import Resolver, Unresolved
 from coterie.array._core.sources import Reader, check_plain, declared, dtype_of, fitting
 from coterie.array._core.types import Chunks, ChunksLike, DType, NDArray, Shape
-from coterie.array._core.unresolved import AwaitsElements, promise
+from coterie.array._core.unresolved import AwaitsElements, promise, resolved_inputs
 
 if TYPE_CHECKING:
     from distributed import Future
@@ -54,7 +55,9 @@ def admit(thing: Any) -> Any:
     if is_delayed(thing):
         raise TypeError("a delayed object has no shape and dtype; pass da.from_delayed(value, shape, dtype)")
     if is_lazy(thing):
-        return admit(thing.data) if stored.is_from(thing, "xarray") else from_dask(thing)
+        if stored.is_from(thing, "xarray"):
+            return admit(thing.data)
+        return from_dask(_without_empty_mask(thing) if has_masked_chunks(thing) else thing)
     check_plain(thing)
     if isinstance(thing, np.ndarray) or stored.is_from(thing, "xarray") or not is_source(thing):
         return thing
@@ -157,9 +160,8 @@ def from_dask(x: Any) -> Array:
         x = import_module("dask.array").from_delayed(import_module("dask").delayed(x), (), x.dtype)
     # This also copies a Dask array, because a later assignment to it must not change the result.
     x = dask_dataframe.with_ordered_shuffles(x) if is_dask_array(x) else dask_dataframe.to_array(x)
-    meta = borrowed_dask.meta_of(x)
-    check_plain(meta)
-    if isinstance(meta, np.ma.MaskedArray):
+    check_plain(borrowed_dask.meta_of(x))
+    if has_masked_chunks(x):
         ma = import_module("dask.array.ma")
         return promise(Masked(from_dask(ma.getdata(x)), from_dask(ma.getmaskarray(x))), x.chunks, x.dtype)
     if x.size > 0 and default_client() is not None and layers.needs_futures(x):
@@ -167,6 +169,38 @@ def from_dask(x: Any) -> Array:
         held = from_futures([futures[key] for key in dask_graphs.keys_of(x)], x.chunks, x.dtype)
         return promise(_Blocks(x, x.chunks, x.dtype, "Dask"), x.chunks, x.dtype) if held is None else held
     return from_graph(x, x.chunks, x.dtype, "Dask")
+
+
+def reads_dask_array(array: Array) -> bool:
+    """Whether computing an array computes the chunks of a Dask array."""
+    functions = functions_in(operations_of(*map(calls.node, resolved_inputs(array))))
+    return any(isinstance(one, dask_graphs.Chunks) and is_dask_array(one.collection) for one in functions)
+
+
+def has_masked_chunks(thing: Any) -> bool:
+    """Whether an object is a Dask array whose chunks are NumPy's masked arrays."""
+    return is_dask_array(thing) and isinstance(borrowed_dask.meta_of(thing), np.ma.MaskedArray)
+
+
+def _without_empty_mask(x: Any) -> Any:
+    """Remove a Dask array's mask if it hides nothing, as is common with netCDF4. Many functions refuse any mask."""
+    if x.dtype.names:  # each field has its own mask
+        return x
+    mask = import_module("dask.array.ma").getmaskarray(x)
+    # The first chunk often gives the answer.
+    if x.npartitions > 1 and mask.blocks[(0,) * x.ndim].any().compute():
+        return x
+    if mask.any().compute():
+        return x
+    return x.map_blocks(_still_unmasked, meta=np.empty((0,) * x.ndim, x.dtype))
+
+
+def _still_unmasked(block: NDArray) -> NDArray:
+    if np.ma.is_masked(block):
+        raise TypeError(
+            "a Dask array has masked elements now, but had none when it was passed; pass da.from_dask(x)"
+        )
+    return np.asarray(block)
 
 
 def from_graph(collection: Any, chunks: Chunks, dtype: DType, name: str) -> Array:

@@ -317,6 +317,11 @@ def _kept(settings: _Settings, arrays: list[Array]) -> list[Array]:
     return spilling.keep(arrays, room, functools.partial(compute, **settings))
 
 
+def keep(arrays: list[Array]) -> list[Array]:
+    """Compute resolved arrays now, and return arrays that read the results from a cluster, memory or a temporary file."""
+    return _kept({}, arrays)
+
+
 def resolve(unresolved: Unresolved) -> Any:
     """Return an unresolved array, or several, with all lengths known. This computes the inputs that determine them."""
     return _resolver({}).resolve(unresolved)

@@ -9,7 +9,7 @@ import numpy as np
 
 from coterie.array._core import calls
 from coterie.array._core.base import Array
-from coterie.array._core.dispatch import like
+from coterie.array._core.dispatch import ignores_dask_masks, like
 from coterie.array._core.types import ArrayLike, DTypeLike, NDArray
 from coterie.array._routines import ranking
 from coterie.array._routines.elementwise import apply, asarray, astype
@@ -61,6 +61,7 @@ def _related(
     return calls.whole(relate, function.__name__, [*rows, *weights], chunks, kind)
 
 
+@ignores_dask_masks
 @like(np.cov)
 def cov(
     m: ArrayLike,
@@ -83,6 +84,7 @@ def cov(
     return _related(np.cov, m, y, rowvar, bias=bias, ddof=ddof, dtype=dtype, **weights)
 
 
+@ignores_dask_masks
 @like(np.corrcoef)
 def corrcoef(
     x: ArrayLike, y: ArrayLike | None = None, rowvar: bool = True, *, dtype: DTypeLike | None = None

@@ -12,13 +12,13 @@ from typing import Any
 import numpy as np
 
 from coterie._coterie import array_bins
-from coterie.array._core import calls
+from coterie.array._core import calls, foreign
 from coterie.array._core.base import Array, arrays_in, is_unresolved
-from coterie.array._core.dispatch import like
+from coterie.array._core.dispatch import ignores_dask_masks, like
 from coterie.array._core.interface import SplitEvery
 from coterie.array._core.memory import from_numpy
 from coterie.array._core.resolver import Unresolved
-from coterie.array._core.running import compute, replaced
+from coterie.array._core.running import compute, keep, replaced
 from coterie.array._core.types import ArrayLike, DType, NDArray, Shape
 from coterie.array._core.unresolved import AwaitsElements, AwaitsLengths, Part, promise
 from coterie.array._routines import ranking
@@ -28,6 +28,7 @@ from coterie.array._routines.elementwise import asarray, astype
 __all__ = ["bincount", "histogram", "histogram2d", "histogramdd"]
 
 
+@ignores_dask_masks
 @like(np.bincount)
 def bincount(
     x: ArrayLike, weights: ArrayLike | None = None, minlength: int = 0, split_every: SplitEvery = None
@@ -68,6 +69,7 @@ def _counts(arrays: list[Array], size: int, dtype: DType) -> Array:
     return _summed(lambda *blocks: count(*blocks)[:size], "bincount", arrays, (size,), dtype)
 
 
+@ignores_dask_masks
 def histogram(
     a: ArrayLike,
     bins: Any = 10,
@@ -79,7 +81,8 @@ def histogram(
     """Count the elements in each bin, as :func:`numpy.histogram` does.
 
     Without `range`, the limits are computed immediately. If your own function later returns elements beyond them,
-    computing the counts raises ``ValueError``. If `bins` or `range` are lazy, the edges are, too.
+    computing the counts raises ``ValueError``. Elements that come from a Dask array are computed once, into a
+    temporary file if there are many, and counted immediately. If `bins` or `range` are lazy, the edges are, too.
 
     >>> counts, edges = da.histogram(da.arange(10), bins=2, range=(0, 10))
     >>> counts.compute(), edges
@@ -92,6 +95,7 @@ def histogram(
     if range is not None and _shape(range) != (2,):
         raise ValueError(f"range must have two items, the least and the greatest value, not {range!r}")
     a = asarray(a)
+    range = foreign.admit_all(range)
     weights = None if weights is None else asarray(weights)
     if is_unresolved([a, weights]) or not a.ndim:  # flatten only if needed, as it may copy
         a = a.ravel()
@@ -101,16 +105,30 @@ def histogram(
         return _histogram_between(a, bins, range, weights, density)
     if weights is not None and weights.shape != a.shape and not is_unresolved([a, weights]):
         raise ValueError("weights should have the same shape as a.")
+    covers_all = range is None and np.ndim(bins) == 0
+    is_eager = covers_all and foreign.reads_dask_array(a)
+    if is_eager:
+        a, weights = _computed_once(a, weights)
     # Use the same bin edges for all pieces, so that their counts can be added.
     a, edges, limits = _edges(a, bins, range, weights)
     size = len(edges) - 1
-    covers_all = range is None and np.ndim(bins) == 0
     counted = _block_counter(a.dtype, bins, edges, limits, covers_all)
     kind = np.dtype(np.int64) if weights is None else weights.dtype
     counts = _summed(counted, "histogram", [a] if weights is None else [a, weights], (size,), kind)
+    if is_eager:
+        counts = from_numpy(counts.compute(), -1)
     if density:
         counts = counts / np.diff(edges).astype(float) / counts.sum()
     return counts, edges
+
+
+def _computed_once(*inputs: object) -> tuple[Any, ...]:
+    """Compute the arrays among the inputs together, so that the edges and the counts come from the same elements."""
+
+    def computed(arrays: list[Array]) -> list[Array]:
+        return list(map(from_numpy, compute(*arrays))) if is_unresolved(arrays) else keep(arrays)
+
+    return replaced(computed, inputs)
 
 
 def _block_counter(
@@ -223,6 +241,7 @@ def _summed(
     return calls.in_pieces(function, name, arrays, letters, [], chunks, dtype)
 
 
+@ignores_dask_masks
 def histogram2d(
     x: ArrayLike,
     y: ArrayLike,
@@ -245,6 +264,7 @@ def histogram2d(
     return counts, first, second
 
 
+@ignores_dask_masks
 def histogramdd(
     sample: Any,
     bins: Any = 10,
@@ -266,25 +286,25 @@ def histogramdd(
         raise TypeError("normed= is an old name of density=; give only one of them")
     density = normed if density is None else density
     is_listed = isinstance(sample, (list, tuple))
-    arrays = [asarray(one).ravel() for one in sample] if is_listed else [asarray(sample)]
-    if not is_listed and arrays[0].ndim > 2:
-        raise ValueError("Single array input to histogramdd should be columnar: a row for each point")
-    if not is_listed and arrays[0].ndim < 2:
-        arrays = [arrays[0].reshape(-1, 1)]
+    arrays = [asarray(one).ravel() for one in sample] if is_listed else [_as_rows(asarray(sample))]
     count = len(arrays) if is_listed else arrays[0].shape[1]
+    weights = None if weights is None else asarray(weights).ravel()
     bins, range = replaced(lambda lazy: compute(*lazy), (bins, range))  # both may contain lazy arrays
     each_bins: Any = [bins] * count if np.isscalar(bins) else list(bins)
     corners = np.zeros((1, count), np.result_type(*(one.dtype for one in arrays)))
     # The axes whose limits come from the elements. NumPy checks the lengths of the arguments below.
     pairs = zip(each_bins, [None] * count if range is None else range, strict=False)
     open_axes = [axis for axis, (number, span) in enumerate(pairs) if span is None and not np.ndim(number)]
+    is_eager = open_axes and any(map(foreign.reads_dask_array, arrays))
+    if is_eager:
+        arrays, weights = _computed_once(arrays, weights)
     if open_axes:
         arrays = [_countable(one) for one in arrays]
         limits = _limits(arrays if is_listed else [arrays[0][:, column] for column in builtins.range(count)])
         corners = np.array(limits).T if arrays[0].size else corners[:0]
     # Let NumPy find the edges. It needs only `corners`, which has the least and the greatest coordinates.
     edges = np.histogramdd(corners, deepcopy(each_bins), range)[1]
-    inputs = arrays if weights is None else [*arrays, asarray(weights).ravel()]
+    inputs = arrays if weights is None else [*arrays, weights]
     has_weights = weights is not None  # `counted` must not hold them, because it is pickled for a cluster
 
     def counted(*blocks: NDArray) -> NDArray:
@@ -297,7 +317,16 @@ def histogramdd(
 
     shape = tuple(len(one) - 1 for one in edges)
     counts = _summed(counted, "histogramdd", inputs, shape, np.dtype(float))
+    if is_eager:
+        counts = from_numpy(counts.compute(), -1)
     if density:
         volume = functools.reduce(np.multiply.outer, [np.diff(one) for one in edges])
         counts = counts / volume / counts.sum()
     return counts, edges
+
+
+def _as_rows(sample: Array) -> Array:
+    """Return a matrix with a row for each point."""
+    if sample.ndim > 2:
+        raise ValueError("Single array input to histogramdd should be columnar: a row for each point")
+    return sample if sample.ndim == 2 else sample.reshape(-1, 1)

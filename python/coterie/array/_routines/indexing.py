@@ -16,7 +16,7 @@ from coterie._coterie import ArrayNode
 from coterie.array._core import calls, chunking, foreign, result_chunks, running
 from coterie.array._core.base import Array, from_node, is_same, is_unresolved, known_shape, with_chunks
 from coterie.array._core.calls import node
-from coterie.array._core.dispatch import dispatch, like, push_down
+from coterie.array._core.dispatch import dispatch, ignores_dask_masks, like, push_down
 from coterie.array._core.inference import describe
 from coterie.array._core.memory import from_numpy
 from coterie.array._core.resolver import Resolver, Unresolved
@@ -720,6 +720,7 @@ def _matrix(arr: ArrayLike) -> Array:
     return arr
 
 
+@ignores_dask_masks
 @like(np.tril_indices_from)
 def tril_indices_from(arr: ArrayLike, k: int = 0) -> tuple[Array, ...]:
     """Return the indices of the lower triangle of an array, as :func:`numpy.tril_indices_from` does.
@@ -731,6 +732,7 @@ def tril_indices_from(arr: ArrayLike, k: int = 0) -> tuple[Array, ...]:
     return tril_indices(arr.shape[0], k, arr.shape[1], arr.chunks)
 
 
+@ignores_dask_masks
 @like(np.triu_indices_from)
 def triu_indices_from(arr: ArrayLike, k: int = 0) -> tuple[Array, ...]:
     """Return the indices of the upper triangle of an array, as :func:`numpy.triu_indices_from` does.
@@ -742,6 +744,7 @@ def triu_indices_from(arr: ArrayLike, k: int = 0) -> tuple[Array, ...]:
     return triu_indices(arr.shape[0], k, arr.shape[1], arr.chunks)
 
 
+@ignores_dask_masks
 @like(np.unravel_index)
 def unravel_index(indices: ArrayLike, shape: Any, order: Any = "C") -> tuple[Array, ...]:
     """Convert flat indices into an index array for each axis, as :func:`numpy.unravel_index` does.

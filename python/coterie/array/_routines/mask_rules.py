@@ -73,13 +73,17 @@ def where(condition: ArrayLike, x: object, y: object) -> Array:
 # ── Other functions ──────────────────────────────────────────────────────────────────────────────────────────────────
 
 
-def _moved(function: object, routine: _Routine, *args: object, **kwargs: object) -> Array:
+def _moved(function: object, routine: _Routine, x: Any, *args: object, **kwargs: object) -> Array:
     """Rearrange the elements and the mask in the same way."""
-    data = routine(*map_arrays(data_of, args), **kwargs)
-    kept = next(filter(is_masked, arrays_in(args)))
-    is_joint = function is np.concatenate  # in other functions, arrays without a mask are indices or counts
-    masks = map_arrays(lambda one: mask_of(one) if is_joint or is_masked(one) else one, args)
-    return make(data, routine(*masks, **kwargs), fill_of(kept, data.dtype))
+    # Arrays after the first argument are indices or counts, whose masks NumPy ignores.
+    args, kwargs = map_arrays(data_of, (args, kwargs))
+    x = x if function is np.concatenate else elementwise.asarray(x)
+    data = routine(map_arrays(data_of, x), *args, **kwargs)
+    masked = list(filter(is_masked, arrays_in(x)))
+    if not masked:
+        return data
+    mask = routine(map_arrays(mask_of, x), *args, **kwargs)
+    return make(data, mask, fill_of(masked[0], data.dtype))
 
 
 def _composed(_: object, routine: Any, *args: object, **kwargs: object) -> object:
@@ -88,7 +92,8 @@ def _composed(_: object, routine: Any, *args: object, **kwargs: object) -> objec
     return routine.__wrapped__(*args, **kwargs)
 
 
-def _like(_: object, routine: _Routine, x: Array, *args: object, **kwargs: object) -> Array:
+def _like(_: object, routine: _Routine, x: ArrayLike, *args: object, **kwargs: object) -> Array:
+    x = elementwise.asarray(x)
     data = routine(data_of(x), *args, **kwargs)
     is_alike = data.shape == x.shape or math.isnan(data.size)
     return make(data, mask_of(x) if is_alike else creation.zeros_like(data, bool))

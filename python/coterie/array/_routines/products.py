@@ -20,7 +20,7 @@ from coterie._pool import limits
 from coterie.array._core import calls, chunking, result_chunks
 from coterie.array._core.base import Array, with_chunks
 from coterie.array._core.calls import node
-from coterie.array._core.dispatch import like
+from coterie.array._core.dispatch import ignores_dask_masks, like
 from coterie.array._core.expressions import Memory, last_operation
 from coterie.array._core.interface import SplitEvery
 from coterie.array._core.types import ArrayLike, Casting, DTypeLike, NDArray, Shape
@@ -218,6 +218,7 @@ def tensordot(lhs: ArrayLike, rhs: ArrayLike, axes: Any = 2) -> Array:
     return _product(multiply, "tensordot", [lhs, rhs], letters, output, chunks)
 
 
+@ignores_dask_masks
 @like(np.einsum)
 def einsum(
     *operands: Any,

@@ -12,7 +12,7 @@ import numpy as np
 
 from coterie.array._core import calls, running
 from coterie.array._core.base import Array
-from coterie.array._core.dispatch import like
+from coterie.array._core.dispatch import ignores_dask_masks, like
 from coterie.array._core.memory import from_numpy
 from coterie.array._core.resolver import Resolver, Unresolved
 from coterie.array._core.types import ArrayLike, NDArray
@@ -156,6 +156,7 @@ def _distinct(
     return (values, *others) if others else values
 
 
+@ignores_dask_masks
 @like(np.union1d)
 def union1d(ar1: ArrayLike, ar2: ArrayLike) -> Array:
     """Return the sorted distinct elements of two arrays, as :func:`numpy.union1d` does.
@@ -166,6 +167,7 @@ def union1d(ar1: ArrayLike, ar2: ArrayLike) -> Array:
     return unique(concatenate([ar1, ar2], axis=None))
 
 
+@ignores_dask_masks
 @like(np.isin)
 def isin(
     element: ArrayLike,
@@ -187,6 +189,7 @@ def isin(
     return calls.in_pieces(find, "isin", [element, tests], letters, range(element.ndim), element.chunks, bool)
 
 
+@ignores_dask_masks
 @like(np.searchsorted)
 def searchsorted(
     a: ArrayLike, v: object, side: Literal["left", "right"] = "left", sorter: ArrayLike | None = None
@@ -211,6 +214,7 @@ def searchsorted(
     return calls.in_pieces(search, "searchsorted", arrays, letters, range(v.ndim), v.chunks, np.int64)
 
 
+@ignores_dask_masks
 @like(np.digitize)
 def digitize(a: ArrayLike, bins: ArrayLike, right: bool = False) -> Array:
     """Return the index of the bin into which each element falls, as :func:`numpy.digitize` does.

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from coterie.array._core.foreign import admit, admit_all
+from coterie.array._core.foreign import admit, admit_all, has_masked_chunks
 
 __all__ = [
     "Ufunc", "abs", "absolute", "add", "arccos", "arccosh", "arcsin", "arcsinh", "arctan", "arctan2",
@@ -46,10 +46,15 @@ class Ufunc:
         self.__doc__ = f"Apply :data:`numpy.{name}` lazily.\n\n>>> lazy = da.{name}({ones})"
 
     def __call__(self, *args: Any, **settings: Any) -> Any:
+        if any(map(has_masked_chunks, args)):
+            # Leave these to Dask. The result needs a mask for undefined elements, even if the operand's hides nothing.
+            return self._ufunc(*args, **settings)
         return self._ufunc(*map(admit, args), **admit_all(settings))  # which calls Array.__array_ufunc__
 
     def outer(self, first: Any, second: Any, **settings: Any) -> Any:
         """Apply the ufunc to each pair of an element of `first` and an element of `second`."""
+        if has_masked_chunks(first) or has_masked_chunks(second):
+            return self._ufunc.outer(first, second, **settings)
         return self._ufunc.outer(admit(first), admit(second), **admit_all(settings))
 
     def __getattr__(self, name: str) -> Any:

@@ -1,0 +1,135 @@
+"""Dask arrays whose chunks are masked or vary, as arguments of Coterie's functions. NumPy is the oracle."""
+
+import operator
+import pickle
+
+import dask.array
+import numpy as np
+import pytest
+
+import coterie.array as da
+from coterie.array._core import spilling
+
+MATRIX = np.cov(np.random.default_rng(0).random((4, 9)))
+INTEGERS = np.array([0, 1, 1, 2, 3, 5])
+
+# The functions that ignore masks in NumPy, with their arguments.
+IGNORING = {
+    **dict.fromkeys(
+        ["corrcoef", "cov", "histogram", "histogramdd", "tril_indices_from", "triu_indices_from"], (MATRIX,)
+    ),
+    **{f"fft.{name}": (MATRIX,) for name in ["fft", "irfft2", "fftn", "fftshift", "ifftshift"]},
+    **{
+        f"linalg.{name}": (MATRIX,)
+        for name in ["det", "eigvalsh", "inv", "matrix_rank", "pinv", "slogdet", "svdvals"]
+    },
+    **dict.fromkeys(
+        ["bincount", "digitize", "histogram2d", "isin", "searchsorted", "union1d"], (INTEGERS, INTEGERS)
+    ),
+    "einsum": ("ij->i", MATRIX),
+    "linalg.solve": (MATRIX, MATRIX),
+    "unravel_index": (INTEGERS, (2, 3)),
+}
+RESPECTING = ["argsort", "gradient", "median", "nanmax", "nonzero", "sort", "unique"]
+
+
+def masked(values):
+    return np.ma.masked_equal(values, values.max()) if isinstance(values, np.ndarray) else values
+
+
+def lazy(values):
+    return dask.array.from_array(values, chunks=3) if isinstance(values, np.ndarray) else values
+
+
+def assert_same(result, expected):
+    if isinstance(expected, (list, tuple)):
+        for pair in zip(result, expected, strict=True):
+            assert_same(*pair)
+    else:
+        np.testing.assert_allclose(np.asarray(result), np.asarray(expected), atol=1e-12)
+
+
+@pytest.mark.parametrize("name", IGNORING)
+def test_a_mask_is_ignored_where_numpy_ignores_it(name):
+    function = operator.attrgetter(name)
+    arguments = list(map(masked, IGNORING[name]))
+    assert_same(function(da)(*map(lazy, arguments)), function(np)(*arguments))
+
+
+@pytest.mark.parametrize("name", RESPECTING)
+def test_masked_elements_are_refused_where_the_result_would_be_wrong(name):
+    with pytest.raises(TypeError, match="masked arrays"):
+        getattr(da, name)(lazy(masked(INTEGERS)))
+
+
+@pytest.mark.parametrize("name", RESPECTING)
+@pytest.mark.parametrize("derive", [lambda x: x, lambda x: da.asarray(x) * 1, lambda x: da.concatenate([x])])
+def test_an_array_without_masked_elements_is_an_ordinary_one(name, derive):
+    x = derive(lazy(np.ma.array(MATRIX)))
+    assert_same(getattr(da, name)(x), getattr(np, name)(MATRIX))
+
+
+@pytest.mark.parametrize("position", [0, -1])
+def test_a_mask_in_any_chunk_is_kept(position):
+    values = np.ma.masked_equal(INTEGERS, INTEGERS[position])
+    assert da.mean(lazy(values)).compute() == values.mean()
+
+
+def test_elements_that_are_masked_later_are_refused():
+    missing = []
+    x = lazy(INTEGERS).map_blocks(lambda block: np.ma.array(block, mask=np.isin(block, missing)))
+    total = da.sum(x)
+    missing.append(5)
+    with pytest.raises(TypeError, match="from_dask"):
+        total.compute()
+
+
+def test_a_ufunc_masks_undefined_results():
+    x = lazy(np.ma.array([-1.0, 1, 4, 9]))
+    with np.errstate(invalid="ignore"):
+        assert da.sqrt(x).compute(scheduler="sync").tolist() == [None, 1, 2, 3]
+    assert da.median(da.abs(x)).compute() == 2.5
+    assert np.ma.isMaskedArray(da.add.outer(x, x).compute())
+
+
+def test_from_dask_does_not_read_the_mask():
+    x = lazy(INTEGERS).map_blocks(lambda _: 1 / 0, meta=np.ma.empty(0))
+    assert da.from_dask(x).mask.shape == INTEGERS.shape
+
+
+def test_masked_arrays_as_counts_and_in_lists():
+    values = masked(INTEGERS)
+    x = lazy(values)
+    assert da.repeat(x, x).compute().tolist() == np.repeat(values, values).tolist()
+    assert da.repeat(INTEGERS, x).compute().tolist() == np.repeat(INTEGERS, values).tolist()
+    assert da.ones_like([x, x]).compute().tolist() == [np.ones_like(values).tolist()] * 2
+
+
+def varying():
+    generator = np.random.default_rng(0)
+    return dask.array.zeros(60, chunks=20).map_blocks(lambda block: generator.standard_cauchy(block.shape))
+
+
+@pytest.mark.parametrize("room", [0, spilling.ROOM])
+@pytest.mark.parametrize(
+    "program",
+    [
+        da.histogram,
+        lambda x: da.histogram(da.abs(x)),
+        lambda x: da.histogram(x, "sturges"),
+        lambda x: da.histogram([x[:30], x[30:]]),
+        lambda x: da.histogram(x, weights=np.ones(60)),
+        lambda x: da.histogram2d(x, x),
+        lambda x: da.histogram2d(np.arange(60), x, range=[(0, 60), None]),
+        lambda x: da.histogramdd(x[:, None]),
+    ],
+)
+def test_a_histogram_counts_all_elements_of_varying_chunks(program, room, monkeypatch):
+    monkeypatch.setattr(spilling, "ROOM", room)
+    counts = program(varying())[0]
+    assert pickle.loads(pickle.dumps(counts)).compute().sum() == 60
+
+
+def test_a_histogram_takes_a_range_of_dask_scalars():
+    x = varying()
+    assert da.histogram(x, range=(x.min(), x.max()))[0].compute().sum() == 60
