@@ -652,9 +652,15 @@ class Array(interface.Array):
             given = {axes_of(axis, self.ndim)[0]: wish for axis, wish in chunks.items()}
             chunks = tuple(map(given.get, range(self.ndim)))
         # Replace None with the axis's current chunks here, because `normalize` would read it as a single chunk.
+        wanted = chunks
         if isinstance(chunks, (tuple, list)) and len(chunks) == self.ndim:
-            chunks = tuple(old if new is None else new for new, old in zip(chunks, self.chunks, strict=True))
-        new_chunks = chunking.normalize(chunks, self.shape, self.dtype, self.chunks)
+            wanted = tuple(old if new is None else new for new, old in zip(chunks, self.chunks, strict=True))
+        try:
+            new_chunks = chunking.normalize(wanted, self.shape, self.dtype, self.chunks)
+        except ValueError:
+            if not base.try_counting(self):
+                raise
+            return self.rechunk(chunks, balance=balance)
         return base.with_chunks(self, tuple(map(chunking.balanced, new_chunks)) if balance else new_chunks)
 
     @also_accepts(earlier.map_blocks)

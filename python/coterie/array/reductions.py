@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 
 from coterie.array._core import calls
-from coterie.array._core.base import Array
+from coterie.array._core.base import Array, known_shape
 from coterie.array._core.interface import Out
 from coterie.array._core.sources import takes
 from coterie.array._core.types import ArrayLike, DTypeLike
@@ -56,5 +56,7 @@ def cumreduction(
     settings = {"axis": one, "dtype": dtype} if is_typed and dtype is not None else {"axis": one}
     if dtype is None:
         dtype = func(np.ones((1,) * x.ndim, x.dtype), **settings).dtype
-    result = calls.along(lambda lines: func(lines, **settings), "scan", x, [one], [x.shape[one]], dtype)
+    result = calls.along(
+        lambda lines: func(lines, **settings), "scan", x, [one], [known_shape(x)[one]], dtype
+    )
     return result.rechunk(x.chunks) if out is None else write(out, result, "unsafe")

@@ -2,6 +2,7 @@
 
 import operator
 import pickle
+import threading
 
 import dask.array
 import numpy as np
@@ -133,3 +134,63 @@ def test_a_histogram_counts_all_elements_of_varying_chunks(program, room, monkey
 def test_a_histogram_takes_a_range_of_dask_scalars():
     x = varying()
     assert da.histogram(x, range=(x.min(), x.max()))[0].compute().sum() == 60
+
+
+def selected(values):
+    return lazy(values)[lazy(np.ones(len(values), bool))]
+
+
+def test_a_mask_that_dask_does_not_declare():
+    values = masked(INTEGERS)
+    assert da.negative(selected(values)).compute().tolist() == (-values).tolist()
+    for x in (selected(values), dask.array.from_delayed(dask.delayed(values), (6,), values.dtype)):
+        assert_same(da.histogram(x), np.histogram(values))
+        with pytest.raises(TypeError, match=r"map_blocks\(np.ma.asarray\)"):
+            da.sum(x).compute()
+        assert da.sum(x.map_blocks(np.ma.asarray)).compute() == values.sum()
+
+
+def test_fill_values_diagonals_and_choices():
+    values = masked(INTEGERS)
+    x = lazy(values)
+    assert_same(da.ma.filled(x), values.filled())
+    assert_same(da.select([x > 1], [x]), np.select([values > 1], [values]))
+    assert da.diag(x).compute().tolist() == np.ma.diag(values).tolist()
+
+
+@pytest.mark.parametrize(
+    "program",
+    [
+        lambda x, xp: xp.average(x, weights=abs(MATRIX)),
+        lambda x, xp: xp.average(MATRIX, weights=abs(x)),
+        lambda x, xp: xp.cov(MATRIX, aweights=abs(x[:, 0])),
+        lambda x, xp: len(xp.ravel(x)),
+        lambda x, xp: xp.shape(x),
+        lambda x, xp: xp.split(x, 2),
+        lambda x, xp: xp.linalg.det(x),
+        lambda x, xp: xp.linalg.solve(MATRIX, x),
+    ],
+)
+def test_an_unknown_length_is_computed_when_it_is_needed(program):
+    assert_same(program(selected(MATRIX), da), program(MATRIX, np))
+
+
+@pytest.mark.requires(package="distributed")
+def test_dasks_default_client_computes_the_chunks():
+    import distributed  # noqa: PLC0415
+
+    def on_worker(block):
+        return np.full(block.shape, "Dask" in threading.current_thread().name)
+
+    x = lazy(INTEGERS).map_blocks(on_worker, dtype=bool)
+    options = {"host": "127.0.0.1", "dashboard_address": None}
+    options["scheduler_kwargs"] = {"dashboard_address": "127.0.0.1:0"}  # otherwise it takes port 8787
+    with distributed.Client(processes=False, protocol="tcp", **options):
+        total = da.sum(x)
+        assert total.compute() == 6
+        assert da.from_dask(x).sum().compute() == 0
+        with dask.config.set(scheduler="sync"):
+            assert da.sum(x).compute() == 0
+        with pytest.raises(ZeroDivisionError):
+            da.sum(x.map_blocks(lambda _: 1 / 0, meta=np.empty(0))).compute()
+    assert total.compute() == 0

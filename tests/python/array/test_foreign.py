@@ -185,9 +185,7 @@ def test_stored_arrays_and_tables_give_the_values_of_their_elements(kind):
             assert arrays_in(results)
             assert_values(da.compute(*results), expected(name, arguments))
         except Exception as error:
-            # The number of a data frame's rows is unknown, and the error says how to find it.
-            if kind != "frame" or "compute_chunk_sizes" not in str(error):
-                failures[name, arguments] = repr(error)[:150]
+            failures[name, arguments] = repr(error)[:150]
     assert not failures, "\n".join(map(str, failures.items()))
 
 

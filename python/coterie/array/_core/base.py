@@ -52,8 +52,19 @@ def from_node(node: ArrayNode, chunks: Sequence[Shape], dtype: DTypeLike | None)
     return new_array(node, tuple(chunks), np.dtype(dtype))
 
 
-def known_shape(array: BaseArray) -> tuple[int, ...]:
-    """Return the shape; raise an error if it is not known yet."""
+def try_counting(array: BaseArray) -> bool:
+    """Compute an array's unknown lengths if `Unresolved.counts_on_demand` allows that, and return whether it did."""
+    is_allowed = getattr(state_of(array).unresolved, "counts_on_demand", False)
+    if is_allowed and isinstance(array, Array) and math.isnan(array.size):
+        array.compute_chunk_sizes()
+        return True
+    return False
+
+
+def known_shape(array: BaseArray, *, may_count: bool = True) -> tuple[int, ...]:
+    """Return the shape; raise an error if it is not known, even after `try_counting`."""
+    if may_count:
+        try_counting(array)
     shape = tuple(map(sum, array.chunks))
     if any(map(math.isnan, shape)):
         raise ValueError(f"the shape is not known yet: {shape}; call x.compute_chunk_sizes() first")

@@ -363,7 +363,7 @@ def node(array: Array) -> ArrayNode:
         return expression
     if is_masked(array):
         raise refuse_mask()
-    known_shape(array)
+    known_shape(array, may_count=False)  # the caller may have used the unknown lengths already
     if array.dtype.hasobject:
         raise ValueError("this operation does not support arrays of objects; convert them by astype()")
     # The array's own shape is known, but an input's shape is not. Compute the array in a separate, nested computation.

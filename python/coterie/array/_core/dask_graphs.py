@@ -45,6 +45,8 @@ class Chunks(Opaque):
         self.convert = convert
         #: The computation that this copy of the function belongs to. Without one, each chunk is computed on its own.
         self.run: _Run | None = None
+        #: The `distributed.Client` that computes the chunks for a computation in this process, while it is open.
+        self.client: Any = None
         _alive.add(self)
 
     def __reduce__(self) -> tuple[object, ...]:
@@ -112,10 +114,19 @@ class Graph:
     def __init__(self, inputs: Iterable[Any], keys: list[Hashable]) -> None:
         specs = borrowed_dask.task_spec()
         self.tasks: Mapping[Hashable, Any] = borrowed_dask.as_tasks(dict(merged(inputs, keys)))
+        self._keys = keys
         needed = (key for task in self.tasks.values() for key in task.dependencies)
         self.uses = collections.Counter(itertools.chain(keys, needed))
         shared = (self.tasks.get(key) for key, count in self.uses.items() if count > 1)
         self.has_shared_tasks = not all(isinstance(task, specs.DataNode) for task in shared)
+
+    def run_on(self, client: Any) -> None:
+        """Run the tasks on a Dask cluster, and replace them by tasks that fetch the results."""
+        futures = client.get(dict(self.tasks), self._keys, sync=False)
+        import_module("distributed").wait(futures)  # on this thread, where Ctrl-C arrives
+        task = borrowed_dask.task_spec().Task
+        self.tasks = {key: task(key, future.result) for key, future in zip(self._keys, futures, strict=True)}
+        self.uses = collections.Counter(self._keys)
 
 
 class _Run:
@@ -229,11 +240,18 @@ def _arguments(operations: Sequence[Operation]) -> list[Argument]:
     ]
 
 
+def _client_of(operations: Sequence[Operation]) -> Any:
+    clients = (one.client for one in functions_in(operations) if isinstance(one, Chunks))
+    return next((client for client in clients if client is not None and client.status == "running"), None)
+
+
 def connected(nodes: Sequence[ArrayNode], engine: Any = None) -> list[ArrayNode]:
     """Return expressions whose inputs from Dask belong to one new computation, which runs on `engine` or here."""
     operations, results = flattened(nodes) if _alive else ([], [])
     if (graph := graph_of(operations, results)) is None:
         return list(nodes)
+    if engine is None and (client := _client_of(operations)) is not None:
+        graph.run_on(client)
     run = _Run(graph)
     for argument in _arguments(operations):
         argument.value = run.get(argument.collection.key)

@@ -20,7 +20,7 @@ from typing import Any, TypeVar, cast
 import numpy as np
 
 from coterie.array._core.base import arrays_in, is_unresolved, map_arrays
-from coterie.array._core.foreign import admit_all, has_masked_chunks
+from coterie.array._core.foreign import admit_all, may_have_mask
 from coterie.array._core.inference import call_on_ones, describe
 from coterie.array._core.masks import is_masked, refuse_mask
 from coterie.array._core.selection import before_selection
@@ -62,7 +62,7 @@ def ignores_dask_masks(function: _F) -> _F:
 
     @functools.wraps(function)
     def unmasking(*args: object, **kwargs: object) -> object:
-        args, kwargs = map_arrays(elements, (args, kwargs), has_masked_chunks)
+        args, kwargs = map_arrays(elements, (args, kwargs), may_have_mask)
         return function(*args, **kwargs)
 
     return cast("_F", unmasking)

@@ -37,7 +37,7 @@ from coterie.array._core.types import Chunks, ChunksLike, DType, NDArray, Shape
 from coterie.array._core.unresolved import AwaitsElements, promise, resolved_inputs
 
 if TYPE_CHECKING:
-    from distributed import Future
+    from distributed import Client, Future
 
 _FAMILIAR = frozenset({np.ndarray, int, float, complex, bool, str, slice, type(None), list, tuple, dict})
 
@@ -57,7 +57,7 @@ def admit(thing: Any) -> Any:
     if is_lazy(thing):
         if stored.is_from(thing, "xarray"):
             return admit(thing.data)
-        return from_dask(_without_empty_mask(thing) if has_masked_chunks(thing) else thing)
+        return _admit_masked(thing) if has_masked_chunks(thing) else from_dask(thing, is_implicit=True)
     check_plain(thing)
     if isinstance(thing, np.ndarray) or stored.is_from(thing, "xarray") or not is_source(thing):
         return thing
@@ -154,8 +154,12 @@ def from_source(
 # ── Dask ─────────────────────────────────────────────────────────────────────────────────────────────────────────────
 
 
-def from_dask(x: Any) -> Array:
-    """Convert an array or a data frame of Dask."""
+def from_dask(x: Any, *, is_implicit: bool = False, fill_value: object = None) -> Array:
+    """Convert an array or a data frame of Dask.
+
+    An implicit conversion must work wherever `np.asarray(x)` would. So Dask's default client computes the chunks, and
+    unknown lengths are computed when a function needs them.
+    """
     if is_instance(x, dask_dataframe.SCALAR):
         x = import_module("dask.array").from_delayed(import_module("dask").delayed(x), (), x.dtype)
     # This also copies a Dask array, because a later assignment to it must not change the result.
@@ -163,12 +167,14 @@ def from_dask(x: Any) -> Array:
     check_plain(borrowed_dask.meta_of(x))
     if has_masked_chunks(x):
         ma = import_module("dask.array.ma")
-        return promise(Masked(from_dask(ma.getdata(x)), from_dask(ma.getmaskarray(x))), x.chunks, x.dtype)
+        data = from_dask(ma.getdata(x), is_implicit=is_implicit)
+        mask = from_dask(ma.getmaskarray(x), is_implicit=is_implicit)
+        return promise(Masked(data, mask, fill_value), x.chunks, x.dtype)
     if x.size > 0 and default_client() is not None and layers.needs_futures(x):
         futures = x.persist().dask
         held = from_futures([futures[key] for key in dask_graphs.keys_of(x)], x.chunks, x.dtype)
         return promise(_Blocks(x, x.chunks, x.dtype, "Dask"), x.chunks, x.dtype) if held is None else held
-    return from_graph(x, x.chunks, x.dtype, "Dask")
+    return from_graph(x, x.chunks, x.dtype, "Dask", is_implicit=is_implicit)
 
 
 def reads_dask_array(array: Array) -> bool:
@@ -182,17 +188,23 @@ def has_masked_chunks(thing: Any) -> bool:
     return is_dask_array(thing) and isinstance(borrowed_dask.meta_of(thing), np.ma.MaskedArray)
 
 
-def _without_empty_mask(x: Any) -> Any:
-    """Remove a Dask array's mask if it hides nothing, as is common with netCDF4. Many functions refuse any mask."""
+def may_have_mask(thing: Any) -> bool:
+    """Whether an object is a Dask array of NumPy's arrays. They may be masked, whatever the array declares."""
+    return is_dask_array(thing) and type(borrowed_dask.meta_of(thing)) in (np.ndarray, np.ma.MaskedArray)
+
+
+def _admit_masked(x: Any) -> Array:
+    """Convert a masked Dask array. Many functions refuse any mask, so drop one that hides nothing, as netCDF4's often do."""
     if x.dtype.names:  # each field has its own mask
-        return x
+        return from_dask(x, is_implicit=True)
+    # Only the chunks know their fill value. The first one often has masked elements, too.
+    first = (x.blocks[(0,) * x.ndim] if x.ndim else x).compute()
     mask = import_module("dask.array.ma").getmaskarray(x)
-    # The first chunk often gives the answer.
-    if x.npartitions > 1 and mask.blocks[(0,) * x.ndim].any().compute():
-        return x
-    if mask.any().compute():
-        return x
-    return x.map_blocks(_still_unmasked, meta=np.empty((0,) * x.ndim, x.dtype))
+    if np.ma.is_masked(first) or (x.npartitions > 1 and mask.any().compute()):
+        fill_value = None if first is np.ma.masked else getattr(first, "fill_value", None)
+        return from_dask(x, is_implicit=True, fill_value=fill_value)
+    plain = x.map_blocks(_still_unmasked, meta=np.empty((0,) * x.ndim, x.dtype))
+    return from_dask(plain, is_implicit=True)
 
 
 def _still_unmasked(block: NDArray) -> NDArray:
@@ -203,21 +215,34 @@ def _still_unmasked(block: NDArray) -> NDArray:
     return np.asarray(block)
 
 
-def from_graph(collection: Any, chunks: Chunks, dtype: DType, name: str) -> Array:
+def from_graph(
+    collection: Any, chunks: Chunks, dtype: DType, name: str, *, is_implicit: bool = False
+) -> Array:
     """Return an array whose chunks are the results of a Dask array or a delayed object. Errors mention `name`."""
     shape = list(map(sum, chunks))
     if any(map(math.isnan, shape)) or dtype.hasobject or calls.is_open(dtype):
-        return promise(_Blocks(collection, chunks, dtype, name), chunks, dtype)
+        unresolved = _Blocks(collection, chunks, dtype, name)
+        unresolved.counts_on_demand = is_implicit
+        return promise(unresolved, chunks, dtype)
     # The engine computes an array of one block before everything else, and keeps it in memory. So make it the first of
     # two blocks along an extra axis. It is then computed on demand, in parallel with others, and dropped afterwards.
     is_single = all(len(parts) == 1 for parts in chunks)
     blocks = (*chunks, (1, 1)) if is_single else chunks
     function = dask_graphs.Chunks(collection, functools.partial(_as_block, blocks, dtype, name))
+    function.client = _scheduling_client() if is_implicit else None
     cuts = [chunking.cuts(parts) for parts in blocks]
     node = ArrayNode.call(function, name, [], [cut[-1] for cut in cuts], dtype.str, cuts, False, False)
     if is_single:
         node = node.view(shape, [*((axis, 0, 1) for axis in range(len(shape))), 0])
     return from_node(node, chunks, dtype)
+
+
+def _scheduling_client() -> Client | None:
+    """Return the client through which Dask would compute an array now, if there is one."""
+    client = default_client()
+    if client is None or client.asynchronous:
+        return None
+    return client if import_module("dask.base").get_scheduler() == client.get else None
 
 
 def _as_block(chunks: Chunks, dtype: DType, name: str, value: object, block: Block) -> NDArray:

@@ -23,6 +23,8 @@ from coterie.array._core.unresolved import Part, promise
 # `x`, and length 1 reveals the same for `x[-9:9]`. Length 1 also broadcasts against any other length. The
 # large values are for functions that fail on short arrays.
 _LENGTHS = (5040, 0, 1, 2520)
+# As in NumPy, these raise `TypeError` or `RuntimeError` if their weights have another length.
+_WEIGHTED = ("average", "cov")
 
 
 def describe(
@@ -47,6 +49,9 @@ def describe(
             raise
         except (ValueError, IndexError, ZeroDivisionError):
             continue
+        except (TypeError, RuntimeError):
+            if getattr(function, "__name__", None) not in _WEIGHTED:
+                raise
         if len(examples) == 3:
             return _promised(examples, unresolved, typed)
     # If the call failed for every trial length, it needs the real lengths, so compute them now.

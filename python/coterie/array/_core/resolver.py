@@ -17,12 +17,16 @@ from coterie.array._core.types import ChunksLike, NDArray
 class Unresolved:
     """How to compute an array for which the engine has no expression yet."""
 
+    #: Whether a function that needs an unknown length computes it, instead of raising an error.
+    counts_on_demand = False
+
     def __init__(self, *inputs: object) -> None:
         # Copy the inputs, so that later assignments to the caller's arrays do not change the result.
         self.inputs = map_arrays(lambda array: array.copy(), inputs)
         self.needs = [one for one in map(unresolved_of, arrays_in(self.inputs)) if one is not None]
         for one in self.needs:
             one.check_as_input()
+            self.counts_on_demand |= one.counts_on_demand
 
     def check_as_input(self) -> None:
         """Raise an error if another `Unresolved` cannot be computed from this one."""

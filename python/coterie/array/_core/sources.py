@@ -80,7 +80,8 @@ def check_unmasked(block: object, dtype: DType, name: str) -> None:
     """Raise TypeError if a block has masked elements, whose mask would be lost."""
     if np.ma.is_masked(block):
         raise TypeError(
-            f"{name} gave masked elements, which were not promised; fill them, or say meta=np.ma.empty(0, {str(dtype)!r})"
+            f"{name} gave masked elements, which were not promised; fill them, or say meta=np.ma.empty(0, {str(dtype)!r}). "
+            "For a Dask array, pass x.map_blocks(np.ma.asarray)"
         )
 
 

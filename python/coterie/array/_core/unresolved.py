@@ -71,6 +71,7 @@ class Part(Unresolved):
     def __init__(self, call: Unresolved, index: int) -> None:
         super().__init__()
         self.needs = [call]
+        self.counts_on_demand = call.counts_on_demand
         self._index = index
 
     def step(self, resolver: Resolver) -> Array:

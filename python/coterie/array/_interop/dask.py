@@ -74,7 +74,7 @@ def array_expr_enabled() -> bool:
 def from_dask(x: Any) -> Array:
     """Return an array that reads its chunks from an array of Dask, when they are needed.
 
-    Every function converts Dask's arrays in this way. A task that several chunks need runs once in each computation.
+    Other functions take Dask's arrays, too. A task that several chunks need runs once in each computation.
 
     Dask first computes some inputs whole, in memory, and they share no tasks with the others: those with unknown
     lengths, as in data frames, with Python objects, or with strings without a width.

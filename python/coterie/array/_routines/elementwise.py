@@ -17,7 +17,14 @@ from coterie._coterie import ArrayNode
 from coterie.array._core import calls, chunking, foreign, result_chunks
 from coterie.array._core.base import Array, from_node, is_unresolved
 from coterie.array._core.calls import node
-from coterie.array._core.dispatch import IMPLEMENTATIONS, MASK_RULES, dispatch, like, push_down
+from coterie.array._core.dispatch import (
+    IMPLEMENTATIONS,
+    MASK_RULES,
+    dispatch,
+    ignores_dask_masks,
+    like,
+    push_down,
+)
 from coterie.array._core.masks import has_mask, is_masked
 from coterie.array._core.memory import from_numpy, needs_copy
 from coterie.array._core.types import ArrayLike, Casting, Chunks, DType, DTypeLike, NDArray
@@ -544,6 +551,7 @@ def choose(a: ArrayLike, choices: Iterable[object], mode: Any = "raise") -> Arra
     return mapped(pick, "choose", [asarray(a), *picked], dtype)
 
 
+@ignores_dask_masks
 @like(np.select)
 def select(condlist: Sequence[ArrayLike], choicelist: Sequence[object], default: object = 0) -> Array:
     """Take each element from the choice of the first condition that is true, as :func:`numpy.select` does.

@@ -157,7 +157,8 @@ _EXTREMES: dict[object, int] = {np.min: 1, np.max: -1, np.argmin: 1, np.argmax: 
 # These are lists, because mypy takes minutes to compare the overloads of NumPy's functions in a tuple.
 _FUNCTIONS: dict[Callable[..., object], list[object]] = {
     _moved: [
-        np.broadcast_to, np.concatenate, np.diagonal, np.repeat, np.reshape, np.roll, np.squeeze, np.transpose,
+        np.broadcast_to, np.concatenate, np.diag, np.diagonal, np.repeat, np.reshape, np.roll, np.squeeze,
+        np.transpose,
     ],
     _composed: [
         np.append, np.broadcast_arrays, np.compress, np.delete, np.diff, np.expand_dims, np.extract, np.flip,

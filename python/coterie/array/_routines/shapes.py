@@ -13,7 +13,7 @@ import numpy as np
 
 from coterie._coterie import ArrayNode
 from coterie.array._core import calls, chunking, result_chunks
-from coterie.array._core.base import Array, from_node, is_unresolved, known_shape
+from coterie.array._core.base import Array, from_node, is_unresolved, known_shape, try_counting
 from coterie.array._core.calls import node
 from coterie.array._core.dispatch import dispatch, like
 from coterie.array._core.expressions import Region
@@ -62,7 +62,11 @@ def shape(array: object) -> Shape:
     >>> da.shape(da.ones((2, 3)))
     (2, 3)
     """
-    return (array if isinstance(array, np.ndarray) else asarray(array)).shape
+    if isinstance(array, (np.ndarray, Array)):
+        return array.shape
+    converted = asarray(array)
+    try_counting(converted)
+    return converted.shape
 
 
 def ndim(array: object) -> int:
@@ -71,7 +75,7 @@ def ndim(array: object) -> int:
     >>> da.ndim(da.ones((2, 3)))
     2
     """
-    return len(shape(array))
+    return (array if isinstance(array, np.ndarray) else asarray(array)).ndim
 
 
 @like(np.transpose)

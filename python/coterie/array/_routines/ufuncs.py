@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from coterie.array._core.foreign import admit, admit_all, has_masked_chunks
+from coterie.array._core.foreign import admit, admit_all, has_masked_chunks, may_have_mask
 
 __all__ = [
     "Ufunc", "abs", "absolute", "add", "arccos", "arccosh", "arcsin", "arcsinh", "arctan", "arctan2",
@@ -21,6 +21,14 @@ __all__ = [
     "rint", "sign", "signbit", "sin", "sinh", "spacing", "sqrt", "square", "subtract", "tan", "tanh",
     "true_divide", "trunc",
 ]  # fmt: skip
+
+
+def _is_left_to_dask(operand: Any) -> bool:
+    """Whether an operand is a Dask array whose mask `admit` could lose.
+
+    Even a mask that hides nothing matters for undefined results. After boolean indexing, Dask does not declare a mask.
+    """
+    return has_masked_chunks(operand) or (may_have_mask(operand) and np.isnan(operand.size))
 
 
 class Ufunc:
@@ -46,14 +54,13 @@ class Ufunc:
         self.__doc__ = f"Apply :data:`numpy.{name}` lazily.\n\n>>> lazy = da.{name}({ones})"
 
     def __call__(self, *args: Any, **settings: Any) -> Any:
-        if any(map(has_masked_chunks, args)):
-            # Leave these to Dask. The result needs a mask for undefined elements, even if the operand's hides nothing.
+        if any(map(_is_left_to_dask, args)):
             return self._ufunc(*args, **settings)
         return self._ufunc(*map(admit, args), **admit_all(settings))  # which calls Array.__array_ufunc__
 
     def outer(self, first: Any, second: Any, **settings: Any) -> Any:
         """Apply the ufunc to each pair of an element of `first` and an element of `second`."""
-        if has_masked_chunks(first) or has_masked_chunks(second):
+        if _is_left_to_dask(first) or _is_left_to_dask(second):
             return self._ufunc.outer(first, second, **settings)
         return self._ufunc.outer(admit(first), admit(second), **admit_all(settings))
 
