@@ -176,21 +176,40 @@ def test_an_unknown_length_is_computed_when_it_is_needed(program):
 
 
 @pytest.mark.requires(package="distributed")
-def test_dasks_default_client_computes_the_chunks():
-    import distributed  # noqa: PLC0415
+class TestDasksDefaultClient:
+    @pytest.fixture
+    def client(self):
+        import distributed  # noqa: PLC0415
 
-    def on_worker(block):
-        return np.full(block.shape, "Dask" in threading.current_thread().name)
+        options = {"n_workers": 1, "threads_per_worker": 1, "host": "127.0.0.1", "dashboard_address": None}
+        options["scheduler_kwargs"] = {"dashboard_address": "127.0.0.1:0"}  # otherwise it takes port 8787
+        with distributed.Client(processes=False, protocol="tcp", **options) as client:
+            yield client
 
-    x = lazy(INTEGERS).map_blocks(on_worker, dtype=bool)
-    options = {"host": "127.0.0.1", "dashboard_address": None}
-    options["scheduler_kwargs"] = {"dashboard_address": "127.0.0.1:0"}  # otherwise it takes port 8787
-    with distributed.Client(processes=False, protocol="tcp", **options):
+    def test_computes_the_chunks(self, client):
+        def on_worker(block):
+            return np.full(block.shape, "Dask" in threading.current_thread().name)
+
+        x = lazy(INTEGERS).map_blocks(on_worker, dtype=bool)
         total = da.sum(x)
         assert total.compute() == 6
+        assert total.compute(scheduler="sync") == 6
         assert da.from_dask(x).sum().compute() == 0
+        assert pickle.loads(pickle.dumps(total)).compute() == 0
         with dask.config.set(scheduler="sync"):
             assert da.sum(x).compute() == 0
+        client.close()
+        assert total.compute() == 0
+
+    def test_releases_them_after_an_error(self, client):
+        x = lazy(INTEGERS).map_blocks(lambda block: block + 1 // int(block[0]), meta=INTEGERS[:0])
         with pytest.raises(ZeroDivisionError):
-            da.sum(x.map_blocks(lambda _: 1 / 0, meta=np.empty(0))).compute()
-    assert total.compute() == 0
+            da.sum(x).compute()
+        client.nthreads()  # futures are released on the client's event loop
+        assert not client.futures
+
+    def test_is_not_awaited_by_its_own_tasks(self, client):
+        def job():
+            return da.sum(dask.array.ones(6, chunks=3)).compute()
+
+        assert client.submit(job).result(timeout=20) == 6

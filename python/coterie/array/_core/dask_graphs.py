@@ -123,7 +123,15 @@ class Graph:
     def run_on(self, client: Any) -> None:
         """Run the tasks on a Dask cluster, and replace them by tasks that fetch the results."""
         futures = client.get(dict(self.tasks), self._keys, sync=False)
-        import_module("distributed").wait(futures)  # on this thread, where Ctrl-C arrives
+        try:
+            # Wait on this thread, where Ctrl-C arrives.
+            for future in import_module("distributed").as_completed(futures, loop=client.loop):
+                if future.status != "finished":
+                    future.result()
+        except BaseException:
+            for future in futures:  # the traceback would keep them
+                future.release()
+            raise
         task = borrowed_dask.task_spec().Task
         self.tasks = {key: task(key, future.result) for key, future in zip(self._keys, futures, strict=True)}
         self.uses = collections.Counter(self._keys)

@@ -13,6 +13,7 @@ Everything else, such as numbers, lists, NumPy arrays and pandas objects, is lef
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import math
 import weakref
@@ -242,6 +243,9 @@ def _scheduling_client() -> Client | None:
     client = default_client()
     if client is None or client.asynchronous:
         return None
+    with contextlib.suppress(ValueError):
+        import_module("distributed").get_worker()
+        return None  # a task that waits for others may occupy the only thread that could run them
     return client if import_module("dask.base").get_scheduler() == client.get else None
 
 
