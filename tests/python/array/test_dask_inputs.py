@@ -1,5 +1,6 @@
 """Dask arrays whose chunks are masked or vary, as arguments of Coterie's functions. NumPy is the oracle."""
 
+import multiprocessing
 import operator
 import pickle
 import threading
@@ -27,11 +28,14 @@ IGNORING = {
     **dict.fromkeys(
         ["bincount", "digitize", "histogram2d", "isin", "searchsorted", "union1d"], (INTEGERS, INTEGERS)
     ),
+    **dict.fromkeys(["iscomplex", "tril", "triu"], (MATRIX,)),
+    "outer": (INTEGERS, INTEGERS),
+    "where": (INTEGERS, 0, INTEGERS),
     "einsum": ("ij->i", MATRIX),
     "linalg.solve": (MATRIX, MATRIX),
     "unravel_index": (INTEGERS, (2, 3)),
 }
-RESPECTING = ["argsort", "gradient", "median", "nanmax", "nonzero", "sort", "unique"]
+RESPECTING = ["argsort", "gradient", "median", "nonzero", "sort", "unique"]
 
 
 def masked(values):
@@ -47,6 +51,7 @@ def assert_same(result, expected):
         for pair in zip(result, expected, strict=True):
             assert_same(*pair)
     else:
+        assert not hasattr(result, "mask")
         np.testing.assert_allclose(np.asarray(result), np.asarray(expected), atol=1e-12)
 
 
@@ -83,6 +88,14 @@ def test_elements_that_are_masked_later_are_refused():
     missing.append(5)
     with pytest.raises(TypeError, match="from_dask"):
         total.compute()
+
+
+@pytest.mark.parametrize("name", ["min", "max", "argmin", "argmax", "median", "percentile", "quantile"])
+def test_functions_that_skip_nan_skip_masked_floats(name):
+    values = np.ma.masked_outside([-99, 1, np.nan, 2, 4, 99], 0, 9)
+    function = operator.attrgetter(f"nan{name}")
+    others = [0.5] if name.endswith("ile") else []
+    assert_same(function(da)(lazy(values), *others), function(np)(values.filled(np.nan), *others))
 
 
 def test_a_ufunc_masks_undefined_results():
@@ -183,8 +196,10 @@ class TestDasksDefaultClient:
 
         options = {"n_workers": 1, "threads_per_worker": 1, "host": "127.0.0.1", "dashboard_address": None}
         options["scheduler_kwargs"] = {"dashboard_address": "127.0.0.1:0"}  # otherwise it takes port 8787
-        with distributed.Client(processes=False, protocol="tcp", **options) as client:
-            yield client
+        # A client that is closed inside its own `with` block would remain Dask's default scheduler.
+        client = distributed.Client(processes=False, protocol="tcp", **options)
+        yield client
+        client.close()
 
     def test_computes_the_chunks(self, client):
         def on_worker(block):
@@ -213,3 +228,14 @@ class TestDasksDefaultClient:
             return da.sum(dask.array.ones(6, chunks=3)).compute()
 
         assert client.submit(job).result(timeout=20) == 6
+
+    @pytest.mark.skipif("fork" not in multiprocessing.get_all_start_methods(), reason="needs fork")
+    @pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
+    @pytest.mark.usefixtures("client")
+    def test_is_not_awaited_by_a_forked_child(self):
+        total = da.sum(lazy(INTEGERS))
+        child = multiprocessing.get_context("fork").Process(target=lambda: assert_same(total, 12))
+        child.start()
+        child.join(20)
+        child.kill()
+        assert child.exitcode == 0

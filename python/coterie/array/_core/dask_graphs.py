@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 
 from coterie._base.borrowed import dask as borrowed_dask
+from coterie._base.system import at_fork
 from coterie._coterie import ArrayNode
 from coterie._engine.dask_graphs import in_order, keys_of as keys_of  # noqa: PLC0414 - `foreign` uses it too
 from coterie.array._core.expressions import (
@@ -72,6 +73,16 @@ class Chunks(Opaque):
         # The other CPUs are busy with other chunks, so a computation inside a task uses only this thread.
         with inside(deep=True):
             return self.convert(run.get(key), block)
+
+
+def _forget_clients() -> None:
+    for function in _alive:
+        if isinstance(function, Chunks):
+            function.client = None
+
+
+# A forked child would wait forever for a client, whose thread exists only in the parent.
+at_fork(after_in_child=_forget_clients)
 
 
 class Argument:

@@ -57,15 +57,25 @@ def like(numpy_function: Function, elementwise: bool = False) -> Callable[[_F], 
 def ignores_dask_masks(function: _F) -> _F:
     """Pass a function Dask's masked arrays without their masks, because NumPy's function of that name ignores them."""
 
-    def elements(x: object) -> object:
-        return import_module("dask.array.ma").getdata(x)
+    return _converting(function, lambda x: import_module("dask.array.ma").getdata(x))
 
+
+def fills_dask_masks(function: _F) -> _F:
+    """Pass a function that skips nan Dask's arrays of floats with nan in place of their masked elements."""
+
+    def filled(x: Any) -> object:
+        return import_module("dask.array.ma").filled(x, np.nan) if x.dtype.kind == "f" else x
+
+    return _converting(function, filled)
+
+
+def _converting(function: _F, convert: Callable[[Any], object]) -> _F:
     @functools.wraps(function)
-    def unmasking(*args: object, **kwargs: object) -> object:
-        args, kwargs = map_arrays(elements, (args, kwargs), may_have_mask)
+    def wrapper(*args: object, **kwargs: object) -> object:
+        args, kwargs = map_arrays(convert, (args, kwargs), may_have_mask)
         return function(*args, **kwargs)
 
-    return cast("_F", unmasking)
+    return cast("_F", wrapper)
 
 
 def register_by_name(functions: Mapping[str, Function]) -> None:

@@ -338,6 +338,7 @@ def angle(x: ArrayLike, deg: bool = False) -> Array:
     return radians * (180 / np.pi) if deg else radians
 
 
+@ignores_dask_masks
 def where(condition: ArrayLike, x: object = None, y: object = None) -> Any:
     """Take elements of `x` where the condition is true, and of `y` elsewhere, as :func:`numpy.where` does.
 
@@ -491,7 +492,7 @@ def fix(x: ArrayLike) -> Array:
 
 
 i0 = _lazily(np.i0)
-iscomplex = _lazily(np.iscomplex)
+iscomplex = ignores_dask_masks(_lazily(np.iscomplex))
 isneginf = _lazily(np.isneginf)
 isposinf = _lazily(np.isposinf)
 isreal = _lazily(np.isreal)

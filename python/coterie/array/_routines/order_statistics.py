@@ -12,7 +12,7 @@ import numpy as np
 from coterie.array._core import calls
 from coterie.array._core.base import Array, with_chunks
 from coterie.array._core.calls import node
-from coterie.array._core.dispatch import like
+from coterie.array._core.dispatch import fills_dask_masks, like
 from coterie.array._core.expressions import Block
 from coterie.array._core.interface import SplitEvery
 from coterie.array._core.types import ArrayLike, Axes, DType, NDArray, Shape
@@ -138,6 +138,7 @@ def median(a: ArrayLike, axis: Axes = None, keepdims: bool = False) -> Array:
     return _ranked(a, axis, keepdims, np.median)
 
 
+@fills_dask_masks
 @like(np.nanmedian)
 def nanmedian(a: ArrayLike, axis: Axes = None, keepdims: bool = False) -> Array:
     """Return the median along axes without nan, as :func:`numpy.nanmedian` does.
@@ -169,6 +170,7 @@ def percentile(
     return _ranked(a, axis, keepdims, np.percentile, method, q, weights)
 
 
+@fills_dask_masks
 @like(np.nanpercentile)
 def nanpercentile(
     a: ArrayLike,
@@ -205,6 +207,7 @@ def quantile(
     return _ranked(a, axis, keepdims, np.quantile, method, q, weights)
 
 
+@fills_dask_masks
 @like(np.nanquantile)
 def nanquantile(
     a: ArrayLike,

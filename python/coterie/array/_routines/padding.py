@@ -9,7 +9,7 @@ import numpy as np
 
 from coterie.array._core import calls, result_chunks
 from coterie.array._core.base import Array, with_chunks
-from coterie.array._core.dispatch import like
+from coterie.array._core.dispatch import ignores_dask_masks, like
 from coterie.array._core.types import ArrayLike
 from coterie.array._routines import elementwise
 from coterie.array._routines.arguments import axis_of, key_along
@@ -120,6 +120,7 @@ def _triangle(m: ArrayLike, k: int, lower: bool) -> Array:
     return elementwise.where(mask if lower else ~mask, m, np.zeros((), m.dtype))
 
 
+@ignores_dask_masks
 @like(np.tril)
 def tril(m: ArrayLike, k: int = 0) -> Array:
     """Return the lower triangle of an array, with zeros above a diagonal, as :func:`numpy.tril` does.
@@ -131,6 +132,7 @@ def tril(m: ArrayLike, k: int = 0) -> Array:
     return _triangle(m, k, lower=True)
 
 
+@ignores_dask_masks
 @like(np.triu)
 def triu(m: ArrayLike, k: int = 0) -> Array:
     """Return the upper triangle of an array, with zeros below a diagonal, as :func:`numpy.triu` does.

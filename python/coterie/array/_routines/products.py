@@ -180,6 +180,7 @@ def vdot(a: ArrayLike, b: ArrayLike) -> Array:
     return dot(asarray(a).conj().ravel(), asarray(b).ravel())
 
 
+@ignores_dask_masks
 @like(np.outer)
 def outer(a: ArrayLike, b: ArrayLike) -> Array:
     """Return the outer product of two flattened arrays, as :func:`numpy.outer` does.

@@ -17,7 +17,7 @@ import numpy as np
 from coterie.array._core import calls, chunking
 from coterie.array._core.base import Array, from_node, is_same, is_unresolved, known_shape, state_of
 from coterie.array._core.calls import node
-from coterie.array._core.dispatch import dispatch
+from coterie.array._core.dispatch import dispatch, fills_dask_masks
 from coterie.array._core.expressions import Region
 from coterie.array._core.interface import Options, Out, SplitEvery
 from coterie.array._core.masks import is_masked, unmasked
@@ -864,6 +864,7 @@ def nanstd(
     return _reduce(np.nanstd, _root(_nanvar), a, axis, keepdims, options, dtype=dtype, ddof=ddof)
 
 
+@fills_dask_masks
 def nanmin(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
     """Return the minimum along axes without nan, as :func:`numpy.nanmin` does.
 
@@ -873,6 +874,7 @@ def nanmin(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: U
     return _reduce(np.nanmin, _skip_minimum, a, axis, keepdims, options)
 
 
+@fills_dask_masks
 def nanmax(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
     """Return the maximum along axes without nan, as :func:`numpy.nanmax` does.
 
@@ -882,6 +884,7 @@ def nanmax(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: U
     return _reduce(np.nanmax, _skip_maximum, a, axis, keepdims, options)
 
 
+@fills_dask_masks
 def nanargmin(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
     """Return the index of the minimum without nan, as :func:`numpy.nanargmin` does.
 
@@ -891,6 +894,7 @@ def nanargmin(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options
     return _reduce(np.nanargmin, _least_number, a, axis, keepdims, options)
 
 
+@fills_dask_masks
 def nanargmax(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
     """Return the index of the maximum without nan, as :func:`numpy.nanargmax` does.
 
