@@ -20,11 +20,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from importlib import import_module
 from typing import Any
 
 import numpy as np
 
 from coterie.array._core.base import Array, assign
+from coterie.array._core.foreign import may_have_mask
 from coterie.array._core.interface import SplitEvery
 from coterie.array._core.masks import is_masked
 from coterie.array._core.memory import needs_copy
@@ -259,6 +261,8 @@ def getmaskarray(a: ArrayLike) -> Array:
     >>> da.ma.getmaskarray(da.ma.masked_equal(da.arange(3), 1)).compute()
     array([False,  True, False])
     """
+    if may_have_mask(a):
+        return elementwise.asarray(import_module("dask.array.ma").getmaskarray(a))
     return masking.mask_of(elementwise.asarray(a))
 
 

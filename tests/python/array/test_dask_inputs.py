@@ -35,7 +35,7 @@ IGNORING = {
     "linalg.solve": (MATRIX, MATRIX),
     "unravel_index": (INTEGERS, (2, 3)),
 }
-RESPECTING = ["argsort", "gradient", "median", "nonzero", "sort", "unique"]
+RESPECTING = ["argsort", "gradient", "median", "sort", "unique"]
 
 
 def masked(values):
@@ -90,12 +90,21 @@ def test_elements_that_are_masked_later_are_refused():
         total.compute()
 
 
-@pytest.mark.parametrize("name", ["min", "max", "argmin", "argmax", "median", "percentile", "quantile"])
+@pytest.mark.parametrize(
+    "name", ["cumsum", "cumprod", "min", "max", "argmin", "argmax", "median", "percentile", "quantile"]
+)
 def test_functions_that_skip_nan_skip_masked_floats(name):
     values = np.ma.masked_outside([-99, 1, np.nan, 2, 4, 99], 0, 9)
     function = operator.attrgetter(f"nan{name}")
     others = [0.5] if name.endswith("ile") else []
     assert_same(function(da)(lazy(values), *others), function(np)(values.filled(np.nan), *others))
+
+
+@pytest.mark.parametrize("name", ["argwhere", "flatnonzero", "nonzero"])
+@pytest.mark.parametrize("convert", [lazy, da.from_array])
+def test_masked_elements_count_as_zero_in_a_search(name, convert):
+    values = masked(MATRIX) > 0
+    assert_same(getattr(da, name)(convert(values)), getattr(np, name)(values))
 
 
 def test_a_ufunc_masks_undefined_results():
@@ -157,6 +166,7 @@ def test_a_mask_that_dask_does_not_declare():
     values = masked(INTEGERS)
     assert da.negative(selected(values)).compute().tolist() == (-values).tolist()
     for x in (selected(values), dask.array.from_delayed(dask.delayed(values), (6,), values.dtype)):
+        assert_same(da.ma.getmaskarray(x), values.mask)
         assert_same(da.histogram(x), np.histogram(values))
         with pytest.raises(TypeError, match=r"map_blocks\(np.ma.asarray\)"):
             da.sum(x).compute()

@@ -147,6 +147,12 @@ def _reduced(
     return make(data, reductions.sum(kept, axis=axis, keepdims=keepdims) <= settings.get("ddof", 0))
 
 
+def _located(_: object, routine: _Routine, a: ArrayLike) -> object:
+    """Find the elements that are neither zero nor masked."""
+    x = elementwise.asarray(a)
+    return routine(filled(x, np.zeros((), x.dtype)))
+
+
 def _range(_: object, _routine: object, x: Array, **kwargs: Any) -> Array:
     return reductions.max(x, **kwargs) - reductions.min(x, **kwargs)
 
@@ -173,6 +179,7 @@ _FUNCTIONS: dict[Callable[..., object], list[object]] = {
         np.all, np.any, np.argmax, np.argmin, np.max, np.mean, np.min, np.nanmean, np.nanprod, np.nanstd,
         np.nansum, np.nanvar, np.prod, np.std, np.sum, np.var,
     ],
+    _located: [np.argwhere, np.flatnonzero, np.nonzero],
     _range: [np.ptp],
     lambda _, __, *args: where(*args): [np.where],
     _elementwise: [np.ufunc],

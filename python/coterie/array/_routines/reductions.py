@@ -986,6 +986,7 @@ def cumprod(
     return _scan(a, axis, dtype, out, method, np.cumprod)
 
 
+@fills_dask_masks
 def nancumsum(
     a: ArrayLike,
     axis: int | None = None,
@@ -1002,6 +1003,7 @@ def nancumsum(
     return _scan(a, axis, dtype, out, method, np.nancumsum)
 
 
+@fills_dask_masks
 def nancumprod(
     a: ArrayLike,
     axis: int | None = None,
