@@ -17,9 +17,7 @@ INTEGERS = np.array([0, 1, 1, 2, 3, 5])
 
 # The functions that ignore masks in NumPy, with their arguments.
 IGNORING = {
-    **dict.fromkeys(
-        ["corrcoef", "cov", "histogram", "histogramdd", "tril_indices_from", "triu_indices_from"], (MATRIX,)
-    ),
+    **dict.fromkeys(["corrcoef", "cov", "histogram", "tril_indices_from", "triu_indices_from"], (MATRIX,)),
     **{f"fft.{name}": (MATRIX,) for name in ["fft", "irfft2", "fftn", "fftshift", "ifftshift"]},
     **{
         f"linalg.{name}": (MATRIX,)
@@ -31,6 +29,7 @@ IGNORING = {
     **dict.fromkeys(["iscomplex", "tril", "triu"], (MATRIX,)),
     "outer": (INTEGERS, INTEGERS),
     "where": (INTEGERS, 0, INTEGERS),
+    "histogramdd": (MATRIX, 2, [(-1, 1)] * 4),  # NumPy 2.1 takes a missing range from the unmasked elements
     "einsum": ("ij->i", MATRIX),
     "linalg.solve": (MATRIX, MATRIX),
     "unravel_index": (INTEGERS, (2, 3)),

@@ -56,7 +56,6 @@ def like(numpy_function: Function, elementwise: bool = False) -> Callable[[_F], 
 
 def ignores_dask_masks(function: _F) -> _F:
     """Pass a function Dask's masked arrays without their masks, because NumPy's function of that name ignores them."""
-
     return _converting(function, lambda x: import_module("dask.array.ma").getdata(x))
 
 
