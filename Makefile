@@ -410,11 +410,11 @@ test-next-format: ## upgrade from this build to one with a raised format, and do
 	RELEASES=next CARGO="$(CARGO)" scripts/test-upgrade.sh $(FEATURES)
 
 MIXED_SEEDS ?= 10
-PYTHON_BEFORE ?= target/tags/python-e267bc4/bin/python target/tags/python-8ebf0b9/bin/python
+PYTHON_BEFORE ?= target/tags/python-f3df5b3/bin/python target/tags/python-e267bc4/bin/python target/tags/python-8ebf0b9/bin/python
 # The last release that cannot encrypt by a secret.
 PYTHON_0_3_0 := target/tags/python-924b318/bin/python
 .PHONY: test-mixed
-test-mixed: set-up-tests wheel $(PYTHON_BEFORE) $(PYTHON_0_3_0) ## recipes against a model, with members and clients of 0.5.0 or 0.4.0 mixed in (MIXED_SEEDS=100, PYTHON_BEFORE=a Python with a release)
+test-mixed: set-up-tests wheel $(PYTHON_BEFORE) $(PYTHON_0_3_0) ## recipes against a model, with members and clients of each release since 0.4.0 mixed in (MIXED_SEEDS=100, PYTHON_BEFORE=a Python with a release)
 	for python in $(abspath $(PYTHON_BEFORE)); do \
 		COTERIE_PYTHON_BEFORE=$$python COTERIE_MODEL_SEEDS=$(MIXED_SEEDS) $(BIN)/python -m pytest -q tests/mixed || exit; \
 	done

@@ -1,6 +1,6 @@
 """Compares the installed build with an earlier commit: members, pools, arrays, rings, simulations and Raft.
 
-    python benches/bench_release.py [--commit e267bc4] [--only members,pool] [--starts 5] [--rounds 12]
+    python benches/bench_release.py [--commit f3df5b3] [--only members,pool] [--starts 5] [--rounds 12]
 
 The first run builds that commit in `target/releases`, which takes some minutes. A machine's speed can change
 from second to second, so both builds take short turns, and the ratio is the median of the turns' ratios. A
@@ -32,7 +32,7 @@ Turn = Callable[[], float]
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--commit", default="e267bc4")
+    parser.add_argument("--commit", default="f3df5b3")
     parser.add_argument("--only", default="", help="parts of the names of workloads, with commas")
     parser.add_argument("--starts", type=int, default=5)
     parser.add_argument("--rounds", type=int, default=12, help="turns of each build after a start")

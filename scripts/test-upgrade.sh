@@ -20,7 +20,7 @@ if [ "${RELEASES:-}" = next ]; then
     COTERIE_BUILD_BEFORE=$before exec "$cargo" test --quiet --locked --features "$features,raised-version" \
         --test member --test rust -- --include-ignored upgrade:: releases::
 fi
-for release in ${RELEASES:-e267bc4 8ebf0b9 924b318 47cbea8 24f4c13}; do
+for release in ${RELEASES:-f3df5b3 e267bc4 8ebf0b9 924b318 47cbea8 24f4c13}; do
     git rev-parse --quiet --verify "$release^{commit}" > /dev/null ||
         { echo "this clone lacks the release $release. Type: git fetch --unshallow" >&2; exit 1; }
     # Each release has a target directory of its own, because cargo mistakes sources of the same name and
