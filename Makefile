@@ -67,7 +67,7 @@ CHECKS := set-up check-pins lint& wheel docs& check-stubs typing lint notebooks 
 # With .ci/run, these run every test. `coverage` runs all of tests/python and tests/engines, whatever their markers.
 NIGHTLY := coverage test-rust-slow worlds test-applications test-fuzz test-chaos test-power test-upgrade test-next-format test-mixed \
 	test-pythons test-lowest test-newest test-source test-doctor soak-pool test-portable-pool test-free-threaded test-scientific \
-	check-macos test-arm test-windows
+	test-released-slow test-released-earlier check-macos test-arm test-windows
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
@@ -239,7 +239,8 @@ SLOW_BUILD := --quiet --locked --profile slow-tests --features mutants
 RUST_TESTS := --test rust --test member
 PRELOAD := --quiet --locked --manifest-path tests/preload/Cargo.toml --target-dir target/preload
 # Three processes for two CPUs, because many tests wait for time to pass. `worksteal` spreads the last tests.
-PYTEST = $(BIN)/python -m pytest -q -n 3 --dist worksteal $(PYTEST_OPTIONS)
+PYTEST_WORKERS := -q -n 3 --dist worksteal
+PYTEST = $(BIN)/python -m pytest $(PYTEST_WORKERS) $(PYTEST_OPTIONS)
 
 .PHONY: build-tests
 build-tests: | $(MADE)
@@ -399,6 +400,18 @@ FUZZ_SECONDS ?= 60
 .PHONY: fuzz
 fuzz: ## fuzz targets, guided by coverage (FUZZ_SECONDS=600 each, FUZZ="frames::frames_of_a_stream" for one)
 	CARGO="$(CARGO)" scripts/fuzz.sh $(FUZZ_SECONDS) $(FUZZ)
+
+RELEASE ?= 0.6.0
+test_release = $(BIN)/python tests/released/run.py $(1) $(PYTEST_WORKERS) $(PYTEST_OPTIONS) $(RELEASED_TESTS)
+.PHONY: test-released test-released-slow test-released-earlier
+test-released: set-up-tests wheel ## the last release's quick tests, examples and manual, on this build (RELEASED_TESTS=tests/python/pool for a part)
+	$(call test_release,$(RELEASE))
+
+test-released-slow: set-up-tests wheel ## its slow tests
+	$(call test_release,$(RELEASE) --slow)
+
+test-released-earlier: set-up-tests wheel ## the quick tests, examples and manual of the release before it
+	$(call test_release,0.5.0)
 
 .PHONY: test-upgrade
 test-upgrade: set-up-tests wheel ## open what each release has stored, and replace its members by those of this build

@@ -172,6 +172,10 @@ def divide(first: int, second: int) -> float:
     return first / second
 
 
+# A failed job stores its traceback, which must not name a directory of this machine.
+divide.__code__ = divide.__code__.replace(co_filename=Path(__file__).name)
+
+
 def tidy() -> str:
     return "tidy"
 
@@ -230,6 +234,19 @@ def write_since_format_6(client: Client, url: str, secret: Path, home: str) -> N
     cache(lambda path, session: ["recorded", path, session])("/cart", session=1)
 
 
+def write_since_format_8(client: Client, home: str) -> None:
+    """Set deadlines in each way that is new in 0.6.0, and leave a job with its own tries."""
+    kv = client.kv
+    prefix = f"new/{home}/deadline/"
+    kv.put(prefix + "added", "1")
+    kv.expire(prefix + "added", CENTURY / 2)
+    kv.put(prefix + "removed", "2", ttl=60)
+    kv.expire(prefix + "removed", None)
+    kv.compare_and_swap(prefix + "swapped", None, "3", ttl=CENTURY / 2)
+    job = Tasks(f"{home} own tries", client).task(add, tries=1).enqueue(1, "text")
+    kv.put(f"new/{home}/job with own tries", job.id)
+
+
 def write_brief_key(client: Client) -> None:
     """Write a key that expires soon after the members start again. They must stop before it does."""
     revision = client.kv.put("new/brief", "for three seconds", ttl=3)
@@ -267,9 +284,11 @@ def check_snapshots(directory: Path, last_entry: int) -> None:
 
 def record_cluster(root: Path) -> None:
     """Write the directories of three members, their audit files, backups and an archive."""
+    # The archiver's own writes make this log longer than those of the single members.
+    settings = SETTINGS | {"snapshot_entries": 2700}
     # A member dials the addresses that it has stored before those in `peers`. Nothing can listen on port 0,
     # so the members of a test never reach another program.
-    cluster = coterie.Cluster(3, root / "cluster", audit=root / "audit", advertise="127.0.0.1:0", **SETTINGS)
+    cluster = coterie.Cluster(3, root / "cluster", audit=root / "audit", advertise="127.0.0.1:0", **settings)
     with cluster, cluster.connect(timeout=60) as client:
         secret_file = root / "cluster" / "secret"
         secret = ["--secret-file", str(secret_file)]
@@ -278,6 +297,7 @@ def record_cluster(root: Path) -> None:
         client.roles.enable()
         write_first_half(client)
         write_since_format_6(client, cluster.url, secret_file, "snapshot")
+        write_since_format_8(client, "snapshot")
         caller = multiprocessing.get_context("spawn").Process(
             target=call_and_die, args=(cluster.url, secret_file)
         )
@@ -293,6 +313,7 @@ def record_cluster(root: Path) -> None:
                 _taken = write_second_half(client)
                 last_early_entry = client.status().last
                 write_since_format_6(client, cluster.url, secret_file, "log")
+                write_since_format_8(client, "log")
                 command("backup", cluster.url, root / "full.backup", *secret)
                 since = ["--since", root / "base.backup"]
                 command("backup", cluster.url, root / "differential.backup", *since, *secret)
@@ -375,6 +396,7 @@ NOT_PICKLED = {
     "coterie.ring": "Ring",
     "coterie.sim": "Outbox Random Shrunk World",
     "coterie.tasks": "Job Task Tasks",
+    "coterie.testing": "Actor ActorWorld",
     "coterie.textbook": "DistributedSystem Ledger Node Paxos PaxosAcceptor Raft RaftFollower RaftLeader",
 }
 
@@ -434,6 +456,9 @@ VALUES = [
     "coterie.check.REFUSED",
     "coterie.check.UNHEARD",
     "coterie.sim.Faults([coterie.sim.Crash(1, start=2.0, length=0.5), coterie.sim.Drop(0.25)])",
+    "coterie.tasks.RunningJob('id', 'add', 1, 3)",
+    "coterie.tasks.Failure('id', 'add', (1,), {'second': 2}, 3, 'why', 'where')",
+    "coterie.testing.ActorFault('pause', 'worker-1', step=4, seconds=16.0)",
     "coterie.textbook.LedgerBlock(1, 'hash', 'parent', ('entry',), {'a': 'signature'})",
 ]
 
@@ -541,6 +566,7 @@ def other_objects(ledger: textbook.Ledger) -> dict[str, Any]:
         joblib.CoterieBackend(),
         sim.Process(),
         world.trace,
+        world.play(),
         world.plot(events=8),
         ledger.proof("Bob pays Cid 2"),
         *(coordinator, participant, proposer, acceptor, leader, follower, observer),

@@ -14,6 +14,7 @@ import dataclasses
 import functools
 import json
 import lzma
+import math
 import pickle
 import queue
 import re
@@ -83,6 +84,14 @@ RELEASES = [
         "line 2306 has the hash 3fa8d266da1c3b30b50470acd94d09d25dbb48cf93d8b04e5a7c72248966ba2d",
         pickled_values=155,
         format_6=(3, 688, 690, 2096),
+    ),
+    Release(
+        "f3df5b3",
+        (5, 877, 879, 2281),
+        (3, 755, 757, 2161),
+        "line 2387 has the hash 6a6ca48200d41198e5d5dbb5420cf68cef366e7c183f0bdef6283b15e5527bdd",
+        pickled_values=158,
+        format_6=(3, 847, 849, 2253),
     ),
 ]
 
@@ -395,7 +404,7 @@ def test_a_ledger_and_a_proof_are_verified(release, unpickled):
 
 
 def test_values_and_exceptions_equal_those_that_the_same_expression_makes_today(release, unpickled):
-    for module in ("array.stats", "balance", "protocol", "raft", "ring"):
+    for module in ("array.stats", "balance", "protocol", "raft", "ring", "testing"):
         import_module(f"coterie.{module}")
     assert len(release.pickles["values"]) == release.pickled_values
     for expression in release.pickles["values"]:
@@ -639,15 +648,16 @@ def test_a_key_keeps_its_time_to_live_until_it_is_written_again(opened, home):
         assert key not in kv  # backups leave such keys out
         return
     assert kv[key] == b"for fifty years"
-    assert kv.entry(key).lease
+    assert CENTURY / 4 < kv.ttl(key) <= CENTURY / 2
     kv.put(key, "forever")
-    assert not kv.entry(key).lease
+    assert (kv.ttl(key), bool(kv.entry(key).lease)) == (math.inf, False)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("members", "directory"), [(3, "cluster"), (1, "format-6")])
-def test_a_key_that_a_release_has_written_expires(members, directory, tmp_path):
-    with started(members, unpack(RELEASES[2], tmp_path) / directory) as (_, client):
+@pytest.mark.parametrize("recorded", RELEASES[2:], ids=lambda release: release.commit)
+def test_a_key_that_a_release_has_written_expires(recorded, members, directory, tmp_path):
+    with started(members, unpack(recorded, tmp_path) / directory) as (_, client):
         revision = int(client.kv["new/revision of brief"])
         assert client.kv.entry("new/brief", revision=revision).value == b"for three seconds"
         eventually(lambda: "new/brief" not in client.kv, "the key stays")
@@ -727,3 +737,40 @@ def test_a_cached_result_is_found_without_its_ignored_argument(opened, home):
     assert page("/cart", session=2) == ["recorded", "/cart", 1]
     page.invalidate("/cart", session=3)
     assert page("/cart", session=4) == ["new", "/cart", 4]
+
+
+# New in 0.6.0
+
+since_format_8 = pytest.mark.parametrize(
+    "opened", [(release, "members") for release in RELEASES[3:]], indirect=True, ids=source_id, scope="module"
+)
+
+
+@pytest.mark.slow
+@since_format_8
+@in_snapshot_and_log
+def test_deadlines_stay_as_they_were_last_set(opened, home):
+    kv = opened.client.kv
+    prefix = f"new/{home}/deadline/"
+    assert [entry.value for entry in kv.range(prefix)] == [b"1", b"2", b"3"]
+    assert kv.ttl(prefix + "removed") == math.inf
+    for name in ("added", "swapped"):
+        assert CENTURY / 4 < kv.ttl(prefix + name) <= CENTURY / 2
+
+
+@pytest.mark.slow
+@since_format_8
+@in_snapshot_and_log
+def test_a_job_of_a_task_with_its_own_tries_runs(opened, home):
+    tasks = Tasks(f"{home} own tries", opened.client)
+    tasks.task(lambda first, second: f"{first} {second}", name="add", tries=1)
+    tasks.drain()
+    job = tasks.job(opened.client.kv[f"new/{home}/job with own tries"].decode())
+    assert job.result(timeout=0) == "1 text"
+
+
+@pytest.mark.parametrize("recorded", RELEASES[3:], ids=lambda release: release.commit)
+def test_a_player_is_saved(recorded, tmp_path):
+    player = pickle.loads(base64.b64decode(recorded.pickles["objects"]["Player"]))
+    player.save(tmp_path / "election.html")
+    assert "n3" in (tmp_path / "election.html").read_text(encoding="utf-8")
