@@ -1,0 +1,17 @@
+"""scikit-learn searches through joblib, with a class from `__main__`, nested parallel calls and fits that fail."""
+
+import json
+
+import pytest
+from programs import output_of
+
+FAILED = -1
+
+
+@pytest.mark.ci
+def test_a_grid_search_has_the_results_of_loky():
+    expected = json.loads(output_of("-m", "search_grid", "loky"))
+    actual = json.loads(output_of("-m", "search_grid", "coterie"))
+    assert expected.pop("share_on_coterie") == [0, 0, FAILED] * 2
+    assert actual.pop("share_on_coterie") == [1, 1, FAILED] * 2
+    assert actual == expected
