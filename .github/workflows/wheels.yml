@@ -29,6 +29,9 @@ jobs:
 
   linux:
     runs-on: ${{ matrix.target == 'aarch64' && 'ubuntu-24.04-arm' || 'ubuntu-latest' }}
+    # Only x86-64 with glibc is tested before a release. The steps have the time limits, because a job that exceeds its
+    # own limit counts as canceled, not as failed.
+    continue-on-error: ${{ matrix.target != 'x86_64' || matrix.libc != 'manylinux_2_28' }}
     strategy:
       fail-fast: false
       matrix:
@@ -39,11 +42,13 @@ jobs:
     steps:
       - uses: actions/checkout@v6
       - uses: PyO3/maturin-action@v1
+        timeout-minutes: 45
         with:
           target: ${{ matrix.libc == 'musllinux_1_2' && format('{0}-unknown-linux-musl', matrix.target) || matrix.target }}
           manylinux: ${{ matrix.libc }}
           args: --release --locked --out dist --interpreter ${{ matrix.interpreter }}
       - name: Import the wheel and run the README's programs, with the C library that it is built for
+        timeout-minutes: 15
         env:
           IMAGE: python:3.11-${{ matrix.libc == 'musllinux_1_2' && 'alpine' || 'slim' }}
           INTERPRETER: ${{ matrix.interpreter }}
@@ -61,6 +66,7 @@ jobs:
 
   macos:
     runs-on: ${{ matrix.target == 'x86_64' && 'macos-15-intel' || 'macos-latest' }}
+    timeout-minutes: 60
     strategy:
       fail-fast: false
       matrix:
@@ -87,6 +93,7 @@ jobs:
 
   windows:
     runs-on: windows-latest
+    timeout-minutes: 60
     defaults:
       run:
         shell: bash
@@ -128,9 +135,15 @@ jobs:
           name: source
           path: dist/*.tar.gz
 
+  # This waits for macOS and Windows, but does not require them. A job uploads its wheel last, so a failed one is left out.
   publish:
     needs: [tag, tests, linux, macos, windows, source]
-    if: startsWith(github.ref, 'refs/tags/v')
+    if: >-
+      !cancelled()
+      && needs.tag.result == 'success'
+      && needs.tests.result == 'success'
+      && needs.linux.result == 'success'
+      && needs.source.result == 'success'
     runs-on: ubuntu-latest
     environment: release
     permissions:
@@ -141,3 +154,5 @@ jobs:
           path: dist
           merge-multiple: true
       - uses: pypa/gh-action-pypi-publish@release/v1
+        with:
+          skip-existing: true # running a failed job again adds its wheel to the release
