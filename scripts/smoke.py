@@ -7,6 +7,7 @@ import pkgutil
 import re
 import subprocess
 import sys
+import tempfile
 
 import coterie
 
@@ -25,6 +26,18 @@ OPTIONAL = (
 )
 # Some of its modules are for one system. The others import those that they need.
 SYSTEM = "coterie._base.system."
+# This line makes a program start its workers as on macOS and Windows.
+SPAWN = 'import multiprocessing; multiprocessing.set_start_method("spawn", force=True)\n'
+EXAMPLE = re.compile(r"^```python\n(.*?)^```$(?:\n\n```text\n(.*?)^```$)?", flags=re.MULTILINE | re.DOTALL)
+
+
+def check_example(source: str, expected: str) -> None:
+    """Run a program from a file, because spawned workers do not import a program that is given with `-c`."""
+    with tempfile.TemporaryDirectory() as directory:
+        script = pathlib.Path(directory, "example.py")
+        script.write_text(source, encoding="utf-8")
+        output = subprocess.check_output([sys.executable, script], text=True, timeout=100)
+    assert output == expected, f"{source}\nhas printed:\n{output}"
 
 
 def main() -> None:
@@ -45,12 +58,13 @@ def main() -> None:
     assert re.search(r"--quota \S+\s+\w+ \w+ \w+", options), options
     assert pathlib.Path(coterie.__file__).with_name("py.typed").exists()
     readme = (pathlib.Path(__file__).parents[1] / "README.md").read_text(encoding="utf-8")
-    examples = re.findall(r"^```python\n(.*?)^```$", readme, flags=re.MULTILINE | re.DOTALL)
+    examples = EXAMPLE.findall(readme)
     assert examples
     has_numpy = importlib.util.find_spec("numpy") is not None
-    runnable = [example for example in examples if has_numpy or "coterie.array" not in example]
-    for example in runnable:
-        subprocess.run([sys.executable, "-c", example], check=True, timeout=100)
+    runnable = [(code, output) for code, output in examples if has_numpy or "coterie.array" not in code]
+    for code, output in runnable:
+        check_example(code, output)
+        check_example(SPAWN + code, output)
     print(f"smoke: coterie {coterie.__version__}, {len(modules)} modules, {len(coterie.__all__)} names")
     print(f"smoke: {len(runnable)} of the README's {len(examples)} programs have run")
 

@@ -8,6 +8,12 @@ import sys
 from collections.abc import Mapping
 from typing import Any
 
+# First lines for a program: its workers start as is usual on this system (Linux forks), or as on macOS and Windows.
+START_LINES = {
+    "default": "\n",
+    "spawn": 'import multiprocessing; multiprocessing.set_start_method("spawn", force=True)\n',
+}
+
 
 def run_python(
     *arguments: str | os.PathLike[str],

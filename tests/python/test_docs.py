@@ -8,9 +8,9 @@ import pkgutil
 import re
 from importlib import import_module
 from pathlib import Path
-from types import CodeType
 
 import pytest
+from programs import START_LINES, run_python
 
 import coterie.array
 
@@ -58,17 +58,24 @@ def doctests() -> list[doctest.DocTest]:
     return [test for test in tests if test.examples]
 
 
-def blocks() -> list[tuple[str, CodeType, str | None]]:
+def blocks() -> list[tuple[str, str, str | None]]:
     """Each Python block, with the output that a text block right below it shows."""
-    compiled = []
+    examples = []
     for page in PAGES:
         text = page.read_text(encoding="utf-8")
         for match in BLOCK.finditer(text):
-            line = text.count("\n", 0, match.start()) + 1
+            lines_above = text.count("\n", 0, match.start())
+            location = f"{page.relative_to(ROOT).as_posix()}:{lines_above + 1}"
             # The blank lines make a traceback name the right line of the page.
-            code = compile("\n" * line + match[1], str(page), "exec", dont_inherit=True)
-            compiled.append((f"{page.relative_to(ROOT)}:{line}", code, match[2]))
-    return compiled
+            examples.append((location, "\n" * lines_above + match[1], match[2]))
+    return examples
+
+
+def mark_block(location: str, code: str, output: str | None) -> object:
+    """The README's programs are quick tests, and the README shows all that they print."""
+    if location.startswith("README.md"):
+        return pytest.param(code, output or "", id=location)
+    return pytest.param(code, output, id=location, marks=[pytest.mark.slow, pytest.mark.ci])
 
 
 def with_requirements(test: doctest.DocTest) -> object:
@@ -86,15 +93,28 @@ def test_docstring(example: doctest.DocTest) -> None:
     assert results.attempted > 0
 
 
-@pytest.mark.parametrize(
-    ("location", "code", "output"), [pytest.param(*block, id=block[0]) for block in blocks()]
-)
-def test_page(location, code, output, tmp_path, monkeypatch, capsys) -> None:
-    # Each block stands alone, as a reader would copy it, and leaves nothing behind.
-    monkeypatch.chdir(tmp_path)
-    exec(code, {"__name__": location})
-    if location.startswith("README.md"):
-        assert capsys.readouterr().out == (output or "")
+@pytest.mark.parametrize("start", START_LINES)
+@pytest.mark.parametrize(("code", "output"), [mark_block(*block) for block in blocks()])
+def test_a_block_runs_from_a_file(code, output, start, tmp_path) -> None:
+    (tmp_path / "example.py").write_text(START_LINES[start] + code, encoding="utf-8")
+    warnings = ["-Werror:::__main__", "-Werror::ResourceWarning"]
+    done = run_python(*warnings, "example.py", cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    # An exception in a thread, a worker or a finalizer does not change the exit code.
+    assert not re.search(r"Traceback|Exception ignored", done.stderr), done.stderr
+    if output is not None:
+        assert done.stdout == output
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_the_tests_of_protocols_run_under_pytest(tmp_path) -> None:
+    page = (ROOT / "docs/testing-protocols.md").read_text(encoding="utf-8")
+    for name, (code, _) in zip(["test_counter.py", "test_gossip.py"], BLOCK.findall(page), strict=True):
+        (tmp_path / name).write_text(code, encoding="utf-8")
+    report = run_python("-m", "pytest", "-q", cwd=tmp_path).stdout
+    assert "FAILED test_counter.py::test_numbers_are_unique" in report
+    assert "1 failed, 1 passed" in report
 
 
 @pytest.mark.slow

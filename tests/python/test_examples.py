@@ -11,16 +11,32 @@ from urllib.request import urlopen
 
 import pytest
 from ports import free_ports
+from programs import START_LINES, output_of
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.parametrize("method", START_LINES)]
 
-@pytest.mark.slow
+
+def read_example(name: str, method: str) -> str:
+    return START_LINES[method] + (EXAMPLES / name).read_text(encoding="utf-8")
+
+
+def test_the_program_for_all_engines_runs_on_local_processes(tmp_path: Path, method: str) -> None:
+    program = tmp_path / "engines.py"
+    program.write_text(read_example("engines.py", method), encoding="utf-8")
+    primes, mean = output_of(program).splitlines()
+    assert primes == "17984 primes below 200,000"
+    assert abs(float(mean.split()[-1])) < 0.01
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="shm:// needs Linux")
-def test_one_worker_of_a_web_server_leads_and_another_one_takes_its_place(tmp_path: Path) -> None:
+def test_one_worker_of_a_web_server_leads_and_another_one_takes_its_place(
+    tmp_path: Path, method: str
+) -> None:
     # A name of its own, so that a server on this machine is not disturbed.
     program = tmp_path / "web_leader.py"
-    source = (EXAMPLES / "web_leader.py").read_text(encoding="utf-8")
+    source = read_example("web_leader.py", method)
     program.write_text(source.replace("shm://my-site", f"shm://{tmp_path.name}-{time.time_ns()}"))
     with contextlib.ExitStack() as stack:
         workers = {}
@@ -50,9 +66,8 @@ def test_one_worker_of_a_web_server_leads_and_another_one_takes_its_place(tmp_pa
         assert elected() != first
 
 
-@pytest.mark.slow
-def test_three_processes_share_settings_and_one_comes_back(tmp_path: Path) -> None:
-    source = (EXAMPLES / "settings.py").read_text(encoding="utf-8")
+def test_three_processes_share_settings_and_one_comes_back(tmp_path: Path, method: str) -> None:
+    source = read_example("settings.py", method)
     with contextlib.ExitStack() as stack:
         for port, free in zip(("7101", "7102", "7103"), free_ports(3), strict=True):
             source = source.replace(port, str(free))

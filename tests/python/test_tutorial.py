@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from ports import free_ports
-from programs import run_python
+from programs import START_LINES, run_python
 
 pytestmark = pytest.mark.ci
 
@@ -35,7 +35,10 @@ def assert_prints_what_the_page_shows(program, **variables):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("program", ["parallel.py", "local.py", "failure.py"])
-def test_one_machine(program):
+@pytest.mark.parametrize("start", START_LINES)
+def test_one_machine(program, start):
+    script = Path(program)
+    script.write_text(START_LINES[start] + script.read_text(encoding="utf-8"), encoding="utf-8")
     assert_prints_what_the_page_shows(program)
 
 
