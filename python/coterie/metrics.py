@@ -23,6 +23,7 @@ from operator import attrgetter
 from typing import Any, Literal, NamedTuple, Self, TypeAlias
 from urllib.parse import parse_qs
 
+from coterie._base.system.sockets import NEEDS_ADDRESS_REUSE
 from coterie._base.system.usage import own_usage
 from coterie._cluster.client.arguments import address as checked_address, refused
 from coterie._cluster.member import health, reports
@@ -242,6 +243,7 @@ class MetricsServer:
 
         class Server(ThreadingHTTPServer):
             address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
+            allow_reuse_address = NEEDS_ADDRESS_REUSE
 
         class Handler(BaseHTTPRequestHandler):
             def do_GET(self) -> None:

@@ -1,4 +1,4 @@
-"""Sockets: asking whether one is readable, with or without an event loop."""
+"""Sockets: the options of servers, and asking whether a socket is readable, with or without an event loop."""
 
 from __future__ import annotations
 
@@ -10,6 +10,10 @@ if TYPE_CHECKING:
     import socket
     from asyncio import AbstractEventLoop
     from collections.abc import Callable
+
+#: Whether a server needs `SO_REUSEADDR` to listen on a port that has connections in `TIME_WAIT`. Windows allows that
+#: anyway, and there the option lets two servers share a port.
+NEEDS_ADDRESS_REUSE = sys.platform != "win32"
 
 if sys.platform == "win32":
     import contextlib

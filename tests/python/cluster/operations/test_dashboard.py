@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 import os
 import pickle
@@ -265,6 +266,13 @@ def test_the_server_wants_its_token_and_a_name_of_loopback() -> None:
             assert get(url + "state", method="POST")[0] == 501
         finally:
             server.shutdown()
+
+
+def test_two_dashboards_cannot_share_a_port() -> None:
+    with refusing_address() as address:
+        unused = overview_of(f"coterie://{address}", b"s" * 32)
+        with DashboardServer(unused) as first, pytest.raises(OSError, match=rf"{errno.EADDRINUSE}\]"):
+            DashboardServer(unused, first.server_address[1])
 
 
 @pytest.mark.slow

@@ -12,6 +12,7 @@ from importlib.resources import files
 from socketserver import ThreadingTCPServer
 from urllib.parse import parse_qsl
 
+from coterie._base.system.sockets import NEEDS_ADDRESS_REUSE
 from coterie._cluster.operations.dashboard.overview import Overview
 from coterie.exceptions import CoterieError
 
@@ -31,7 +32,8 @@ _HEADERS = {
 class DashboardServer(ThreadingTCPServer):
     """Listens on a loopback port, or on any free port if the port is 0. `url` is the address of the page."""
 
-    allow_reuse_address = daemon_threads = True
+    allow_reuse_address = NEEDS_ADDRESS_REUSE
+    daemon_threads = True
 
     def __init__(self, overview: Overview, port: int = 0) -> None:
         super().__init__(("127.0.0.1", port), _Handler)
