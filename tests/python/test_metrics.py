@@ -16,7 +16,6 @@ from urllib.request import ProxyHandler, build_opener, urlopen
 
 import pytest
 from ports import free_ports
-from systems import IS_WINDOWS
 from waiting import TIMEOUT
 
 import coterie
@@ -127,7 +126,7 @@ def test_a_proxy_is_measured_with_its_balancer() -> None:
         balance.Proxy("127.0.0.1:0", [backend.url.removeprefix("http://")]) as proxy,
         metrics.serve("127.0.0.1:0", proxy) as server,
     ):
-        figure = "process_cpu_seconds_total{}" if IS_WINDOWS else "process_open_fds{}"
+        figure = "process_open_fds{}" if sys.platform == "linux" else "process_cpu_seconds_total{}"
         assert read(f"http://{proxy.address}")[figure] > 0
         samples = read(server.url)
         assert samples['coterie_proxy_requests_total{proxy="Proxy"}'] == 1

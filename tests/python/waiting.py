@@ -5,11 +5,12 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
-import socket
 import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+
+from coterie._base.ports import free_ports
 
 # Seconds for anything that is expected to happen. Only a test that fails waits so long.
 TIMEOUT = 60
@@ -34,7 +35,14 @@ def wait_until_busy(directory: Path, workers: int) -> None:
 
 
 def state_of(pid: int) -> str:
-    """The state of a process in /proc, such as R, S, T or Z; empty if there is no such process."""
+    """The state of a process as a letter, such as R, T, Z or (only on Linux) S; empty if there is no such process."""
+    if sys.platform != "linux":
+        import psutil  # noqa: PLC0415 - workers import this module
+
+        letters = {psutil.STATUS_STOPPED: "T", psutil.STATUS_ZOMBIE: "Z"}
+        with contextlib.suppress(psutil.NoSuchProcess):
+            return letters.get(psutil.Process(pid).status(), "R")
+        return ""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0]
     except OSError:
@@ -42,25 +50,24 @@ def state_of(pid: int) -> str:
 
 
 def is_running(pid: int) -> bool:
-    if sys.platform != "linux":
-        import psutil  # noqa: PLC0415 - workers import this module
-
-        with contextlib.suppress(psutil.NoSuchProcess):
-            return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
-        return False
     return state_of(pid) not in ("", "Z")
 
 
 def suspend(pid: int) -> None:
     """Suspend a process, and wait until all its threads have stopped. They run on for a while after the signal."""
+
+    def has_stopped() -> bool:
+        threads = [int(each.name) for each in Path(f"/proc/{pid}/task").glob("*")]  # only Linux lists them
+        return all(state_of(each) in ("T", "Z", "") for each in [pid, *threads])
+
     os.kill(pid, signal.SIGSTOP)
-    threads = Path(f"/proc/{pid}/task")
-    eventually(lambda: all(state_of(int(each.name)) in ("T", "Z", "") for each in threads.glob("*")))
+    eventually(has_stopped)
 
 
 @contextlib.contextmanager
 def refusing_address() -> Iterator[str]:
-    """An address that refuses connections. Its port stays bound, so that no other test's server gets it."""
-    with socket.socket() as reserved:
-        reserved.bind(("127.0.0.1", 0))
-        yield f"127.0.0.1:{reserved.getsockname()[1]}"
+    """An address that refuses connections. Its port stays reserved, so that no other test's server gets it."""
+    # A TCP socket that is bound without listening would not do: macOS lets connections to it time out.
+    with contextlib.ExitStack() as reservation:
+        [port] = free_ports(1, reservation)
+        yield f"127.0.0.1:{port}"

@@ -220,6 +220,7 @@ def _lower_level() -> None:
 def unforked(monkeypatch: pytest.MonkeyPatch) -> None:
     """With such threads, workers come from a new interpreter."""
     skip_on_windows("fork")
+    monkeypatch.setattr("coterie._pool.starters.choice.IS_FORK_SAFE", True)  # or macOS would spawn them
     monkeypatch.setattr(forks, "obstacle", lambda: "native threads")
     monkeypatch.setattr(forks, "warn", lambda _: None)
 

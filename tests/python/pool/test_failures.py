@@ -598,7 +598,6 @@ def test_a_forked_child_cannot_use_its_parents_pool_or_keep_it_alive(tmp_path: P
             print(f"child: {error}", flush=True)  # in one piece: the parent prints, too
         with coterie.Pool(1) as own:
             print(own.map(abs, [-3]), flush=True)
-        os.close(1); os.close(2)
         (here / "child").touch()
         time.sleep(120)
         os._exit(0)
@@ -608,7 +607,9 @@ def test_a_forked_child_cannot_use_its_parents_pool_or_keep_it_alive(tmp_path: P
 """
     parent, workers = run_parent(then, tmp_path)
     try:
-        out, _ = parent.communicate(timeout=TIMEOUT)
+        # Do not read to the end: the child keeps the output open, as does the resource tracker of spawned workers.
+        with parent:
+            out = "".join(parent.stdout.readline() for _ in range(3))
         assert "child: this pool belongs to the parent process" in out
         assert "[1]" in out
         assert "[3]" in out
@@ -618,7 +619,7 @@ def test_a_forked_child_cannot_use_its_parents_pool_or_keep_it_alive(tmp_path: P
 
 
 @pytest.mark.slow
-@pytest.mark.unix("tools")
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_nothing_is_left_of_a_pool() -> None:
     def use() -> None:
         with Pool(2) as pool:

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from systems import IS_WINDOWS
 from waiting import TIMEOUT, eventually, is_running, state_of, wait_until_busy
 
 BACKENDS = ["process", "thread"]
@@ -26,7 +25,8 @@ def nap_in(directory: Path) -> str:
 def wait_until_blocked(pid: int, directory: Path, code: str) -> None:
     """Wait until the workers that `code` occupies run `nap`, and the process that waits for them sleeps."""
     wait_until_busy(directory, 2 if "range" in code else 1)
-    eventually(lambda: IS_WINDOWS or state_of(pid) == "S")
+    # Other systems do not tell whether a process sleeps.
+    eventually(lambda: sys.platform != "linux" or state_of(pid) == "S")
 
 
 # At a prompt

@@ -74,7 +74,10 @@ def test_messages_keep_their_bounds_and_their_order_until_the_end() -> None:
         ours.send(b"admitted")
         assert datagrams.peek(theirs) == datagrams.peek(theirs) == b"admitted"
         assert theirs.recv(datagrams.SIZE_MAX) == b"admitted"
-        messages = [b"first", b"second", bytes(datagrams.SIZE_MAX)]
+        # The largest message may leave no room for another one.
+        theirs.send(bytes(datagrams.SIZE_MAX))
+        assert ours.recv(datagrams.SIZE_MAX) == bytes(datagrams.SIZE_MAX)
+        messages = [b"first", b"second", b"third"]
         for message in messages:
             theirs.send(message)
         datagrams.mark_end(theirs)

@@ -430,7 +430,7 @@ def test_the_doctor_names_the_store_that_is_full(shared: Members) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.unix("tools")
+@pytest.mark.skipif(sys.platform != "linux", reason="changes the limit of another process")
 def test_the_doctor_names_the_member_with_few_file_descriptors(shared: Members) -> None:
     # With so many open files, the member can be near its limit and still have room for the doctor's connections.
     with ExitStack() as stack:
