@@ -48,6 +48,7 @@ For all parts
 #   aio  array  bag  client  joblib  metrics  tasks  testing  textbook
 #   _engine                                                       where work runs; graphs on Dask and Ray
 #   _cluster  _pool  check  sim
+#   _serialization                                                what a worker has of the program, and what it is sent
 #   balance
 #   ring
 #   _base  raft                                                   `_base`: sizes, types, addresses, durable writes

@@ -18,6 +18,7 @@ import numbers
 import operator
 import os
 import pickle
+import sys
 import threading
 import weakref
 from collections.abc import Callable, Mapping
@@ -37,16 +38,20 @@ from joblib.parallel import (  # type: ignore[import-untyped]
     register_parallel_backend,
 )
 
+from coterie._base.system import refuse_on_windows
 from coterie._base.system.libraries import maps_deleted_file
+from coterie._base.system.workers import set_signal_mask
 from coterie._engine import choice
-from coterie._pool import cpus
+from coterie._pool import cpus, forks
 from coterie._pool.by_value import cloudpickle_reducers
-from coterie._pool.copies import Call, Key, Reduced, Reducers, SharedCopies, load
+from coterie._pool.copies import Call, Key, Reduced, Reducers, SharedCopies
 from coterie._pool.executor import as_in_futures
 from coterie._pool.functions import Dumper, Main
 from coterie._pool.pool import Pool, runtime_of
 from coterie._pool.results import AsyncResult
 from coterie._pool.reusable import Settings, Workers, idle
+from coterie._serialization import calls, script
+from coterie._serialization.settings import include_packages
 from coterie.exceptions import ConfigError, StoppedError, WorkerDiedError
 
 if TYPE_CHECKING:
@@ -72,6 +77,21 @@ def register(name: str = "coterie", *, make_default: bool = False) -> None:
     >>> coterie.joblib.register()
     """
     register_parallel_backend(name, CoterieBackend, make_default=make_default)
+    _include_callers()
+
+
+def _include_callers() -> None:
+    """Count the callers that import this module as the program, even if they are installed."""
+    for frame in script.walk_stack(sys._getframe()):  # noqa: SLF001 - documented, despite its name
+        variables = frame.f_globals
+        names = frame.f_code.co_names
+        if (
+            "coterie" in variables
+            or variables.get("register") is register
+            or __name__ in names
+            or "CoterieBackend" in names
+        ):
+            include_packages([str(variables.get("__name__"))])
 
 
 # joblib's default for `max_nbytes`.
@@ -84,6 +104,10 @@ _RETRIES = 3
 _KEPT = 16
 # Seconds after which idle workers exit, unless `idle_worker_timeout` is given. It is the same with loky.
 _IDLE_TIMEOUT = 300.0
+_FORK_WARNING = (
+    "Workers were forked, because they cannot import the calls' modules again ({}). They share the program's "
+    "connections. Move that step out of the import, or give fork=True to joblib.parallel_config."
+)
 
 
 class _MappedFiles:
@@ -179,7 +203,8 @@ def _reduce_view(array: Array, mapped: Any) -> Reduced:
 class _Call:
     """A call that is pickled for a worker with joblib's rules for arrays."""
 
-    def __init__(self, call: Callable[[], object], files: _MappedFiles) -> None:
+    def __init__(self, call: Callable[[], object], files: _MappedFiles, version: calls.Version) -> None:
+        self._version = version
         self._call = call
         self._files = files
         self._reduced: Reduced | None = None
@@ -189,11 +214,48 @@ class _Call:
         # `__main__`. For example, scikit-learn's warning filters cause this.
         if self._reduced is None:
             data, buffers = self._files.dump(self._call)
-            self._reduced = load, (data, *buffers)
+            self._reduced = functools.partial, (calls.run_call, self._version, data, *buffers)
         return self._reduced
 
     def __call__(self) -> object:
         return self._call()
+
+
+class _Fallback:
+    """Forked workers, for the batches of one joblib call whose modules cannot be imported a second time."""
+
+    def __init__(self, settings: Settings, files: _MappedFiles) -> None:
+        self._workers = Workers(settings._replace(forks=True))
+        self._files = files
+        self._lock = threading.Lock()
+        self._started: tuple[Pool, calls.Version] | None = None
+        self._has_ended = False
+
+    def submit(self, batch: Callable[[], object], done: Callable[[Any], None]) -> None:
+        """Run a batch. The first one starts the workers."""
+        set_signal_mask(set())  # the thread that has started this one blocks all signals
+        try:
+            with self._lock:
+                if self._has_ended:
+                    return
+                if self._started is None:
+                    pool = self._workers.acquire()
+                    self._files.use(pool)
+                    self._started = pool, self._workers.share_settings(pool)
+                pool, version = self._started
+            call: Callable[[], Any] = _Call(batch, self._files, version)
+            pool.apply_async(call, (), {}, lambda it: done((it[0], None)), lambda error: done((None, error)))
+        except Exception as error:  # noqa: BLE001 - joblib raises it
+            done((None, error))
+
+    def end(self) -> None:
+        """End the workers."""
+        with self._lock:
+            self._has_ended = True
+        if self._started is not None:
+            _abort_pool(self._started[0])
+        self._workers.end()
+        self._files.remove()
 
 
 class _SentOnce:
@@ -238,6 +300,12 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
 
     Notes
     -----
+    A worker imports your modules again, and takes over the plain data that the program has changed in them. If one of
+    a module's changes cannot be copied, such as a connection, it takes none of them, and you get a `RuntimeWarning`.
+
+    With ``fork=True`` in ``joblib.parallel_config``, the workers inherit everything instead, including connections.
+    They are also forked, with a warning, for calls whose modules cannot be imported twice.
+
     Large arrays reach the workers through shared memory, as ordinary arrays. Each array is copied once per
     joblib call. As with joblib's own backends, do not modify an array until that call returns.
 
@@ -263,6 +331,10 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
     _workers: Workers | None = None
     _files: _MappedFiles | None = None
     _sent_once: _SentOnce | None = None
+    _version: calls.Version | None = None
+    _fallback: _Fallback | None = None
+    _create_fallback: Callable[[], _Fallback]
+    _warnings: frozenset[str] = frozenset()
 
     # This reference keeps the connection to a cluster open between two joblib calls.
     _engine: object = None
@@ -307,6 +379,7 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         given = self.backend_kwargs | settings
         cluster = {name: given[name] for name in _OF_CLUSTERS if given.get(name) is not None}
         self._of_cluster = cluster
+        wants_fork = _wants_fork(given)
         asked = n_jobs
         n_jobs = self._count(n_jobs, cluster.get("engine"))
         if n_jobs == 1 and not cluster:
@@ -328,8 +401,13 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             return self.effective_n_jobs(asked)
         # These are the variables that joblib sets in loky's workers.
         environment = self._prepare_worker_env(n_jobs)
-        wanted = Settings(n_jobs, threads, initializer, initargs, environment, _idle_timeout(given))
+        wanted = Settings(
+            n_jobs, threads, initializer, initargs, environment, _idle_timeout(given), wants_fork
+        )
         self._files = _MappedFiles(max_nbytes, temp_folder, mmap_mode)
+        self._create_fallback = lambda: _Fallback(wanted, _MappedFiles(max_nbytes, temp_folder, mmap_mode))
+        self._version = None
+        _include_callers()
         # All `Parallel` objects in a `parallel_config` block share this backend, and their calls may overlap.
         if self._workers is not None:
             idle.keep(self._workers)
@@ -352,15 +430,41 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         if self._pool is None:
             raise StoppedError("this joblib call has ended and accepts no more tasks")
         done = callback or (lambda _: None)
-        if self._files is not None:
-            func = _Call(func, self._files)
+        if self._files is not None and self._workers is not None:
+            self._version = self._version or self._workers.share_settings(self._pool)
+            on_result = functools.partial(self._finish_batch, done)
+            on_error = functools.partial(self._fail_batch, func, done)
+            return self._pool.apply_async(
+                _Call(func, self._files, self._version), (), {}, on_result, on_error
+            )
         # On a cluster, pass the batch as an argument, because only arguments are searched for `_SentOnce` pickles.
-        sent_once = self._sent_once
-        function = func if sent_once is None else operator.call
-        args = [] if sent_once is None else [sent_once.changed(func)]
+        batch = func if self._sent_once is None else self._sent_once.changed(func)
         return self._pool.apply_async(
-            function, args, {}, lambda value: done((value, None)), lambda error: done((None, error))
+            operator.call, [batch], {}, lambda value: done((value, None)), lambda error: done((None, error))
         )
+
+    def _finish_batch(self, done: Callable[[Any], None], reply: Any) -> None:
+        value, problems = reply
+        self._warnings = self._warnings.union(problems)
+        done((value, None))
+
+    def _fail_batch(
+        self, batch: Callable[[], object], done: Callable[[Any], None], error: BaseException
+    ) -> None:
+        if type(error) is not calls.ImportFailedError or self._pool is None:
+            done((None, error))
+            return
+        if self._fallback is None:
+            self._fallback = self._create_fallback()
+            self._warnings |= {_FORK_WARNING.format(error)}
+        # This is the pool's own thread, which must not wait for other workers to start.
+        threading.Thread(target=self._fallback.submit, args=(batch, done), name="coterie-fork").start()
+
+    def _end_fallback(self) -> None:
+        fallback = self._fallback
+        self._fallback = None
+        if fallback is not None:
+            fallback.end()
 
     def start_call(self) -> None:
         """Begin a joblib call. Drop the cached pickles, because arguments may have changed since an earlier call."""
@@ -368,11 +472,16 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         if self._workers is not None and self._files is not None:
             self._pool = self._workers.acquire()
             self._files.use(self._pool)
+            self._version = None
 
     def stop_call(self) -> None:
         """End a joblib call. From now on its workers are idle, also inside ``with Parallel()``."""
         if self._workers is not None:
             self._workers.release()
+        problems = self._warnings
+        self._warnings = frozenset()
+        for problem in sorted(problems):
+            forks.warn_caller(problem)
 
     def retrieve_result_callback(self, out: tuple[object, BaseException | None]) -> Any:
         """Return the result of a call, or raise its exception."""
@@ -383,6 +492,8 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
 
     def terminate(self) -> None:
         """Finish with these settings, and keep the workers for the next joblib call."""
+        self._end_fallback()
+        self._version = None
         if self._files is not None:
             self._files.remove()
         if self._workers is not None:
@@ -399,11 +510,10 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         """Terminate the workers and all running calls."""
         pool = self._pool
         self._pool = None
+        self._version = None
+        self._end_fallback()
         if pool is not None:
-            # Also kill the subprocesses that the calls have started, as loky does.
-            if (calls := runtime_of(pool).observed_calls) is not None:
-                calls.job.kill_runners(None)
-            pool.terminate()
+            _abort_pool(pool)
         if ensure_ready and pool is not None:
             self._start()
         else:
@@ -411,6 +521,23 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__}: {self._pool or 'no pool'}>"
+
+
+def _abort_pool(pool: Pool) -> None:
+    """Terminate a pool. Also kill the subprocesses that its running calls have started, as loky does."""
+    if (observed := runtime_of(pool).observed_calls) is not None:
+        observed.job.kill_runners(None)
+    pool.terminate()
+
+
+def _wants_fork(given: Mapping[str, Any]) -> bool:
+    """Return the setting `fork`."""
+    if not given.get("fork"):
+        return False
+    if given.get("engine") is not None:
+        raise ConfigError("the workers of a cluster cannot be forked: leave out fork= or engine=")
+    refuse_on_windows("fork=True", "set up each worker in an initializer=")
+    return True
 
 
 def _idle_timeout(given: Mapping[str, Any]) -> float:

@@ -380,6 +380,44 @@ def test_neither_a_backlog_nor_its_results_fill_the_store(tmp_path):
             assert tasks.queue.counts() == {"waiting": 0, "running": 0, "failed": 0}
 
 
+@pytest.mark.slow
+def test_a_short_queue_works_in_a_store_that_other_data_has_nearly_filled(tmp_path):
+    with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path, quota=1_000_000) as member:
+        member.kv["much"] = bytes(900_000)
+        tasks = Tasks("shop", member)
+        task = tasks.task(abs)
+        jobs = [task.enqueue(-number) for number in range(10)]
+        tasks.drain()
+        assert [job.result(timeout=0) for job in jobs] == list(range(10))
+
+
+@pytest.mark.slow
+def test_without_a_reserve_a_backlog_may_use_the_whole_store(tmp_path):
+    with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path, quota=1_000_000) as member:
+        tasks = Tasks("pages", member, reserve=0)
+        task = tasks.task(len)
+        for _ in range(19):
+            task.enqueue("x" * 50_000)
+        assert tasks.queue.counts()["waiting"] == 19
+
+
+@pytest.mark.parametrize("reserve", [-0.1, 1, "1 MB", float("nan")])
+def test_a_reserve_that_is_no_fraction_is_refused(reserve):
+    with pytest.raises(coterie.ConfigError, match="reserve"):
+        Tasks("shop", reserve=reserve)
+
+
+@pytest.mark.slow
+@pytest.mark.unix("fork")
+@pytest.mark.parametrize("options", [[], ["--fork"]])
+def test_a_module_that_cannot_be_imported_twice_is_inherited(shop, options):
+    shop.write("os.mkdir('once')\ntasks.task(abs)")
+    jobs = [shop.enqueue("abs", -1) for _ in range(3)]
+    shop.burst("--max-jobs", "1", *options)
+    assert [job.result(timeout=0) for job in jobs] == [1] * 3
+    assert shop.read("log").count("processes are forked") == (not options)
+
+
 def test_asking_about_jobs_writes_nothing(tasks):
     job = tasks.task(abs).enqueue(1)
     assert job.cancel()

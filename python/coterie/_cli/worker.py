@@ -48,6 +48,9 @@ def declare_worker(command: Parser) -> None:
     command.add_argument("--time-limit", type=positive, help="seconds for a job whose task sets no limit")
     command.add_argument("--max-jobs", type=whole_number, help="replace a process after this many jobs")
     command.add_argument("--burst", action="store_true", help="exit as soon as no job is due")
+    command.add_argument(
+        "--fork", action="store_true", help="fork processes instead of importing MODULE in each"
+    )
     command.add_client(has_json=False)
 
 
@@ -56,7 +59,7 @@ def run_worker(args: argparse.Namespace) -> None:
     with client_of(args) as client:
         stores = _stores(args, client)
         _logs.set_up(log_to_stderr)  # after the import, so that the module's own configuration wins
-        plans = {store: plan_for(store, loader) for store, loader in stores.items()}
+        plans = {store: plan_for(store, loader, fork=args.fork) for store, loader in stores.items()}
         with signals.stopped_by_signals():
             Worker(plans, Options(args.concurrency, args.time_limit, args.max_jobs, args.burst)).run()
 

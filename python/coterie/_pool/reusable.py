@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import atexit
+import functools
+import multiprocessing
+import pickle
 import threading
 import time
 from collections.abc import Mapping
@@ -13,10 +16,11 @@ from coterie._base.system.workers import IS_FORK_SAFE
 from coterie._pool.functions import Function
 from coterie._pool.pool import Pool, UnseededPool, runtime_of
 from coterie._pool.starters.interpreters import Interpreter
+from coterie._serialization import calls
 
 # Every worker needs these modules, so the template imports them once. On macOS it must not, because they load Apple's
 # libraries, which do not survive a fork.
-_MODULES = ("joblib", "coterie._pool.by_value") if IS_FORK_SAFE else ()
+_MODULES = ("joblib", "coterie._serialization.calls") if IS_FORK_SAFE else ()
 
 
 class Settings(NamedTuple):
@@ -28,18 +32,20 @@ class Settings(NamedTuple):
     initargs: tuple[object, ...]
     environment: Mapping[str, str]
     idle_timeout: float
+    forks: bool
 
 
-class _FreshPool(UnseededPool):
-    """A pool whose workers have nothing of this process: no files, no sockets and no state."""
+class _ReusablePool(UnseededPool):
+    """A pool whose workers have the program's settings, but none of its files and sockets unless they are forked."""
 
-    def __init__(self, settings: Settings) -> None:
-        self._interpreter = Interpreter(settings.environment, _MODULES)
+    def __init__(self, settings: Settings, version: calls.Version) -> None:
+        self._interpreter = None if settings.forks else Interpreter(settings.environment, _MODULES)
         # A notebook's cells can share the workers, because joblib's calls send their functions by value.
         super().__init__(
             settings.size,
-            settings.initializer,
+            functools.partial(calls.initialize_worker, version, calls.PROCESS_TOKEN, settings.initializer),
             settings.initargs,
+            context=multiprocessing.get_context("fork") if settings.forks else None,
             blas_threads=settings.blas_threads,
             keep_workers=True,
         )
@@ -52,6 +58,9 @@ class Workers:
         self.settings = settings
         self._lock = threading.Lock()
         self._pool: Pool | None = None
+        self._publisher = calls.Publisher()
+        # The last version, as `share_settings` has returned it.
+        self._shared: calls.Version | None = None
         # Set when `_pool` is ended, which also ends the thread that watches it.
         self._ended = threading.Event()
         # None while the pool is in use.
@@ -63,12 +72,22 @@ class Workers:
             self._idle_since = None
             if self._pool is None or not runtime_of(self._pool).is_alive():
                 self._end()
-                self._pool = _FreshPool(self.settings)
+                self._pool = _ReusablePool(self.settings, self._publisher.publish())
                 self._ended = threading.Event()
                 threading.Thread(
                     target=self._watch, args=(self._ended,), name="coterie-idle", daemon=True
                 ).start()
             return self._pool
+
+    def share_settings(self, pool: Pool) -> calls.Version:
+        """Return the program's current settings. They are in shared memory, so that calls do not copy them."""
+        number, pickled = self._publisher.publish()
+        shared = self._shared
+        if shared is None or shared.number != number:
+            view = runtime_of(pool).core.place(memoryview(pickled))
+            shared = calls.Version(number, pickled if view is None else pickle.PickleBuffer(view))
+            self._shared = shared
+        return shared
 
     def release(self) -> None:
         """Begin the pool's idle time."""
@@ -92,6 +111,7 @@ class Workers:
 
     def _end(self) -> None:
         self._ended.set()
+        self._shared = None
         if self._pool is not None:
             self._pool.terminate()
             self._pool = None

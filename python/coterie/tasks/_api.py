@@ -17,7 +17,15 @@ from typing import Any, Generic, NamedTuple, ParamSpec, Self, TypeVar, cast, ove
 from coterie._base import simulated
 from coterie._cluster.client.arguments import refused, seconds, text, wait_timeout, whole_number
 from coterie._cluster.client.synchronous.contexts import context_of
-from coterie._cluster.connect.jobs import DEFAULT_BUDGET, Hook, JobStatus, JobStore, TaskSpec, decoded
+from coterie._cluster.connect.jobs import (
+    DEFAULT_BUDGET,
+    DEFAULT_RESERVE,
+    Hook,
+    JobStatus,
+    JobStore,
+    TaskSpec,
+    decoded,
+)
 from coterie._cluster.connect.synchronous import Client, WorkQueue
 from coterie._cluster.recipes.queues.backlog import StoredItem, checked_delay, unchanged
 from coterie._cluster.recipes.queues.synchronous.queues import producer_of
@@ -58,6 +66,8 @@ class Tasks(HasStore):
     result_budget
         The space for all results, in bytes or like ``"1 GiB"``. The oldest results are evicted to stay within it. On
         Coterie's members, results also use at most an eighth of the store's free space.
+    reserve
+        The fraction of the store's quota that a backlog must leave free for locks and other keys.
     **settings
         `tries`, `ttl` and `retry_delays`, as for `coterie.client.Client.queue`.
 
@@ -85,11 +95,14 @@ class Tasks(HasStore):
         *,
         result_ttl: float | timedelta = 600.0,
         result_budget: int | str = DEFAULT_BUDGET,
+        reserve: float = DEFAULT_RESERVE,
         **settings: object,
     ) -> None:
         if client is not None and not isinstance(client, Client):
             raise refused("client", client, "a client from coterie.connect, or a member")
-        self._store = new_store(name, client, result_ttl, result_budget, settings, JobStore)
+        self._store = new_store(
+            name, client, result_ttl, result_budget, {**settings, "reserve": reserve}, JobStore
+        )
         self._store.origin = running_module(sys._getframe())  # noqa: SLF001 - documented, despite its name
 
     @property
@@ -214,6 +227,7 @@ class Tasks(HasStore):
         time_limit: float | timedelta | None = None,
         burst: bool = False,
         max_jobs: int | None = None,
+        fork: bool = False,
     ) -> None:
         """Run `concurrency` jobs at a time, by default one for each CPU, as `coterie worker` does.
 
@@ -225,6 +239,10 @@ class Tasks(HasStore):
         Each process imports the module that holds this object, or your script if the call is under
         ``if __name__ == "__main__":``. If no module holds it, as in a notebook, the processes are forked. Where that is
         unsafe or impossible, for example because a connection is open, they receive the tasks as pickles.
+
+        After its import, a process takes over the plain data that the program has changed. If one of a module's changes
+        cannot be copied, such as a connection, it takes none of them, and you get a `RuntimeWarning`. With `fork`, or
+        if the import fails, the processes are forked and inherit everything, including connections.
 
         With a ``memory:`` client and only `burst`, the jobs run as in `drain`, except that periodic jobs are enqueued
         and delayed jobs stay.
@@ -241,12 +259,13 @@ class Tasks(HasStore):
             Worker({self._store: Plan(forwards=False)}, options, SimulatedJobProcess).run()
         elif (
             options == Options(None, None, None, burst=True)
+            and not fork
             and context_of(self.client).capabilities.is_in_memory
         ):
             Scheduler(self._store).enqueue_due()
             Drain([self._store], skips_delays=False).run()
         else:
-            Worker({self._store: plan_for(self._store)}, options).run()
+            Worker({self._store: plan_for(self._store, fork=fork)}, options).run()
 
     def drain(self) -> None:
         """Run all jobs in this process, for a test. Retries and delays pass at once, and no periodic job is enqueued.
@@ -473,11 +492,17 @@ def new_store(
     kind: type[_Store],
 ) -> _Store:
     """Return a store for the arguments of `Tasks`."""
+    settings = dict(settings)
+    reserve = settings.pop("reserve", DEFAULT_RESERVE)
+    if not (isinstance(reserve, (int, float)) and 0 <= reserve < 1):
+        raise refused("reserve", reserve, "a fraction of at least 0 and less than 1")
     inspect.signature(Client.queue).bind(client, name, **settings)  # a misspelled setting fails here
     settings = {setting: in_seconds(value) for setting, value in settings.items()}
     if isinstance(delays := settings.get("retry_delays"), Iterable):
         settings["retry_delays"] = tuple(map(in_seconds, delays))
-    return kind(name, client, in_seconds(result_ttl), settings, budget)
+    store = kind(name, client, in_seconds(result_ttl), settings, budget)
+    store.reserved_share = reserve
+    return store
 
 
 def _checked_hook(hook: Hook) -> Hook:

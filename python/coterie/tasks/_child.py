@@ -1,8 +1,8 @@
 """The main function of a job's process.
 
 The worker sends a `Plan`, then an `Attempt` for each job, and None at the end. The process answers the plan with
-"ready", an attempt with a "stage" for each step and then "ended", and None with "stopped". It may send "put" to enqueue
-through the worker.
+"ready" and its warnings, an attempt with a "stage" for each step and then "ended", and None with "stopped". It may send
+"put" to enqueue through the worker.
 """
 
 from __future__ import annotations
@@ -59,12 +59,17 @@ class _Child:
                 context = contextvars.copy_context()
                 scope = stack.enter_context(Scope(self._run, context))
                 scope.callback(self._close_databases, lambda _: True)
-                for hook in store.process_hooks:
-                    scope.enter(hook)
+                with plan.running_hooks():
+                    for hook in store.process_hooks:
+                        scope.enter(hook)
             except BaseException as error:  # noqa: BLE001 - the worker reports it
-                self._connection.send(("ended", outcome_of("not started", error)))
+                for problem in plan.take_problems():
+                    error.add_note(problem)
+                self._connection.send(
+                    ("ended" if store else "not imported", outcome_of("not started", error))
+                )
                 return
-            self._connection.send(("ready", None))
+            self._connection.send(("ready", plan.take_problems()))
             while (attempt := self._next()) is not None:
                 # The server may have restarted since the last job, and Django would notice only by a failed query.
                 self._close_databases(lambda database: not database.is_usable())
@@ -75,6 +80,8 @@ class _Child:
                 if self._loop.is_closed():  # by a task that took it for its own
                     self._loop = asyncio.new_event_loop()
                     asyncio.set_event_loop(self._loop)
+                for problem in plan.take_problems():  # of the modules that the job has imported
+                    _log.warning("%s", problem)
                 flush_streams()
                 with self._lock:
                     self._is_idle = True

@@ -1,22 +1,17 @@
 """How a job's process gets the tasks.
 
-It imports the module that holds the `Tasks` object. Tasks that no module holds reach it by a fork if that is safe, and
-otherwise by value.
+It imports the module that holds the `Tasks` object, and takes over the program's settings. Tasks that no module holds
+reach it by a fork if that is safe, and otherwise by value.
 """
 
 from __future__ import annotations
 
-import ast
 import contextlib
 import io
-import linecache
 import logging
 import pickle
-import symtable
 import sys
-import threading
-import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from importlib import import_module
 from operator import attrgetter
@@ -25,17 +20,20 @@ from typing import Any
 
 import cloudpickle  # type: ignore[import-untyped,unused-ignore]
 
-from coterie._base.borrowed import stdlib
 from coterie._base.system import refuse_on_windows, trees
 from coterie._cluster.client.connections import origin_of
 from coterie._cluster.client.synchronous.contexts import context_of
 from coterie._cluster.connect.jobs import JobStore, worker_client
 from coterie._cluster.connect.synchronous import Client
-from coterie._pool import forks
+from coterie._pool import forks, reach
+from coterie._serialization import script
+from coterie._serialization.receiver import Receiver
+from coterie._serialization.settings import Recorder, Snapshot, include_packages
 from coterie.exceptions import ConfigError
 from coterie.tasks import _logs, _modules
 
 LOG_FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
+_REMEDY = "Set these in an around_process hook, or call work(fork=True)."
 
 # In a job's process, the store that the plan has loaded.
 _loaded: list[JobStore] = []
@@ -56,20 +54,22 @@ class Plan:
     origin: str = ""
     modules: list[str] = field(default_factory=list)
     client: Client | None = None
-    #: The argument of `stdlib.prepare`, which imports the script if it is named there.
-    preparation: dict[str, Any] = field(default_factory=dict)
+    arguments: list[str] = field(default_factory=list)
+    #: The script, if the process imports it.
+    location: script.Location | None = None
     log_level: int | None = None
+    #: What the program has set before it called `Tasks.work`. `coterie worker` runs no such program.
+    settings: Snapshot | None = None
+    logs: _logs.Configuration | None = None
+    _receiver: Receiver | None = None
 
     def load(self) -> JobStore:
         """Return the store, in a new interpreter."""
         worker_client[:] = [self.client] if self.client else []  # first, because the module may use it
-        stdlib.prepare(self.preparation)
-        if self.origin:
-            _modules.imported(self.origin)
-        store: JobStore = pickle.loads(self.loader)()  # noqa: S301 - the worker wrote it
-        _loaded[:] = [store]
-        for module in self.modules:
-            import_module(module)
+        sys.argv = self.arguments
+        self._receiver = Receiver(self.settings, _REMEDY) if self.settings else None
+        with self._receiver.importing() if self._receiver else contextlib.nullcontext():
+            store = self._import_store()
         if self.registered - _registered(store):
             tasks, process_hooks, job_hooks = pickle.loads(self.functions)  # noqa: S301 - the same
             store.tasks = tasks | store.tasks
@@ -83,9 +83,67 @@ class Plan:
             _logs.set_up(lambda: logging.basicConfig(level=self.log_level, format=LOG_FORMAT))
         return store
 
+    def _import_store(self) -> JobStore:
+        if self.location is not None:
+            self.location.load()
+        if self.origin:
+            _modules.imported(self.origin)
+        store: JobStore = pickle.loads(self.loader)()  # noqa: S301 - the worker wrote it
+        _loaded[:] = [store]
+        for module in self.modules:
+            import_module(module)
+        return store
 
-def plan_for(store: JobStore, loader: Callable[[], JobStore] | None = None) -> Plan:
+    @contextlib.contextmanager
+    def running_hooks(self) -> Iterator[None]:
+        """Let the hooks of the process see the program's settings, and override them."""
+        if self._receiver is None or self.logs is None:
+            yield
+            return
+        self.logs.apply_levels()
+        with self._receiver.initializing():
+            yield
+        self.logs.add_handlers()
+
+    def take_problems(self) -> list[str]:
+        """Return the warnings about settings that this process has not taken over."""
+        return self._receiver.take_problems() if self._receiver else []
+
+
+def plan_for(store: JobStore, loader: Callable[[], JobStore] | None = None, *, fork: bool = False) -> Plan:
     """Decide how the processes of a worker start. `loader` imports the store; by default, its module is looked for."""
+    if fork:
+        refuse_on_windows("a worker that forks", "set up each process in an around_process hook")
+        return Plan(forwards=not _is_portable(store.client))
+    plan = _choose_start(store, loader)
+    if plan.loader and loader is None:
+        include_packages([plan.origin, *plan.modules])
+        plan.settings = Recorder(_GuardedMain() if plan.location else None).take_snapshot()
+        plan.logs = _logs.Configuration()
+    return plan
+
+
+class _GuardedMain(reach.Main):
+    """For a process that has imported the script up to its guard."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._guard = script.find_running_guard()
+
+    def knows(self, thing: FunctionType | type) -> bool:
+        is_late = (
+            isinstance(thing, FunctionType)
+            and reach.is_of_main(thing)
+            and thing.__code__.co_firstlineno > self._guard.line
+        )
+        return (
+            not is_late
+            and reach.has_its_name(thing)
+            and thing.__qualname__.partition(".")[0] in self._guard.names
+        )
+
+
+def _choose_start(store: JobStore, loader: Callable[[], JobStore] | None) -> Plan:
     plan = Plan(forwards=not _is_portable(store.client))
     # A module that runs a member cannot be imported twice, because the member has a port and a directory.
     runs_member = plan.forwards and not context_of(store.client).capabilities.is_in_memory
@@ -134,7 +192,8 @@ def _is_portable(client: Client) -> bool:
 def _with_surroundings(plan: Plan, store: JobStore, *, has_script: bool) -> Plan:
     plan.client = None if plan.forwards else store.client
     plan.log_level = logging.root.level if logging.root.handlers else None
-    plan.preparation = stdlib.preparation_of_program(with_script=has_script)
+    plan.arguments = sys.argv
+    plan.location = script.locate_script() if has_script else None
     return plan
 
 
@@ -173,14 +232,14 @@ def _home_of(store: JobStore) -> _modules.Home | None:
     ]
     # Another process has the store only if an import creates it, and not a function that the program calls later.
     module, line = store.origin
-    names, guard = _script()
+    guard, names = script.find_running_guard()
     is_imported = _is_importable(module)
     imported = [home for home in homes if is_imported and _is_importable(home.module)]
     is_in_script = is_imported or (module == "__main__" and line < guard)
-    script = [home for home in homes if is_in_script and home.module == "__main__" and home.name in names]
+    in_script = [home for home in homes if is_in_script and home.module == "__main__" and home.name in names]
     # A script that has registered tasks is imported even if it got the `Tasks` object from a module.
     has_tasks = any(task.function.__module__ == "__main__" for task in store.tasks.values())
-    return next(iter(script + imported if has_tasks else imported + script), None)
+    return next(iter(in_script + imported if has_tasks else imported + in_script), None)
 
 
 def _is_importable(module: str) -> bool:
@@ -192,29 +251,9 @@ def _is_importable(module: str) -> bool:
     return any(finder.find_spec(package, None) for finder in sys.meta_path)
 
 
-def _script() -> tuple[set[str], int]:
-    """Return the globals that the script sets before ``if __name__ == "__main__":``, and the line of that statement.
-
-    Both are empty unless the script is now inside that block.
-    """
-    main = sys.modules["__main__"]
-    if getattr(main.__spec__, "name", "").endswith("__main__"):
-        return set(), 0  # multiprocessing never imports the `__main__.py` of a package
-    frame = sys._current_frames().get(threading.main_thread().ident or 0)  # noqa: SLF001 - documented, despite its name
-    lines = [line for each, line in traceback.walk_stack(frame) if each.f_code.co_name == "<module>"]
-    source = "".join(linecache.getlines(getattr(main, "__file__", None) or ""))
-    for node in ast.parse(source).body if lines else ():
-        is_guard = isinstance(node, ast.If) and "__name__" in ast.unparse(node.test)
-        if is_guard and node.lineno <= lines[-1] <= (node.end_lineno or 0):
-            before = symtable.symtable("\n".join(source.split("\n")[: node.lineno - 1]), "", "exec")
-            names = {each.get_name() for each in before.get_symbols() if each.is_local()}
-            return names & vars(main).keys(), node.lineno
-    return set(), 0
-
-
 def _dumps(thing: object, store: JobStore, home: _modules.Home | None) -> bytes:
     """Pickle by value what a process lacks after it has imported `home`."""
-    names = _script()[0] if home is not None and home.module == "__main__" else ()
+    names = script.find_running_guard().names if home is not None and home.module == "__main__" else ()
     in_script = {id(vars(sys.modules["__main__"])[name]): name for name in names}
 
     class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,unused-ignore]

@@ -41,6 +41,9 @@ class JobProcess:
         #: How many jobs this process has started.
         self.jobs = 0
         self.is_alive = True
+        #: After `prepare`: why the tasks could not be imported, and the warnings about the program's settings.
+        self.import_error = ""
+        self.warnings: Sequence[str] = ()
         with _starting, contextlib.ExitStack() as on_error:
             self._tree = trees.ProcessTree()
             on_error.callback(self._tree.close)
@@ -70,7 +73,10 @@ class JobProcess:
         except (EOFError, OSError):
             return str(self._death())
         if kind == "ready":
+            self.warnings = outcome
             return ""
+        if kind == "not imported":
+            self.import_error = outcome.reason
         self._end(_EXIT_TIMEOUT)
         return str(outcome.trace.rstrip())
 

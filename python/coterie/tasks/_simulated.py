@@ -22,6 +22,9 @@ class SimulatedJobProcess:
 
     is_alive = True
 
+    import_error = ""
+    warnings = ()
+
     def __init__(self, store: JobStore, _plan: Plan) -> None:
         self._store = store
         self.jobs = 0

@@ -6,17 +6,18 @@ import contextlib
 import functools
 import logging
 import threading
+import warnings
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from queue import Empty, SimpleQueue
 from typing import NamedTuple
 
 from coterie._base.interrupts import Uninterrupted
-from coterie._base.system import signals
+from coterie._base.system import signals, trees
 from coterie._cluster.client.cores import OUTAGES
 from coterie._cluster.client.synchronous.contexts import context_of
 from coterie._cluster.connect.jobs import Attempt, JobStore
-from coterie._pool import cpus
+from coterie._pool import cpus, forks
 from coterie.exceptions import CoterieError, LockLostError, StoppedError, TaskError
 from coterie.tasks._plans import Plan
 from coterie.tasks._processes import JobProcess
@@ -50,6 +51,32 @@ class _Source:
         self.queue = store.worker_queue()
         self.scheduler = Scheduler(store)
         self.settler = Settler(store, aborted)
+        self._lock = threading.Lock()
+        self._has_imported = False
+        self._warnings: set[str] = set()
+
+    def note_start(self, process: _Process) -> None:
+        """Issue the warnings of a process that has started, unless another process has had the same."""
+        with self._lock:
+            self._has_imported = True
+            for warning in process.warnings:
+                if warning not in self._warnings:
+                    warnings.warn(warning, RuntimeWarning, stacklevel=1)
+                    self._warnings.add(warning)
+
+    def fall_back_to_fork(self, import_error: str) -> bool:
+        """Return whether processes are forked from now on. If the import has succeeded before, it may do so again."""
+        with self._lock:
+            if self.plan.loader and trees.FORKS and not self._has_imported:
+                self.plan = Plan(forwards=self.plan.forwards)
+                _log.warning(
+                    "the jobs' processes are forked, because they cannot import the tasks again (%s). They share "
+                    "the worker's connections (%s). Move that step out of the import, or choose --fork or "
+                    "work(fork=True)",
+                    import_error,
+                    ", ".join(forks.open_connections(())) or "none was found",
+                )
+            return not self.plan.loader
 
 
 class Worker:
@@ -145,8 +172,12 @@ class Worker:
             try:
                 # The process starts before a job is taken, so that a failed start costs no job a try.
                 problem = process.prepare(self._stopping)
-                if not problem and not self._consume(source, process):
-                    return
+                if process.import_error and source.fall_back_to_fork(process.import_error):
+                    continue
+                if not problem:
+                    source.note_start(process)
+                    if not self._consume(source, process):
+                        return
             finally:
                 process.stop()
                 with self._lock:

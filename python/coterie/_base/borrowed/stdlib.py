@@ -168,18 +168,6 @@ def preparation_without_script(name: str) -> dict[str, Any]:
     return preparation
 
 
-def preparation_of_program(*, with_script: bool) -> dict[str, Any]:
-    """Return what `prepare` needs to give a new interpreter this one's arguments, and optionally its script."""
-    preparation: dict[str, Any] = {"sys_argv": sys.argv}
-    if with_script:
-        main = sys.modules["__main__"]
-        if name := getattr(main.__spec__, "name", None):
-            preparation["init_main_from_name"] = name
-        else:
-            preparation["init_main_from_path"] = main.__file__
-    return preparation
-
-
 def tracker_descriptor() -> int:
     """Return the descriptor of the resource tracker, which is started if necessary."""
     return int(import_module("multiprocessing.resource_tracker").getfd())

@@ -42,8 +42,10 @@ test_client: list[Client] = []
 DEFAULT_BUDGET = "256 MiB"
 _DEFAULT_TRIES: int = inspect.signature(Client.queue).parameters["tries"].default
 _EXPIRING = "result", "dropped", "canceled", "history"
-# The fraction of the store's quota that jobs leave free, so that a backlog leaves room for locks and other keys.
-_RESERVE = 1 / 8
+#: The fraction of the store's quota that a backlog leaves free, so that there is room for locks and other keys.
+DEFAULT_RESERVE = 1 / 8
+# The part of the reserve that even a short queue leaves free.
+_LAST_RESERVE = 1 / 8
 # The free space is measured again after a process has written this fraction of it, or at least some bytes in some time.
 _MEASURE_SHARE = 1 / 64
 _MEASURE_BYTES = 32_768
@@ -143,6 +145,7 @@ class JobStore:
     """The queue, the tasks and the results of one `Tasks` object."""
 
     keeps_history = False
+    reserved_share = DEFAULT_RESERVE
     #: Whether a task is imported when its job arrives, instead of being registered.
     imports_tasks = False
     #: The module, and its line, whose top-level code was running when the store was created.
@@ -281,13 +284,20 @@ class JobStore:
         space = self._spaces.get()
         space.written += size
         is_stale = space.written > _MEASURE_BYTES and time.monotonic() > space.measured + _MEASURE_INTERVAL
-        if is_stale or space.written > (space.free - _RESERVE * space.quota) * _MEASURE_SHARE:
+        if is_stale or space.written > (space.free - self.reserved_share * space.quota) * _MEASURE_SHARE:
             self._measure(space)
-        if size > space.free - _RESERVE * space.quota:
+        if not self._has_room(size, space):
             raise QuotaError(
                 f"the store is nearly full, with {max(space.free, 0):,.0f} of {space.quota:,.0f} bytes free: "
-                "let workers finish the waiting jobs, discard failed ones, or raise the members' quota"
+                "let workers finish the waiting jobs, discard failed ones, raise the members' quota, or lower reserve="
             )
+
+    def _has_room(self, size: int, space: _Space) -> bool:
+        reserved = self.reserved_share * space.quota
+        if not reserved or size <= space.free - reserved:
+            return True
+        # If other data has filled the store, a queue may go on while its own keys take less than is left.
+        return size * (self.client.kv.count(self.home) + 1) <= space.free - reserved * _LAST_RESERVE
 
     def _measure(self, space: _Space) -> None:
         context = context_of(self.client)

@@ -51,13 +51,9 @@ class ImportedMain(reach.Main):
 
 def is_unconditional(name: str, origin: Origin) -> bool:
     """Return whether the script defines a name outside any block, so that there is no need to wait for a worker."""
-    import linecache  # noqa: PLC0415 - only the calls that precede the first worker need it
+    from coterie._serialization import script  # noqa: PLC0415 - only the calls that precede the first worker need it
 
-    main = vars(sys.modules["__main__"])
-    lines = linecache.getlines(main.get("__file__") or "", main)
-    if not origin:
-        return any(line.startswith((f"class {name}:", f"class {name}(")) for line in lines)
-    return len(origin) == 1 and "".join(lines[origin[0] - 1 : origin[0]]).startswith(f"def {name}(")
+    return script.is_unconditional(name, origin)
 
 
 def _origin(thing: object) -> Origin:

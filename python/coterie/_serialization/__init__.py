@@ -1,0 +1,1 @@
+"""Decides what a worker already has, and sends it the rest."""

@@ -1,0 +1,212 @@
+"""What a module's source says about its variables, where a comparison of their values cannot tell."""
+
+from __future__ import annotations
+
+import ast
+import functools
+import sys
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from importlib.util import resolve_name
+from types import ModuleType
+
+from coterie._pool.fingerprints import is_own
+from coterie._serialization.script import is_guard, parse_source, read_source
+
+#: The parts of a dotted name, such as ``config.options``.
+Dotted = tuple[str, ...]
+#: The top-level code of a module outside its guard, and under it.
+IMPORT = "<import>"
+GUARD = "<module>"
+
+# The modules and the functions whose results differ from one process to the next.
+_VARYING_MODULES = frozenset({"random", "secrets", "socket", "tempfile", "time", "uuid"})
+_VARYING_CALLS = frozenset(
+    {"connect", "current_process", "fileno", "get_ident", "get_native_id", "getpid", "getppid", "id"}
+    | {"now", "pipe", "today", "urandom", "utcnow"}
+)
+_CONSTRUCTING = (IMPORT, "__init__", "__post_init__")
+_FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
+
+
+class Assignments:
+    """The assignments in one module. Dotted names begin with the full name of the module that they belong to."""
+
+    def __init__(self, module: str, source: str) -> None:
+        self._module = module
+        tree = parse_source(source)
+        #: The full name of each imported name.
+        self.imports = dict(self._find_imports(tree))
+        #: What the module assigns in other modules, in functions, and under its guard.
+        self.assigned: set[Dotted] = set()
+        #: What each function assigns, and what it calls for an effect. `IMPORT` and `GUARD` count as functions.
+        self.targets: defaultdict[str, set[Dotted]] = defaultdict(set)
+        self.callees: defaultdict[str, set[Dotted]] = defaultdict(set)
+        #: What it calls with arguments and only for the effect, such as ``options.update``.
+        self.called: set[Dotted] = set()
+        #: The names that a function tests and then assigns, as it does to open a connection at its first use.
+        self.on_demand: set[str] = set()
+        #: The functions that read each name.
+        self.readers: defaultdict[str, set[str]] = defaultdict(set)
+        # The code from which the import computes each variable, attribute or key.
+        self._origins: defaultdict[str, list[ast.AST]] = defaultdict(list)
+        for statement in tree.body:
+            if not is_guard(statement):
+                self._visit(statement, IMPORT, None)
+            elif module == "__main__":
+                self._visit(statement, GUARD, None)
+
+    def is_varying(self, name: str, seen: set[Dotted] | None = None) -> bool:
+        """Return whether the import computes a name from the process, a connection, the clock or random numbers."""
+        seen = set() if seen is None else seen
+        if (self._module, name) in seen:
+            return False
+        seen.add((self._module, name))
+        origins = [ast.Name(name)] if name in self.imports else self._origins.get(name, [])
+        nodes = (node for origin in origins for node in ast.walk(origin))
+        return any(self._is_varying_node(node, seen) for node in nodes)
+
+    def _is_varying_node(self, node: ast.AST, seen: set[Dotted]) -> bool:
+        if isinstance(node, ast.Call):
+            return not _VARYING_CALLS.isdisjoint(self._resolve(node.func)[-1:])
+        if not (dotted := self._resolve(node)):
+            return False
+        if dotted[0] in _VARYING_MODULES or dotted[:2] in (("numpy", "random"), ("os", "open")):
+            return True
+        module, names = split_module(dotted)
+        if not (names and is_own(sys.modules[module])):
+            return False
+        return any(read_assignments(module).is_varying(name, seen) for name in names)
+
+    def _visit(self, node: ast.AST, scope: str, shared: set[str] | None) -> None:
+        """Record a node and its children. Inside a function, `shared` has the names that it declares global."""
+        if isinstance(node, _FUNCTIONS):
+            self._origins[node.name].append(node)
+            self.on_demand |= self._find_on_demand(node)
+            scope = node.name
+            shared = set()
+        elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Load):
+            self.readers[node.id].add(scope)
+        elif isinstance(node, ast.Global) and shared is not None:
+            shared.update(node.names)
+        elif isinstance(node, ast.Expr) and isinstance(call := node.value, ast.Call):
+            self._record_call(call, scope)
+        for target, value in _find_bindings(node):
+            if not isinstance(target, ast.Name) or shared is None or target.id in shared:
+                self._record(target, value, scope)
+        if scope in _CONSTRUCTING:
+            for key, value in _find_keys(node):
+                self._origins[key].append(value)
+        for child in ast.iter_child_nodes(node):
+            self._visit(child, scope, shared)
+
+    def _record_call(self, call: ast.Call, scope: str) -> None:
+        callee = self._resolve(call.func)
+        self.callees[scope].add(callee)
+        if call.args or call.keywords:
+            self.called.add(callee)
+
+    def _record(self, target: ast.AST, value: ast.AST, scope: str) -> None:
+        own = tuple(self._module.split("."))
+        dotted = (*own, target.id) if isinstance(target, ast.Name) else self._resolve(target)
+        if scope in _CONSTRUCTING and dotted[: len(own)] == own:
+            self._origins[dotted[-1]].append(value)
+        elif dotted:
+            self.assigned.add(dotted)
+            self.targets[scope].add(dotted)
+
+    def _find_on_demand(self, function: ast.AST) -> set[str]:
+        tested: set[Dotted] = set()
+        for node in ast.walk(function):
+            if isinstance(node, (ast.If, ast.IfExp, ast.BoolOp)):
+                test = node.values[0] if isinstance(node, ast.BoolOp) else node.test
+                tested.update(map(self._resolve, ast.walk(test)))
+        targets = {self._resolve(target) for node in ast.walk(function) for target, _ in _find_bindings(node)}
+        return {dotted[-1] for dotted in tested & targets if dotted}
+
+    def _resolve(self, node: ast.AST) -> Dotted:
+        """Return the dotted name of an expression, or nothing. A constant key counts as an attribute."""
+        match node:
+            case ast.Name(name):
+                return tuple(self.imports.get(name, f"{self._module}.{name}").split("."))
+            case ast.Attribute(owner, name) | ast.Subscript(owner, ast.Constant(str(name))):
+                return (*self._resolve(owner), name)
+            case ast.Subscript(owner) | ast.Call(owner):
+                return self._resolve(owner)
+            case _:
+                return ()
+
+    def _find_imports(self, tree: ast.AST) -> Iterator[tuple[str, str]]:
+        package = getattr(sys.modules.get(self._module), "__package__", None) or ""
+        for node in ast.walk(tree):
+            if isinstance(node, ast.Import):
+                for alias in node.names:
+                    root = alias.name.partition(".")[0]
+                    yield (alias.asname, alias.name) if alias.asname else (root, root)
+            elif isinstance(node, ast.ImportFrom) and node.level <= package.count(".") + bool(package):
+                home = resolve_name("." * node.level + (node.module or ""), package)
+                yield from ((alias.asname or alias.name, f"{home}.{alias.name}") for alias in node.names)
+
+
+def read_assignments(module: str) -> Assignments:
+    """Return the assignments of an imported module."""
+    return _analyze_source(module, read_source(module))
+
+
+_analyze_source = functools.lru_cache(256)(Assignments)
+
+
+def follow_calls(
+    functions: list[tuple[str, str]], is_followed: Callable[[str], bool]
+) -> Iterator[tuple[Assignments, str]]:
+    """Yield functions, given by module and name, and those that they call for an effect, each with its source."""
+    for module, function in functions:
+        if is_followed(module):
+            source = read_assignments(module)
+            yield source, function
+            callees = map(split_module, source.callees.get(function, ()))
+            functions += {(home, names[0]) for home, names in callees if len(names) == 1} - set(functions)
+
+
+def split_module(dotted: Dotted) -> tuple[str, Dotted]:
+    """Split a dotted name into the innermost imported module and the rest. Both are empty if there is no module."""
+    for length in range(len(dotted), 0, -1):
+        if type(sys.modules.get(module := ".".join(dotted[:length]))) is ModuleType:
+            return module, dotted[length:]
+    return "", ()
+
+
+def _find_bindings(node: ast.AST) -> Iterator[tuple[ast.AST, ast.AST]]:
+    """Yield each target that a statement assigns, with the expression that it gets."""
+    match node:
+        case ast.Assign(targets, value):
+            for target in targets:
+                yield from _unpack_target(target, value)
+        case (
+            ast.AnnAssign(target, _, ast.expr() as value)
+            | ast.AugAssign(target, _, value)
+            | ast.For(target, value)
+            | ast.withitem(value, ast.expr() as target)
+        ):
+            yield from _unpack_target(target, value)
+        case _:
+            pass
+
+
+def _unpack_target(target: ast.AST, value: ast.AST) -> Iterator[tuple[ast.AST, ast.AST]]:
+    if not isinstance(target, (ast.Tuple, ast.List)):
+        yield target, value
+        return
+    values = value.elts if isinstance(value, ast.Tuple) else []
+    for index, part in enumerate(target.elts):
+        yield from _unpack_target(part, values[index] if len(values) == len(target.elts) else value)
+
+
+def _find_keys(node: ast.AST) -> Iterator[tuple[str, ast.AST]]:
+    """Yield the constant keys of a dict, or the name of a keyword argument, with their expressions."""
+    if isinstance(node, ast.keyword) and node.arg:
+        yield node.arg, node.value
+    elif isinstance(node, ast.Dict):
+        for key, value in zip(node.keys, node.values, strict=True):
+            if isinstance(key, ast.Constant):
+                yield str(key.value), value

@@ -1,0 +1,97 @@
+"""Carries the program's `settings` with calls to workers that outlive a change of them, as joblib's do."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import threading
+import traceback
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from coterie._base.system.workers import CAN_FORK
+from coterie._serialization.receiver import Receiver
+from coterie._serialization.settings import Recorder, Snapshot
+
+#: Only this process and its forks have this value.
+PROCESS_TOKEN = os.urandom(8)
+_REMEDY = "Set these in an initializer=, pass them as arguments, or give fork=True to joblib.parallel_config."
+
+
+class Version(NamedTuple):
+    """The pickle of a snapshot. Its number changes only if a setting does."""
+
+    number: int
+    pickled: Any
+
+
+class Publisher:
+    """Numbers the snapshots for one pool."""
+
+    def __init__(self) -> None:
+        self._recorder = Recorder()
+        self._lock = threading.Lock()
+        self._snapshot: Snapshot | None = None
+        self._version = Version(0, b"")
+
+    def publish(self) -> Version:
+        """Return the settings as they are now."""
+        with self._lock:
+            snapshot = self._recorder.take_snapshot()
+            if snapshot != self._snapshot:
+                self._snapshot = snapshot
+                self._version = Version(self._version.number + 1, pickle.dumps(snapshot))
+            return self._version
+
+
+class ImportFailedError(Exception):
+    """A call has not started, because the worker cannot import one of its modules."""
+
+
+class _Worker:
+    """The state of this process, if it is a worker."""
+
+    receiver: Receiver
+    number = 0
+    is_forked = False
+
+
+def initialize_worker(
+    version: Version, program: bytes, initializer: Callable[..., object] | None, *arguments: object
+) -> None:
+    """Apply the first settings, and call the user's initializer. `program` is `PROCESS_TOKEN` of the sender."""
+    _Worker.receiver = Receiver(pickle.loads(version.pickled), _REMEDY)  # noqa: S301 - the program wrote it
+    _Worker.number = version.number
+    _Worker.is_forked = program == PROCESS_TOKEN
+    if _Worker.is_forked:
+        _Worker.receiver.assume_applied()
+    with _Worker.receiver.initializing():
+        if initializer is not None:
+            initializer(*arguments)
+
+
+def run_call(version: Version, pickled: bytes, *buffers: Any) -> tuple[object, list[str]]:
+    """Run a pickled call with its settings. Return its result, and the warnings for the program."""
+    receiver = _Worker.receiver
+    if version.number != _Worker.number:
+        receiver.update(pickle.loads(version.pickled))  # noqa: S301 - the program wrote it
+        _Worker.number = version.number
+    call = _load_call(pickled, buffers)
+    receiver.set_up_frameworks()
+    try:
+        return call(), receiver.take_problems()
+    except Exception as error:
+        for problem in receiver.take_problems():
+            error.add_note(problem)
+        raise
+
+
+def _load_call(pickled: bytes, buffers: tuple[Any, ...]) -> Any:
+    try:
+        with _Worker.receiver.importing(is_news=False):
+            return pickle.loads(pickled, buffers=buffers)  # noqa: S301 - the program wrote it
+    except (Exception, SystemExit) as error:
+        names = [frame.f_code.co_name for frame, _ in traceback.walk_tb(error.__traceback__)]
+        if CAN_FORK and not _Worker.is_forked and (isinstance(error, ImportError) or "<module>" in names):
+            raise ImportFailedError(f"{type(error).__name__}: {error}") from error
+        raise

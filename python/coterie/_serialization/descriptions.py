@@ -1,0 +1,421 @@
+"""Describes objects so that another process can compare them with its own, and copy what differs.
+
+A `Fingerprint` cannot do that, because it holds addresses and salted hashes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import inspect
+import io
+import itertools
+import pickle
+import sys
+import zlib
+from collections import OrderedDict, defaultdict
+from collections.abc import Callable, Iterator, Set as AbstractSet
+from contextvars import ContextVar
+from importlib import import_module
+from types import FunctionType, MemberDescriptorType, ModuleType
+from typing import Any, NamedTuple, NoReturn
+
+from coterie._pool import by_value, generators, reach
+from coterie._pool.copies import Call
+from coterie._pool.fingerprints import ATOMS, Fingerprint, is_own
+
+# A value with a larger pickle uses up `Describer.room`, and is described again only if its fingerprint has changed.
+_CACHED_BYTES = 1 << 14
+# A container that is longer or deeper is pickled as a whole, which is many times faster than describing its parts.
+_PARTS_MAX = 128
+_DEPTH_MAX = 8
+_OBJECTS_MAX = 1_000_000
+_DICTS = (dict, defaultdict, OrderedDict)
+# The names that Python, `abc` and pytest add to modules and classes.
+_INTERNAL_PREFIXES = ("__", "_abc_", "@")
+_ORDERED = ATOMS | {tuple}
+_DEFINITIONS = (FunctionType, type, ModuleType, reach.Cached)
+_PLAIN_BASES = ("object", "ABC", "Generic", "Protocol", "SimpleNamespace", "Namespace", "_AttributeHolder")
+# The methods of objects that stand for something outside the process, and of lazy ones, which pickling would load.
+_RESOURCE_METHODS = frozenset({"fileno", "close", "aclose", "__del__", "__class__", "_fetch_all"})
+
+
+class Description(NamedTuple):
+    """An object of another process."""
+
+    #: The name of its class. A function or a class has its own name.
+    kind: str
+    #: Its `id`, which tells where two variables hold one object. It is 0 for numbers and text.
+    address: int
+    #: Stands for its contents. It is None if they cannot be compared, as with a connection.
+    digest: object
+    #: Its pickle, or None if it cannot be sent. With `parts`, the pickle of an object that they can be put into.
+    pickled: bytes | None
+    #: Its items or attributes, if they are described one by one.
+    parts: dict[Any, Description] | None = None
+
+    def equals(self, other: Description | None) -> bool:
+        """Return whether two objects have the same class and contents."""
+        return other is not None and self.kind == other.kind and self.digest == other.digest
+
+    def walk(self) -> Iterator[Any]:
+        """Yield this description and those of all parts."""
+        return reach.walk([self], lambda each: (each.parts or {}).values())
+
+    def is_complete(self) -> bool:
+        """Return whether the object can be copied. A part that refers back to its owner has no pickle of its own."""
+        sent = {each.address for each in self.walk() if each.pickled is not None}
+        return all(each.address in sent for each in self.walk())
+
+
+#: While a description's pickle is loaded: returns this process's object for a description that the pickle refers to.
+resolver: ContextVar[Callable[[Description], object]] = ContextVar("resolver")
+
+#: The descriptions of values that take long to describe, by their addresses.
+Cache = dict[int, tuple[Fingerprint, Description]]
+
+
+class Scope(NamedTuple):
+    """What belongs to the program, besides the modules that are not installed."""
+
+    packages: AbstractSet[str] = frozenset()
+    #: The attributes that the program changes. Only these count in a library's object that is not plain data.
+    attributes: AbstractSet[str] = frozenset()
+
+    def has_module(self, name: str) -> bool:
+        """Return whether an imported module is the program's."""
+        module: Any = sys.modules.get(name)
+        return type(module) is ModuleType and (name.partition(".")[0] in self.packages or is_own(module))
+
+
+class Describer:
+    """Describes objects at one moment, for the receiver that `main` describes. Without one, it pickles nothing."""
+
+    def __init__(self, scope: Scope, main: reach.Main | None = None, cache: Cache | None = None) -> None:
+        self._scope = scope
+        #: How many more bytes of large values are pickled. Other large values can only be compared.
+        self.room = 0.0
+        self._earlier = cache or {}
+        #: What to give to the next describer.
+        self.cache: Cache = {}
+        # Keeps the objects alive, so that no address is used twice.
+        self._seen: dict[int, tuple[object, Description]] = {}
+        self._main = main and _ReferringMain(main, self._seen)
+        self._own_modules: dict[str, bool] = {}
+
+    def describe(self, value: Any, depth: int = 0) -> Description:
+        """Return the description of an object."""
+        if type(value) in ATOMS and sys.getsizeof(value) < _CACHED_BYTES:
+            pickled = pickle.dumps(value)
+            return Description(type(value).__name__, 0, pickled, pickled)
+        if id(value) not in self._seen:
+            opaque = Description(name_kind(value), id(value), None, None)
+            self._seen[id(value)] = value, opaque  # for the parts that refer back to the object
+            # The interpreter's own tables are no settings, and an unusual object may refuse to be inspected.
+            if value is not sys.modules and not (type(value) is dict and "__builtins__" in value):
+                with contextlib.suppress(Exception):
+                    self._seen[id(value)] = value, self._describe_object(value, opaque, depth)
+        return self._seen[id(value)][1]
+
+    def describe_copy(self, value: object) -> Description:
+        """Return a description that has neither parts nor an address."""
+        if type(value) in ATOMS:
+            return self.describe(value)
+        return self._describe_whole(value, Description(name_kind(value), 0, None, None))
+
+    def has_parts(self, value: Any) -> bool:
+        """Return whether an object is a small container, or consists of attributes that the program has defined."""
+        kind: Any = type(value)
+        if kind is FunctionType:
+            return bool(value.__closure__) and self._is_own(reach.module_name(value.__globals__))
+        if kind is reach.Cached:
+            return self._is_changed_singleton(value)
+        if kind is list:
+            return len(value) <= _PARTS_MAX
+        if kind in _DICTS:
+            return len(value) <= _PARTS_MAX and ATOMS.issuperset(map(type, list(value)))
+        if issubclass(kind, type):
+            return self._is_own(value.__module__) and not issubclass(kind, enum.EnumType)
+        # An object that is hashed by its contents must not change.
+        return kind.__hash__ in (None, object.__hash__) and self._has_own_bases(kind)
+
+    def _is_changed_singleton(self, cached: Any) -> bool:
+        """Return whether a cached function, like ``get_settings()``, holds an object that the program changes."""
+        code = getattr(cached.__wrapped__, "__code__", None)
+        if code is None or not self._is_own(cached.__module__) or cached.cache_info().currsize != 1:
+            return False
+        return not any(inspect.getargs(code)) and not self._scope.attributes.isdisjoint(read_parts(cached()))
+
+    def _has_own_bases(self, kind: type) -> bool:
+        return all(base.__name__ in _PLAIN_BASES or self._is_own(base.__module__) for base in kind.__mro__)
+
+    def _is_own(self, module: str) -> bool:
+        if module not in self._own_modules:
+            self._own_modules[module] = self._scope.has_module(str(module))
+        return self._own_modules[module]
+
+    def _describe_object(self, value: Any, opaque: Description, depth: int) -> Description:
+        kind = type(value)
+        if issubclass(kind, _DEFINITIONS):
+            whole = Description(opaque.kind, id(value), 0, self._dump_definition(value))
+            return (
+                self._add_parts(whole, self._read_variables(value), depth) if self.has_parts(value) else whole
+            )
+        if depth < _DEPTH_MAX and self.has_parts(value):
+            return self._add_parts(opaque._replace(pickled=self._dump_empty(value)), read_parts(value), depth)
+        if kind is ContextVar:
+            return self._add_parts(opaque, read_parts(value), depth)
+        # If all workers had the state of the program's generator, they would draw the same numbers.
+        if generators.is_generator(value):
+            return opaque._replace(pickled=self._dump(value))
+        whole = self._describe_whole(value, opaque)
+        if whole.digest is not None or depth >= _DEPTH_MAX or opaque.kind.startswith("coterie."):
+            return whole
+        return self._describe_resource(value, whole, depth)
+
+    def _describe_resource(self, value: Any, whole: Description, depth: int) -> Description:
+        """Add what can still be compared of an object that is not plain data."""
+        kind = type(value)
+        if issubclass(kind, (tuple, list, set, dict)):
+            items = value if issubclass(kind, tuple) else ()
+            return whole._replace(
+                digest=(len(value), [self.describe(each, depth + 1).digest for each in items])
+            )
+        changed = {name: each for name, each in read_parts(value).items() if name in self._scope.attributes}
+        return self._add_parts(whole, changed, depth)._replace(digest=None) if changed else whole
+
+    def _read_variables(self, definition: Any) -> dict[Any, Any]:
+        """Return the variables of a closure or of a class, without what a library's base class has put there."""
+        parts = read_parts(definition)
+        if not isinstance(definition, type):
+            return parts
+        is_plain = self._has_own_bases(definition)
+        return {
+            name: each
+            for name, each in parts.items()
+            if name in self._scope.attributes
+            or (is_plain and not hasattr(type(each), "__get__"))
+            or (type(each) in ATOMS and not name.startswith("_"))
+        }
+
+    def _add_parts(self, whole: Description, values: dict[Any, Any], depth: int) -> Description:
+        parts = {key: self.describe(each, depth + 1) for key, each in values.items()}
+        summary = ascii([(key, each.kind, each.digest) for key, each in parts.items()])
+        return Description(whole.kind, whole.address, zlib.crc32(summary.encode()), whole.pickled, parts)
+
+    def _describe_whole(self, value: object, opaque: Description) -> Description:
+        earlier = self._earlier.get(id(value))
+        if earlier is not None and earlier[0].matches(value, is_thorough=True):
+            self.cache[id(value)] = earlier
+            return earlier[1]
+        checksum = _Checksum()
+        try:
+            pickler = _SortingPickler if _holds_sets(value) else _PlainPickler
+            pickler(checksum).dump(value)
+        except Exception:  # noqa: BLE001 - whatever a user's class raises
+            whole = opaque
+        else:
+            pickled = self._dump(value) if checksum.size <= max(self.room, _CACHED_BYTES) else None
+            self.room -= len(pickled or b"")
+            whole = opaque._replace(digest=(checksum.size, checksum.value), pickled=pickled)
+        if checksum.size > _CACHED_BYTES and self._main is not None:
+            self.cache[id(value)] = Fingerprint(value), whole
+        return whole
+
+    def _dump_definition(self, value: Any) -> bytes | None:
+        if self._main is None:
+            return None
+        if issubclass(type(value), ModuleType):
+            return pickle.dumps(Call(import_module, reach.module_name(read_namespace(value))))
+        if value.__module__ == "__main__":
+            return self._dump(value)
+        # A module's lambda is not sent, because it would take copies of the module's globals along.
+        try:
+            return pickle.dumps(value)
+        except (pickle.PicklingError, AttributeError, TypeError):
+            return None
+
+    def _dump_empty(self, value: Any) -> bytes | None:
+        kind = type(value)
+        if kind in (list, dict):
+            return pickle.dumps(kind())
+        if kind is defaultdict:
+            return self._dump(defaultdict(value.default_factory))
+        if hasattr(kind, "__del__") or hasattr(kind, "fileno"):
+            return None
+        return self._dump(Call(_create_empty, kind))
+
+    def _dump(self, value: object) -> bytes | None:
+        if self._main is None:
+            return None
+        file = io.BytesIO()
+        try:
+            by_value.Pickler(file, self._main, None, {io.TextIOWrapper: refuse_object}).dump(value)
+        except Exception:  # noqa: BLE001 - whatever a user's class raises
+            return None
+        return file.getvalue()
+
+
+class _ReferringMain(reach.Main):
+    """Makes a pickle refer to objects that have been described, so that a constant in a set keeps its identity."""
+
+    def __init__(self, main: reach.Main, seen: dict[int, tuple[object, Description]]) -> None:
+        super().__init__()
+        self._main = main
+        self._seen = seen
+
+    def knows(self, thing: FunctionType | type) -> bool:
+        return self._main.knows(thing)
+
+    def reduce_sentinel(self, thing: object) -> tuple[Any, ...] | None:
+        _, description = self._seen.get(id(thing), (None, None))
+        if description is None or description.parts is None or issubclass(type(thing), _DEFINITIONS):
+            return None
+        return _resolve_reference, (description,)
+
+
+def _resolve_reference(description: Description) -> object:
+    return resolver.get()(description)
+
+
+def name_kind(value: Any) -> str:
+    """Return the `Description.kind` of an object."""
+    kind = type(value)
+    if kind is FunctionType:
+        code = value.__code__
+        return f"{reach.module_name(value.__globals__)}.{value.__qualname__}:{code.co_firstlineno}"
+    if issubclass(kind, ModuleType):
+        return f"module {reach.module_name(read_namespace(value))}"
+    if issubclass(kind, (type, reach.Cached)):
+        name = f"definition {value.__module__}.{getattr(value, '__qualname__', '')}"
+    else:
+        name = kind.__name__ if kind in ATOMS else f"{kind.__module__}.{kind.__qualname__}"
+    return name.replace("__mp_main__", "__main__")
+
+
+def read_namespace(value: object) -> dict[str, Any]:
+    """Return the ``__dict__`` of an object, without loading a lazy one."""
+    try:
+        namespace = object.__getattribute__(value, "__dict__")
+    except (AttributeError, RuntimeError):  # a proxy may have nothing to stand for
+        return {}
+    return namespace if type(namespace) is dict else {}
+
+
+def read_parts(value: Any) -> dict[Any, Any]:
+    """Return the items of a container, the variables of a closure, or the attributes of any other object."""
+    kind = type(value)
+    if kind is list:
+        return dict(enumerate(value))
+    if kind in _DICTS:
+        return dict(value)
+    if kind is FunctionType:
+        return dict(
+            zip(value.__code__.co_freevars, map(reach.contents, value.__closure__ or ()), strict=True)
+        )
+    if issubclass(kind, (type, ModuleType)):
+        variables = vars(value).copy()
+        return {
+            name: each for name, each in variables.items() if not str(name).startswith(_INTERNAL_PREFIXES)
+        }
+    if kind in (ContextVar, reach.Cached):
+        return _read_held(value.get if kind is ContextVar else value)
+    return _read_attributes(value)
+
+
+def _read_held(get: Callable[[], object]) -> dict[Any, Any]:
+    try:
+        return {None: get()}
+    except Exception:  # noqa: BLE001 - the variable is not set, or the user's function fails
+        return {}
+
+
+def _read_attributes(value: object) -> dict[str, Any]:
+    parts = dict(read_namespace(value))
+    for base in type(value).__mro__:
+        for name, slot in vars(base).items() if "__slots__" in vars(base) else ():
+            if type(slot) is MemberDescriptorType:
+                with contextlib.suppress(AttributeError):
+                    parts[name] = slot.__get__(value)
+    return parts
+
+
+def refuse_object(thing: object) -> NoReturn:
+    """A reducer for objects that must not be copied."""
+    raise TypeError(f"cannot pickle {type(thing).__name__!r} object")
+
+
+def _create_empty(kind: Any) -> object:
+    # The class's own `__new__` may need arguments, or return a singleton.
+    creators = (base.__new__ for base in kind.__mro__)
+    return next(each for each in creators if type(each) is not FunctionType)(kind)
+
+
+def _holds_sets(value: Any, depth: int = 4) -> bool:
+    """Return whether there is a set among the first parts of a value."""
+    if issubclass(type(value), (set, frozenset)):
+        return True
+    if depth == 0 or type(value) in ATOMS or issubclass(type(value), _DEFINITIONS):
+        return False
+    table = value if issubclass(type(value), dict) else read_namespace(value)
+    parts = value if type(value) in (list, tuple) else dict.values(table)
+    return any(_holds_sets(each, depth - 1) for each in itertools.islice(parts, 6))
+
+
+class _Checksum:
+    """A file that keeps only the size and the checksum of its contents."""
+
+    size = 0
+    value = 0
+
+    def write(self, data: Any) -> None:
+        view = pickle.PickleBuffer(data).raw()
+        self.size += len(view)
+        self.value = zlib.crc32(view, self.value)
+
+
+class _PlainPickler(pickle.Pickler):
+    """Writes the same bytes for equal data. It refuses resources, and a library's cycles, as in an ORM's tables."""
+
+    def __init__(self, file: _Checksum) -> None:
+        super().__init__(file, 5)
+        self.fast = True  # the memo would make the bytes depend on which strings are interned
+        self._count = 0
+        # For each class that is no resource: whether its objects may form cycles.
+        self._kinds: dict[type, bool] = {}
+        self._numbers: dict[int, tuple[int, object]] = {}
+
+    def reducer_override(self, thing: Any) -> Any:
+        kind = type(thing)
+        if thing is str:
+            return NotImplemented
+        if issubclass(kind, _DEFINITIONS):
+            return str, (name_kind(thing),)
+        self._count += 1
+        if self._count > _OBJECTS_MAX or (kind not in self._kinds and _is_resource(thing)):
+            refuse_object(thing)
+        if kind not in self._kinds:
+            self._kinds[kind] = is_own(kind) or kind.__module__ == "configparser"
+        if self._kinds[kind]:
+            number, _ = self._numbers.setdefault(id(thing), (self._count, thing))
+            if number != self._count:
+                return str, (number,)
+        return (str, (name_kind(thing),)) if generators.is_generator(thing) else NotImplemented
+
+
+class _SortingPickler(_PlainPickler):
+    """Also sorts sets, whose order differs between processes. It is slower, because it looks at every object."""
+
+    def persistent_id(self, thing: Any) -> object:
+        if type(thing) not in (set, frozenset):
+            return None
+        return sorted(thing, key=lambda each: repr(each) if type(each) in _ORDERED else name_kind(each))
+
+
+def _is_resource(thing: object) -> bool:
+    kind = type(thing)
+    if name_kind(thing).startswith(
+        ("coterie.", "multiprocessing.", "itertools.", "os._Environ", "numpy.memmap")
+    ):
+        return True
+    return any(not _RESOURCE_METHODS.isdisjoint(vars(base)) for base in kind.__mro__[:-1])

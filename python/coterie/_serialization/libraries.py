@@ -1,0 +1,116 @@
+"""The settings that Python and common libraries keep outside of plain globals."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from importlib import import_module
+from typing import Any, NamedTuple
+
+
+class Accessor(NamedTuple):
+    """Reads a module's settings by name, and writes some of them. Both functions get the module."""
+
+    read: Callable[[Any], dict[str, Any]]
+    write: Callable[[Any, dict[str, Any]], object]
+
+
+def _access_single(getter: str, setter: str) -> Accessor:
+    return Accessor(
+        lambda module: {setter: getattr(module, getter)()},
+        lambda module, values: getattr(module, setter)(values[setter]),
+    )
+
+
+def _set_attributes(owner: object, values: dict[str, Any]) -> None:
+    for name, value in values.items():
+        setattr(owner, name, value)
+
+
+def _read_decimal(decimal: Any) -> dict[str, Any]:
+    context = decimal.getcontext()
+    values = {
+        name: getattr(context, name) for name in ("prec", "rounding", "Emin", "Emax", "capitals", "clamp")
+    }
+    return values | {"traps": dict(context.traps)}
+
+
+def _read_django(conf: Any) -> dict[str, Any]:
+    if not conf.settings.configured:
+        return {}
+    # Read the object behind the proxy, because the proxy warns of deprecated settings, and refuses an empty secret.
+    holder = vars(conf.settings)["_wrapped"]
+    values: dict[str, Any] = {}
+    while holder not in (None, conf.global_settings):
+        values = vars(holder) | values
+        holder = vars(holder).get("default_settings")
+    defaults = vars(conf.global_settings)
+    return {
+        name: value
+        for name, value in values.items()
+        if name.isupper() and (value is not defaults.get(name, ...) or type(value) in (bool, dict))
+    }
+
+
+def _write_django(conf: Any, values: dict[str, Any]) -> None:
+    if awaits_configuration("django.conf"):
+        conf.settings.configure(**values)
+        return
+    for name, value in values.items():
+        own = getattr(conf.settings, name, ...)
+        if own == value:
+            continue
+        if name == "DATABASES" and isinstance(own, dict):  # Django's connections hold these dicts
+            for alias, database in value.items():
+                own.setdefault(alias, {}).update(database)
+        else:
+            setattr(conf.settings, name, value)
+
+
+def awaits_configuration(module: str) -> bool:
+    """Return whether a module can be configured only once, which an initializer or a hook may be about to do."""
+    if module != "django.conf":
+        return False
+    return not (sys.modules[module].settings.configured or os.environ.get("DJANGO_SETTINGS_MODULE"))
+
+
+def is_django_ready() -> bool:
+    """Return whether ``django.setup()`` has run."""
+    return bool(getattr(getattr(sys.modules.get("django.apps"), "apps", None), "ready", False))
+
+
+def set_up_django() -> None:
+    """Call ``django.setup()`` if it is due. Without a settings module, an import may still configure Django."""
+    if not is_django_ready() and (os.environ.get("DJANGO_SETTINGS_MODULE") or "django.conf" in sys.modules):
+        import_module("django").setup()
+
+
+def _read_pandas(pandas: Any) -> dict[str, Any]:
+    def flatten(options: dict[str, Any], prefix: str) -> dict[str, Any]:
+        values: dict[str, Any] = {}
+        for name, value in options.items():
+            values |= flatten(value, f"{prefix}{name}.") if type(value) is dict else {prefix + name: value}
+        return values
+
+    return flatten(vars(pandas.options).get("d", {}), "")
+
+
+ACCESSORS = {
+    "csv": _access_single("field_size_limit", "field_size_limit"),
+    "decimal": Accessor(_read_decimal, lambda module, values: _set_attributes(module.getcontext(), values)),
+    "django.conf": Accessor(_read_django, _write_django),
+    "locale": Accessor(
+        lambda module: {"locale": module.setlocale(module.LC_ALL)},
+        lambda module, values: module.setlocale(module.LC_ALL, values["locale"]),
+    ),
+    "numpy": Accessor(lambda module: module.geterr(), lambda module, values: module.seterr(**values)),
+    "pandas": Accessor(
+        _read_pandas, lambda module, values: [module.set_option(*it) for it in values.items()]
+    ),
+    "sklearn": Accessor(
+        lambda module: module.get_config(), lambda module, values: module.set_config(**values)
+    ),
+    "socket": _access_single("getdefaulttimeout", "setdefaulttimeout"),
+    "sys": _access_single("getrecursionlimit", "setrecursionlimit"),
+}

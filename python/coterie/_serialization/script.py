@@ -1,0 +1,121 @@
+"""The program's script: what a new process defines when it imports the script and skips its ``__main__`` guard."""
+
+from __future__ import annotations
+
+import ast
+import functools
+import linecache
+import symtable
+import sys
+import threading
+from collections.abc import Iterator
+from importlib.util import find_spec
+from types import FrameType, ModuleType
+from typing import Any, NamedTuple
+
+
+class Guard(NamedTuple):
+    """The line of ``if __name__ == "__main__":``, and the globals that the script sets before it."""
+
+    line: int
+    names: frozenset[str]
+
+
+class Location(NamedTuple):
+    """Where a new process finds the script. `module` is empty unless the script was run with ``-m``."""
+
+    module: str
+    path: str
+
+    def load(self) -> None:
+        """Import the script under multiprocessing's name for it, and make it this process's ``__main__``."""
+        # multiprocessing keeps only a copy of the globals, so the script's functions would miss later assignments.
+        main = ModuleType("__mp_main__")
+        main.__file__ = self.path
+        if self.module:
+            spec: Any = find_spec(self.module)
+            vars(main).update(__spec__=spec, __package__=spec.parent, __loader__=spec.loader)
+            code = spec.loader.get_code(self.module)
+        else:
+            with open(self.path, "rb") as file:  # noqa: PTH123 - pathlib loads slowly
+                code = compile(file.read(), self.path, "exec", dont_inherit=True)
+        sys.modules.update(__main__=main, __mp_main__=main)
+        exec(code, vars(main))  # noqa: S102 - an import
+
+
+def locate_script() -> Location:
+    """Return where this process's script is."""
+    main = vars(sys.modules["__main__"])
+    return Location(getattr(main.get("__spec__"), "name", ""), main.get("__file__") or "")
+
+
+def find_running_guard() -> Guard:
+    """Return the guard in whose block the script is now. Its line is 0 if no other process can import up to it."""
+    if locate_script().module.endswith("__main__"):
+        return Guard(0, frozenset())  # multiprocessing never imports the `__main__.py` of a package
+    frame = sys._current_frames().get(threading.main_thread().ident or 0)  # noqa: SLF001 - documented, despite its name
+    lines = [each.f_lineno for each in walk_stack(frame) if each.f_code.co_name == "<module>"]
+    source = read_source("__main__")
+    for node in parse_source(source).body if lines else ():
+        if is_guard(node) and node.lineno <= lines[-1] <= (node.end_lineno or 0):
+            before = symtable.symtable("\n".join(source.split("\n")[: node.lineno - 1]), "", "exec")
+            names = {each.get_name() for each in before.get_symbols() if each.is_local()}
+            return Guard(node.lineno, frozenset(names & vars(sys.modules["__main__"]).keys()))
+    return Guard(0, frozenset())
+
+
+def is_unconditional(name: str, lines: tuple[int, ...]) -> bool:
+    """Return whether the script defines a name outside any block.
+
+    `lines` has the first lines of a function and of those that it wraps. It is empty for a class.
+    """
+    body = parse_source(read_source("__main__")).body
+    if not lines:
+        return any(isinstance(node, ast.ClassDef) and node.name == name for node in body)
+    functions = (node for node in body if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)))
+    return any(node.name == name and lines == (node.lineno,) for node in functions)
+
+
+def find_used_globals() -> set[str]:
+    """Return the globals that the script's functions use, except for the functions that are running, like `main`."""
+    main = vars(sys.modules["__main__"])
+    running = {each.f_code.co_name for each in walk_stack(sys._getframe()) if each.f_globals is main}  # noqa: SLF001 - documented, despite its name
+    scopes = symtable.symtable(read_source("__main__"), "", "exec").get_children()
+    names: set[str] = set()
+    for scope in scopes:
+        # A top-level comprehension has a scope too, but it has run already.
+        if scope.get_name() not in running and ".0" not in scope.get_identifiers():
+            names |= _find_globals(scope)
+    return names
+
+
+def _find_globals(scope: symtable.SymbolTable) -> set[str]:
+    names = {each.get_name() for each in scope.get_symbols() if each.is_global()}
+    return names.union(*map(_find_globals, scope.get_children()))
+
+
+def is_guard(node: ast.AST) -> bool:
+    """Return whether a statement is ``if __name__ == "__main__":``."""
+    return isinstance(node, ast.If) and "__name__" in ast.unparse(node.test)
+
+
+def read_source(module: str) -> str:
+    """Return the source of an imported module, or "" if it has none."""
+    namespace = getattr(sys.modules.get(module), "__dict__", {})
+    return "".join(linecache.getlines(namespace.get("__file__") or "", namespace))
+
+
+@functools.lru_cache(16)
+def parse_source(source: str) -> ast.Module:
+    """Return a syntax tree. It is empty if the file has been edited into something that is not Python."""
+    try:
+        return ast.parse(source)
+    except (SyntaxError, ValueError):
+        return ast.Module([], [])
+
+
+def walk_stack(frame: FrameType | None) -> Iterator[FrameType]:
+    """Yield a frame and its callers."""
+    while frame is not None:
+        yield frame
+        frame = frame.f_back

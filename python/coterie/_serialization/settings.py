@@ -1,0 +1,205 @@
+"""Captures the program's settings for jobs and for joblib's calls. `receiver` is the other side.
+
+A worker imports the program's modules again, and then takes over the plain data that the program has changed in them.
+If one of a module's changes cannot be copied, the worker takes none of them, and the program gets a warning.
+
+No code of ours runs when the program's imports end, so the changes cannot be recorded here. A snapshot describes all
+variables, and the worker compares them with its own import.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from types import FunctionType, ModuleType
+from typing import Any, NamedTuple
+
+from coterie._pool import reach
+from coterie._serialization import script
+from coterie._serialization.assignments import (
+    IMPORT,
+    Assignments,
+    Dotted,
+    follow_calls,
+    read_assignments,
+    split_module,
+)
+from coterie._serialization.descriptions import Cache, Describer, Description, Scope, name_kind, read_parts
+from coterie._serialization.libraries import ACCESSORS, is_django_ready
+
+# The most that is sent of one variable, if the source changes it by name.
+_BYTES_MAX = 64 << 20
+# The same for any other variable. Most large ones are tables that the worker's import creates too.
+_BYTES_OF_OTHERS = 1 << 20
+# The packages that count as the program's even if they are installed.
+_packages: set[str] = set()
+
+
+def include_packages(modules: Iterable[str]) -> None:
+    """Count the packages of these modules as the program's, even if they are installed."""
+    _packages.update(name.partition(".")[0] for name in modules if not _is_excluded(name))
+
+
+class Snapshot(NamedTuple):
+    """The settings of a program at one moment."""
+
+    scope: Scope
+    modules: dict[str, Description]
+    #: What the `ACCESSORS` have read, by module.
+    libraries: dict[str, dict[str, Description]]
+    environment: dict[str, str]
+    is_django_ready: bool
+    #: What the source of the running modules assigns anywhere, or calls a method of.
+    changed: frozenset[Dotted]
+    #: What the running functions, and those that they call, assign.
+    replaced: frozenset[Dotted]
+
+
+class Recorder:
+    """Takes snapshots. `main` describes the script of workers that import it."""
+
+    def __init__(self, main: reach.Main | None = None) -> None:
+        self._main = main
+        self._cache: Cache = {}
+        self._packages: frozenset[str] = frozenset()
+        # Whether each imported module is the program's.
+        self._is_own: dict[str, bool] = {}
+
+    def take_snapshot(self) -> Snapshot:
+        """Describe the settings as they are now."""
+        own = self._find_own_modules()
+        sources = [read_assignments(name) for name in _find_callers(own)]
+        assigned = frozenset[Dotted]().union(*(each.assigned for each in sources))
+        changed = assigned.union(dotted[:-1] for each in sources for dotted in each.called)
+        attributes = {name for dotted in changed for name in split_module(dotted)[1][1:]}
+        scope = Scope(self._packages, attributes)
+        variables = _read_installed_variables(sources, scope)
+        variables |= {name: _read_variables(name) for name in own}
+        if self._main is not None:
+            variables["__main__"] = _read_script_variables()
+        describer = Describer(scope, self._main or reach.Main(), self._cache)
+        named = frozenset(name for dotted in changed for name in split_module(dotted)[1])
+        modules = {
+            name: _describe_module(name, values, describer, named) for name, values in variables.items()
+        }
+        if self._main is not None:
+            modules["__main__"] = _drop_unused_resources(modules["__main__"])
+        libraries = dict(_describe_libraries(describer))
+        self._cache = describer.cache
+        replaced = _find_replaced(scope, imports_script=self._main is not None)
+        return Snapshot(scope, modules, libraries, dict(os.environ), is_django_ready(), changed, replaced)
+
+    def _find_own_modules(self) -> list[str]:
+        """Return the program's modules but the script. Each comes after those that it imports."""
+        if self._packages != _packages:
+            self._packages = frozenset(_packages)
+            self._is_own = {}
+        known = self._is_own
+        modules = sys.modules.copy()
+        for name in modules.keys() - known.keys():
+            is_own = Scope(self._packages).has_module(name) and not _is_excluded(name)
+            known[name] = is_own and vars(modules[name]).get("__name__") == name
+        return [name for name in modules if known[name]]
+
+
+def _is_excluded(module: str) -> bool:
+    package = module.partition(".")[0]
+    if package in sys.stdlib_module_names:
+        return not Scope().has_module(package)
+    return package in ("", "coterie", "joblib", "__main__", "__mp_main__")
+
+
+def _find_callers(own: list[str]) -> set[str]:
+    """Return the script, the program's modules that are on the stack, and those that these import."""
+    frames = script.walk_stack(sys._getframe())  # noqa: SLF001 - documented, despite its name
+    running = {reach.module_name(frame.f_globals) for frame in frames}.intersection(own) | {"__main__"}
+    values = [value for name in running for value in read_parts(sys.modules[name]).values()]
+    namespaces = [vars(each) for each in values if type(each) is ModuleType]
+    namespaces += [each.__globals__ for each in values if type(each) is FunctionType]
+    return running | set(map(reach.module_name, namespaces)).intersection(own)
+
+
+def _find_replaced(scope: Scope, *, imports_script: bool) -> frozenset[Dotted]:
+    """Return `Snapshot.replaced`. Only the source tells that a connection is not the one that the import has opened."""
+    frames = script.walk_stack(sys._getframe())  # noqa: SLF001 - documented, despite its name
+    functions = [(reach.module_name(each.f_globals), each.f_code.co_name) for each in frames]
+    if not imports_script:
+        functions.append(("__main__", IMPORT))
+    replaced: set[Dotted] = set()
+    for source, function in follow_calls(functions, scope.has_module):
+        replaced.update(each for each in source.targets.get(function, ()) if each[-1] not in source.on_demand)
+    return frozenset(replaced)
+
+
+def _drop_unused_resources(main: Description) -> Description:
+    """Leave out what no function of the script names and what cannot be sent, lest it hold back the settings."""
+    used = script.find_used_globals()
+    parts = (main.parts or {}).items()
+    return main._replace(parts={name: each for name, each in parts if name in used or each.is_complete()})
+
+
+def _read_variables(module: str) -> dict[str, Any]:
+    """Return a module's globals without its submodules, which a worker imports only if it needs them."""
+    variables = read_parts(sys.modules[module])
+    return {
+        name: each for name, each in variables.items() if each is not sys.modules.get(f"{module}.{name}", ...)
+    }
+
+
+def _read_script_variables() -> dict[str, Any]:
+    """Return the script's globals, without those that only the code under its guard uses."""
+    names = script.find_running_guard().names | script.find_used_globals()
+    return {name: each for name, each in _read_variables("__main__").items() if name in names}
+
+
+def _read_installed_variables(sources: list[Assignments], scope: Scope) -> dict[str, dict[str, Any]]:
+    """Return the globals of installed libraries that the program changes, itself or by a function of theirs."""
+    variables: defaultdict[str, dict[str, Any]] = defaultdict(dict)
+    for source in sources:
+        for dotted in sorted(source.assigned | source.called):
+            module, names = split_module(dotted)
+            if not names or module in ACCESSORS or _is_excluded(module) or scope.has_module(module):
+                continue
+            value = getattr(sys.modules[module], "__dict__", {}).get(names[0], ...)
+            if dotted in source.called and len(names) == 1 and type(value) is FunctionType:
+                for home, name, used in _find_used_data(value):
+                    variables[home][name] = used
+            elif value is not ...:
+                variables[module][names[0]] = value
+    return {name: each for name, each in variables.items() if type(sys.modules.get(name)) is ModuleType}
+
+
+def _find_used_data(function: FunctionType) -> Iterator[tuple[str, str, object]]:
+    """Yield the data that a function names in its own module, and that it assigns in others."""
+    namespace = function.__globals__
+    for name in sorted(reach.globals_of([function], "LOAD_GLOBAL", "STORE_GLOBAL") & namespace.keys()):
+        value = namespace[name]
+        if type(value) is ModuleType:
+            assigned = reach.names_in(function.__code__, "STORE_ATTR") & vars(value).keys()
+            if not _is_excluded(value.__name__):
+                yield from ((value.__name__, each, vars(value)[each]) for each in assigned)
+        elif not (callable(value) or name.startswith("__") or _is_excluded(reach.module_name(namespace))):
+            yield reach.module_name(namespace), name, value
+
+
+def _describe_module(
+    name: str, variables: dict[str, Any], describer: Describer, named: frozenset[str]
+) -> Description:
+    module = sys.modules[name]
+    parts = {}
+    for key, value in variables.items():
+        describer.room = _BYTES_MAX if key in named else _BYTES_OF_OTHERS
+        parts[key] = describer.describe(value)
+    # The address of the globals tells this description from that of a variable that holds the module.
+    return Description(name_kind(module), id(vars(module)), 0, None, parts)
+
+
+def _describe_libraries(describer: Describer) -> Iterator[tuple[str, dict[str, Description]]]:
+    describer.room = _BYTES_MAX
+    for name, accessor in ACCESSORS.items():
+        with contextlib.suppress(KeyError, AttributeError):  # it is not imported, or not completely
+            values = accessor.read(sys.modules[name])
+            yield name, {key: describer.describe_copy(value) for key, value in values.items()}

@@ -1,0 +1,272 @@
+"""Jobs and joblib's calls see the plain data that the program has changed, and share none of its connections."""
+
+from __future__ import annotations
+
+import json
+import textwrap
+from typing import NamedTuple
+
+import pytest
+from programs import run_python
+
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
+
+IMPORTS = """
+import argparse, collections, configparser, dataclasses, decimal, enum, functools, logging, os, pathlib, random, re
+import sqlite3, sys, threading, time, uuid, warnings
+"""
+SAME = "as in the program"
+
+
+class Case(NamedTuple):
+    """A module, what the program does to it under the name `it`, and an expression that workers evaluate in it."""
+
+    module: str
+    change: str
+    expression: str
+    expected: object = SAME
+    warns: bool = False
+
+
+PLAN = "class Plan:\n def __init__(self, price): self.price = price\nFREE, PAID = Plan(0), Plan(9)\n"
+CONNECT = "db = None\nready = False\ndef connect():\n global db, ready\n db = sqlite3.connect(':memory:')\n ready = True"
+ONCE = "{0} = False\ndef once():\n global {0}\n if not {0}: {1}; {0} = True"
+CASES = {
+    "rebound": Case("A = 0\nB = int(os.environ.get('B', 1))", "it.A = 2; it.B = 3; it.C = 4", "A, B, C"),
+    "by_setattr": Case("A = int('1')", "setattr(it, 'A', 2)", "A"),
+    "in_place": Case(
+        "D = {'a': [1], 'b': 2, 'c': {1}}\ndef get(d=D, a=D['a'], c=D['c']): return d, a, c",
+        "it.D['a'].append(2); del it.D['b']; it.D['c'].add(2)",
+        "get()",
+    ),
+    "imported_by_name": Case("import in_place\nfrom in_place import D", "", "D, D is in_place.D"),
+    "imported_before_the_change": Case("from rebound import A", "", "A"),
+    "former_alias": Case("DEFAULT = {'a': 1}\nNOW = DEFAULT", "it.NOW = {'a': 2}", "DEFAULT, NOW"),
+    "other_constant": Case(PLAN + "NOW = FREE", "it.NOW = it.PAID", "NOW is PAID, FREE.price"),
+    "constant_in_list": Case(
+        PLAN + "ON = [FREE]", "it.ON.insert(0, it.PAID)", "ON == [PAID, FREE], FREE.price"
+    ),
+    "constant_in_set": Case(PLAN + "ON = {FREE}", "it.ON.add(it.PAID)", "ON == {PAID, FREE}"),
+    "constant_as_key": Case(PLAN + "OFF = {FREE: 0}", "it.OFF[it.PAID] = 5", "OFF.get(FREE), OFF.get(PAID)"),
+    "constant_in_tuple": Case(PLAN + "ON = ()", "it.ON = (it.PAID,)", "PAID in ON"),
+    "sentinel": Case("A, B = object(), object()\nNOW = A", "it.NOW = it.B", "NOW is B, A is B"),
+    "namespace": Case("ARGS = None", "it.ARGS = argparse.Namespace(out=pathlib.Path('a'), n=[1])", "ARGS"),
+    "slotted": Case("@dataclasses.dataclass(slots=True)\nclass C: a: int = 1\nc = C()", "it.c.a = 2", "c"),
+    "frozen": Case(
+        "@dataclasses.dataclass(frozen=True)\nclass C: a: int\nc = d = C(1)", "it.c = it.C(2)", "c, d"
+    ),
+    "model": Case("import pydantic\nclass C(pydantic.BaseModel): a: int = 1\nc = C()", "it.c.a = 2", "c"),
+    "class_attribute": Case("class C:\n a = 1\n _b = []", "it.C.a = 2; it.C._b.append(3)", "C.a, C._b"),
+    "member": Case("class M(enum.Enum): A, B = 1, 2\nNOW = M.A", "it.NOW = it.M.B", "NOW is M.B, M.A"),
+    "values": Case("A = B = None", "it.A = re.compile('a'); it.B = decimal.Decimal(2)", "A, B"),
+    "ini_file": Case("P = configparser.ConfigParser()", "it.P.read_string('[a]\\nb=1')", "P['a']['b']"),
+    "counted": Case("D = collections.defaultdict(list)", "it.D['a'].append(1)", "D"),
+    "dict_subclass": Case(
+        "class C(dict): __getattr__ = dict.__getitem__\nc = C(a=1)", "it.c['a'] = 2", "c.a"
+    ),
+    "beside_a_lock": Case(
+        "class C:\n def __init__(self): self.lock, self.a = threading.Lock(), 1\nc = C()", "it.c.a = 2", "c.a"
+    ),
+    "with_a_cycle": Case("class C: pass\nc = None", "it.c = it.C(); it.c.me = [it.c]", "c.me[0] is c"),
+    "function": Case(
+        "def f(): return 1\ndef g(): return 2\nh = f", "it.h = it.g; it.f = lambda: 3", "f(), h()"
+    ),
+    "closure": Case("def make(d): return (lambda: d), d.update\nget, put = make({})", "it.put(a=1)", "get()"),
+    "cached_object": Case("@functools.cache\ndef get(): return {'a': 1}", "it.get()['a'] = 2", "get()"),
+    "context": Case("import contextvars\nV = contextvars.ContextVar('v')", "it.V.set(2)", "V.get()"),
+    "session": Case("import requests\ns = requests.Session()", "it.s.headers['A'] = 'b'", "s.headers['a']"),
+    "table": Case("T = None", "it.T = dict.fromkeys(range(500_000))", "len(T)"),
+    "unchanged_table": Case(
+        "T = [{'a' * 999, 'b', str(n)} for n in range(2000)]\nA = 1", "it.A = 2", "len(T), A"
+    ),
+    "random_table": Case("T = [os.urandom(999) for _ in range(2000)]\nA = 1", "it.A = 2", "A"),
+    "matrix": Case("import numpy\nM = numpy.zeros(500_000)", "it.M[77] = 1", "M.sum()"),
+    "environment": Case("", "os.environ['SHOP'] = 'a'", "os.environ['SHOP']"),
+    "precision": Case("", "decimal.getcontext().prec = 3", "decimal.Decimal(1) / 3"),
+    "level": Case("", "logging.getLogger('a').setLevel(10)", "logging.getLogger('a').level"),
+    "installed": Case(
+        "import vendor", "import vendor; vendor.key = 1; vendor.configure(2)", "vendor.key, vendor._mode"
+    ),
+    "own_pid": Case("PID, A = os.getpid(), 1", "it.A = 2", "PID == os.getpid(), A", (True, 2)),
+    "own_pid_in_dict": Case("D = {'pid': os.getpid()}", "it.D['a'] = 2", "D['pid'] == os.getpid(), D['a']"),
+    "own_name": Case(
+        "def name():\n text = uuid.uuid4().hex\n return text\nNAME = name()\nfrom own_pid import PID as P",
+        "it.THEIRS = it.NAME",
+        "NAME != THEIRS, P == os.getpid()",
+        (True, True),
+    ),
+    "own_generator": Case(
+        "R = random.Random()", "it.THEIRS = it.R.getstate()", "R.getstate() != THEIRS", True
+    ),
+    "chosen_seed": Case("SEED = time.time_ns()", "it.SEED = 42", "SEED"),
+    "own_connection": Case("db = sqlite3.connect(':memory:')\nA = 1", "it.A = 2", "A"),
+    "connection_on_demand": Case(
+        "db = None\ndef get():\n global db\n if db is None: db = sqlite3.connect(':memory:')",
+        "it.get()",
+        "db",
+        None,
+    ),
+    "lazy_client": Case(
+        "class C:\n db = None\n def get(self): self.db = self.db or sqlite3.connect('')\nclient = C()",
+        "it.client.get()",
+        "client.db",
+        None,
+    ),
+    "user_of_lazy_client": Case("from lazy_client import client\nA = 1", "it.A = 2", "A"),
+    "flag_and_connection": Case(CONNECT, "it.connect()", "ready, db", (False, None), warns=True),
+    "flag_of_another_module": Case(
+        "from connection_on_demand import get\n" + ONCE.format("done", "get()"),
+        "it.once()",
+        "globals()['done']",
+        False,
+    ),
+    "flag_of_a_library": Case(ONCE.format("_done", "sys.marker = 1"), "it.once()", "once(), sys.marker"),
+    "flag_of_plain_data": Case("L = []\n" + ONCE.format("_done", "L.append(1)"), "it.once()", "once(), L"),
+    "other_connection": Case("db = sqlite3.connect('')", "it.db = sqlite3.connect('b')", "1", warns=True),
+    "reconnected": Case(CONNECT + "\ndb = sqlite3.connect('a')", "it.connect()", "ready", False, warns=True),
+    "initialized": Case(CONNECT + "\nA = 1", "it.connect(); it.A = 2", "ready, bool(db), A"),
+    "too_large": Case("A = 1\nB = b''", "it.A = 2; it.B = bytes(65 << 20)", "A, B", (1, b""), warns=True),
+}
+# Each defines `run`, which returns the result of `look()` in a worker that has called `begin()`.
+RUNNERS = {
+    "jobs": """
+import coterie
+from coterie.tasks import Tasks
+tasks = Tasks("shop", coterie.connect("memory:"), tries=1)
+tasks.around_process(begin)
+task = tasks.task(look)
+def run(**options):
+    job = task.enqueue()
+    tasks.work(concurrency=1, burst=True, **options)
+    return job.result(timeout=0)
+""",
+    "joblib": """
+import joblib, coterie.joblib
+coterie.joblib.register()
+def run(**options):
+    with joblib.parallel_config("coterie", n_jobs=2, initializer=begin, **options):
+        return joblib.Parallel()([joblib.delayed(look)()])[0]
+""",
+}
+
+
+def run_program(directory, runner, definitions, main, **modules):
+    """Run a script, and return its standard output and its standard error."""
+    for name, source in modules.items():
+        (directory / f"{name}.py").write_text(IMPORTS + source)
+    guarded = textwrap.indent(textwrap.dedent(main), "    ")
+    source = f"{IMPORTS}\ndef begin(): pass\n{definitions}\n{RUNNERS[runner]}\nif __name__ == '__main__':\n{guarded}"
+    prefix = "import sys; sys.path.append('site-packages')"
+    (directory / "program.py").write_text(prefix + source)
+    done = run_python("program.py", cwd=directory)
+    assert done.returncode == 0, done.stderr
+    return done.stdout, done.stderr
+
+
+def install(directory, path, source):
+    file = directory / "site-packages" / path
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.write_text(source)
+
+
+@pytest.fixture(params=RUNNERS)
+def runner(request):
+    return request.param
+
+
+@pytest.mark.requires(package="pydantic")
+def test_workers_see_each_kind_of_setting_or_the_program_is_warned(runner, tmp_path):
+    install(tmp_path, "vendor.py", "key = _mode = None\ndef configure(mode):\n global _mode\n _mode = mode")
+    modules = {name: f"{case.module}\ndef look(): return {case.expression}" for name, case in CASES.items()}
+    definitions = f"""
+import json, {", ".join(CASES)}
+begin = initialized.connect
+def attempt(name):
+    try: return repr(__import__(name).look())
+    except Exception as error: return f"{{error!r}} in {{os.getpid()}}"
+def look(): return {{name: attempt(name) for name in {[*CASES]}}}
+"""
+    changes = "\n".join(
+        case.change.replace("it.", f"{name}.").replace("(it,", f"({name},") for name, case in CASES.items()
+    )
+    output, errors = run_program(
+        tmp_path, runner, definitions, f"{changes}\nprint(json.dumps([run(), look()]))", **modules
+    )
+    theirs, ours = json.loads(output)
+    assert theirs == {
+        name: ours[name] if it.expected is SAME else repr(it.expected) for name, it in CASES.items()
+    }
+    warned = {name for name in CASES if f"module {name}," in errors}
+    assert warned == {name for name, case in CASES.items() if case.warns}, errors
+    assert errors.count("RuntimeWarning:") == len(warned), errors
+
+
+def test_a_setting_may_change_between_two_runs(runner, tmp_path):
+    main = """
+        import shop
+        for rate in (2, 3, 1):
+            shop.RATE = rate
+            shop.OPTIONS.clear()
+            shop.OPTIONS[rate] = os.environ["RATE"] = str(rate)
+            print(run())
+    """
+    look = "def look():\n import shop\n return f\"{shop.RATE} {shop.OPTIONS} {os.environ['RATE']}\""
+    outputs = run_program(tmp_path, runner, look, main, shop="RATE = 1\nOPTIONS = {}")
+    assert outputs == ("2 {2: '2'} 2\n3 {3: '3'} 3\n1 {1: '1'} 1\n", "")
+
+
+def test_workers_see_the_globals_that_the_script_creates_under_its_guard(runner, tmp_path):
+    definitions = (
+        "class Rule: size = 1\ndef look(): return f'{arguments.n} {rule.size} {late()} {math.floor(4.5)}'"
+    )
+    main = """
+        import math
+        arguments = argparse.Namespace(n=1)
+        rule = Rule()
+        Rule.size = 2
+        def late(): return 3
+        with open("unused", "w") as file:
+            print(run())
+    """
+    assert run_program(tmp_path, runner, definitions, main) == ("1 2 3 4\n", "")
+
+
+def test_an_installed_program_has_settings_too(runner, tmp_path):
+    install(tmp_path, "shop/config.py", "RATE = 1")
+    source = f"from . import config\ndef begin(): pass\ndef look(): return config.RATE\n{RUNNERS[runner]}"
+    install(tmp_path, "shop/__init__.py", f"{source}\ndef main():\n config.RATE = 2\n print(run())")
+    done = run_python(
+        "-c", "import sys; sys.path.append('site-packages'); import shop; shop.main()", cwd=tmp_path
+    )
+    assert (done.stdout, done.stderr) == ("2\n", "")
+
+
+@pytest.mark.requires(package="django")
+@pytest.mark.parametrize("setup", ["settings.configure()", "os.environ['DJANGO_SETTINGS_MODULE'] = 'conf'"])
+def test_workers_see_djangos_settings(runner, tmp_path, setup):
+    shop = "from django.conf import settings\nfrom django.apps import apps\ndef look(): return [settings.RATE, apps.ready]"
+    main = f"import django\n{setup}\ndjango.setup()\nsettings.RATE = 2\nprint(run())"
+    outputs = run_program(
+        tmp_path, runner, "from shop import look, settings", main, shop=shop, conf="RATE = 1"
+    )
+    assert outputs == ("[2, True]\n", "")
+
+
+def test_workers_log_to_the_programs_file_in_its_format(runner, tmp_path):
+    main = "logging.basicConfig(filename='log', format='<%(message)s>', level='INFO')\nrun()"
+    assert run_program(tmp_path, runner, "def look(): logging.info('ran')", main) == ("", "")
+    assert (tmp_path / "log").read_text().count("<ran>") == 1
+
+
+@pytest.mark.unix("fork")
+def test_workers_inherit_everything_on_request(runner, tmp_path):
+    shop = f"{CONNECT}\ndef look(): return ready and bool(db)"
+    main = "connect()\nprint(run(fork=True))"
+    assert run_program(tmp_path, runner, "from shop import *", main, shop=shop) == ("True\n", "")
+
+
+@pytest.mark.unix("fork")
+def test_workers_are_forked_with_a_warning_if_a_module_cannot_be_imported_twice(runner, tmp_path):
+    shop = "os.mkdir('once')\ndef look(): return 1"
+    output, errors = run_program(tmp_path, runner, "from shop import look", "print(run(), run())", shop=shop)
+    assert (output, "FileExistsError" in errors, "fork=True" in errors) == ("1 1\n", True, True)
