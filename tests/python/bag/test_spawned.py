@@ -120,3 +120,50 @@ def test_a_sentinel_that_the_script_has_imported_keeps_its_identity(tmp_path: Pa
     (tmp_path / "markers.py").write_text(MARKERS)
     (tmp_path / "script.py").write_text(USER_OF_MARKERS)
     assert output_of(tmp_path / "script.py") == "['word']\n"
+
+
+PLANS = """
+import dataclasses
+
+class Plan:
+    def __init__(self, features):
+        self.features = features
+
+@dataclasses.dataclass(frozen=True)
+class Region:
+    name: str
+
+FREE, PAID, LOOP = Plan(["mail"]), Plan(["mail", "phone"]), Plan([])
+LOOP.features.append(LOOP)
+OTHERS = {"team": Plan({"seats"}), "trial": Plan([])}
+EUROPE, RULE = Region("eu"), Plan(FREE)
+
+def find(): return [PAID, OTHERS["team"], OTHERS["trial"], EUROPE, FREE, LOOP]
+"""
+
+USER_OF_PLANS = """
+import multiprocessing, operator, warnings
+from coterie import bag
+from plans import EUROPE, LOOP, OTHERS, PAID, RULE, find
+import plans
+
+WANTED = {plans.FREE}
+
+def compare(_):
+    ours = [PAID, OTHERS["team"], CHOSEN, EUROPE, *WANTED, LOOP]
+    return *map(operator.is_, ours, find()), PAID.features, RULE.features is CHOSEN, plans.FREE.features
+
+if __name__ == "__main__":
+    warnings.simplefilter("error", RuntimeWarning)
+    multiprocessing.set_start_method("spawn")
+    PAID.features.append("fax")
+    RULE.features = CHOSEN = OTHERS["trial"]
+    print(compare(0), *bag.from_sequence([0]).map(compare).compute(processes=1), sep="\\n")
+"""
+
+
+def test_imported_objects_keep_their_identity_and_get_the_scripts_changes(tmp_path: Path) -> None:
+    (tmp_path / "plans.py").write_text(PLANS)
+    (tmp_path / "script.py").write_text(USER_OF_PLANS)
+    here, spawned = output_of(tmp_path / "script.py").splitlines()
+    assert spawned == here
