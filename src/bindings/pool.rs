@@ -14,6 +14,7 @@ mod job;
 mod listen;
 mod map;
 mod offer;
+mod repeats;
 mod source;
 mod stopwatch;
 mod work;
@@ -35,6 +36,7 @@ use coterie_pool::scheduler::{JobId, PoolSettings};
 use coterie_pool::store::{ResultOrder, ResultRun};
 use coterie_pool::system;
 use definition::{CallStyle, DefinitionHeader};
+use encoding::ConstantRoute;
 pub(super) use encoding::{PoolEncoder, pool_decode};
 use held::HeldOffers;
 pub(super) use job::{PoolFunction, PoolJob};
@@ -128,6 +130,10 @@ impl PoolHost for PyHost {
                 let done = match notice {
                     PoolNotice::Results(job) => host.call_method1("notify", (job,)).map(drop),
                     PoolNotice::Room(job) => host.call_method1("serve", (job,)).map(drop),
+                    PoolNotice::Repeats(class) => host.call_method1("warn_of_repeats", (class,)).map(drop),
+                    PoolNotice::Unfetched(report) => {
+                        host.call_method1("fetch_descriptors", (PyBytes::new(host.py(), &report),)).map(drop)
+                    }
                     PoolNotice::Discarded(handles) => {
                         self.objects.upgrade().map_or(Ok(()), |objects| objects.discard(host.py(), &handles))
                     }
@@ -260,7 +266,7 @@ impl PoolCore {
         } else {
             let views = views.into_iter().map(LentBytes::new).collect::<PyResult<Vec<_>>>()?;
             let body = MessagePart::Here(function.cast::<PyBytes>()?.as_bytes());
-            let buffers = self.sender(py)?.place_buffers(&views, &mut kept);
+            let buffers = self.sender(py, ConstantRoute::Inline)?.place_buffers(&views, &mut kept);
             header.join(&Parcel { kind: BodyKind::Pickle, body, buffers }.write())
         };
         let number = pool.define(&definition, kept);
@@ -478,7 +484,11 @@ impl PoolCore {
         let encoded = if self.threads {
             batch.push_object(function, item, &self.objects)
         } else {
-            self.sender(py).and_then(|mut sender| sender.pack(item, batch.appender(function)))
+            self.sender(py, ConstantRoute::Inline).and_then(|mut sender| {
+                let packed = sender.pack(item, batch.appender(function));
+                batch.items.lacks_descriptors = sender.lacks_descriptors;
+                packed
+            })
         };
         match encoded {
             Ok(_) => Ok(watch.uncounted(|| pool.offer(job, function, batch.take(), false, waits))),
@@ -495,9 +505,9 @@ impl PoolCore {
         Ok(self.pool.offer_finished(job, Some((BodyKind::ObjectError, &handle))))
     }
 
-    fn sender<'a, 'py>(&'a self, py: Python<'py>) -> PyResult<Sender<'a, 'py>> {
+    fn sender<'a, 'py>(&'a self, py: Python<'py>, route: ConstantRoute) -> PyResult<Sender<'a, 'py>> {
         let dumps = self.host.object.bind(py).getattr(intern!(py, "dumps"))?;
-        Ok(Sender::new(dumps, self.pool.arena(), self.mode))
+        Ok(Sender::new(dumps, self.pool.arena(), self.mode, route))
     }
 
     fn receiver<'a, 'py>(&'a self, py: Python<'py>) -> PyResult<Receiver<'a, 'py>> {
@@ -526,6 +536,7 @@ impl PoolCore {
         let _pause = CollectorPause::begin(py, &run.bytes);
         let host = self.host.object.bind(py);
         receiver.extents = run.extents;
+        receiver.decoder.sent = run.constants;
         let mut bytes = &run.bytes[..];
         let mut interruption = None;
         for index in run.first..run.first + run.count {

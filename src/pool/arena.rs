@@ -21,7 +21,8 @@
 //!   compare-and-swap on the head. The worker frees them when it drops the last object that refers to them.
 //!   The pool frees them if no worker has taken them over and none will. If a work item may be retried, the
 //!   worker copies the arguments instead of taking them over.
-//! - *Results* belong to the worker until the pool reads the message and takes them over.
+//! - *Results* belong to the worker until the pool reads the message and takes them over. The pool copies them
+//!   out when it decodes them, so that a result that is kept holds no shared memory.
 //! - *Shared* extents belong to the pool until it drops them. They then become *orphans*, which are freed when
 //!   no worker uses them. Each worker has an in-use bit (its *view* bit) for each granule. To use an extent, a
 //!   worker sets its bit and then checks the owner. To drop an extent, the pool marks it as an orphan and then

@@ -38,6 +38,11 @@ impl EncodedLoad {
         }
     }
 
+    /// Adds an offer that leaves no room until its first item has finished, whatever its size.
+    pub fn fill(&mut self, job: JobId, index: u64) {
+        self.add(job, index, self.bytes_max);
+    }
+
     /// Removes each offer whose first item is in `indices`. Called when those items finish or are dropped.
     pub fn remove(&mut self, job: JobId, indices: Range<u64>) {
         let range = (job, indices.start)..(job, indices.end);

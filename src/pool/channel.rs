@@ -29,6 +29,7 @@ use std::mem;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::time::Duration;
 
 use coterie_core::base::time::Instant;
 use crossbeam_utils::CachePadded;
@@ -46,6 +47,8 @@ pub const RING: usize = 1 << 18;
 pub const BODY_MAX: usize = ByteRing::body_max(RING);
 const PAGE: usize = 4096;
 const STRIDE: usize = PAGE + 2 * RING;
+/// The bits of a `measured` word that count items. The pool reads it long before a worker can finish that many.
+const MEASURED_ITEM_BITS: u32 = 20;
 
 /// The control words that all workers share.
 #[repr(C)]
@@ -87,6 +90,8 @@ struct WrittenByWorker {
     asleep: AtomicU32,
     /// Nanoseconds that the worker spent reading arguments, running calls, and writing results.
     spent: [AtomicU64; 3],
+    /// A wrapping sum of the items that the worker has measured, in the low bits, and of their nanoseconds.
+    measured: AtomicU64,
 }
 
 #[repr(C)]
@@ -162,6 +167,15 @@ impl PoolMemory {
     /// Whether workers are processes.
     pub fn is_shared(&self) -> bool {
         self.mapping.file().is_some()
+    }
+
+    /// Gives the memory of the rings back to the operating system, once all worker processes have ended.
+    pub(super) fn release_rings(&self) {
+        // A granule is a whole number of pages. The first page is still used to wake the pool's threads.
+        let end = Self::index_start(self.workers) / GRANULE * GRANULE;
+        if self.is_shared() && end > GRANULE {
+            system::release(self.mapping.at(GRANULE), end - GRANULE);
+        }
     }
 
     /// Sleeps until woken or until `deadline`. Returns at once if the word that `sleeper` sleeps on is not `value`.
@@ -276,6 +290,8 @@ pub struct WorkerLane {
     pub(super) handed: u64,
     /// The number of items claimed, as of the last call to [`WorkerLane::claimed`].
     claimed: u64,
+    /// The worker's `measured` word, as of the last call to [`WorkerLane::take_measurement`].
+    measured: u64,
     reader: FragmentReader,
 }
 
@@ -285,14 +301,18 @@ impl WorkerLane {
         // Relaxed stores are enough: the worker does not exist yet, and it will see all stores made before it starts.
         let WorkerWords { worker: theirs, pool: ours } = memory.words(worker);
         let positions = [&ours.task_tail, &theirs.task_head, &theirs.result_tail, &ours.result_head];
-        for word in positions.into_iter().chain([&theirs.claim, &ours.interrupt]).chain(&theirs.spent) {
+        for word in positions
+            .into_iter()
+            .chain([&theirs.claim, &theirs.measured, &ours.interrupt])
+            .chain(&theirs.spent)
+        {
             word.store(0, Ordering::Relaxed);
         }
         for word in [&theirs.ready, &theirs.asleep, &ours.wake, &ours.refill, &ours.quit] {
             word.store(0, Ordering::Relaxed);
         }
         let end = ChannelEnd::new(Arc::clone(memory), worker);
-        Self { end, task_tail: 0, handed: 0, claimed: 0, reader: FragmentReader::default() }
+        Self { end, task_tail: 0, handed: 0, claimed: 0, measured: 0, reader: FragmentReader::default() }
     }
 
     /// Returns how many task bytes and result bytes have passed through the channel since it was opened.
@@ -304,6 +324,14 @@ impl WorkerLane {
     pub fn spent(&self) -> [u64; 3] {
         // Relaxed: these are statistics, and no other data depends on them.
         self.end.words().worker.spent.each_ref().map(|word| word.load(Ordering::Relaxed))
+    }
+
+    /// Returns how many items the worker has measured since the last call, if any, and how long they took.
+    pub fn take_measurement(&mut self) -> Option<(u64, Duration)> {
+        let measured = self.end.words().worker.measured.load(Ordering::Relaxed);
+        let added = measured.wrapping_sub(mem::replace(&mut self.measured, measured));
+        let count = added % (1 << MEASURED_ITEM_BITS);
+        (count > 0).then(|| (count, Duration::from_nanos(added >> MEASURED_ITEM_BITS)))
     }
 
     /// Returns whether the worker has finished its initializer.
@@ -435,7 +463,7 @@ impl WorkerLane {
                 at = next;
             } else if let Some((header, _)) = self.end.results.message(at)
                 && !header.more
-                && !matches!(header.kind, BodyKind::Pad | BodyKind::Broken)
+                && header.kind.is_item()
             {
                 at += header.span() as u64;
                 has_parcels |= header.kind == BodyKind::Parcel;
@@ -451,7 +479,14 @@ impl WorkerLane {
 
     /// Lets the worker overwrite the results that were read.
     pub fn release(&mut self) {
-        self.publish_and_wake(&self.end.words().pool.result_head, self.reader.head);
+        let words = self.end.words();
+        let before = words.pool.result_head.swap(self.reader.head, Ordering::SeqCst);
+        // A message and its padding take at most half of the ring. So a worker that has used less sleeps for lack of
+        // items, and waking it would be in vain. Read its tail last: it is final only once the worker is asleep.
+        let is_asleep = words.worker.asleep.load(Ordering::SeqCst) != 0;
+        if is_asleep && self.unread().end.wrapping_sub(before) > RING as u64 / 4 {
+            self.wake_if_asleep();
+        }
     }
 
     /// Tells the worker to exit when it has nothing to do.
@@ -520,6 +555,15 @@ impl WorkerChannel {
             // A load and a store are enough, because the worker is the only writer.
             word.store(word.load(Ordering::Relaxed) + more, Ordering::Relaxed);
         }
+    }
+
+    /// Tells the pool that `count` items took `span`, without the fixed costs of their batch.
+    pub fn measure(&self, count: u32, span: Duration) {
+        let word = &self.end.words().worker.measured;
+        // The limit keeps the sum within its bits. Such items are handed over singly in any case.
+        let nanoseconds = span.min(Duration::from_secs(1)).as_nanos() as u64;
+        let added = nanoseconds << MEASURED_ITEM_BITS | u64::from(count);
+        word.store(word.load(Ordering::Relaxed).wrapping_add(added), Ordering::Relaxed);
     }
 
     /// Tells the pool that the initializer has finished.

@@ -73,6 +73,10 @@ pub enum PoolNotice {
     /// Items or results were dropped, so the host must release the Python objects behind these handles. Some
     /// of the objects may have been removed from the host's object table already.
     Discarded(Vec<u64>),
+    /// The results of a map keep repeating a large object of the class with this name. Sent at most once.
+    Repeats(String),
+    /// The body of a [`BodyKind::Unfetched`](crate::message::BodyKind::Unfetched) message.
+    Unfetched(Vec<u8>),
 }
 
 /// Why a pool has failed.
@@ -172,6 +176,8 @@ struct LockedPool {
     state: PoolState,
     failure: Option<PoolFailure>,
     notices: Vec<PoolNotice>,
+    /// Whether [`PoolNotice::Repeats`] has been sent.
+    has_reported_repeats: bool,
     /// Whether items and results are passed as object handles. This is the case when workers are threads.
     has_handles: bool,
     /// The accumulated statistics of workers that have ended, plus the pool-wide counters.

@@ -56,9 +56,22 @@ pub enum BodyKind {
     Function = 16,
     /// Not an item: reports that the worker cannot run tasks. The body is a pickled exception that says why.
     Broken = 17,
+    /// Not an item: a long constant, such as a class, to which later messages refer by its number. Among tasks, the
+    /// header has that number. Among results, constants are numbered in order, and an empty one starts again from zero.
+    Constant = 18,
+    /// Not an item: reports that results keep repeating a large object. The body is the name of its class.
+    Repeats = 19,
+    /// Not an item: reports that the worker is about to exit, and holds descriptors of unread results.
+    Unfetched = 20,
 }
 
 impl BodyKind {
+    /// Returns whether a message of this kind is an item or its result.
+    #[inline]
+    pub(super) const fn is_item(self) -> bool {
+        !matches!(self, Self::Pad) && (self as u8) < Self::Function as u8
+    }
+
     pub(super) const fn from_bits(bits: u64) -> Option<Self> {
         Some(match bits {
             0 => Self::Pad,
@@ -78,6 +91,9 @@ impl BodyKind {
             14 => Self::Reduced,
             16 => Self::Function,
             17 => Self::Broken,
+            18 => Self::Constant,
+            19 => Self::Repeats,
+            20 => Self::Unfetched,
             _ => return None,
         })
     }

@@ -10,13 +10,15 @@ use super::functions::{FunctionTable, KnownFunctions};
 use super::message::{BodyKind, HEADER, Header, split};
 use super::ring::FragmentWriter;
 use super::scheduler::{JobId, Lanes};
-use super::store::{ItemBatch, PendingItems};
+use super::store::{ItemBatch, PendingItems, SentConstants};
 
 /// The pool's end of one worker's channel, with the messages that were sent on it or remain to be written.
 #[derive(Debug)]
 pub(super) struct WorkerLink {
     pub(super) lane: WorkerLane,
     known: KnownFunctions,
+    /// The constants to which the worker's next results may refer.
+    pub(super) constants: SentConstants,
     /// Runs of items in the ring that may still be taken back, in order.
     marks: VecDeque<ItemRunMark>,
     /// Messages that did not fit into the ring at once. They belong to the item that was handed over last.
@@ -37,7 +39,13 @@ impl WorkerLink {
     /// Resets and opens the channel of `worker`.
     pub(super) fn new(memory: &Arc<PoolMemory>, worker: usize) -> Self {
         let lane = WorkerLane::new(memory, worker);
-        Self { lane, known: KnownFunctions::default(), marks: VecDeque::new(), sending: VecDeque::new() }
+        Self {
+            lane,
+            known: KnownFunctions::default(),
+            constants: SentConstants::default(),
+            marks: VecDeque::new(),
+            sending: VecDeque::new(),
+        }
     }
 
     /// Returns whether the worker is in the middle of reading a large item, or of writing a large result.
@@ -55,22 +63,29 @@ impl WorkerLink {
     /// Hands the worker up to `most` items of a batch, starting at `offset`. Returns the number handed over.
     /// A large item is handed over alone, and its fragments are written as soon as there is room.
     ///
-    /// A function's definition is written and taken back together with its first item. The worker reads only
-    /// when it has claimed an item, so definitions without items could fill the ring for good.
-    fn hand_run(&mut self, functions: &FunctionTable, batch: &ItemBatch, offset: usize, most: u64) -> u64 {
+    /// The definitions of the function and of the job's `constants` are written and taken back together with their first
+    /// item. The worker reads only when it has claimed an item, so definitions alone could fill the ring for good.
+    fn hand_run(
+        &mut self,
+        functions: &FunctionTable,
+        constants: &[u32],
+        batch: &ItemBatch,
+        offset: usize,
+        most: u64,
+    ) -> u64 {
         let (bytes, starts) = batch.run(offset, most);
-        let definition = self.known.missing(functions, batch.function);
+        let definitions = self.missing_definitions(functions, constants, batch.function);
+        let definitions_size: usize = definitions.iter().map(|(header, _)| header.span()).sum();
         let mut positions = vec![self.lane.task_tail];
         // An item that needs fragments is always alone in its batch: see `PendingItems::push`.
         let is_large = starts.len() == 1 && bytes.len() - starts[0] as usize > HEADER + BODY_MAX;
-        if is_large || definition.is_some_and(|definition| definition.len() > BODY_MAX) {
+        if is_large || definitions_size > HEADER + BODY_MAX {
             let Some((header, body, _)) = split(&bytes[starts[0] as usize..]) else { return 0 };
-            let writer = |kind| FragmentWriter::new(kind, batch.function);
-            self.sending.extend(definition.map(|body| (writer(BodyKind::Function), Arc::clone(body))));
-            self.sending.push_back((writer(header.kind), body.into()));
+            let writer = |header: Header| FragmentWriter::new(header.kind, header.function);
+            self.sending.extend(definitions.iter().map(|&(header, body)| (writer(header), Arc::clone(body))));
+            self.sending.push_back((writer(header), body.into()));
         } else {
-            let header = |body: &[u8]| Header::new(BodyKind::Function, batch.function, body.len());
-            let is_defined = definition.is_none_or(|body| self.lane.write_message(header(body), body));
+            let is_defined = definitions.iter().all(|&(header, body)| self.lane.write_message(header, body));
             let written = is_defined.then(|| self.lane.write_run(bytes, starts)).flatten();
             let Some((count, at)) = written else {
                 self.lane.task_tail = positions[0];
@@ -78,8 +93,8 @@ impl WorkerLink {
             };
             positions.extend(starts[1..count].iter().map(|start| at + u64::from(start - starts[0])));
         }
-        if definition.is_some() {
-            self.known.record_sent(functions, batch.function, positions[0], self.lane.head());
+        for (header, _) in definitions {
+            self.known.record_sent(functions, header.function, positions[0], self.lane.head());
         }
         let count = positions.len() as u64;
         let claimed = self.lane.claimed();
@@ -92,6 +107,21 @@ impl WorkerLink {
         self.lane.hand(count);
         self.resume();
         count
+    }
+
+    /// Returns the messages for those of the constants and the function that the worker lacks.
+    fn missing_definitions<'a>(
+        &self,
+        functions: &'a FunctionTable,
+        constants: &[u32],
+        function: u32,
+    ) -> Vec<(Header, &'a Arc<[u8]>)> {
+        let constants = constants.iter().map(|&number| (BodyKind::Constant, number));
+        let message = |(kind, number)| {
+            let body = self.known.missing(functions, number)?;
+            Some((Header::new(kind, number, body.len()), body))
+        };
+        constants.chain([(BodyKind::Function, function)]).filter_map(message).collect()
     }
 
     fn recall(&mut self, spare: impl Fn(u64) -> u64) -> u64 {
@@ -146,9 +176,10 @@ impl Lanes for RingLanes {
         // Nothing may be written between the fragments of a large message.
         while next < items.end
             && link.sending.is_empty()
-            && let Some((batch, offset)) = self.items.get(&job).and_then(|pending| pending.find(next))
+            && let Some(pending) = self.items.get(&job)
+            && let Some((batch, offset)) = pending.find(next)
         {
-            let count = link.hand_run(&self.functions, batch, offset, items.end - next);
+            let count = link.hand_run(&self.functions, &pending.constants, batch, offset, items.end - next);
             if count == 0 {
                 break;
             }

@@ -4,10 +4,10 @@
 //! Items are assigned to workers in the order in which they were offered, whatever their job, as in multiprocessing.
 //!
 //! A job's items are handed to a worker in groups called *runs*, because one wake-up costs more than a
-//! hundred messages. A run takes about 2 ms. The last runs of a job are shorter, so that all workers
-//! finish together. If an item runs for longer than that, the items queued behind it are taken back
-//! and given to another worker. If a job keeps its chunks together, each chunk is handed over and taken back
-//! only as a whole.
+//! hundred messages. Workers measure their items, and a run takes about one *slice*: 2 ms, or more in a large pool. The
+//! last runs of a job are shorter, so that all workers finish together. If an item runs for longer than a slice, the
+//! items queued behind it are taken back and given to another worker. If a job keeps its chunks together, each chunk
+//! is handed over and taken back only as a whole.
 //!
 //! The driver reports claims, results and worker deaths to the scheduler, and implements [`Lanes`]. The
 //! scheduler returns an [`ItemVerdict`] for each item that fails because its worker died or was killed.
@@ -32,6 +32,13 @@ pub type JobId = u64;
 /// The target duration of a run of items. Also the time that one item may run before the items queued behind
 /// it are taken back.
 pub const SLICE: Duration = Duration::from_millis(2);
+/// A pool's slice is one [`SLICE`] for each this many workers. The fixed cost of a run grows with their number, because
+/// the pool looks at all of them.
+const WORKERS_PER_SLICE: usize = 8;
+/// The last runs of a job shrink to one part in this many of a run. Shorter ones would cost more than they even out.
+const LAST_RUN_PARTS: u64 = 16;
+/// A worker that turns out to hold more than this many runs gives them up for an idle worker.
+const QUEUED_RUNS_MAX: u64 = 4;
 /// How many workers in a row may die while starting. A larger pool may lose each of its workers once.
 const FAILED_STARTS_MAX: usize = 10;
 /// The maximum number of items in one run.
@@ -122,7 +129,7 @@ impl Scheduler {
 
     /// Adds a job. `chunk` is the number of items per chunk, which matters for `tasks_max` and `keep_together`.
     pub fn open(&mut self, job: JobId, chunk: u64) {
-        self.jobs.insert(job, PoolJob::new(chunk));
+        self.jobs.insert(job, PoolJob::new(chunk, self.scale()));
     }
 
     /// Adds `count` items to the job.
@@ -240,20 +247,29 @@ impl Scheduler {
     }
 
     /// Registers that the worker has finished the first `count` items of the piece that [`Scheduler::front`] returns.
-    pub fn finished(&mut self, worker: usize, count: u64) {
+    pub fn finished(&mut self, worker: usize, count: u64, now: Instant) {
         let worker = &mut self.workers[worker];
-        let job = worker.finish(count);
+        let job = worker.finish(count, now);
         if let Some(state) = job.and_then(|job| self.jobs.get_mut(&job)) {
             state.finished += count;
         }
     }
 
-    /// Updates the estimate of how long an item takes. Call it after reporting all results that have arrived.
-    pub fn measure(&mut self, worker: usize, now: Instant) {
-        let Some((job, count, span)) = self.workers[worker].measure(now) else { return };
-        if let Some(state) = self.jobs.get_mut(&job) {
+    /// Registers that the worker has measured `span` for `count` items. Report their results first.
+    pub fn measure(&mut self, worker: usize, count: u64, span: Duration) {
+        if let Some(state) = self.workers[worker].last_job.and_then(|job| self.jobs.get_mut(&job)) {
             state.measure(count, span);
         }
+    }
+
+    /// Returns the chunk size of the job whose item the worker has finished last, or 1 if that job is closed.
+    pub fn last_chunk_size(&self, worker: usize) -> u64 {
+        self.workers[worker].last_job.and_then(|job| self.jobs.get(&job)).map_or(1, |state| state.chunk)
+    }
+
+    /// Returns how many times [`SLICE`] this pool's slice is.
+    fn scale(&self) -> u32 {
+        self.workers.len().div_ceil(WORKERS_PER_SLICE).max(1) as u32
     }
 
     /// Records that the worker has exited. Report its results before calling this. If the item that it was
@@ -334,7 +350,7 @@ impl Scheduler {
         let workers = self.settings.workers as u64;
         let least = (workers * state.together(state.offered)).max(2 * workers + 2);
         // `least` keeps a few items in reserve even if each item takes longer than `SLICE`.
-        (2 * workers * state.run()).min(RUN_MAX).max(least)
+        (2 * workers * state.run()).min(RUN_MAX * u64::from(self.scale())).max(least)
     }
 
     /// Returns whether the job keeps its chunks together and has too few items to give each worker a whole chunk.
@@ -347,8 +363,9 @@ impl Scheduler {
     /// long.
     pub fn poll(&mut self, now: Instant, lanes: &mut impl Lanes) {
         // Check the workers first, so that items that are taken back reach another worker in the same poll.
+        let has_idle = self.ready_workers().any(|worker| worker.open() == 0);
         for worker in 0..self.workers.len() {
-            self.check_worker(worker, now, lanes);
+            self.check_worker(worker, has_idle, now, lanes);
         }
         for worker in 0..self.workers.len() {
             self.hand_rest(worker, now, lanes);
@@ -366,13 +383,14 @@ impl Scheduler {
     /// Returns the time by which `poll` must be called again, even if nothing else happens.
     pub fn deadline(&self, now: Instant) -> Instant {
         let mut deadline = Instant::NEVER;
+        let slice = SLICE * self.scale();
         for worker in self.workers.iter().filter(|worker| worker.stage == WorkerStage::Working) {
             if worker.is_ready && worker.has_stealable_items() {
                 // This worker's queued items may have to move to another worker. If the worker has not
                 // claimed an item, its process may be suspended, so check on it at increasing intervals.
                 let waited = now - worker.since;
-                let until_slow = SLICE.saturating_sub(waited).max(SLICE / 4);
-                let delay = if worker.is_running() { until_slow } else { SLICE.max(waited / 4) };
+                let until_slow = slice.saturating_sub(waited).max(slice / 4);
+                let delay = if worker.is_running() { until_slow } else { slice.max(waited / 4) };
                 deadline = deadline.min(now + delay);
             }
             if let Some(limit) = self.settings.task_timeout.filter(|_| worker.open() > 0) {
@@ -385,7 +403,7 @@ impl Scheduler {
         deadline
     }
 
-    fn check_worker(&mut self, worker: usize, now: Instant, lanes: &mut impl Lanes) {
+    fn check_worker(&mut self, worker: usize, has_idle: bool, now: Instant, lanes: &mut impl Lanes) {
         let state = &self.workers[worker];
         if state.stage != WorkerStage::Working || state.open() == 0 {
             return;
@@ -397,12 +415,21 @@ impl Scheduler {
         let waited = now - state.since;
         // If a worker has items but does not claim any, its process may be suspended. Taking its items back
         // helps only if another worker is idle.
-        let has_idle = || self.ready_workers().any(|worker| worker.open() == 0);
-        let is_slow = waited >= SLICE && state.has_stealable_items() && (state.is_running() || has_idle());
-        let loses_items = if state.is_ready { is_slow } else { self.ready_workers().next().is_some() };
+        let is_slow = waited >= SLICE * self.scale() && (state.is_running() || has_idle);
+        let loses_items = if state.is_ready {
+            (is_slow || has_idle && self.is_overloaded(state)) && state.has_stealable_items()
+        } else {
+            self.ready_workers().next().is_some()
+        };
         if loses_items {
             self.take_back(worker, lanes);
         }
+    }
+
+    /// Returns whether the worker's items have turned out to take far longer than expected.
+    fn is_overloaded(&self, worker: &PoolWorker) -> bool {
+        let Some(last) = worker.pieces.back().filter(|_| worker.is_running()) else { return false };
+        self.jobs.get(&last.job).is_some_and(|job| worker.open() > QUEUED_RUNS_MAX * job.run())
     }
 
     /// Kills a worker for the item that it runs, unless it has begun another one meanwhile; returns whether it did.
@@ -453,7 +480,8 @@ impl Scheduler {
     fn hand_round(&mut self, now: Instant, lanes: &mut impl Lanes) -> bool {
         let mut handed = false;
         let has_ready = self.ready_workers().next().is_some();
-        let may_take = |worker: &PoolWorker| worker.may_take(now) && (worker.is_ready || !has_ready);
+        let slice = SLICE * self.scale();
+        let may_take = |worker: &PoolWorker| worker.may_take(now, slice) && (worker.is_ready || !has_ready);
         let mut order: Vec<usize> =
             (0..self.workers.len()).filter(|&worker| may_take(&self.workers[worker])).collect();
         // The workers with the fewest items come first, in case there are too few items for all workers.
@@ -506,7 +534,13 @@ impl Scheduler {
         } else {
             (job.waiting + open).div_ceil(2 * workers)
         };
-        let share = share.saturating_sub(open).max(u64::from(open == 0));
+        // The estimate may be wrong, so the shortest run is no longer than a chunk of multiprocessing.
+        let least = (wanted / LAST_RUN_PARTS).clamp(1, job.chunk);
+        let share = share.saturating_sub(open);
+        if open > 0 && share < least {
+            return false;
+        }
+        let share = share.max(least);
         let mut most = (wanted - open.min(wanted)).clamp(1, RUN_MAX).min(share);
         if state.budget.is_some() {
             most = if open == 0 { job.chunk } else { 0 }; // a chunk is one task, run by one worker

@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
 use super::arena::{ExtentKeeper, OwnedExtent};
 use super::message::{BodyKind, append, split};
@@ -23,6 +24,8 @@ pub struct ItemOffer {
     pub starts: Vec<u32>,
     /// The items' arena extents, each paired with its item's position in this offer.
     pub kept: Vec<(u32, Vec<ExtentKeeper>)>,
+    /// Whether the process is running out of descriptors, so that later offers should wait for this one.
+    pub lacks_descriptors: bool,
 }
 
 /// Consecutive encoded items that call the same function.
@@ -60,6 +63,8 @@ pub struct PendingItems {
     count: u64,
     /// Each item's arena extents, keyed by item index.
     extents: BTreeMap<u64, Vec<ExtentKeeper>>,
+    /// The entries of the function table that hold the job's long constants. A worker gets them before its first item.
+    pub(super) constants: Vec<u32>,
 }
 
 impl PendingItems {
@@ -72,7 +77,7 @@ impl PendingItems {
     /// `ByteRing::body_max` must be pushed alone. Returns whether the items start a new batch. Each batch
     /// holds one reference to its function. The caller must release that reference when
     /// [`PendingItems::finished`] or [`PendingItems::functions`] reports the function.
-    pub fn push(&mut self, function: u32, ItemOffer { bytes, starts, kept }: ItemOffer) -> bool {
+    pub fn push(&mut self, function: u32, ItemOffer { bytes, starts, kept, .. }: ItemOffer) -> bool {
         let first = self.count;
         let unfinished = starts.len() as u64;
         self.extents.extend(kept.into_iter().map(|(offset, extents)| (first + u64::from(offset), extents)));
@@ -139,6 +144,33 @@ impl PendingItems {
     }
 }
 
+/// The bodies of the [`BodyKind::Constant`] messages that a receiver has, by their numbers.
+#[derive(Clone, Debug, Default)]
+pub struct SentConstants(Option<Arc<Vec<Arc<[u8]>>>>);
+
+impl SentConstants {
+    /// Returns the constant with this number.
+    pub fn get(&self, number: usize) -> Option<&Arc<[u8]>> {
+        self.0.as_ref()?.get(number)
+    }
+
+    /// Adds or replaces a constant. Clones of the table do not change.
+    pub fn set(&mut self, number: usize, body: &[u8]) {
+        let bodies = Arc::make_mut(self.0.get_or_insert_default());
+        bodies.resize(bodies.len().max(number + 1), Arc::default());
+        bodies[number] = body.into();
+    }
+
+    /// Applies a message that a worker has sent among its results.
+    pub(super) fn receive(&mut self, body: &[u8]) {
+        if body.is_empty() {
+            self.0 = None;
+        } else {
+            self.set(self.0.as_ref().map_or(0, |bodies| bodies.len()), body);
+        }
+    }
+}
+
 /// Consecutive results.
 #[derive(Debug)]
 pub struct ResultRun {
@@ -150,6 +182,8 @@ pub struct ResultRun {
     pub bytes: Vec<u8>,
     /// The arena extents of the results, in their order.
     pub extents: VecDeque<OwnedExtent>,
+    /// The constants to which the results may refer.
+    pub constants: SentConstants,
 }
 
 /// The order in which results are fetched.
@@ -203,7 +237,11 @@ impl PendingResults {
                     if self.forgotten.remove(&index) {
                         discard(&bytes[..header.span()]);
                     } else {
-                        self.sorted.insert(index, ResultRun { extents, ..single(index, header.kind, body) });
+                        let constants = run.constants.clone();
+                        self.sorted.insert(
+                            index,
+                            ResultRun { extents, constants, ..single(index, header.kind, body) },
+                        );
                     }
                     bytes = rest;
                 }
@@ -263,7 +301,7 @@ impl PendingResults {
 pub fn single(index: u64, kind: BodyKind, body: &[u8]) -> ResultRun {
     let mut bytes = Vec::new();
     append(&mut bytes, kind, 0, body);
-    ResultRun { first: index, count: 1, bytes, extents: VecDeque::new() }
+    ResultRun { first: index, count: 1, bytes, extents: VecDeque::new(), constants: SentConstants::default() }
 }
 
 #[cfg(test)]
@@ -273,7 +311,7 @@ mod tests {
     /// Returns `count` items of 16 bytes each.
     fn offer(count: u32) -> ItemOffer {
         let bytes = single(0, BodyKind::Int, &[0; 8]).bytes.repeat(count as usize);
-        ItemOffer { bytes, starts: (0..count).map(|item| 16 * item).collect(), kept: Vec::new() }
+        ItemOffer { bytes, starts: (0..count).map(|item| 16 * item).collect(), ..ItemOffer::default() }
     }
 
     #[test]

@@ -5,6 +5,7 @@
 
 use std::num::NonZeroU32;
 use std::sync::atomic::AtomicU32;
+use std::time::Duration;
 
 #[cfg(any(feature = "portable-pool", not(target_os = "linux")))]
 mod bells;
@@ -15,8 +16,8 @@ mod windows;
 
 pub use native::{
     IS_PORTABLE, Interrupts, Mapping, NEEDS_COMMIT, Process, SleepBell, Sleepers, address_space_limit,
-    block_signals, duplicate, ended, exit_with_parent, memory, now, process_id, read_word, release,
-    wait_here, wait_readable, wake_here, wake_nobody_here, wake_one,
+    block_signals, duplicate, ended, exit_with_parent, memory, now, prepare_to_fill, process_id, read_word,
+    release, thread_usage, wait_here, wait_readable, wake_here, wake_nobody_here, wake_one,
 };
 #[cfg(unix)]
 use unix as native;
@@ -62,6 +63,15 @@ pub struct SleepWords<'a> {
     pub word: &'a AtomicU32,
     /// The flags that say which threads are asleep on `word`.
     pub asleep: &'a AtomicU32,
+}
+
+/// What a thread has done since it started.
+#[derive(Clone, Copy, Debug)]
+pub struct ThreadUsage {
+    /// How long it has run on a CPU.
+    pub running: Duration,
+    /// How often it has given up its CPU to wait for something.
+    pub sleeps: u64,
 }
 
 /// How a wait ended.

@@ -154,7 +154,7 @@ fn answers(pool: &Pool, order: ResultOrder, items: usize) -> Result<Vec<ResultRu
             starts.push(bytes.len() as u32);
             append(&mut bytes, BodyKind::Int, function, &number.to_le_bytes());
         }
-        let offer = ItemOffer { bytes, starts, kept: Vec::new() };
+        let offer = ItemOffer { bytes, starts, ..ItemOffer::default() };
         pool.offer(job, function, offer, false, true);
     }
     pool.offer(job, function, ItemOffer::default(), true, true);

@@ -66,7 +66,9 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,unused-ignore]
             if obj.__module__ == "__main__":
                 if self._main.knows(obj):
                     return NotImplemented if reach.has_its_name(obj) else (inherited, (obj.__qualname__,))
-            elif self._main.is_pool and not (self._classes or record().returns_by_value or _is_stray(obj)):
+            elif self._main.is_pool and not (
+                self._classes or record().returns_by_value or _is_stray(obj) or is_received(obj)
+            ):
                 return NotImplemented
         elif type(obj) is reach.Cached and obj.__module__ == "__main__" and not self._main.knows(obj):
             return _cache, (obj.__wrapped__, obj.cache_parameters())
@@ -130,6 +132,11 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,unused-ignore]
                 from coterie._pool.fingerprints import Contents  # noqa: PLC0415 - most functions assign no items
 
                 self._shared_arrays |= Contents(value).shared_arrays
+
+
+def is_received(kind: object) -> bool:
+    """Return whether another process has sent a class by value."""
+    return isinstance(kind, type) and _origins.get(kind, os.getpid()) != os.getpid()
 
 
 def _cache(function: FunctionType, parameters: dict[str, Any]) -> object:

@@ -18,8 +18,9 @@ from typing import Any, NamedTuple
 
 from coterie._pool import forks, generators, reach
 from coterie._pool.fingerprints import ATOMS, Contents, Fingerprint, is_own
-from coterie._pool.functions import Function, dump_by_value
+from coterie._pool.functions import Function, dump_reusable
 from coterie._pool.initialized import record, sent_generator
+from coterie._pool.side_effects import SideEffectError
 
 _MISSING = object()
 _serial_numbers = itertools.count()
@@ -39,7 +40,8 @@ class _Variable(NamedTuple):
 
 # A variable's three parts, a serial number for its value, and the value's pickle. A plain tuple lets the pool see that
 # the function has no state, so that it can spread the items of a chunk.
-_Change = tuple[str, str, str, int, bytes]
+# A value whose pickle can be loaded only once is in a list instead, and is pickled with each chunk.
+_Change = tuple[str, str, str, int, bytes | list[object]]
 
 
 class Snapshot:
@@ -180,12 +182,14 @@ class Snapshot:
         if variable in self._sent and self._sent[variable][0].matches(value, is_thorough=is_map):
             return self._sent[variable][1]
         fingerprint = Fingerprint(value)
-        change = None
+        change: _Change | None = None
         reason = "a copy would lose what tasks write to its file or shared memory"
         if not (fingerprint.contents.shared_arrays or fingerprint.contents.has_file):
             try:
                 sent = sent_generator(value) if generators.is_generator(value) else value
-                change = (*variable, next(_serial_numbers), dump_by_value(sent, self._main))
+                change = (*variable, next(_serial_numbers), dump_reusable(sent, self._main))
+            except SideEffectError:
+                change = (*variable, next(_serial_numbers), [value])
             except Exception as error:  # noqa: BLE001 - whatever a user's class raises
                 reason = str(error)
         if change is None:
@@ -280,7 +284,8 @@ def _call_with_changes(
             if (path or name) in initialized:
                 continue  # the worker keeps what its initializer has set
             if _received.get((module, path, name), (None,))[0] != serial_number:
-                _received[module, path, name] = serial_number, pickle.loads(pickled)
+                value = pickled[0] if isinstance(pickled, list) else pickle.loads(pickled)
+                _received[module, path, name] = serial_number, value
             owner = reach.attribute(import_module(module), path.split(".") if path else [])
             replaced.append((owner, name, vars(owner).get(name, _MISSING)))
             setattr(owner, name, _received[module, path, name][1])

@@ -9,15 +9,17 @@ from __future__ import annotations
 import copyreg
 import enum
 import functools
+import operator
 import pickle
 from collections.abc import Callable, Iterable, Sequence
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import Any, cast
 
 from coterie._coterie import PoolFunction
-from coterie._pool.functions import ONE, CallStyle, Dumper, Function
+from coterie._pool.functions import ONE, CallStyle, Definition, Dumper, Function, call_with
 from coterie._pool.reach import Main, held, is_importable, walk
 from coterie._pool.reductions import is_value
+from coterie._pool.side_effects import SideEffectError, has_side_effect
 
 # An object of one of these types is constant if all its parts are constant.
 _COMPOSITES = (FunctionType, BuiltinFunctionType, MethodType, functools.partial, tuple, frozenset)
@@ -39,7 +41,7 @@ class Chunk:
 class Chunks:
     """How a map is divided into chunks. The pool's core reads these attributes, and calls these methods.
 
-    `encoded` is None unless the function has state.
+    `encoded` is None unless the function has state, or must be pickled anew for each chunk.
     """
 
     def __init__(
@@ -53,6 +55,7 @@ class Chunks:
     ) -> None:
         self.size = size
         self.has_state = encoded is not None
+        self.is_single_use = encoded is not None and encoded.definition is None
         self.scanning_rules = dumper.scanning_rules
         self._dumper = dumper
         self._define = define
@@ -67,7 +70,7 @@ class Chunks:
 
     def copy(self, count: int) -> PoolFunction:
         """Return a copy of the function for a chunk of `count` items."""
-        definition = cast("EncodedFunction", self._encoded).definition
+        definition = cast("Definition", cast("EncodedFunction", self._encoded).definition)
         return self._define(self._style, *definition, calls=count)
 
     def join(self, items: list[object]) -> PoolFunction | None:
@@ -75,12 +78,31 @@ class Chunks:
         try:
             definition = self._dumper.chunk(Chunk(self._function, self._style, items))
         except Exception:  # noqa: BLE001 - the items are then sent singly, and only the unpicklable one fails
-            return None
+            if not self.is_single_use:
+                return None
+            definition = self._dump_with_failures(items)
         return self._define(ONE, *definition, calls=len(items))
+
+    def _dump_with_failures(self, items: list[object]) -> Definition:
+        """Encode a chunk whose unpicklable items raise their errors, since its function cannot be sent without them."""
+        calls = []
+        for item in items:
+            try:
+                self._dumper.reusable_function([item])
+                calls.append(functools.partial(call_with, self._function, self._style, item))
+            except Exception as error:  # noqa: BLE001 - whatever a user's class raises
+                calls.append(functools.partial(_raise_error, error))
+        try:
+            return self._dumper.chunk(Chunk(operator.call, ONE, calls))
+        except Exception as error:  # noqa: BLE001 - the same
+            return self._dumper.chunk(Chunk(_raise_error, ONE, [error] * len(items)))
 
 
 class EncodedFunction:
-    """A function that workers cannot find by name, encoded for them."""
+    """A function that workers cannot find by name, encoded for them.
+
+    Its `definition` is None if pickling it has side effects. It then travels with each chunk or call.
+    """
 
     def __init__(self, function: Function, dumper: Dumper) -> None:
         self._function = function
@@ -89,7 +111,7 @@ class EncodedFunction:
         definition = dumper.encode(function, parts)
         # A pickler tells the parts only in a second pass, which may not be needed.
         self._parts = None if definition is None else parts
-        self.definition = definition or dumper.function(function)
+        self.definition = definition or dumper.reusable_function(function)
 
     def parts(self) -> dict[int, object]:
         """Return the mutable objects that the function holds, such as the object of a bound method, by their `id`."""
@@ -102,7 +124,14 @@ class EncodedFunction:
         """Return whether arguments refer to the function's parts, and so must be encoded together with it."""
         if all(map(_is_value, arguments)) or not self.parts():
             return False
-        return not self.parts().keys().isdisjoint(self._dumper.parts(arguments))
+        try:
+            return not self.parts().keys().isdisjoint(self._dumper.parts(arguments))
+        except SideEffectError:
+            return True
+
+
+def _raise_error(error: Exception) -> object:
+    raise error
 
 
 def is_constant(function: object, main: Main) -> bool:
@@ -131,6 +160,8 @@ def _is_named(function: Function) -> bool:
     """Return whether a function is pickled by its name, like those of NumPy, or has no state, like an `itemgetter`."""
     if type(function).__module__ == "operator":
         return True
+    if has_side_effect(type(function)):
+        return False
     try:
         reduce = copyreg.dispatch_table.get(type(function))
         return isinstance(

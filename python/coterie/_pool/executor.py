@@ -366,6 +366,8 @@ class Executor(ProcessPoolExecutor):
         Whether workers are processes, or threads of this process.
     retries, task_timeout, memory_limit, seed, progress, name, engine, resources, blas_threads, logs, keep_workers
         As for `Pool`.
+    whole_chunks : bool, default False
+        As for `Pool`. It applies to a `map` with a `chunksize`.
 
     Notes
     -----
@@ -413,6 +415,7 @@ class Executor(ProcessPoolExecutor):
         blas_threads: int | None = None,
         logs: bool = True,
         keep_workers: bool = False,
+        whole_chunks: bool = False,
     ) -> None:
         # Save the arguments for `_check`. If the executor is first used in a forked process, it is recreated there.
         self._settings = dict(locals())

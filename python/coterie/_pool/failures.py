@@ -21,6 +21,7 @@ from typing import Any, cast
 from coterie._base.borrowed.stdlib import REDUCERS, MaybeEncodingError, RemoteTraceback
 from coterie._pool.copies import Reduced, Reducers
 from coterie._pool.reach import Main
+from coterie._pool.side_effects import SentDescriptors, Transfer, refusing_reducers
 from coterie.exceptions import TaskError
 
 _TBLIB = "tblib.pickling_support"
@@ -33,13 +34,15 @@ _TEXT_MAX = 10_000
 _PLAIN = frozenset({str, bytes, int, float, bool, type(None)})
 # The descriptor is used directly, because a class may be frozen, or give the name another meaning.
 _ARGS = vars(BaseException)["args"]
+# `vars` fails for a class that mypyc has compiled, which hides this descriptor.
+_attributes_of: Callable[[BaseException], dict[str, Any]] = vars(BaseException)["__dict__"].__get__
 
 # Pickles of one exception, the most complete one first. The receiver uses the first that it can unpickle.
 _Pickles = list[bytes]
 _Reduce = Callable[[BaseException], Reduced]
 
 
-def dump_failure(error: BaseException) -> bytes:
+def dump_failure(error: BaseException, sent: SentDescriptors | None = None) -> bytes:
     """Pickle an exception, the text of its traceback, and a summary in case it cannot be rebuilt."""
     try:
         text = "".join(traceback.format_exception(error))
@@ -48,9 +51,10 @@ def dump_failure(error: BaseException) -> bytes:
         summary = type(error).__name__
         text = f"{''.join(traceback.format_tb(error.__traceback__))}{summary}\n"
     try:
-        pickles = _ErrorDumper().dump(error)
+        with Transfer(sent) as transferring:
+            pickles = _ErrorDumper(transferring).dump(error)
     except BaseException as why:  # noqa: BLE001 - not even the class can be pickled
-        pickles = _ErrorDumper().dump(unencodable(why, error))
+        pickles = _ErrorDumper(refusing_reducers()).dump(unencodable(why, error))
     # Put the text in triple quotes, as multiprocessing does for its `RemoteTraceback`.
     return pickle.dumps((f'\n"""\n{text}"""', summary, pickles))
 
@@ -92,13 +96,13 @@ def set_cause(error: BaseException, cause: BaseException | None) -> None:
 
 def add_note(error: BaseException, note: str) -> None:
     """Add a note to an exception, even if its class is frozen."""
-    attributes = vars(error)
+    attributes = _attributes_of(error)
     attributes["__notes__"] = [*attributes.get("__notes__", ()), note]
 
 
 def reduce_error(error: BaseException) -> Reduced:
     """Reduce an exception so that it is unpickled with its class and message, whatever its constructor."""
-    return _ErrorDumper().reduce_whole(error)
+    return _ErrorDumper({}).reduce_whole(error)
 
 
 def tblib_reducers() -> Reducers:
@@ -134,7 +138,8 @@ class Unsent:
 class _ErrorDumper:
     """Pickles an exception, with the exceptions inside it and their causes."""
 
-    def __init__(self) -> None:
+    def __init__(self, reducers: Reducers) -> None:
+        self._dumps = functools.partial(_dumps, reducers=reducers)
         # Causes are pickled separately, so that a cause that cannot be unpickled is the only loss.
         self._causes: dict[int, _Pickles | None] = {}
         self._depth = 0
@@ -149,10 +154,10 @@ class _ErrorDumper:
         def add(sent: Callable[[object], object]) -> None:
             # If each pickle of each cause held the next cause, a chain's size would grow exponentially.
             has_cause = not pickles or self._depth == 0
-            pickles.append(_dumps(error, functools.partial(self._reduce_parts, sent, has_cause)))
+            pickles.append(self._dumps(error, functools.partial(self._reduce_parts, sent, has_cause)))
 
         with contextlib.suppress(Exception):
-            pickles.append(_dumps(error, self.reduce_whole))
+            pickles.append(self._dumps(error, self.reduce_whole))
         if not pickles or self._doubts_reducer:
             with contextlib.suppress(Exception):
                 add(self._picklable)
@@ -174,7 +179,11 @@ class _ErrorDumper:
         create, arguments, *state = reduced
         # Many reducers change the message or forget the notes, so these are sent too.
         args = _ARGS.__get__(error)
-        extras = (type(error).__qualname__, args if _is_plain(args) else None, vars(error).get("__notes__"))
+        extras = (
+            type(error).__qualname__,
+            args if _is_plain(args) else None,
+            _attributes_of(error).get("__notes__"),
+        )
         return _create_by_reducer, (create, arguments, *extras, self._links(error)), *state
 
     def _reduce_parts(
@@ -187,7 +196,7 @@ class _ErrorDumper:
         if id(value) not in self._tried:
             self._tried[id(value)] = value, value  # the value may refer back to the exception
             try:
-                _dumps(value, functools.partial(self._reduce_parts, self._picklable, False))
+                self._dumps(value, functools.partial(self._reduce_parts, self._picklable, False))
             except Exception:  # noqa: BLE001 - whatever a user's __reduce__ raises
                 texts = (_text(show, value) or type(value).__name__ for show in (str, repr))
                 self._tried[id(value)] = value, Unsent(*(text[:_TEXT_MAX] for text in texts))
@@ -216,6 +225,10 @@ class _ErrorPickler(ForkingPickler):
 
     reduce_error: _Reduce
 
+    def __init__(self, file: io.BytesIO, reducers: Reducers) -> None:
+        super().__init__(file, pickle.HIGHEST_PROTOCOL)
+        self.dispatch_table = {**self.dispatch_table, **reducers}
+
     def reducer_override(self, thing: object) -> Any:
         return self.reduce_error(thing) if isinstance(thing, BaseException) else NotImplemented
 
@@ -235,7 +248,7 @@ def _by_value_pickler() -> Any:
     return ErrorPickler
 
 
-def _dumps(thing: object, reduce: _Reduce) -> bytes:
+def _dumps(thing: object, reduce: _Reduce, reducers: Reducers) -> bytes:
     """Pickle by name, or else by value."""
 
     def dump(new_pickler: Callable[[io.BytesIO], Any]) -> bytes:
@@ -246,11 +259,13 @@ def _dumps(thing: object, reduce: _Reduce) -> bytes:
         return file.getvalue()
 
     try:
-        return dump(lambda file: _ErrorPickler(file, pickle.HIGHEST_PROTOCOL))
+        return dump(lambda file: _ErrorPickler(file, reducers))
     except Exception:
         # If this fails too, keep the first error, which is more informative.
         with contextlib.suppress(Exception):
-            return dump(lambda file: _by_value_pickler()(file, Main(is_pool=True), None, _SHARING_REDUCERS))
+            return dump(
+                lambda file: _by_value_pickler()(file, Main(is_pool=True), None, _SHARING_REDUCERS | reducers)
+            )
         raise
 
 
@@ -296,7 +311,11 @@ def _fields(kind: type) -> dict[str, Any]:
         fields["characters_written"] = vars(OSError)["characters_written"]
     # A group's fields are set when it is created. The object that lacks an attribute can be anything, of any size.
     unwanted = (BaseExceptionGroup.message, BaseExceptionGroup.exceptions, AttributeError.obj)
-    return {name: field for name, field in fields.items() if field not in unwanted}
+    return {
+        name: field
+        for name, field in fields.items()
+        if field not in unwanted and name not in ("__dict__", "__weakref__")
+    }
 
 
 def _reduce(error: BaseException, sent: Callable[[object], object], links: dict[str, object]) -> Reduced:
@@ -309,7 +328,7 @@ def _reduce(error: BaseException, sent: Callable[[object], object], links: dict[
             if value is not None or field.__objclass__.__module__ != "builtins":
                 fields[name] = sent(value)
     args = tuple(map(sent, _ARGS.__get__(error)))
-    attributes = {name: sent(value) for name, value in vars(error).items()}
+    attributes = {name: sent(value) for name, value in _attributes_of(error).items()}
     parts = [*(("args", value) for value in args), *fields.items(), *attributes.items()]
     lost = sorted({name for name, value in parts if type(value) is Unsent})
     message = _text(str, error) if lost else None
@@ -373,7 +392,7 @@ def _create_by_reducer(
         if args is not None:
             _ARGS.__set__(error, args)
         if notes is not None:
-            vars(error)["__notes__"] = notes
+            _attributes_of(error)["__notes__"] = notes
         _set_links(error, links)
     return error
 
@@ -381,7 +400,7 @@ def _create_by_reducer(
 def _set_state(error: BaseException, state: tuple[Any, ...]) -> None:
     args, fields, attributes, links, lost, message = state
     _ARGS.__set__(error, args)
-    vars(error).update(attributes)
+    _attributes_of(error).update(attributes)
     if attributes and type(error).__setstate__ is not BaseException.__setstate__:
         with contextlib.suppress(Exception):  # the method of a class with slots expects another kind of state
             error.__setstate__(attributes)

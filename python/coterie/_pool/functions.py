@@ -23,6 +23,7 @@ from coterie._pool.copies import Call, Reduced, Reducers, SharedCopies, Take, lo
 from coterie._pool.failures import tblib_reducers
 from coterie._pool.reach import Main as Main  # noqa: PLC0414 - exported, because each `Dumper` needs one
 from coterie._pool.reductions import Rules, is_value
+from coterie._pool.side_effects import SentDescriptors, SideEffectError, Transfer, refusing_reducers
 
 if TYPE_CHECKING:
     from coterie._pool.copies import Array
@@ -66,6 +67,11 @@ def dump_by_value(
     return file.getvalue()
 
 
+def dump_reusable(thing: object, main: Main) -> bytes:
+    """Pickle an object by value, to be loaded any number of times. Raise `SideEffectError` if that is impossible."""
+    return dump_by_value(thing, main, reducers=refusing_reducers())
+
+
 def _cloudpickler(file: io.BytesIO, main: Main, take: Take | None, reducers: Reducers) -> pickle.Pickler:
     from coterie._pool import by_value  # noqa: PLC0415 - cloudpickle loads slowly
 
@@ -90,7 +96,7 @@ def dump_by_name(thing: object, take: Take | None = None, reducers: Reducers | N
 def _extra_reducers(reducers: Reducers) -> Reducers:
     """Return `reducers` together with those of multiprocessing, and those for exceptions that tblib pickles."""
     errors = tblib_reducers() if "tblib" in sys.modules else {}
-    return {**errors, **reducers, **stdlib.REDUCERS}
+    return {**errors, **stdlib.REDUCERS, **reducers}
 
 
 class LeftOut:
@@ -136,12 +142,13 @@ class Dumper:
         self.main = main
         self._is_shared = is_shared
         self.copies = copies
-        by_value = functools.partial(dump_by_value, main=main)
+        self.descriptors = SentDescriptors()
+        by_value = functools.partial(dump_reusable, main=main)
         #: The rules by which the core encodes items and results. It calls this object for those that need pickle.
         self.rules = Rules(main, by_value, self._reduce_array, self._reduce_view, self._take)
         #: Rules for looking at the parts of an object. They put nothing into shared memory.
         self.scanning_rules = Rules(
-            main, by_value, _reduce_to_objects, self._reduce_view, pickle.PickleBuffer.raw
+            main, by_value, _reduce_to_objects, self._reduce_view, pickle.PickleBuffer.raw, is_scan=True
         )
         self._function_rules = Rules(main, by_value, self._share_array, self._reduce_view, self._take_shared)
 
@@ -150,15 +157,19 @@ class Dumper:
 
         Objects that `pickle` cannot pickle are tried with cloudpickle.
         """
+        with Transfer(self.descriptors) as transferring:
+            return self._dump_object(thing, self._reducers(self._reduce_array) | transferring)
+
+    def _dump_object(self, thing: object, reducers: Reducers) -> Any:
         left_out = LeftOut(is_large, self._share)
         pickled: bytes | memoryview | None
         try:
-            pickled = by_name = dump_by_name(thing, left_out, self._reducers(self._reduce_array))
+            pickled = by_name = dump_by_name(thing, left_out, reducers)
         except Exception:
             # The failed attempt may have collected buffers that the next pickle does not refer to.
             left_out.views.clear()
             try:
-                pickled = self._by_value(thing, left_out)
+                pickled = dump_by_value(thing, self.main, left_out, reducers)
             except Exception:
                 if isinstance(thing, FunctionType) and not self.main.is_pool:
                     # Raise cloudpickle's error. Unlike pickle's, it names the unpicklable object in the function.
@@ -173,7 +184,7 @@ class Dumper:
                 # Pickling by value may fail, for example if a function's globals include a lock. In that case
                 # keep the first pickle, which may still work.
                 with contextlib.suppress(Exception):
-                    pickled = self._by_value(thing, again)
+                    pickled = dump_by_value(thing, self.main, again, reducers)
                     left_out = again
         return (pickled, left_out.views) if left_out.views else pickled
 
@@ -206,18 +217,33 @@ class Dumper:
             return self.encode(chunk) or self.function(chunk)
 
     def function(self, function: object) -> Definition:
-        """Pickle a function."""
+        """Pickle a function for a receiver that loads it once."""
+        with Transfer(self.descriptors) as transferring:
+            return self._dump_function(function, transferring)
+
+    def reusable_function(self, function: object) -> Definition | None:
+        """Pickle a function that may be loaded any number of times; return None if pickling it has side effects."""
+        try:
+            return self._dump_function(function, refusing_reducers())
+        except SideEffectError:
+            return None
+
+    def _dump_function(self, function: object, for_side_effects: Reducers) -> Definition:
         left_out = LeftOut(self._is_shared, functools.partial(self._share, at_once=True))
-        reducers = self._reducers(self._share_array)
+        reducers = self._reducers(self._share_array) | for_side_effects
         try:
             pickled = bytes(dump_by_name(function, left_out, reducers))
+        except SideEffectError:
+            raise
         except Exception:  # noqa: BLE001 - cloudpickle's error says what the function holds
             # This placeholder triggers the attempt to pickle by value below.
             pickled = b"__main__"
         if b"__main__" in pickled[:_SEARCHED_BYTES]:
             left_out.views.clear()
             try:
-                pickled = self._by_value(function, left_out, reducers)
+                pickled = dump_by_value(function, self.main, left_out, reducers)
+            except SideEffectError:
+                raise
             except Exception as error:
                 if isinstance(function, FunctionType):
                     self._name_variables(error, function)
@@ -230,10 +256,13 @@ class Dumper:
         """Add a note to an error for each variable of a function that cannot be pickled."""
         import inspect  # noqa: PLC0415 - it loads slowly
 
+        reducers = self._reducers(self._reduce_array) | refusing_reducers()
         used = inspect.getclosurevars(function)
         for name, value in {**used.nonlocals, **used.globals}.items():
             try:
-                self._by_value(value, LeftOut(is_large))
+                dump_by_value(value, self.main, LeftOut(is_large), reducers)
+            except SideEffectError:
+                pass
             except Exception:  # noqa: BLE001 - whatever a user's class raises
                 error.add_note(
                     f"{name!r}, which the function uses, cannot be sent to a worker: make it inside of the function, or in "
@@ -245,7 +274,10 @@ class Dumper:
         return PoolEncoder(self.scanning_rules).encode(thing) is None
 
     def parts(self, thing: object) -> dict[int, object]:
-        """Return the mutable objects in `thing` by their `id`, or an empty dict if it cannot be pickled."""
+        """Return the mutable objects in `thing` by their `id`, or an empty dict if it cannot be pickled.
+
+        Raises `SideEffectError` if only a reducer with side effects could tell.
+        """
         parts: dict[int, object] = {}
         if PoolEncoder(self.scanning_rules).encode(thing, parts) is not None:
             return parts
@@ -255,14 +287,21 @@ class Dumper:
         def take(_: object) -> bool:
             return False
 
+        reducers = refusing_reducers()
         make: Callable[[], pickle.Pickler]
-        for make in (lambda: _Pickler(file, take, {}), lambda: _cloudpickler(file, self.main, take, {})):
-            with contextlib.suppress(Exception):
-                pickler = make()
+        for make in (
+            lambda: _Pickler(file, take, reducers),
+            lambda: _cloudpickler(file, self.main, take, reducers),
+        ):
+            pickler = make()
+            try:
                 pickler.dump(thing)
-                # The memo holds each object that the pickler has seen and might have to refer to again.
-                memo = pickler.memo.copy()
-                return {address: part for address, (_, part) in memo.items() if _is_mutable(part)}
+            except SideEffectError:
+                raise
+            except Exception:  # noqa: BLE001, S112 - whatever a user's class raises
+                continue
+            # The memo holds each object that the pickler has seen and might have to refer to again.
+            return {address: part for address, (_, part) in pickler.memo.copy().items() if _is_mutable(part)}
         return {}
 
     def parted(self, thing: object) -> tuple[memoryview, list[memoryview]]:
@@ -270,15 +309,12 @@ class Dumper:
         left_out = LeftOut(lambda view: view.nbytes > 0)
         return dump_by_name(thing, left_out, self._reducers(_reduce_whole)), left_out.views
 
-    def _by_value(self, thing: object, left_out: LeftOut, reducers: Reducers | None = None) -> bytes:
-        return dump_by_value(thing, self.main, left_out, reducers or self._reducers(self._reduce_array))
-
     def _reducers(self, reduce_array: Callable[[Array], Reduced]) -> Reducers:
         """Return the reducers for a pickler. The one for NumPy arrays is included once NumPy is loaded."""
         reducers: Reducers = {memoryview: self._reduce_view}
         if (array := getattr(sys.modules.get("numpy"), "ndarray", None)) is not None:
             reducers[array] = reduce_array
-        return reducers
+        return {kind: reduce for kind, reduce in reducers.items() if kind not in stdlib.REDUCERS}
 
     def _share_array(self, array: Array) -> Reduced:
         """Reduce an array of a function, which is likely to be called repeatedly. So share it the first time."""
@@ -287,7 +323,11 @@ class Dumper:
     def _reduce_array(self, array: Array, *, at_once: bool = False) -> Reduced:
         dtype = array.dtype
         flags = array.flags
-        has_buffer = not dtype.hasobject and dtype.kind not in "mM"
+        has_buffer = not dtype.hasobject and not _has_dates(dtype)
+        if not flags.forc and _is_permuted(array):
+            # Its layout in the receiver depends on NumPy's version and on the protocol, so use multiprocessing's.
+            writable = array if flags.writeable else array.copy(order="K")
+            return writable.__reduce_ex__(pickle.DEFAULT_PROTOCOL)
         is_fixed = not flags.writeable and has_buffer and flags.forc
         if is_fixed and self._is_shared(pickle.PickleBuffer(array).raw()):
             return array.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
@@ -298,9 +338,7 @@ class Dumper:
             return _reduce_dates(array)
         if self.copies is not None and (shared := self.copies.reduce_array(array, at_once=at_once)):
             return shared
-        if not is_fixed:
-            return array.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
-        return _reduce_writable(array)
+        return _reduce_writable(array) if is_fixed else array.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
 
     def _reduce_view(self, view: memoryview) -> Reduced:
         # Also accept a buffer from the shared memory of another pool, or of an earlier notebook cell's
@@ -321,6 +359,21 @@ def dump_call(function: Function, message: bytes | memoryview, *views: memoryvie
 
 def _is_mutable(thing: object) -> bool:
     return not isinstance(thing, _UNCHANGING) and not is_value(cast("type", type(thing)))
+
+
+def _has_dates(dtype: Any) -> bool:
+    """Return whether a dtype or one of its fields holds dates or time spans, for which NumPy exposes no buffer."""
+    if dtype.names is None:
+        return dtype.kind in "mM"
+    return any(_has_dates(dtype[name].base) for name in dtype.names)
+
+
+def _is_permuted(array: Array) -> bool:
+    """Return whether an array that is not contiguous would be so with its axes in another order."""
+    if array.ndim < 3:
+        return False
+    axes = sorted(range(array.ndim), key=array.strides.__getitem__)
+    return array.transpose(axes).flags.f_contiguous
 
 
 def _reduce_to_objects(array: Array) -> Reduced:

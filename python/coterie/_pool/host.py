@@ -17,6 +17,7 @@ from coterie._pool.copies import SharedCopies
 from coterie._pool.failures import rebuild_error
 from coterie._pool.functions import Dumper, Main, loads
 from coterie._pool.relay import Relay
+from coterie._pool.side_effects import fetch_descriptors
 from coterie._pool.starters import Starter
 from coterie._pool.starters.templates import Template
 from coterie.exceptions import TaskError, TaskTimeoutError, WorkerDiedError
@@ -103,6 +104,7 @@ class Host:
         """Wait until the workers have ended, then end the pool's threads and its template."""
         core.wait_stopped()
         core.join_threads()
+        self.dumps.descriptors.close()
         (self.starter.stop if waits_for_tasks else self.starter.stop_now)()
         if self.relay is not None:
             self.relay.stop()
@@ -124,6 +126,20 @@ class Host:
         if (runtime := self._runtime()) is not None:
             with self.copies.unchanged():
                 runtime.core.serve(job)
+
+    def fetch_descriptors(self, report: bytes) -> None:
+        fetch_descriptors(report, owner=self)
+
+    @staticmethod
+    def warn_of_repeats(class_name: str) -> None:
+        import logging  # noqa: PLC0415 - it loads slowly
+
+        logging.getLogger("coterie.pool").warning(
+            "Many results of a map refer to the same large %s, and each result gets its own copy, which costs time and "
+            "memory. Leave it out of the results, or create the pool with whole_chunks=True, so that the results of a "
+            "chunk share one copy, as in multiprocessing.",
+            class_name,
+        )
 
     @staticmethod
     def failed(index: int, failure: bytes) -> BaseException:

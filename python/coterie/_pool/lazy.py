@@ -18,6 +18,7 @@ from coterie._pool.read_ahead import WINDOW_MAX, ReadAhead
 from coterie._pool.results import CHUNK_MAX, seconds_until
 from coterie._pool.runtime import Runtime
 from coterie._pool.submitter import Submitter
+from coterie._pool.whole_chunks import WholeChunks
 
 R = TypeVar("R")
 
@@ -94,7 +95,7 @@ class Feed:
         self.runtime: Runtime | None = runtime
         self._pool = runtime.pool()
         self._outcomes = outcomes
-        self._window = (window or 2 * runtime.expected_size + 2) * chunksize
+        self._window = (window or 2 * runtime.expected_size + 2) * self.submitter.chunksize
         self._window_max = max(self._window, 0 if window else WINDOW_MAX)
         self.ready: deque[Any] = deque()
         # The batches of results that have left the job, but have not reached `ready`.
@@ -169,7 +170,9 @@ class Feed:
         has_new = bool(self.collect())
         is_over = progress is not None and progress[2]
         if self.bar is not None and (self.submitter.collected or is_over):
-            self.bar.to(self.submitter.collected)
+            whole = self.submitter.whole
+            collected = self.submitter.collected
+            self.bar.to(collected if whole is None else whole.count_items(collected))
         if has_new:
             self.top_up()
         elif self.is_cancelled:
@@ -190,17 +193,15 @@ class Feed:
         """Move the results that have arrived to `ready`, and return them."""
         values: list[Any] = []
         finished: Iterable[int] = ()
-        fetch = self.job.outcomes if self._outcomes else self.job.fetch
+        whole = self.submitter.whole
+        fetch = self.job.outcomes if self._outcomes or whole else self.job.fetch
         with self._collecting:
             # No bytecode runs between the fetch and the append, so Ctrl-C cannot come between them and lose results.
             self._fetched.extend(map(operator.call, [fetch]))
-            if self._outcomes:
-                from coterie._pool.outcome import Outcome  # noqa: PLC0415 - dataclasses load slowly
-
-                values = [
-                    Outcome(index, error=value) if failed else Outcome(index, value)
-                    for index, failed, value in itertools.chain(*self._fetched)
-                ]
+            if whole is not None:
+                values = self._list_values_of_chunks(whole)
+            elif self._outcomes:
+                values = _make_outcomes(itertools.chain(*self._fetched))
             elif self.submitter.chunksize > 1:
                 finished = self._finished_chunks()
                 for number in finished:
@@ -211,11 +212,23 @@ class Feed:
             runtime = self.runtime
             if values and runtime is not None:
                 runtime.catch_up()
-                self.submitter.collected += len(values)
+                self.submitter.collected += len(values) if whole is None else sum(map(len, self._fetched))
             self._fetched = []
             self.ready.extend(() if self.is_abandoned or runtime is None else values)
             for number in finished:
                 del self._begun[number]
+        return values
+
+    def _list_values_of_chunks(self, whole: WholeChunks) -> list[Any]:
+        """Return the value for each item of the fetched chunks."""
+        values: list[Any] = []
+        for number, failed, value in itertools.chain(*self._fetched):
+            results = whole.list_results(number, failed, value)
+            if self._outcomes:
+                indexed = enumerate(results, number * whole.size)
+                values += _make_outcomes((index, failed, result) for index, result in indexed)
+            else:
+                values += map(_Raised, results) if failed else results
         return values
 
     def _finished_chunks(self) -> Iterable[int]:
@@ -287,18 +300,27 @@ class Feed:
 
     def _count_ahead(self) -> int:
         """Return how many items to read ahead while the reader is not reading, or is waiting for a slow item."""
+        size = 1 if self.submitter.whole is None else self.submitter.whole.size
         # Do not collect results while another thread waits for them, because that thread would then not wake up.
         if self.reading.acquire(blocking=False):
             try:
                 if values := self.collect():
-                    self._read_ahead.measure(values)
+                    self._read_ahead.measure(values, size)
             finally:
                 self.reading.release()
         unfinished = self.submitter.offered - (self.job.progress() or (0,))[0]
-        read = self.submitter.collected - len(self.ready)
+        read = self.submitter.collected - len(self.ready) // size
         return self._read_ahead.count(
             self.submitter.offered, unfinished, read, is_exhausted=self.submitter.is_exhausted
         )
+
+
+def _make_outcomes(fetched: Iterable[tuple[int, bool, Any]]) -> list[Any]:
+    from coterie._pool.outcome import Outcome  # noqa: PLC0415 - dataclasses load slowly
+
+    return [
+        Outcome(index, error=value) if failed else Outcome(index, value) for index, failed, value in fetched
+    ]
 
 
 def _with_failures(results: list[Any], failures: list[int]) -> list[Any]:

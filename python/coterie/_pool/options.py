@@ -40,6 +40,7 @@ _RULES: tuple[tuple[str, Callable[[Any], bool], type[Exception], str], ...] = (
     ("task_timeout", lambda value: value > 0, ConfigError, "positive"),
     ("context", _has("get_start_method"), ConfigError, "one like multiprocessing.get_context('spawn')"),
     ("progress", lambda value: type(value) is bool or callable(value), ConfigError, "a bool or a function"),
+    ("whole_chunks", lambda value: type(value) is bool, ConfigError, "a bool"),
     ("resources", _is_amounts, ConfigError, "a mapping of names to amounts, like {'GPU': 1}"),
     ("backend", lambda value: value in ("process", "thread"), ConfigError, "'process' or 'thread'"),
     *((name, lambda value: 0 <= value < _SANE, ConfigError, "0 or more") for name in _SIZES),
@@ -66,6 +67,10 @@ def checked(**given: Any) -> SimpleNamespace:
     for name in _NOT_FOR_CLUSTERS:
         if given["engine"] is not None and given[name] not in (None, "process"):
             raise ConfigError(f"{name} is for workers on this machine; it cannot be combined with engine=")
+    if given["whole_chunks"] and (given["backend"] == "thread" or given["engine"] is not None):
+        raise ConfigError(
+            "whole_chunks needs worker processes on this machine: leave it out for threads and engine="
+        )
     if given["resources"] is not None and given["engine"] is None:
         raise ConfigError("resources are those of a cluster's workers; they need engine=")
     _check_process()

@@ -94,6 +94,10 @@ class Pool(multiprocessing.pool.Pool):
     keep_workers : bool, default False
         Whether a pool in a notebook keeps its workers from cell to cell. By default, the first call after another cell
         has run gets fresh workers, which see your edits and run the initializer again.
+    whole_chunks : bool, default False
+        Whether each chunk of a map is one task, whose results are pickled together, as in multiprocessing. They then
+        share one copy of a common object, as it is at the end of the chunk. A chunk also fails, times out and is
+        retried as a whole, and errors and `stats` count it as one item. Only for worker processes on this machine.
 
     Raises
     ------
@@ -127,8 +131,8 @@ class Pool(multiprocessing.pool.Pool):
     **Differences from multiprocessing.**
 
     - When an item fails, the other items of its chunk still run, and iterators yield their results.
-    - Each result is pickled when its item ends, so it has its own copy of an object that several refer to. For a
-      large object that is far slower. Return only what the task has computed.
+    - Each result is pickled when its item ends, so it has its own copy of a mutable object that several refer to.
+      For a large object that is far slower, and the pool logs a warning: see `whole_chunks`.
     - A call may overtake the items that an `imap` has not read yet, and calls whose arguments wait for memory.
     - A forked worker that replaces another is a copy of the program as it was when the pool started.
     - Workers inherit ``np.random.set_state`` only if ``np.random.seed`` was called before.
@@ -178,6 +182,7 @@ class Pool(multiprocessing.pool.Pool):
         blas_threads: int | None = None,
         logs: bool = True,
         keep_workers: bool = False,
+        whole_chunks: bool = False,
     ) -> None:
         # `locals()` holds exactly the parameters, because no other variable has been assigned yet.
         checked = options.checked(

@@ -34,9 +34,9 @@ class ReadAhead:
         self._read = 0
         self._read_at = time.monotonic()
 
-    def measure(self, results: list[object]) -> None:
-        """Learn the size of a result."""
-        self._result_size = max(_size(results) // len(results), _RESULT_MIN)
+    def measure(self, results: list[object], count: int = 1) -> None:
+        """Learn the size of a result, which consists of `count` of these if the items are whole chunks."""
+        self._result_size = count * max(_size(results) // len(results), _RESULT_MIN)
 
     def count(self, offered: int, unfinished: int, read: int, *, is_exhausted: bool) -> int:
         """Return how many more items to submit. With `is_exhausted`, unread results set no limit."""

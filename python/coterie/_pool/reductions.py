@@ -12,6 +12,7 @@ import functools
 import operator
 import pickle
 import sys
+import weakref
 from collections.abc import Callable
 from types import BuiltinFunctionType, FunctionType, MethodType
 from typing import Any, Literal
@@ -21,6 +22,7 @@ from coterie._coterie import PoolCore
 from coterie._pool.copies import Reduced
 from coterie._pool.failures import reduce_error
 from coterie._pool.reach import Main
+from coterie._pool.side_effects import has_side_effect, is_connection, refuse_object
 
 # The modules that define immutable types which compare by value, such as `Path` and `Decimal`.
 _VALUES = frozenset(
@@ -65,6 +67,7 @@ class Rule:
 
 
 _CONSTANT = Rule("constant")
+_LEFT_OUT = Rule("reduce", lambda _: (tuple, ()))
 
 
 class Rules:
@@ -72,6 +75,7 @@ class Rules:
 
     `by_value` pickles a constant that the receiver may be unable to import. The two reducers are those of NumPy's arrays
     and of memoryviews. `take` returns the view to send in place of a large buffer, or None to copy it into the message.
+    With `is_scan`, the message is never sent, so it may leave out pipes and sockets.
     """
 
     def __init__(
@@ -81,7 +85,12 @@ class Rules:
         reduce_array: Callable[[Any], Reduced],
         reduce_view: Callable[[memoryview], Reduced],
         take: Callable[[pickle.PickleBuffer], memoryview | None],
+        *,
+        is_scan: bool = False,
     ) -> None:
+        self._is_scan = is_scan
+        # In a worker, the pickles of the classes that the pool has sent by value.
+        self._returned: weakref.WeakKeyDictionary[type, bytes] = weakref.WeakKeyDictionary()
         self._main = main
         self._by_value = by_value
         self._reduce_array = reduce_array
@@ -93,6 +102,8 @@ class Rules:
         kind: Any = type(thing)
         if kind is FunctionType or issubclass(kind, (type, enum.Enum)):
             return _CONSTANT
+        if has_side_effect(kind):
+            return _LEFT_OUT if self._is_scan and is_connection(kind) else refuse_object(thing)
         if issubclass(kind, BaseException):
             return Rule("reduce", reduce_error)
         is_mutable = not is_value(kind)
@@ -123,6 +134,8 @@ class Rules:
 
     def constant(self, thing: Any) -> bytes:
         """Return the pickle of a class, a function or an immutable object."""
+        if isinstance(thing, type) and self._returned and thing in self._returned:
+            return self._returned[thing]
         # A function that travels by value has state, which may be shared with the rest of its item.
         may_have_state = callable(thing) and not isinstance(thing, (type, enum.Enum))
         try:
@@ -140,7 +153,16 @@ class Rules:
         pickled = self._by_value(thing)
         if len(pickled) >= PoolCore.threshold():
             raise pickle.PicklingError("a class that holds large data is no constant")
+        # The pool's process ignores the state of a class that it has sent, so this pickle never gets stale.
+        if self._main.is_pool and isinstance(thing, type) and _is_received(thing):
+            self._returned[thing] = pickled
         return pickled
+
+
+def _is_received(kind: type) -> bool:
+    from coterie._pool import by_value  # noqa: PLC0415 - cloudpickle loads slowly
+
+    return by_value.is_received(kind)
 
 
 @functools.lru_cache(256)

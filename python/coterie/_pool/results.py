@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import multiprocessing.pool
 import sys
 import threading
@@ -13,9 +14,10 @@ from typing import Any, Generic, Self, TypeVar, cast
 from coterie._base.system.workers import wait_in_slices
 from coterie._coterie import PoolFunction, PoolJob, PoolMap
 from coterie._pool.chunks import Chunks
-from coterie._pool.functions import CallStyle, Function
+from coterie._pool.functions import ONE, CallStyle, Function
 from coterie._pool.progress import INTERVAL, Bar, bar as new_bar
 from coterie._pool.runtime import Calls, Runtime, TerminatedError
+from coterie._pool.whole_chunks import WholeChunks
 
 R = TypeVar("R")
 F = TypeVar("F", bound=Function)
@@ -246,6 +248,7 @@ class MapResult(AsyncResult[list[R]]):
     _bar: Bar | None = None
     _count = 0
     _chunksize = 1
+    _whole: WholeChunks | None = None
     # Whether the thread that waits for the map also submits its items.
     _is_fed = False
     # Whether the input is a list, tuple or range. Other iterables might reuse one buffer for all their items.
@@ -254,8 +257,15 @@ class MapResult(AsyncResult[list[R]]):
     @property
     def _number_left(self) -> int:
         """The number of unfinished chunks. Programs read this private multiprocessing attribute to show progress."""
+        finished = self._count_finished()
+        return 0 if finished is None else -(-(self._count - finished) // self._chunksize)
+
+    def _count_finished(self) -> int | None:
+        """Return the number of finished items, or None if the map has ended."""
         progress = None if (job := self._job) is None else job.progress()
-        return 0 if progress is None else -(-(self._count - progress[0]) // self._chunksize)
+        if progress is None:
+            return None
+        return progress[0] if self._whole is None else self._whole.count_items(progress[0])
 
     def start(
         self,
@@ -294,12 +304,18 @@ class MapResult(AsyncResult[list[R]]):
         if chunksize is None:
             # The default of multiprocessing: four chunks for each worker, rounded up.
             chunksize = -(-self._count // (4 * runtime.expected_size))
-        chunksize = min(chunksize, CHUNK_MAX)
+        chunksize = max(1, min(chunksize, CHUNK_MAX))
+        self._chunksize = chunksize
+        if runtime.options.whole_chunks and chunksize > 1:
+            self._whole = WholeChunks(func, style, chunksize)
+            func = self._whole.function
+            style = ONE
+            items = list(self._whole.split_items(items))
+            chunksize = 1
         function, chunks = runtime.define_map(func, style, items, chunksize, fails_once=True)
-        self._chunksize = max(1, chunksize)
         is_observed = self._callback_done is not None
         # Take results in any order, because each one has its own slot in the result list.
-        job = runtime.core.open_map(self._chunksize, False, is_observed, is_together)
+        job = runtime.core.open_map(chunksize, False, is_observed, is_together)
         self._job = job
         items = items if isinstance(items, Sized) else list(items)
         self._is_list = isinstance(items, (list, tuple, range))
@@ -328,6 +344,8 @@ class MapResult(AsyncResult[list[R]]):
             # The pool was terminated before the map finished.
             return True, runtime.termination_error()
         values, failure = outcome
+        if self._whole is not None:
+            values = list(itertools.chain.from_iterable(values))
         return (False, values) if failure is None else (True, failure)
 
     def _unchanged(self, runtime: Runtime) -> contextlib.AbstractContextManager[object]:
@@ -360,8 +378,8 @@ class MapResult(AsyncResult[list[R]]):
 
     def _show(self, bar: Bar) -> None:
         """Update the progress bar."""
-        if (job := self._job) is not None and (progress := job.progress()) is not None:
-            bar.to(min(self._count, progress[0]))
+        if (finished := self._count_finished()) is not None:
+            bar.to(min(self._count, finished))
 
     def _notify(self, _runtime: Runtime) -> None:
         """Take the results that have arrived."""

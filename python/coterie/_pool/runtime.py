@@ -351,12 +351,16 @@ class Runtime:
             return self._function(func, style), None
         dumper = self.host.dumps
         define = functools.partial(self.core.define, fails_once=fails_once)
-        if not self.threads and not is_constant(func, dumper.main):
-            # The function's state must not carry over from one chunk to the next.
+        if self.threads or is_importable(func, dumper.main):
+            function = self._function(func, style, fails_once=fails_once)
+        else:
             encoded = EncodedFunction(func, dumper)
-            chunks = Chunks(dumper, define, func, style, max(size, 1), encoded)
-            return define(style, *encoded.definition, calls=1), chunks
-        function = self._function(func, style, fails_once=fails_once)
+            if encoded.definition is None or not is_constant(func, dumper.main):
+                # The function's state must not carry over from one chunk to the next. Without a definition, each chunk
+                # brings its own, and the map's is never loaded.
+                chunks = Chunks(dumper, define, func, style, max(size, 1), encoded)
+                return define(style, *(encoded.definition or (b"", [])), calls=1), chunks
+            function = define(style, *encoded.definition)
         # The integers in a range share no objects.
         if self.threads or size <= 1 or type(items) is range:
             return function, None
@@ -413,19 +417,24 @@ class Runtime:
             return self._cached_function(operator.call, CALL), ((func, *args), kwds)
         is_named = self.cluster is not None or is_importable(func, self.host.starter.main)
         encoded = None if is_named else EncodedFunction(func, self.host.dumps)
-        if encoded is not None and encoded.shares_objects([*args, *kwds.values()]):
+        definition = None if encoded is None else encoded.definition
+        if encoded is not None and (definition is None or encoded.shares_objects([*args, *kwds.values()])):
             func = functools.partial(func, *args, **kwds)
             args = ()
             kwds = {}
-            encoded = None
+            definition = None
+            if self.host.dumps.descriptors.are_scarce:
+                # Unlike a function, an argument is not pickled while the call has to wait.
+                args = (func,)
+                func = operator.call
         # Send a single positional argument by itself, which is cheaper than pickling `(args, kwds)`.
         is_single = len(args) == 1 and not kwds
         style = ONE if is_single else CALL
         item = args[0] if is_single else (args, kwds)
         if self.options.seed is not None:
             func, style, (item,) = self.with_seeds(func, style, [item])
-        elif encoded is not None:
-            return self.core.define(style, *encoded.definition, calls=1), item
+        elif definition is not None:
+            return self.core.define(style, *definition, calls=1), item
         return self._function(func, style, is_fresh=True), item
 
     def observe_calls(self, deliver: Callable[[T, bool, Any], None]) -> Calls[T]:

@@ -11,8 +11,9 @@ from collections.abc import Callable, Iterable, Iterator
 
 from coterie._coterie import PoolEncoder, PoolFunction
 from coterie._pool.chunks import is_constant
-from coterie._pool.functions import STAR, CallStyle, Function, call_with
+from coterie._pool.functions import ONE, STAR, CallStyle, Function, call_with
 from coterie._pool.runtime import Runtime
+from coterie._pool.whole_chunks import WholeChunks
 
 # Containers whose iterators never block and run no user code, so that any thread may read many items at once.
 _CONTAINERS: tuple[Iterable[object], ...] = ([], (), range(0), set(), {}, {}.values(), {}.items(), "", b"")
@@ -40,6 +41,14 @@ class Submitter:
         has_state = self._is_local and not runtime.threads and not is_constant(func, dumper.main)
         func = runtime.with_changes(func, iterable)
         func, style, iterable = runtime.with_seeds(func, style, iterable)
+        #: If this is set, the items that this object submits and counts are whole chunks.
+        self.whole: WholeChunks | None = None
+        if runtime.options.whole_chunks and chunksize > 1:
+            self.whole = WholeChunks(func, style, chunksize)
+            func = self.whole.function
+            style = ONE
+            iterable = self.whole.split_items(iter(iterable))
+            chunksize = 1
         self._input = iter(iterable)
         self.is_plain = type(self._input) in _PLAIN_ITERATORS
         if has_state and not self.is_plain and not dumper.needs_pickle(func):
@@ -135,7 +144,7 @@ class Submitter:
         size = self.chunksize
         has_threads = self._has_threads
         sender = self._sender
-        snapshot = PoolEncoder(self._rules).snapshot
+        snapshot = (self.job.new_encoder if self._is_local else PoolEncoder)(self._rules).snapshot
         # An item is encoded here only if it cannot share objects with its chunk or its function.
         may_encode = self._chunks is None and self._is_local
         may_change = False

@@ -31,10 +31,11 @@ class Codec:
     def __init__(self) -> None:
         self.loads = loads
         self.dumps = Dumper(Main(is_pool=True))
+        self.report_unfetched = self.dumps.descriptors.report_unfetched
 
     def failure(self, error: BaseException) -> bytes:
         """Pickle an exception, the text of its traceback, and a summary in case it cannot be rebuilt."""
-        return dump_failure(error)
+        return dump_failure(error, self.dumps.descriptors)
 
     def encoding_failure(self, why: BaseException, result: object) -> bytes:
         """Pickle the error of a result that cannot be pickled."""
@@ -155,6 +156,7 @@ def work(setup: WorkerSetup, worker: int, sentinel: int, is_forked: bool) -> Non
     if signal.getsignal(signal.SIGINT) is not interrupted:
         setup.relay.report_ctrl_c_ignored()
     channel.run(codec)
+    codec.dumps.descriptors.wait_until_fetched()
     if setup.draws is not None:
         setup.relay.report_streams(setup.draws.streams())
     # End the executors that tasks have left open, like joblib's. Python would shut them down at exit, but

@@ -4,8 +4,8 @@
 
 use std::collections::VecDeque;
 use std::ffi::c_int;
-use std::mem;
 use std::sync::{Arc, Mutex};
+use std::{mem, ptr};
 
 use coterie_macros::shielded;
 use coterie_pool::arena::{Arena, ArenaParty, ExtentKeeper, OwnedExtent, THRESHOLD};
@@ -13,6 +13,7 @@ use coterie_pool::channel::BODY_MAX;
 use coterie_pool::message::{BodyKind, Number, append};
 use coterie_pool::parcel::{MessagePart, Parcel, PartMode};
 use coterie_pool::store::ItemOffer;
+use coterie_pool::system;
 use pyo3::PyTraverseError;
 use pyo3::buffer::PyBuffer;
 use pyo3::exceptions::PyValueError;
@@ -22,7 +23,7 @@ use pyo3::prelude::*;
 use pyo3::types::{IntoPyDict, PyByteArray, PyBytes, PyFloat, PyInt, PyMemoryView, PyString, PyTuple};
 
 use super::super::{errors, guard};
-use super::encoding::{Decoder, Encoder, PoolItem};
+use super::encoding::{ConstantRoute, Decoder, Encoder, PoolItem};
 use crate::cached::intern;
 
 /// A table of objects that this process's threads pass to each other by handle. A handle's lower half is a slot
@@ -175,15 +176,23 @@ pub(super) struct Sender<'a, 'py> {
     arena: Option<&'a Arc<Arena>>,
     /// Whether the receiver takes ownership of data placed in the arena, or copies that data.
     mode: PartMode,
+    route: ConstantRoute,
     /// Whether some data did not fit into the arena.
     pub(super) is_crowded: bool,
+    /// Whether the pickles that wait for their receivers hold too many of the process's descriptors.
+    pub(super) lacks_descriptors: bool,
     /// The encoder of the current batch, once an object has needed it.
     encoder: Option<Encoder>,
 }
 
 impl<'a, 'py> Sender<'a, 'py> {
-    pub(super) fn new(dumps: Bound<'py, PyAny>, arena: Option<&'a Arc<Arena>>, mode: PartMode) -> Self {
-        Self { dumps, arena, mode, is_crowded: false, encoder: None }
+    pub(super) fn new(
+        dumps: Bound<'py, PyAny>,
+        arena: Option<&'a Arc<Arena>>,
+        mode: PartMode,
+        route: ConstantRoute,
+    ) -> Self {
+        Self { dumps, arena, mode, route, is_crowded: false, lacks_descriptors: false, encoder: None }
     }
 
     pub(super) fn py(&self) -> Python<'py> {
@@ -194,8 +203,38 @@ impl<'a, 'py> Sender<'a, 'py> {
     pub(super) fn encoder(&mut self) -> PyResult<&mut Encoder> {
         match &mut self.encoder {
             Some(encoder) => Ok(encoder),
-            none => Ok(none.insert(Encoder::new(self.dumps.getattr(intern!(self.dumps.py(), "rules"))?))),
+            none => Ok(none.insert(Encoder::new(
+                self.dumps.getattr(intern!(self.dumps.py(), "rules"))?,
+                self.route.clone(),
+            ))),
         }
+    }
+
+    /// Updates `lacks_descriptors`, after something has been pickled.
+    pub(super) fn count_descriptors(&mut self) -> PyResult<()> {
+        let descriptors = self.dumps.getattr(intern!(self.py(), "descriptors"))?;
+        self.lacks_descriptors = descriptors.getattr(intern!(self.py(), "are_scarce"))?.is_truthy()?;
+        Ok(())
+    }
+
+    /// Encodes a result for [`Sender::pack_encoded`]. Returns false if it is left to [`Sender::pack_unencoded`].
+    #[inline]
+    pub(super) fn encode_result(&mut self, result: &Bound<'py, PyAny>) -> PyResult<bool> {
+        let is_shared = references(result) > 1;
+        let encoder = self.encoder()?;
+        let size = match plain(result) {
+            None => return encoder.encode(result, is_shared),
+            Some(PlainObject::Str(text)) if is_shared => text.len(),
+            Some(PlainObject::Bytes(bytes)) if is_shared => bytes.len(),
+            Some(_) => return Ok(false),
+        };
+        if size < THRESHOLD || encoder.constants.has_seen(result) {
+            return encoder.encode(result, true);
+        }
+        // The encoder would copy a large value once more, which pays only if the value is repeated.
+        encoder.constants.trim(result.py());
+        encoder.constants.mark_seen(result, size);
+        Ok(false)
     }
 
     /// Ends the batch, so that the next one looks at its classes and functions again.
@@ -213,6 +252,20 @@ impl<'a, 'py> Sender<'a, 'py> {
         object: &Bound<'py, PyAny>,
         send: impl FnOnce(BodyKind, &[u8], Vec<ExtentKeeper>) -> R,
     ) -> PyResult<R> {
+        if plain(object).is_none() && self.encoder()?.encode(object, false)? {
+            self.pack_encoded(send)
+        } else {
+            self.pack_unencoded(object, send)
+        }
+    }
+
+    /// Like [`Sender::pack`], for a plain value or an object that the encoder has declined.
+    #[inline]
+    pub(super) fn pack_unencoded<R>(
+        &mut self,
+        object: &Bound<'py, PyAny>,
+        send: impl FnOnce(BodyKind, &[u8], Vec<ExtentKeeper>) -> R,
+    ) -> PyResult<R> {
         let bits;
         let (kind, body) = match plain(object) {
             Some(PlainObject::Number(number)) => {
@@ -221,7 +274,7 @@ impl<'a, 'py> Sender<'a, 'py> {
             }
             Some(PlainObject::Str(text)) => (BodyKind::Str, text.as_bytes()),
             Some(PlainObject::Bytes(bytes)) => (BodyKind::Bytes, bytes),
-            None => return self.pack_object(object, send),
+            None => return self.pickle(object, send),
         };
         if body.len() < THRESHOLD {
             return Ok(send(kind, body, Vec::new()));
@@ -236,19 +289,6 @@ impl<'a, 'py> Sender<'a, 'py> {
         send: impl FnOnce(BodyKind, &[u8], Vec<ExtentKeeper>) -> R,
     ) -> PyResult<R> {
         self.pack_message(&item.bytes, &item.buffers, item.is_reduced, send)
-    }
-
-    #[inline]
-    fn pack_object<R>(
-        &mut self,
-        object: &Bound<'py, PyAny>,
-        send: impl FnOnce(BodyKind, &[u8], Vec<ExtentKeeper>) -> R,
-    ) -> PyResult<R> {
-        if self.encoder()?.encode(object, false)? {
-            self.pack_encoded(send)
-        } else {
-            self.pickle(object, send)
-        }
     }
 
     /// Like [`Sender::pack`], for the object that [`Sender::encoder`] has just encoded.
@@ -290,6 +330,7 @@ impl<'a, 'py> Sender<'a, 'py> {
         send: impl FnOnce(BodyKind, &[u8], Vec<ExtentKeeper>) -> R,
     ) -> PyResult<R> {
         let made = self.dumps.call1((object,))?;
+        self.count_descriptors()?;
         // `dumps` returns either the pickle alone (as bytes or another buffer), or a tuple of the pickle and its
         // out-of-band buffers.
         if let Ok(bytes) = made.cast::<PyBytes>() {
@@ -447,10 +488,10 @@ impl<'a, 'py> Receiver<'a, 'py> {
         let py = self.loads.py();
         let parcel =
             Parcel::read(message).ok_or_else(|| errors::internal("a message with buffers cannot be read"))?;
-        // Call `lend` on every part, even if one call fails. Otherwise the remaining extents would stay in
+        // Take every part, even if one of them fails. Otherwise the remaining extents would stay in
         // `self.extents`, and the next result would get the wrong ones.
         let body = self.lend(&parcel.body);
-        let buffers: Vec<_> = parcel.buffers.iter().map(|part| self.lend(part)).collect();
+        let buffers: Vec<_> = parcel.buffers.iter().map(|part| self.take_buffer(part)).collect();
         let body = body?;
         let buffers = buffers.into_iter().collect::<PyResult<Vec<_>>>()?;
         if parcel.kind == BodyKind::Reduced {
@@ -463,6 +504,17 @@ impl<'a, 'py> Receiver<'a, 'py> {
             return self.loads.call1((body,));
         }
         self.loads.call((body,), Some(&[("buffers", buffers)].into_py_dict(py)?))
+    }
+
+    /// Returns an out-of-band buffer. That of a result is a copy, because a result may outlive its pool or be inherited
+    /// by a fork, and must not hold the pool's memory then.
+    fn take_buffer(&mut self, part: &MessagePart<'_>) -> PyResult<Bound<'py, PyAny>> {
+        let buffer = self.lend(part)?;
+        if self.arena.is_some() || matches!(part, MessagePart::Here(_)) {
+            return Ok(buffer);
+        }
+        let copy = copy_to_bytearray(self.py(), LentBytes::of(&buffer)?.bytes())?;
+        PyMemoryView::from(&copy).map(Bound::into_any)
     }
 
     /// Wraps a message part in a Python object that exposes its bytes through the buffer protocol.
@@ -490,6 +542,29 @@ impl<'a, 'py> Receiver<'a, 'py> {
     }
 }
 
+fn copy_to_bytearray<'py>(py: Python<'py>, bytes: &[u8]) -> PyResult<Bound<'py, PyAny>> {
+    if bytes.len() < DETACHED_COPY_MIN {
+        return PyByteArray::new_with(py, bytes.len(), |into| {
+            into.copy_from_slice(bytes);
+            Ok(())
+        })
+        .map(Bound::into_any);
+    }
+    // SAFETY: the first call returns a new bytearray of this length, or null with an exception set. No other thread
+    // knows the array until it is filled.
+    unsafe {
+        let array = ffi::PyByteArray_FromStringAndSize(ptr::null(), bytes.len() as ffi::Py_ssize_t);
+        let array = Bound::from_owned_ptr_or_err(py, array)?;
+        let start = ffi::PyByteArray_AsString(array.as_ptr()).cast::<mem::MaybeUninit<u8>>();
+        let into = std::slice::from_raw_parts_mut(start, bytes.len());
+        py.detach(|| {
+            system::prepare_to_fill(into.as_mut_ptr().cast(), bytes.len());
+            ptr::copy_nonoverlapping(bytes.as_ptr(), into.as_mut_ptr().cast(), bytes.len());
+        });
+        Ok(array)
+    }
+}
+
 /// Returns the first 8 bytes of a body, which hold a number's bits or a handle. Returns 0 if the body is shorter.
 #[inline]
 pub(super) fn word(body: &[u8]) -> u64 {
@@ -512,7 +587,7 @@ impl Encoded {
         &mut self,
         function: u32,
     ) -> impl FnOnce(BodyKind, &[u8], Vec<ExtentKeeper>) -> bool {
-        let ItemOffer { bytes, starts, kept } = &mut self.items;
+        let ItemOffer { bytes, starts, kept, .. } = &mut self.items;
         move |kind, body, extents| {
             let start = bytes.len();
             append(bytes, kind, function, body);
@@ -557,10 +632,15 @@ impl Encoded {
     /// Removes and returns the last item, with its arena extents, if it is too large to share the batch with
     /// the items before it.
     pub(super) fn split_off_large(&mut self) -> Option<ItemOffer> {
-        let ItemOffer { bytes, starts, kept } = &mut self.items;
+        let ItemOffer { bytes, starts, kept, .. } = &mut self.items;
         let start = starts.pop_if(|start| *start > 0 && bytes.len() - *start as usize > BODY_MAX)?;
         let of_last = kept.pop_if(|(position, _)| *position as usize == starts.len());
         let kept = of_last.into_iter().map(|(_, extents)| (0, extents)).collect();
-        Some(ItemOffer { bytes: bytes.split_off(start as usize), starts: vec![0], kept })
+        Some(ItemOffer {
+            bytes: bytes.split_off(start as usize),
+            starts: vec![0],
+            kept,
+            ..ItemOffer::default()
+        })
     }
 }

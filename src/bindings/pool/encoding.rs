@@ -7,14 +7,16 @@
 //!
 //! - Built-in values and containers are written directly.
 //! - A *constant*, such as a class, a function or a dtype, is pickled once per batch, and unpickled once.
+//!   So is an immutable value that several results share. A long constant is also sent only once: see `constants.rs`.
 //! - Any other object is reduced as pickle reduces it. `coterie._pool.reductions` has the rules.
 //!
-//! Messages share only constants, so each is a snapshot of its object. Within a message, an object keeps its identity.
+//! Messages share nothing mutable, so each is a snapshot of its object. Within a message, an object keeps its identity.
 //! The encoder declines whatever is unusual, such as a lambda or an error, and the caller then uses pickle itself.
 //!
 //! An object is a tag, followed by its content. Both sides number the objects of a message that a later `REFERENCE`
 //! may name: mutable objects when they are created, and constants and `MEMO` objects when they are complete.
 
+mod constants;
 mod decoder;
 mod encoder;
 mod index;
@@ -22,6 +24,7 @@ mod python;
 mod rebuilding;
 mod reduction;
 
+pub(super) use constants::{ConstantRoute, MapConstants};
 pub(in super::super) use decoder::Decoder;
 pub(in super::super) use encoder::Encoder;
 pub(super) use index::ObjectIndex;
@@ -30,8 +33,11 @@ pub(in super::super) use python::{PoolEncoder, pool_decode};
 
 /// How deep objects may be nested. Pickle handles deeper ones, and knows how much stack is left.
 const DEPTH_MAX: u32 = 100;
-/// How many classes or constants are remembered. A batch that has more starts again.
+/// How many classes are remembered. A batch that has more starts again.
 const CACHED_MAX: usize = 1024;
+/// The same for constants, and for their bytes.
+const CONSTANTS_MAX: usize = 1 << 14;
+const CONSTANT_BYTES_MAX: usize = 1 << 23;
 
 const NONE: u8 = 0;
 const FALSE: u8 = 1;
@@ -47,7 +53,7 @@ const BYTES: u8 = 7;
 const BYTEARRAY: u8 = 8;
 /// The bytes are hexadecimal digits.
 const BIG_INT: u8 = 9;
-/// The bytes are a pickle, and are followed by the constant's address in the sender.
+/// The bytes are a pickle or a message, and are followed by the constant's address in the sender.
 const CONSTANT: u8 = 10;
 /// A length follows, and then as many elements.
 const TUPLE: u8 = 11;
@@ -72,6 +78,12 @@ const NEW: u8 = 21;
 const CALL: u8 = 22;
 /// Precedes a message that has a `REFERENCE`. In other messages, the receiver need not number the objects.
 const NUMBERED: u8 = 23;
+/// Like `CONSTANT`, but with the number of a constant that was sent ahead in place of the bytes.
+const SENT_CONSTANT: u8 = 24;
+/// Like `STR`, for a short string that other results may have too. The receiver reuses an equal one.
+const LABEL: u8 = 25;
+/// The first byte of a pickle, which is no tag.
+const PICKLE: u8 = 0x80;
 
 const HAS_LIST_ITEMS: u8 = 1;
 const HAS_DICT_ITEMS: u8 = 2;

@@ -9,6 +9,7 @@ use coterie_pool::scheduler::JobId;
 use pyo3::prelude::*;
 
 use super::super::guard;
+use super::encoding::ConstantRoute;
 use super::offer::Offering;
 use super::source::ItemSource;
 use super::{PoolCore, PoolFunction};
@@ -27,7 +28,7 @@ pub(super) enum HeldOffer {
     /// A single call that was withdrawn. It must still enter the pool, so that later calls keep their indices.
     Withdrawn,
     /// The remaining items of a map.
-    Rest { function: Py<PoolFunction>, source: ItemSource, sealed: bool },
+    Rest { function: Py<PoolFunction>, source: ItemSource, route: ConstantRoute, sealed: bool },
 }
 
 impl HeldOffers {
@@ -96,8 +97,8 @@ impl PoolCore {
                     self.encode_call(job, function.get().number, item.bind(py), false)?;
                 }
                 HeldOffer::Withdrawn => _ = pool.offer_finished(job, None),
-                HeldOffer::Rest { function, mut source, sealed } => {
-                    let mut sender = self.sender(py)?;
+                HeldOffer::Rest { function, mut source, route, sealed } => {
+                    let mut sender = self.sender(py, route.clone())?;
                     let mut offering = Offering::new(self, &mut sender, job, function.get(), false);
                     let is_over = offering.with_room(&mut source, true)?;
                     // The offer counts as waiting until its last item has entered, so that no later one overtakes it.
@@ -105,7 +106,12 @@ impl PoolCore {
                     if is_over {
                         pool.served(job);
                     } else {
-                        self.held.put(py, job, position, HeldOffer::Rest { function, source, sealed })?;
+                        self.held.put(
+                            py,
+                            job,
+                            position,
+                            HeldOffer::Rest { function, source, route, sealed },
+                        )?;
                     }
                 }
             }

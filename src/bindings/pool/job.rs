@@ -1,7 +1,8 @@
 //! Python bindings for a pool's jobs and for the functions that their items call.
 #![forbid(unsafe_code)]
 
-use std::sync::Weak;
+use std::mem;
+use std::sync::{Arc, Mutex, Weak};
 
 use coterie_macros::shielded;
 use coterie_pool::driver::{Pool, WaitEnd};
@@ -13,7 +14,10 @@ use pyo3::gc::PyVisit;
 use pyo3::prelude::*;
 use pyo3::types::PyList;
 
+use super::super::guard;
 use super::PoolCore;
+use super::codec::Receiver;
+use super::encoding::{ConstantRoute, Decoder, MapConstants, PoolEncoder};
 use super::held::HeldOffer;
 use super::offer::Offering;
 use super::source::ItemSource;
@@ -46,6 +50,9 @@ pub(in super::super) struct PoolJob {
     /// The id that identifies the job in the pool's notifications to its host.
     #[pyo3(get)]
     pub(super) id: JobId,
+    constants: Arc<MapConstants>,
+    /// A map's decoder between two fetches, so that all its results share their constants. Single calls have none.
+    decoder: Option<Mutex<Decoder>>,
 }
 
 impl PoolJob {
@@ -57,7 +64,29 @@ impl PoolJob {
     ) -> PyResult<Self> {
         let id = core.get().ours()?.open(order, chunk, is_observed);
         let id = id.ok_or_else(|| PyValueError::new_err("Pool not running"))?;
-        Ok(Self { core: core.clone().unbind(), id })
+        let constants = MapConstants::new(&core.get().pool, id);
+        let decoder = matches!(order, ResultOrder::Sorted | ResultOrder::Arrival).then(Mutex::default);
+        Ok(Self { core: core.clone().unbind(), id, constants, decoder })
+    }
+
+    /// Returns how the long constants of a map's items reach the workers.
+    pub(super) fn route(&self) -> ConstantRoute {
+        ConstantRoute::Map(Arc::clone(&self.constants))
+    }
+
+    /// Calls `read` with a receiver for the job's results.
+    pub(super) fn with_receiver<'py, R>(
+        &self,
+        py: Python<'py>,
+        read: impl FnOnce(&mut Receiver<'_, 'py>) -> PyResult<R>,
+    ) -> PyResult<R> {
+        let mut receiver = self.core.get().receiver(py)?;
+        let Some(stored) = &self.decoder else { return read(&mut receiver) };
+        // Decoding runs Python code, during which no lock may be held. Another thread would get an empty decoder.
+        guard::attached(py, stored, |decoder| mem::swap(decoder, &mut receiver.decoder))?;
+        let result = read(&mut receiver);
+        guard::attached(py, stored, |decoder| mem::swap(decoder, &mut receiver.decoder))?;
+        result
     }
 
     /// Returns the pool, or `None` in a forked child, which cannot use it.
@@ -87,7 +116,7 @@ impl PoolJob {
         // Consume an iterator right away. Iterating runs user code, and that must happen on the caller's thread.
         let may_wait = !core.threads && source.can_be_read_later();
         if !may_wait || pool.has_room(job) {
-            let mut sender = core.sender(py)?;
+            let mut sender = core.sender(py, self.route())?;
             let mut offering = Offering::new(core, &mut sender, job, function.get(), false);
             let is_over = offering.with_room(&mut source, may_wait)?;
             offering.finish(sealed && is_over);
@@ -97,7 +126,12 @@ impl PoolJob {
         }
         if let Some(position) = pool.wait_for_room(job) {
             let function = function.clone().unbind();
-            core.held.put(py, job, position, HeldOffer::Rest { function, source, sealed })?;
+            core.held.put(
+                py,
+                job,
+                position,
+                HeldOffer::Rest { function, source, route: self.route(), sealed },
+            )?;
             pool.pump_once(); // the host may have been notified of free room before the offer was stored
         }
         Ok(())
@@ -121,6 +155,11 @@ impl PoolJob {
         core.held.put(item.py(), self.id, index, call)?;
         pool.pump_once(); // the host may have been notified of free room before the offer was stored
         Ok(index)
+    }
+
+    /// Returns an encoder for items that will be offered to this map.
+    fn new_encoder(&self, rules: Bound<'_, PyAny>) -> PoolEncoder {
+        PoolEncoder::with_route(rules, self.route())
     }
 
     /// Returns whether the encoded items that wait for workers leave room for more.
@@ -167,21 +206,22 @@ impl PoolJob {
     /// Returns the results that may be fetched now, as runs of consecutive results.
     fn fetch<'py>(&self, py: Python<'py>) -> PyResult<Vec<FetchedRun<'py>>> {
         let core = self.core.get();
-        let mut receiver = core.receiver(py)?;
-        let mut fetched = Vec::new();
-        for run in core.ours()?.fetch(self.id, None) {
-            let first = run.first;
-            let results = PyList::empty(py);
-            let mut failures = Vec::new();
-            core.decode(&mut receiver, run, |_, value, is_failure| {
-                if is_failure {
-                    failures.push(results.len());
-                }
-                results.append(value).map(|()| true)
-            })?;
-            fetched.push((first, results, failures));
-        }
-        Ok(fetched)
+        self.with_receiver(py, |receiver| {
+            let mut fetched = Vec::new();
+            for run in core.ours()?.fetch(self.id, None) {
+                let first = run.first;
+                let results = PyList::empty(py);
+                let mut failures = Vec::new();
+                core.decode(receiver, run, |_, value, is_failure| {
+                    if is_failure {
+                        failures.push(results.len());
+                    }
+                    results.append(value).map(|()| true)
+                })?;
+                fetched.push((first, results, failures));
+            }
+            Ok(fetched)
+        })
     }
 
     /// Returns the index, failure flag and result of each item that is ready, or only of `call` if it is
@@ -193,15 +233,16 @@ impl PoolJob {
         call: Option<u64>,
     ) -> PyResult<Vec<(u64, bool, Bound<'py, PyAny>)>> {
         let core = self.core.get();
-        let mut receiver = core.receiver(py)?;
-        let mut outcomes = Vec::new();
-        for run in core.ours()?.fetch(self.id, call) {
-            core.decode(&mut receiver, run, |index, value, is_failure| {
-                outcomes.push((index, is_failure, value));
-                Ok(true)
-            })?;
-        }
-        Ok(outcomes)
+        self.with_receiver(py, |receiver| {
+            let mut outcomes = Vec::new();
+            for run in core.ours()?.fetch(self.id, call) {
+                core.decode(receiver, run, |index, value, is_failure| {
+                    outcomes.push((index, is_failure, value));
+                    Ok(true)
+                })?;
+            }
+            Ok(outcomes)
+        })
     }
 
     /// Returns how many items are finished, how many there are, and whether no more will come. Returns None
@@ -230,7 +271,10 @@ impl PoolJob {
         // Items that are waiting for room have not entered the pool yet, so they must be dropped separately.
         self.core.get().held.forget(py, self.id)?;
         pool.cancel(self.id);
-        Ok(())
+        if let Some(decoder) = &self.decoder {
+            drop(guard::attached(py, decoder, mem::take)?);
+        }
+        self.constants.clear(py)
     }
 
     /// Withdraws a single call that has not started. Returns false if it is too late.

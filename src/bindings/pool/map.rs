@@ -81,13 +81,18 @@ impl PoolMap {
             .ok_or_else(|| PyValueError::new_err("another thread waits for this map, or has its results"))
     }
 
-    fn work(&self, py: Python<'_>, state: &mut MapState, deadline: Instant) -> PyResult<bool> {
+    fn work(
+        &self,
+        receiver: &mut Receiver<'_, '_>,
+        state: &mut MapState,
+        deadline: Instant,
+    ) -> PyResult<bool> {
+        let py = receiver.py();
         let core = self.job.get().core.get();
         let job = self.job.get().id;
         let pool = core.ours()?;
         let mut checked = system::now();
-        let mut receiver = core.receiver(py)?;
-        let mut sender = core.sender(py)?;
+        let mut sender = core.sender(py, self.job.get().route())?;
         loop {
             let bell = pool.bell_count();
             let Some((runs, is_over, wanted)) = pool.turn(job) else { return Ok(true) };
@@ -106,7 +111,7 @@ impl PoolMap {
             }
             // Results are decoded after new items are offered, so that the workers stay busy meanwhile.
             while let Some(run) = state.runs.pop_front() {
-                state.take(core, &mut receiver, run)?;
+                state.take(core, receiver, run)?;
             }
             if is_over {
                 state.is_over = true;
@@ -163,7 +168,7 @@ impl PoolMap {
         // Take the state out of its mutex, because no lock may be held while Python code runs or the thread is
         // detached. Put the state back even after an error, so that the caller may wait again.
         let mut state = self.take_state(py)?;
-        let waited = self.work(py, &mut state, deadline);
+        let waited = self.job.get().with_receiver(py, |receiver| self.work(receiver, &mut state, deadline));
         guard::attached(py, &self.state, |stored| *stored = Some(state))?;
         waited
     }

@@ -57,7 +57,7 @@ impl<'s, 'a, 'py> Offering<'s, 'a, 'py> {
     }
 
     /// Encodes up to `most` more items of a source; returns whether the source is exhausted. Stops when the
-    /// arena is full.
+    /// arena is full, or descriptors are scarce.
     pub(super) fn some(&mut self, source: &mut ItemSource, mut most: u64) -> PyResult<bool> {
         self.sender.is_crowded = false;
         self.has_handed_out = false;
@@ -66,7 +66,7 @@ impl<'s, 'a, 'py> Offering<'s, 'a, 'py> {
             if source.must_check()
                 && let Some(joined) = self.begin_chunk(source)?
             {
-                most = most.saturating_sub(self.offer_joined(&joined));
+                most = most.saturating_sub(self.offer_joined(&joined)?);
                 continue;
             }
             let count = match source.next(self.py)? {
@@ -113,14 +113,14 @@ impl<'s, 'a, 'py> Offering<'s, 'a, 'py> {
         let is_encoded = encoder.encode(&item, is_shared)?;
         if !is_encoded || encoder.may_be_shared {
             let joined = source.check_rest(item, is_encoded, encoder)?;
-            return Ok(joined.map_or(0, |joined| self.offer_joined(&joined)));
+            return joined.map_or(Ok(0), |joined| self.offer_joined(&joined));
         }
         let pushed = self.sender.pack_encoded(self.batch.appender(self.function));
         self.pushed(pushed).map(|()| 1)
     }
 
     /// Submits a call for each of the items, and returns their count.
-    fn offer_joined(&mut self, joined: &JoinedItems) -> u64 {
+    fn offer_joined(&mut self, joined: &JoinedItems) -> PyResult<u64> {
         // Earlier items have lower indices, so they are submitted first. They may run on any worker.
         self.hand_out(false);
         self.core.pool.keep_together(self.job);
@@ -129,8 +129,9 @@ impl<'s, 'a, 'py> Offering<'s, 'a, 'py> {
         for index in 0..joined.count {
             indices.push_number(function, Number { kind: BodyKind::Int, bits: index });
         }
+        self.sender.count_descriptors()?;
         self.offer(function, indices.take(), false);
-        joined.count
+        Ok(joined.count)
     }
 
     /// Encodes all items of a source, and returns whether the source is exhausted. If `may_wait` is true, stops early
@@ -177,6 +178,7 @@ impl<'s, 'a, 'py> Offering<'s, 'a, 'py> {
     fn pushed(&mut self, outcome: PyResult<bool>) -> PyResult<()> {
         match outcome {
             Ok(is_large) if is_large || self.batch.items.bytes.len() > SLICE => self.hand_out(false),
+            Ok(_) if self.sender.lacks_descriptors => self.hand_out(false),
             Ok(_) => {}
             Err(error) => {
                 // The preceding items are submitted first, so that the error gets this item's index.
@@ -210,7 +212,9 @@ impl<'s, 'a, 'py> Offering<'s, 'a, 'py> {
         }
     }
 
-    fn offer(&mut self, function: u32, items: ItemOffer, sealed: bool) {
+    fn offer(&mut self, function: u32, mut items: ItemOffer, sealed: bool) {
+        items.lacks_descriptors = std::mem::take(&mut self.sender.lacks_descriptors);
+        self.sender.is_crowded |= items.lacks_descriptors;
         // `offer` also sends and receives messages. That counts as transport time, not encoding time.
         self.watch.uncounted(|| self.core.pool.offer(self.job, function, items, sealed, self.waits));
         self.has_handed_out = true;

@@ -8,7 +8,7 @@ use pyo3::types::{PyDict, PyIterator, PyList, PyRange, PyRangeMethods, PyTuple};
 
 use super::PoolFunction;
 use super::codec;
-use super::encoding::{Encoder, ObjectIndex, PoolItem};
+use super::encoding::{ConstantRoute, Encoder, ObjectIndex, PoolItem};
 use crate::cached::intern;
 
 /// While a chunk is checked, its items are kept in encoded form up to this many bytes. Later ones are only scanned.
@@ -35,6 +35,8 @@ struct ItemChunks {
     size: u64,
     /// Whether the function has state, which the items of a chunk share.
     has_state: bool,
+    /// Whether an encoding of the function can be loaded only once, so that each chunk needs its own.
+    is_single_use: bool,
 }
 
 /// The input items. Lists, tuples and ranges are read directly, without a Python iterator.
@@ -149,7 +151,9 @@ impl ItemSource {
     ) -> PyResult<Option<JoinedItems>> {
         let Some(chunks) = &self.chunks else { return Ok(None) };
         // The numbers of a range share nothing.
-        let count = if let Items::Range { left, .. } = self.items {
+        let count = if let Items::Range { left, .. } = self.items
+            && !chunks.is_single_use
+        {
             left.min(chunks.size)
         } else {
             let items = self.rest_of_chunk(py, Vec::new())?;
@@ -225,11 +229,12 @@ impl ItemChunks {
             object: object.clone().unbind(),
             size: object.getattr(intern!(py, "size"))?.extract()?,
             has_state: object.getattr(intern!(py, "has_state"))?.extract()?,
+            is_single_use: object.getattr(intern!(py, "is_single_use"))?.extract()?,
         })
     }
 
-    /// Returns the items, most of them encoded. Returns `None` if one of them needs pickle, or shares a part with
-    /// another or with the function.
+    /// Returns the items, most of them encoded. Returns `None` if they must be pickled with the function: if that is
+    /// single-use, or if an item cannot be scanned, or shares a part with another or with the function.
     fn separate<'py>(
         &self,
         py: Python<'py>,
@@ -237,6 +242,9 @@ impl ItemChunks {
         encoder: &mut Encoder,
         mut is_first_encoded: Option<bool>,
     ) -> PyResult<Option<Vec<Bound<'py, PyAny>>>> {
+        if self.is_single_use && !items.is_empty() {
+            return Ok(None);
+        }
         let object = self.object.bind(py);
         let mut separate = Vec::with_capacity(items.len());
         let mut seen = ObjectIndex::default();
@@ -248,12 +256,15 @@ impl ItemChunks {
                 separate.push(item.clone());
                 continue;
             }
-            let is_kept = size < ENCODED_AHEAD_MAX;
+            let is_kept = size < ENCODED_AHEAD_MAX
+                && is_first_encoded.take().map_or_else(|| encoder.encode(item, true), Ok)?;
             if !is_kept && scanner.is_none() {
-                scanner = Some(Encoder::new(object.getattr(intern!(py, "scanning_rules"))?));
+                scanner =
+                    Some(Encoder::new(object.getattr(intern!(py, "scanning_rules"))?, ConstantRoute::Inline));
             }
-            let encoder = scanner.as_mut().unwrap_or(&mut *encoder);
-            if !is_first_encoded.take().map_or_else(|| encoder.encode(item, true), Ok)? {
+            // The scanner also accepts pipes and sockets, which are pickled only when they are sent.
+            let encoder = scanner.as_mut().filter(|_| !is_kept).unwrap_or(&mut *encoder);
+            if !is_kept && !encoder.encode(item, true)? {
                 return Ok(None);
             }
             // A part that only the encoder refers to was made by a reducer.

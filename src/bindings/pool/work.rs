@@ -1,6 +1,7 @@
 //! The worker loop: claim an item, decode it, call the function, write the result, and repeat.
 #![forbid(unsafe_code)]
 
+use std::mem;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -18,7 +19,9 @@ use pyo3::types::PyBytes;
 use super::super::{errors, guard};
 use super::codec::{self, Objects, Receiver, Sender};
 use super::definition::DefinitionHeader;
-use super::stopwatch::Stopwatch;
+use super::encoding::ConstantRoute;
+use super::repeats::RepeatSeries;
+use super::stopwatch::{Stopwatch, count_as_fixed};
 
 /// A function that the pool has sent to this worker.
 struct WorkerFunction {
@@ -82,8 +85,8 @@ impl PoolWorkerChannel {
         send(py, &mut self.take(py)?, BodyKind::Broken, why)
     }
 
-    /// Runs items until the pool tells the worker to leave. `codec` has `loads`, `dumps`, `failure` and
-    /// `encoding_failure`.
+    /// Runs items until the pool tells the worker to leave. `codec` has `loads`, `dumps`, `failure`,
+    /// `encoding_failure` and `report_unfetched`.
     fn run(&self, py: Python<'_>, codec: &Bound<'_, PyAny>) -> PyResult<()> {
         let mut channel = self.take(py)?;
         channel.ready();
@@ -94,10 +97,16 @@ impl PoolWorkerChannel {
             interrupted: &self.interrupted,
             codec: codec.clone(),
             receiver,
-            sender: Sender::new(codec.getattr("dumps")?, self.arena.as_ref(), PartMode::Owned),
+            sender: Sender::new(
+                codec.getattr("dumps")?,
+                self.arena.as_ref(),
+                PartMode::Owned,
+                ConstantRoute::Results,
+            ),
             functions: Vec::new(),
             failure: None,
             watch: Stopwatch::new(),
+            repeats: RepeatSeries::default(),
         };
         worker.run(&mut channel)
     }
@@ -125,6 +134,7 @@ struct WorkerLoop<'a, 'py> {
     /// The number of the map function that failed most recently, and the encoded exception.
     failure: Option<(u32, Vec<u8>)>,
     watch: Stopwatch,
+    repeats: RepeatSeries,
 }
 
 impl<'py> WorkerLoop<'_, 'py> {
@@ -143,21 +153,22 @@ impl<'py> WorkerLoop<'_, 'py> {
                     let result = item.and_then(|item| self.call(function as usize, &item));
                     self.watch.lap();
                     match result {
-                        Ok(result) => self.answer(channel, &result)?,
+                        Ok(result) => self.answer(channel, result)?,
                         Err(error) => self.answer_failure(channel, function, &error)?,
                     }
-                    self.watch.end(|spent| channel.spend(spent));
+                    self.watch.end(channel);
                 }
                 NextTask::Nothing => {
-                    self.watch.pause(|spent| channel.spend(spent));
+                    self.watch.pause(channel);
                     // Mark the last item as finished, so that a late SIGINT for it does not kill the worker.
                     self.interrupted.store(channel.claims(), Ordering::Relaxed);
                     self.sender.end_batch();
+                    self.send_constants(channel)?;
                     self.receiver.decoder.end_batch();
                     wait(self.py, channel, WorkerChannel::has_next)?;
                     self.watch.resume();
                 }
-                NextTask::Quit => return Ok(()),
+                NextTask::Quit => return self.report_unfetched(channel),
             }
         }
     }
@@ -184,6 +195,10 @@ impl<'py> WorkerLoop<'_, 'py> {
                     });
                     channel.release();
                 }
+                ReaderResult::Message(header, body) if header.kind == BodyKind::Constant => {
+                    self.receiver.decoder.define_constant(header.function as usize, body);
+                    channel.release();
+                }
                 ReaderResult::Message(header, body) => {
                     let item = self.receiver.decode(header.kind, body);
                     // The message is released only after decoding, because `body` may borrow from the ring buffer.
@@ -195,7 +210,7 @@ impl<'py> WorkerLoop<'_, 'py> {
                     // space, and ask the pool for the rest.
                     channel.release();
                     channel.ring();
-                    wait(self.py, channel, WorkerChannel::has_more)?;
+                    count_as_fixed(|| wait(self.py, channel, WorkerChannel::has_more))?;
                 }
                 ReaderResult::Corrupt => return Err(errors::internal("a task is not a message")),
             }
@@ -209,7 +224,14 @@ impl<'py> WorkerLoop<'_, 'py> {
             return Err(errors::internal("a worker has not received the function of a task"));
         };
         if function.loaded.is_none() {
-            function.load(self.py, &mut self.receiver);
+            // A function with state is loaded for each chunk, however long the batch is.
+            let is_kept = function.header.calls == 0;
+            let mut load = || function.load(self.py, &mut self.receiver);
+            if is_kept {
+                count_as_fixed(load);
+            } else {
+                load();
+            }
         }
         let result = match &function.loaded {
             Some(Ok(loaded)) => function.header.style.call(loaded.bind(self.py), item),
@@ -223,25 +245,74 @@ impl<'py> WorkerLoop<'_, 'py> {
         result
     }
 
-    fn answer(&mut self, channel: &mut WorkerChannel, result: &Bound<'py, PyAny>) -> PyResult<()> {
+    fn answer(&mut self, channel: &mut WorkerChannel, result: Bound<'py, PyAny>) -> PyResult<()> {
         if let Some(objects) = self.receiver.objects {
-            return send(self.py, channel, BodyKind::Object, &objects.put(result)?.to_le_bytes());
+            return send(self.py, channel, BodyKind::Object, &objects.put(&result)?.to_le_bytes());
         }
         // Fast path for numbers. If the ring buffer is full, fall through to the code below, which waits for room.
-        if codec::number(result).is_some_and(|number| channel.write_number(number)) {
+        if codec::number(&result).is_some_and(|number| channel.write_number(number)) {
             return Ok(());
         }
-        let sent = self.sender.pack(result, |kind, body, kept| {
+        self.send_object(channel, &result)?;
+        drop(result);
+        self.report_repeats(channel)
+    }
+
+    fn send_object(&mut self, channel: &mut WorkerChannel, result: &Bound<'py, PyAny>) -> PyResult<()> {
+        let is_encoded = self.sender.encode_result(result);
+        self.send_constants(channel)?;
+        let write = |kind, body: &[u8], kept: Vec<ExtentKeeper>| {
             send(self.py, channel, kind, body)?;
             // Hand the arena extents over to the pool only after the message is written. If `send` fails,
             // they are dropped, which frees them.
             kept.into_iter().for_each(ExtentKeeper::send);
             Ok(())
+        };
+        let sent = is_encoded.and_then(|is_encoded| {
+            if is_encoded {
+                self.sender.pack_encoded(write)
+            } else {
+                self.sender.pack_unencoded(result, write)
+            }
         });
         sent.unwrap_or_else(|error| {
             let why = self.codec.call_method1("encoding_failure", (error.value(self.py), result))?;
             send(self.py, channel, BodyKind::Error, why.cast::<PyBytes>()?.as_bytes())
         })
+    }
+
+    #[inline]
+    fn send_constants(&mut self, channel: &mut WorkerChannel) -> PyResult<()> {
+        if self.receiver.objects.is_some() {
+            return Ok(()); // threads encode nothing
+        }
+        let unsent = &mut self.sender.encoder()?.constants.unsent;
+        if unsent.is_empty() {
+            return Ok(());
+        }
+        unsent.drain(..).try_for_each(|body| send(self.py, channel, BodyKind::Constant, &body))
+    }
+
+    /// Tells the pool if the result that was just dropped is one of many that repeat a large object.
+    #[inline]
+    fn report_repeats(&mut self, channel: &mut WorkerChannel) -> PyResult<()> {
+        let parts = &mut self.sender.encoder()?.large_parts;
+        if parts.is_empty() {
+            return Ok(());
+        }
+        let Some(part) = self.repeats.add_result(self.py, mem::take(parts)) else { return Ok(()) };
+        send(self.py, channel, BodyKind::Repeats, part.get_type().name()?.to_string_lossy().as_bytes())
+    }
+
+    /// Asks the pool to fetch the descriptors of the results that it has not read yet, if there are any.
+    fn report_unfetched(&self, channel: &mut WorkerChannel) -> PyResult<()> {
+        if self.receiver.objects.is_none()
+            && let Ok(report) = self.codec.call_method0("report_unfetched")?.cast::<PyBytes>()
+        {
+            send(self.py, channel, BodyKind::Unfetched, report.as_bytes())?;
+            channel.ring();
+        }
+        Ok(())
     }
 
     fn answer_failure(&mut self, channel: &mut WorkerChannel, function: u32, error: &PyErr) -> PyResult<()> {
@@ -295,7 +366,7 @@ fn send(py: Python<'_>, channel: &mut WorkerChannel, kind: BodyKind, body: &[u8]
         if is_small {
             channel.ring(); // `write_stream` rings the bell itself
         }
-        wait(py, channel, move |channel| channel.result_head() != head)?;
+        count_as_fixed(|| wait(py, channel, move |channel| channel.result_head() != head))?;
     }
 }
 

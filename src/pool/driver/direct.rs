@@ -39,7 +39,12 @@ impl DirectWait<'_> {
         self.pool.wait(|core| core.outcome(!core.is_next(self.job, self.call)), deadline, check)?;
         let core = self.pool.lock();
         let run = core.jobs.get(&self.job).and_then(|state| state.results.only(self.call));
-        let copy = |run: &ResultRun| ResultRun { bytes: run.bytes.clone(), extents: [].into(), ..*run };
+        let copy = |run: &ResultRun| ResultRun {
+            bytes: run.bytes.clone(),
+            extents: [].into(),
+            constants: run.constants.clone(),
+            ..*run
+        };
         Ok(run.filter(|run| is_plain(run)).map(copy))
     }
 

@@ -76,7 +76,11 @@ impl Pool {
             // A chunk whose items share objects is sent as a function, so a map's functions count too.
             let is_map = core.jobs.get(&job).is_some_and(|state| !state.results.is_single());
             let definition = if is_map { core.rings.functions.unshared_size(function) } else { 0 };
-            core.load.add(job, first, offer.bytes.len() + extents + definition);
+            if offer.lacks_descriptors {
+                core.load.fill(job, first);
+            } else {
+                core.load.add(job, first, offer.bytes.len() + extents + definition);
+            }
             if !offer.kept.is_empty() {
                 self.arena_is_used();
             }
@@ -95,6 +99,16 @@ impl Pool {
         self.pump(core);
         self.wake_dispatcher_if_due(core, waits);
         first
+    }
+
+    /// Adds a long constant to which the job's later items may refer. Returns its number, or `None` if the job was
+    /// dropped or no number is free.
+    pub fn add_constant(&self, job: JobId, body: &[u8]) -> Option<u32> {
+        let rings = &mut self.lock().rings;
+        let items = rings.items.get_mut(&job)?;
+        let number = rings.functions.define(body, Vec::new())?;
+        items.constants.push(number);
+        Some(number)
     }
 
     /// Adds an item that no worker will run, and returns its index. If the item could not be encoded, `outcome`
@@ -329,6 +343,7 @@ impl LockedPool {
         self.backlogged.remove(&job);
         let items = self.rings.items.remove(&job).unwrap_or_default();
         items.functions().for_each(|function| self.rings.functions.release(function));
+        items.constants.iter().for_each(|&constant| self.rings.functions.release(constant));
         items.messages().for_each(|messages| self.discard(messages));
         if let Some(mut state) = self.jobs.remove(&job) {
             state.results.messages().for_each(|messages| self.discard(messages));

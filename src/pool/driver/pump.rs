@@ -5,7 +5,7 @@ use std::sync::MutexGuard;
 
 use coterie_core::base::time::Instant;
 
-use super::{LockedPool, Pool, PoolFailure, PoolState};
+use super::{LockedPool, Pool, PoolFailure, PoolNotice, PoolState};
 use crate::arena::{ArenaParty, OwnedExtent};
 use crate::message::{BodyKind, append, split};
 use crate::parcel::Parcel;
@@ -61,13 +61,15 @@ impl LockedPool {
         let mut arrived = false;
         // Read only what is there now. Following a busy worker result by result would slow both sides.
         let unread = self.rings.links[worker].lane.unread();
-        while unread.contains(&self.rings.links[worker].lane.unread().start) && self.read(worker) {
+        while unread.contains(&self.rings.links[worker].lane.unread().start) && self.read(worker, now) {
             arrived = true;
         }
         if arrived {
             // Release the ring space once for all results, because each release may have to wake the worker.
             self.rings.links[worker].lane.release();
-            self.scheduler.measure(worker, now);
+        }
+        if let Some((count, span)) = self.rings.links[worker].lane.take_measurement() {
+            self.scheduler.measure(worker, count, span);
         }
         // Read the claim count after the results, so that every item with a result is counted as claimed.
         let link = &mut self.rings.links[worker];
@@ -82,19 +84,19 @@ impl LockedPool {
         arrived
     }
 
-    fn read(&mut self, worker: usize) -> bool {
+    fn read(&mut self, worker: usize, now: Instant) -> bool {
         // Results carry no index. A worker returns them in order, so they belong to the oldest unfinished
         // items that it was given.
         let piece = self.scheduler.front(worker);
         let mut bytes = Vec::new();
         let lane = &mut self.rings.links[worker].lane;
         let (mut count, mut has_parcels) = lane.read_run(piece.map_or(0, |piece| piece.count), &mut bytes);
-        // `read_run` stops at padding, a fragment or a `Broken` message, so read such a message separately.
+        // `read_run` stops at padding, a fragment or a message that is no result, so read those separately.
         if count == 0 {
             match lane.read_one() {
-                ReaderResult::Message(header, body) if header.kind == BodyKind::Broken => {
-                    let failure = PoolFailure::Initializer(body.into());
-                    self.fail(failure);
+                ReaderResult::Message(header, body) if !header.kind.is_item() => {
+                    let body = body.to_vec();
+                    self.accept_report(worker, header.kind, body);
                     return true;
                 }
                 ReaderResult::Message(header, body) => {
@@ -122,9 +124,25 @@ impl LockedPool {
             return false;
         };
         self.has_adopted |= has_parcels;
-        self.scheduler.finished(worker, count);
-        self.deliver(piece.job, ResultRun { first: piece.first, count, bytes, extents });
+        self.scheduler.finished(worker, count, now);
+        let constants = self.rings.links[worker].constants.clone();
+        self.deliver(piece.job, ResultRun { first: piece.first, count, bytes, extents, constants });
         true
+    }
+
+    /// Handles a worker's message that is not a result.
+    fn accept_report(&mut self, worker: usize, kind: BodyKind, body: Vec<u8>) {
+        match kind {
+            BodyKind::Broken => self.fail(PoolFailure::Initializer(body.into())),
+            BodyKind::Constant => self.rings.links[worker].constants.receive(&body),
+            BodyKind::Unfetched => self.notices.push(PoolNotice::Unfetched(body)),
+            // Without chunks, multiprocessing repeats the object as often.
+            BodyKind::Repeats if !self.has_reported_repeats && self.scheduler.last_chunk_size(worker) > 1 => {
+                self.has_reported_repeats = true;
+                self.notices.push(PoolNotice::Repeats(String::from_utf8_lossy(&body).into_owned()));
+            }
+            _ => {}
+        }
     }
 
     /// Takes over the arena extents that a worker's results refer to. Returns `None` if an extent does not belong to

@@ -210,7 +210,8 @@ impl Pool {
         if is_over {
             core.state = PoolState::Stopped;
             drop(core);
-            // Give free pages back to the OS now, because a user who holds on to results keeps the mapping alive.
+            // Give free pages back to the OS now, because the pool object and shared objects keep the mapping alive.
+            self.memory.release_rings();
             if let Some(arena) = self.arena() {
                 arena.retire();
             }

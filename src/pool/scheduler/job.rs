@@ -28,13 +28,15 @@ pub(super) struct PoolJob {
     /// From this item on, a chunk stays together: one worker runs all of its items, in order.
     together_from: Option<u64>,
     cancelled: bool,
-    /// Mean time of an item in nanoseconds, if it is known.
+    /// How many times `SLICE` the pool's slice is.
+    scale: u64,
+    /// Mean time of an item in nanoseconds, once a worker has measured it.
     mean: Option<f64>,
 }
 
 impl PoolJob {
-    pub(super) fn new(chunk: u64) -> Self {
-        Self { chunk: chunk.max(1), ..Self::default() }
+    pub(super) fn new(chunk: u64, scale: u32) -> Self {
+        Self { chunk: chunk.max(1), scale: scale.into(), ..Self::default() }
     }
 
     /// From now on, keeps each offered chunk together.
@@ -157,17 +159,16 @@ impl PoolJob {
         }
     }
 
-    /// Returns how many items can run within `SLICE`, or 1 if the time per item is unknown.
+    /// Returns how many items can run within the pool's slice. Returns 1 if an item may take longer than `SLICE`.
     pub(super) fn run(&self) -> u64 {
         // Clamp the mean to at least one nanosecond, because a coarse clock may measure zero.
-        self.mean.map_or(1, |mean| (SLICE.as_nanos() as f64 / mean.max(1.0)) as u64).max(1)
+        self.mean.map_or(1, |mean| (SLICE.as_nanos() as f64 / mean.max(1.0)) as u64 * self.scale).max(1)
     }
 
     /// Updates the mean time per item, given that `count` items took `span` in total.
     pub(super) fn measure(&mut self, count: u64, span: Duration) {
         let each = span.as_nanos() as f64 / count as f64;
-        // Old measurements fade fast, because task times drift, and the first measurement includes the time that
-        // the worker took to start.
+        // Old measurements fade fast, because task times drift, and a first call may have to import modules.
         self.mean = Some(self.mean.map_or(each, |mean| f64::midpoint(mean, each)));
     }
 }

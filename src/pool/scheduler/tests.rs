@@ -16,6 +16,7 @@ struct FakeWorker {
     claims: u64,
     room: u64,
     running: Option<(JobId, u64)>,
+    began: Instant,
     retired: bool,
     killed: bool,
 }
@@ -102,6 +103,7 @@ impl TestPool {
         let item = ring.queue.pop_front()?;
         ring.running = Some(item);
         ring.claims += 1;
+        ring.began = self.now;
         self.scheduler.claimed(worker, ring.claims, self.now);
         Some(item.1)
     }
@@ -110,8 +112,8 @@ impl TestPool {
         let item = self.rings[worker].running.take().expect("it runs something");
         let front = self.scheduler.front(worker).expect("a piece");
         assert_eq!((front.job, front.first), item, "results belong to what was handed over, in order");
-        self.scheduler.finished(worker, 1);
-        self.scheduler.measure(worker, self.now);
+        self.scheduler.finished(worker, 1, self.now);
+        self.scheduler.measure(worker, 1, self.now - self.rings[worker].began);
         item
     }
 
@@ -243,6 +245,46 @@ fn runs_of_short_items_last_about_a_slice() {
     pool.run(0, Duration::from_micros(10));
     let length = pool.waiting(0).len();
     assert!((100..=400).contains(&length), "{length} items of 10 µs");
+}
+
+#[test]
+fn the_time_that_a_worker_waits_for_a_cpu_does_not_shorten_its_runs() {
+    let mut pool = TestPool::new(settings(1));
+    pool.submit(1, 100_000);
+    pool.claim(0);
+    pool.pass(MILLISECOND * 100);
+    pool.scheduler.finished(0, 1, pool.now);
+    pool.scheduler.measure(0, 1, Duration::from_micros(10));
+    pool.poll();
+    assert_eq!(pool.waiting(0).len(), 200);
+}
+
+#[test]
+fn a_large_pool_has_longer_runs() {
+    let mut pool = TestPool::new(settings(32));
+    pool.submit(1, 100_000);
+    pool.run(0, Duration::from_micros(10));
+    assert_eq!(pool.waiting(0).len(), 800);
+}
+
+#[test]
+fn the_last_runs_of_tiny_items_are_whole_chunks() {
+    let mut pool = TestPool::new(settings(1));
+    pool.submit_chunks(1, 41, 30);
+    pool.run(0, Duration::from_micros(1));
+    assert_eq!(pool.waiting(0).len(), 30);
+}
+
+#[test]
+fn items_that_turn_out_to_be_longer_are_shared_with_an_idle_worker() {
+    let mut pool = TestPool::new(settings(2));
+    pool.submit(1, 400);
+    pool.run(0, Duration::from_micros(1));
+    while pool.run(1, Duration::from_micros(1)).is_some() {}
+    pool.run(0, MILLISECOND);
+    pool.claim(0);
+    pool.poll();
+    assert!(!pool.waiting(1).is_empty());
 }
 
 #[test]

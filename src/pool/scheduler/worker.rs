@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use coterie_core::base::time::Instant;
 
-use super::{JobId, SLICE};
+use super::JobId;
 
 /// Consecutive items of a job that were handed to a worker together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,8 +56,8 @@ pub(super) struct PoolWorker {
     pub(super) since: Instant,
     /// When the worker was last seen reading a large argument or writing a large result.
     pub(super) transferred: Instant,
-    /// The job of the last finished item, and how many items were finished since the last call of `measure`.
-    unmeasured: Option<(JobId, u64)>,
+    /// The job of the last finished item.
+    pub(super) last_job: Option<JobId>,
     /// How many more tasks the worker may begin before it reaches `tasks_max`. `None` if there is no limit.
     pub(super) budget: Option<u64>,
     /// The chunk that the worker began last.
@@ -117,9 +117,9 @@ impl PoolWorker {
         self.open() > 1 && self.budget.is_none() && self.spare(self.open() - 1) > 0
     }
 
-    pub(super) fn may_take(&self, now: Instant) -> bool {
+    pub(super) fn may_take(&self, now: Instant, slice: Duration) -> bool {
         // A worker that is stuck on one item gets no more, because they would only wait and then be taken back.
-        let is_slow = self.open() > 0 && now - self.since >= SLICE;
+        let is_slow = self.open() > 0 && now - self.since >= slice;
         self.stage == WorkerStage::Working && !is_slow && self.rest.is_none()
     }
 
@@ -167,18 +167,14 @@ impl PoolWorker {
     }
 
     /// Records that the first `count` items of the oldest entry in `pieces` are finished. Returns their job.
-    pub(super) fn finish(&mut self, count: u64) -> Option<JobId> {
+    pub(super) fn finish(&mut self, count: u64, now: Instant) -> Option<JobId> {
         let job = self.take_front(count)?.job;
         self.finished += count;
         // Count finished items as claimed. The driver reports results before claims, so `claims` may lag behind.
         self.claims = self.claims.max(self.finished);
-        self.unmeasured = Some((job, count + self.unmeasured.map_or(0, |(_, earlier)| earlier)));
+        self.since = now;
+        self.last_job = Some(job);
         Some(job)
-    }
-
-    pub(super) fn measure(&mut self, now: Instant) -> Option<(JobId, u64, Duration)> {
-        let (job, count) = self.unmeasured.take()?;
-        Some((job, count, now - std::mem::replace(&mut self.since, now)))
     }
 
     /// Removes the last `count` items, which were taken back, and returns them in reverse order.

@@ -48,6 +48,10 @@ use posix as native;
 /// Whether sleepers are woken through pipes.
 pub const IS_PORTABLE: bool = cfg!(any(feature = "portable-pool", target_os = "macos"));
 
+#[cfg(target_os = "macos")]
+pub use darwin::{prepare_to_fill, thread_usage};
+#[cfg(target_os = "linux")]
+pub use linux::{prepare_to_fill, thread_usage};
 pub use native::{
     Sleepers, ended, memory, read_word, release, wait_here, wake_here, wake_nobody_here, wake_one,
 };

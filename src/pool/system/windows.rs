@@ -29,6 +29,14 @@ pub use super::bells::Sleepers;
 /// Whether sleepers are woken through bells of their own.
 pub const IS_PORTABLE: bool = true;
 
+/// Returns `None`, because the system does not count the sleeps of a thread.
+pub const fn thread_usage() -> Option<crate::system::ThreadUsage> {
+    None
+}
+
+/// Does nothing, because the system takes no such hint.
+pub const fn prepare_to_fill(_memory: *mut u8, _length: usize) {}
+
 /// Returns the current time on the monotonic clock, which all deadlines use.
 pub fn now() -> Instant {
     static TICKS_PER_SECOND: LazyLock<i64> = LazyLock::new(|| {

@@ -159,6 +159,28 @@ def test_results_that_are_kept_stay_as_they_are_even_after_the_pool() -> None:
         result[:] = 0
 
 
+def memory_files() -> set[Path]:
+    files = (each for each in Path("/proc/self/fd").iterdir() if each.exists())
+    return {each for each in files if "coterie-" in str(each.readlink())}
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
+@pytest.mark.unix("tools")
+def test_neither_a_kept_result_nor_an_ended_pool_holds_shared_memory() -> None:
+    gc.collect()
+    before = memory_files()
+    with Pool(2, memory_limit=16 * MIB) as pool:
+        results = pool.map(filled, range(4))
+        assert used(pool) == 0
+        pool.map(abs, range(100_000))  # uses all pages of the rings
+        (file,) = memory_files() - before
+    assert file.stat().st_blocks * 512 <= 256 * KIB
+    del pool
+    gc.collect()
+    assert memory_files() <= before
+    assert [result[-1] for result in results] == [0, 1, 2, 3]
+
+
 @pytest.mark.slow
 def test_results_that_are_dropped_make_room() -> None:
     with Pool(2, memory_limit=16 * MIB) as pool:
@@ -200,8 +222,6 @@ def test_a_job_that_nobody_waits_for_gives_back_its_arguments() -> None:
         wait_until_used(pool, 0)
         future = pool.map_async(filled, range(8))
         future.wait()
-        assert used(pool) == 8 * MIB, "results wait for who fetches them"
-        del future
         wait_until_used(pool, 0)
 
 
@@ -344,7 +364,7 @@ if __name__ == "__main__":
         grown = pool.apply(grow, (Buffer(bytearray(1 << 20)),))
         memoryview(grown.data)[1] = 8
         assert bytes(grown.data[:3]) == b"\\x07\\x08\\x00", bytes(grown.data[:3])
-        assert pool.stats().memory_used == 1 << 20
+        assert pool.stats().bytes_from_workers < 1 << 20
         print(pool.apply(bytes, (pool.share(b"abc"),)))
 """
     done = run_python("-c", code, timeout=60)
@@ -375,12 +395,14 @@ def peak() -> int:
 @pytest.mark.unix("tools")
 def test_an_idle_pool_gives_its_memory_back() -> None:
     with Pool(1) as pool:
-        results = pool.map(filled, range(32))
+        pending = pool.map_async(filled, range(32))
+        wait_until_used(pool, 32 * MIB)
+        results = pending.get()
         assert sum(int(result.sum()) for result in results) == 31 * 16 * MIB // 8
         kept_result = results[5]
         del results
         assert shared_memory() > 16 * MIB
-        # The remaining memory holds one result, the rings, and the index of a large arena.
+        # The remaining memory holds the rings, and the index of a large arena.
         eventually(lambda: shared_memory() <= 8 * MIB)
         assert (kept_result == 5).all()
         assert pool.map(filled, [3])[0][-1] == 3

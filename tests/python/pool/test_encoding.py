@@ -404,6 +404,22 @@ def test_a_read_only_array_arrives_writable():
     assert through_encoder(read_only(np.arange(3))).flags.writeable
 
 
+@pytest.mark.parametrize("dtype", ["f8", "M8[D]"])
+@pytest.mark.parametrize("side", [4, 60, 250])
+def test_an_array_with_permuted_axes_has_the_layout_that_multiprocessing_gives_it(pool, side, dtype):
+    image = np.arange(side * side * 3).astype(dtype).reshape(side, side, 3).transpose(2, 0, 1)
+    expected = pickle.loads(pickle.dumps(image)).strides
+    assert pool.map(operator.attrgetter("strides"), [image] * 3, 1) == [expected] * 3
+    returned = pool.apply(np.asarray, (read_only(image),))
+    assert (returned.strides, returned.flags.writeable) == (expected, True)
+    assert (returned == image).all()
+
+
+def test_read_only_records_may_have_dates():
+    records = read_only(np.ones(3, [("day", "M8[D]"), ("count", "i4")]))
+    assert (through_encoder(records) == records).all()
+
+
 def test_a_truncated_message_raises_an_error():
     message, _ = encoder().encode([ring(), SAMPLES["values"]()])
     for end in range(len(message)):

@@ -205,3 +205,21 @@ def test_a_context_may_suppress_or_replace_an_exception() -> None:
         raise KeyError
     with pytest.raises(ValueError, match="replaced"), translating():
         raise IndexError
+
+
+class HiddenDictError(ValueError):
+    """Has attributes but no ``__dict__``, like a class that mypyc has compiled."""
+
+    __dict__ = property()
+
+
+def raise_with_hidden_dict():
+    error = HiddenDictError("cannot parse")
+    error.line = 3
+    raise error
+
+
+def test_an_exception_whose_class_hides_its_dict_keeps_its_attributes():
+    with Pool(1) as pool, pytest.raises(HiddenDictError, match="cannot parse") as raised:
+        pool.apply(raise_with_hidden_dict)
+    assert raised.value.line == 3

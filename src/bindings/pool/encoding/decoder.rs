@@ -2,7 +2,9 @@
 
 use std::ffi::CString;
 use std::ptr;
+use std::sync::Arc;
 
+use coterie_pool::store::SentConstants;
 use hashbrown::HashTable;
 use pyo3::ffi::{self, Py_ssize_t};
 use pyo3::prelude::*;
@@ -10,15 +12,18 @@ use pyo3::types::{
     PyBool, PyByteArray, PyBytes, PyDict, PyFloat, PyFrozenSet, PyList, PyMemoryView, PySet, PyString,
     PyTuple,
 };
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::super::super::errors;
 use super::super::collector::CollectorPause;
+use super::super::stopwatch::count_as_fixed;
 use super::index::hash;
 use super::rebuilding::{extend, interned, new_object, set_state};
 use super::{
-    BIG_INT, BUFFER, BYTEARRAY, BYTES, CACHED_MAX, CALL, CONSTANT, DICT, FALSE, FLOAT, FROZENSET,
-    HAS_DICT_ITEMS, HAS_LIST_ITEMS, HAS_STATE, HAS_STATE_SETTER, INSTANCE, INT32, INT64, LIST, LONG_LENGTH,
-    MEMO, NEW, NONE, NUMBERED, READONLY_BUFFER, REFERENCE, SET, STR, TRUE, TUPLE,
+    BIG_INT, BUFFER, BYTEARRAY, BYTES, CALL, CONSTANT, CONSTANT_BYTES_MAX, CONSTANTS_MAX, DICT, FALSE, FLOAT,
+    FROZENSET, HAS_DICT_ITEMS, HAS_LIST_ITEMS, HAS_STATE, HAS_STATE_SETTER, INSTANCE, INT32, INT64, LABEL,
+    LIST, LONG_LENGTH, MEMO, NEW, NONE, NUMBERED, PICKLE, READONLY_BUFFER, REFERENCE, SENT_CONSTANT, SET,
+    STR, TRUE, TUPLE,
 };
 use crate::cached::{Cached, intern};
 
@@ -26,6 +31,8 @@ use crate::cached::{Cached, intern};
 const SHORT: usize = 30;
 /// The number of cached keys.
 const KEYS: usize = 128;
+/// How many labels are remembered. A batch that has more starts again.
+const LABELS_MAX: usize = 1 << 16;
 /// A bound on the nesting that no encoder reaches, so that a corrupt message cannot overflow the stack.
 const DEPTH_MAX: u32 = 3 * super::DEPTH_MAX;
 
@@ -37,6 +44,12 @@ pub(in super::super::super) struct Decoder {
     /// Most dicts and objects have the same few keys, so recent keys are cached as objects.
     keys: Vec<Option<RecentKey>>,
     constants: HashTable<Constant>,
+    /// The encoded size of `constants`.
+    constant_bytes: usize,
+    /// The constants that were sent ahead of the messages.
+    pub(in super::super) sent: SentConstants,
+    /// The labels so far, each with the hash of its text.
+    labels: HashTable<(u64, Py<PyString>)>,
     /// The numbered objects of the message that is being read.
     memo: Vec<Py<PyAny>>,
 }
@@ -49,9 +62,10 @@ struct RecentKey {
 }
 
 struct Constant {
-    /// The address in the sender, which may be reused. So `pickled` is compared, too.
+    /// The address in the sender, which may be reused. So `encoded` is compared, too.
     address: usize,
-    pickled: Box<[u8]>,
+    encoded: Arc<[u8]>,
+    is_sent: bool,
     object: Py<PyAny>,
 }
 
@@ -81,9 +95,44 @@ impl Decoder {
         Ok(())
     }
 
-    /// Ends the batch, so that the next one looks its classes and functions up again.
+    /// Ends the batch, so that the next one looks its classes and functions up again. Those that were sent ahead last
+    /// as long as their map.
     pub(in super::super) fn end_batch(&mut self) {
+        self.constants.retain(|constant| constant.is_sent);
+        self.constant_bytes = 0;
+    }
+
+    /// Stores a constant that was sent ahead of a map's items. It is loaded anew even if an earlier map had it too,
+    /// because tasks may have changed the attributes of a class.
+    pub(in super::super) fn define_constant(&mut self, number: usize, encoded: &[u8]) {
+        self.sent.set(number, encoded);
         self.constants.clear();
+    }
+
+    fn load_constant<'py>(
+        &mut self,
+        py: Python<'py>,
+        address: usize,
+        encoded: Arc<[u8]>,
+        is_sent: bool,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let object = if encoded.first() == Some(&PICKLE) {
+            count_as_fixed(|| LOADS.import(py, "pickle", "loads")?.call1((PyBytes::new(py, &encoded),)))?
+        } else {
+            Self::default().decode(py, &encoded, &[])?
+        };
+        // One constant may have any size, so it counts for at most half of the limit.
+        let size = encoded.len().min(CONSTANT_BYTES_MAX / 2);
+        self.constant_bytes += size;
+        if self.constants.len() == CONSTANTS_MAX || self.constant_bytes > CONSTANT_BYTES_MAX {
+            self.constants.clear();
+            self.constant_bytes = size;
+        }
+        // Keep one constant for each address, so that a sender that reuses an address does not slow the search.
+        let entry =
+            self.constants.entry(hash(address), |old| old.address == address, |old| hash(old.address));
+        entry.insert(Constant { address, encoded, is_sent, object: object.clone().unbind() });
+        Ok(object)
     }
 }
 
@@ -126,6 +175,7 @@ impl<'a, 'py> Reader<'a, 'py> {
             INT64 => i64::from_le_bytes(self.array()?).into_pyobject(py).ok().map(Bound::into_any),
             FLOAT => Some(PyFloat::new(py, f64::from_le_bytes(self.array()?)).into_any()),
             STR => text(py, self.body()?),
+            LABEL => self.label(),
             TUPLE => self.tuple(depth.checked_sub(1)?),
             LIST => self.list(depth.checked_sub(1)?),
             DICT => self.dict(depth.checked_sub(1)?),
@@ -153,6 +203,7 @@ impl<'a, 'py> Reader<'a, 'py> {
             }
             NUMBERED => self.numbered(depth),
             CONSTANT => self.constant(),
+            SENT_CONSTANT => self.sent_constant(),
             BUFFER | READONLY_BUFFER => self.buffer(tag == READONLY_BUFFER),
             INSTANCE => self.instance(depth),
             NEW | CALL => self.reduced(tag, depth),
@@ -167,7 +218,7 @@ impl<'a, 'py> Reader<'a, 'py> {
         let tuple = unsafe { Bound::from_owned_ptr_or_opt(self.py, ffi::PyTuple_New(length))? };
         let mut has_containers = false;
         for index in 0..length {
-            has_containers |= self.bytes.first().is_some_and(|&tag| tag > BYTES);
+            has_containers |= self.bytes.first().is_some_and(|&tag| tag > BYTES && tag != LABEL);
             let element = self.object(depth)?.into_ptr();
             // SAFETY: the index is within the tuple, which takes over the reference.
             if unsafe { ffi::PyTuple_SetItem(tuple.as_ptr(), index, element) } != 0 {
@@ -219,8 +270,8 @@ impl<'a, 'py> Reader<'a, 'py> {
     /// Reads the key of a dict. Python finds an attribute fastest if its name is interned.
     #[inline]
     fn key(&mut self, interns: bool, depth: u32) -> Option<Bound<'py, PyAny>> {
-        let length = match self.bytes {
-            &[STR, length, ..] if usize::from(length) <= SHORT => length,
+        let (tag, length) = match self.bytes {
+            &[tag @ (STR | LABEL), length, ..] if usize::from(length) <= SHORT => (tag, length),
             _ => return self.object(depth).map(|key| if interns { interned(key) } else { key }),
         };
         let body = &self.take(2 + usize::from(length))?[2..];
@@ -239,7 +290,11 @@ impl<'a, 'py> Reader<'a, 'py> {
         {
             return Some(key.object.bind(self.py).clone());
         }
-        let object = text(self.py, body)?;
+        let object = if tag == LABEL {
+            find_label(self.py, &mut self.decoder.labels, body)?
+        } else {
+            text(self.py, body)?
+        };
         let object = if interns { interned(object) } else { object };
         let mut bytes = [0; SHORT];
         bytes[..body.len()].copy_from_slice(body);
@@ -273,23 +328,37 @@ impl<'a, 'py> Reader<'a, 'py> {
         }
     }
 
+    fn label(&mut self) -> Option<Bound<'py, PyAny>> {
+        let body = self.body()?;
+        find_label(self.py, &mut self.decoder.labels, body)
+    }
+
     fn constant(&mut self) -> Option<Bound<'py, PyAny>> {
         let py = self.py;
-        let pickled = self.body()?;
+        let encoded = self.body()?;
         let address = u64::from_le_bytes(self.array()?) as usize;
-        let constants = &mut self.decoder.constants;
-        let is_same = |constant: &Constant| constant.address == address && *constant.pickled == *pickled;
-        let object = if let Some(constant) = constants.find(hash(address), is_same) {
-            constant.object.bind(py).clone()
-        } else {
-            let loads = raised(py, LOADS.import(py, "pickle", "loads"))?;
-            let object = raised(py, loads.call1((PyBytes::new(py, pickled),)))?;
-            if constants.len() == CACHED_MAX {
-                constants.clear();
+        let is_same = |old: &Constant| old.address == address && *old.encoded == *encoded;
+        let object = match self.decoder.constants.find(hash(address), is_same) {
+            Some(constant) => constant.object.bind(py).clone(),
+            None => raised(py, self.decoder.load_constant(py, address, encoded.into(), false))?,
+        };
+        Some(self.remember(object))
+    }
+
+    fn sent_constant(&mut self) -> Option<Bound<'py, PyAny>> {
+        let py = self.py;
+        let number = self.length()?;
+        let address = u64::from_le_bytes(self.array()?) as usize;
+        let encoded = Arc::clone(self.decoder.sent.get(number)?);
+        let is_same = |old: &Constant| {
+            old.address == address && (Arc::ptr_eq(&old.encoded, &encoded) || old.encoded == encoded)
+        };
+        let object = match self.decoder.constants.find_mut(hash(address), is_same) {
+            Some(constant) => {
+                constant.encoded = encoded; // the next comparison then needs no bytes
+                constant.object.bind(py).clone()
             }
-            let constant = Constant { address, pickled: pickled.into(), object: object.clone().unbind() };
-            constants.insert_unique(hash(address), constant, |constant| hash(constant.address));
-            object
+            None => raised(py, self.decoder.load_constant(py, address, encoded, true))?,
         };
         Some(self.remember(object))
     }
@@ -405,6 +474,27 @@ impl<'a, 'py> Reader<'a, 'py> {
         self.bytes = rest;
         Some(taken)
     }
+}
+
+/// Returns the label with this text, and adds it if it is new.
+fn find_label<'py>(
+    py: Python<'py>,
+    labels: &mut HashTable<(u64, Py<PyString>)>,
+    bytes: &[u8],
+) -> Option<Bound<'py, PyAny>> {
+    let hash = xxh3_64(bytes);
+    let is_same = |(own, label): &(u64, Py<PyString>)| {
+        *own == hash && label.bind(py).to_str().is_ok_and(|text| text.as_bytes() == bytes)
+    };
+    if let Some((_, label)) = labels.find(hash, is_same) {
+        return Some(label.bind(py).clone().into_any());
+    }
+    if labels.len() == LABELS_MAX {
+        labels.clear();
+    }
+    let label = raised(py, PyString::from_bytes(py, bytes))?;
+    labels.insert_unique(hash, (hash, label.clone().unbind()), |&(own, _)| own);
+    Some(label.into_any())
 }
 
 #[inline]

@@ -8,14 +8,16 @@ use std::ptr;
 use pyo3::exceptions::PyException;
 use pyo3::ffi;
 use pyo3::prelude::*;
-use pyo3::types::{PyByteArray, PyBytes, PyDict, PyFloat, PyList, PyString, PyTuple};
+use pyo3::types::{PyByteArray, PyBytes, PyDict, PyFloat, PyFrozenSet, PyList, PyString, PyTuple};
 
+use super::super::super::errors::internal;
 use super::super::codec::references;
+use super::constants::{ConstantForm, ConstantRoute, Constants, is_frozen};
 use super::index::ObjectIndex;
 use super::reduction::Reductions;
 use super::{
-    BIG_INT, BYTEARRAY, BYTES, DEPTH_MAX, DICT, FALSE, FLOAT, FROZENSET, INT32, INT64, LIST, LONG_LENGTH,
-    MEMO, NONE, NUMBERED, REFERENCE, SET, STR, TRUE, TUPLE,
+    BIG_INT, BYTEARRAY, BYTES, CONSTANT, DEPTH_MAX, DICT, FALSE, FLOAT, FROZENSET, INT32, INT64, LABEL, LIST,
+    LONG_LENGTH, MEMO, NONE, NUMBERED, REFERENCE, SENT_CONSTANT, SET, STR, TRUE, TUPLE,
 };
 
 /// A string, bytes or tuple of at least this length counts as a part, so that items that share it send it only once.
@@ -23,6 +25,10 @@ const LONG: usize = 1 << 12;
 /// A short string is simply repeated while the message is small, because that is faster than looking it up.
 const SHORT_TEXT: usize = 64;
 const SMALL_MESSAGE: usize = 1 << 12;
+/// Results share tuples that are nested up to this deep.
+const FROZEN_DEPTH_MAX: u32 = 4;
+/// How many large parts of a result are watched for repeats.
+const LARGE_PARTS_MAX: usize = 64;
 /// The memory that is kept for the next message, in bytes.
 const KEPT_MAX: usize = 1 << 20;
 
@@ -30,6 +36,7 @@ const KEPT_MAX: usize = 1 << 20;
 ///
 /// The methods that write return `None` if the encoder declines the object.
 #[derive(Default)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent facts about the message")]
 pub(in super::super::super) struct Encoder {
     /// The message.
     pub(in super::super::super) bytes: Vec<u8>,
@@ -45,13 +52,25 @@ pub(in super::super::super) struct Encoder {
     parts: Vec<usize>,
     /// Without these, only built-in values and containers are encoded.
     pub(super) reductions: Option<Box<Reductions>>,
+    pub(in super::super) constants: Constants,
+    /// Whether the messages are results. Those share immutable values, whereas items share them through their chunk.
+    pub(super) has_results: bool,
+    /// The large mutable parts of a result to which something else may refer, with their sizes. The worker takes them.
+    pub(in super::super) large_parts: Vec<(Py<PyAny>, usize)>,
+    /// The total size of all out-of-band buffers so far.
+    pub(super) buffer_bytes: usize,
     error: Option<PyErr>,
 }
 
 impl Encoder {
     /// Returns an encoder that follows `rules`, a `coterie._pool.reductions.Rules`.
-    pub(in super::super) fn new(rules: Bound<'_, PyAny>) -> Self {
-        Self { reductions: Some(Box::new(Reductions::new(rules))), ..Self::default() }
+    pub(in super::super) fn new(rules: Bound<'_, PyAny>, route: ConstantRoute) -> Self {
+        Self {
+            reductions: Some(Box::new(Reductions::new(rules))),
+            has_results: matches!(route, ConstantRoute::Results),
+            constants: Constants::new(route),
+            ..Self::default()
+        }
     }
 
     /// Replaces the message with the encoding of an object. Returns false if the object is left to pickle.
@@ -63,6 +82,7 @@ impl Encoder {
         is_shared: bool,
     ) -> PyResult<bool> {
         self.clear(object.py());
+        self.constants.trim(object.py());
         if self.append_root(object, is_shared).is_none() {
             return self.decline(object.py());
         }
@@ -78,7 +98,7 @@ impl Encoder {
         if !is_shared && object.is_exact_instance_of::<PyTuple>() {
             self.append_tuple(object, 0, DEPTH_MAX - 1)?;
             (!self.has_references || self.memo.find(object).is_none()).then_some(())
-        } else if object.is_exact_instance_of::<PyDict>() {
+        } else if !is_shared && object.is_exact_instance_of::<PyDict>() {
             self.append_dict(object, is_shared, DEPTH_MAX - 1)
         } else {
             self.append(object, if is_shared { 0 } else { isize::MAX }, DEPTH_MAX)
@@ -119,8 +139,8 @@ impl Encoder {
     pub(in super::super) fn end_batch(&mut self, py: Python<'_>) {
         if let Some(reductions) = &mut self.reductions {
             reductions.forget_classes(py);
-            reductions.forget_constants(py);
         }
+        self.constants.clear(py);
     }
 
     /// Returns the objects in the message that other messages must not copy: those that are mutable or long.
@@ -173,6 +193,61 @@ impl Encoder {
         if is_shared && let Some(position) = self.memo.find(object) {
             return self.append_reference(position);
         }
+        if is_shared && self.has_results {
+            return self.append_shared_by_result(&object.clone(), depth);
+        }
+        self.append_new(object, is_shared, depth)
+    }
+
+    /// Writes a part of a result that later results may have too.
+    #[inline(never)]
+    fn append_shared_by_result(&mut self, object: &Bound<'_, PyAny>, depth: u32) -> Option<()> {
+        let is_container =
+            object.is_exact_instance_of::<PyTuple>() || object.is_exact_instance_of::<PyFrozenSet>();
+        if is_container && self.constants.has_seen(object) {
+            return self.append_repeated(object);
+        }
+        let start = self.bytes.len() + self.buffer_bytes;
+        self.append_new(object, true, depth)?;
+        let size = self.bytes.len() + self.buffer_bytes - start;
+        if is_container && is_frozen(object, FROZEN_DEPTH_MAX) {
+            self.constants.mark_seen(object, size);
+        } else if size >= LONG && self.large_parts.len() < LARGE_PARTS_MAX {
+            self.large_parts.push((object.clone().unbind(), size));
+        }
+        Some(())
+    }
+
+    /// Writes a built-in value that an earlier result had too, as a constant.
+    fn append_repeated(&mut self, value: &Bound<'_, PyAny>) -> Option<()> {
+        let encode = || {
+            let mut encoder = Self::default();
+            let is_encoded = encoder.encode(value, false)?;
+            is_encoded
+                .then(|| encoder.bytes.into())
+                .ok_or_else(|| internal("a value cannot be encoded again"))
+        };
+        let position = self.constants.find(value).map_or_else(|| self.constants.add(value, encode), Ok);
+        let position = self.checked(position)?;
+        self.append_constant(value.clone(), position)
+    }
+
+    pub(super) fn append_constant(&mut self, object: Bound<'_, PyAny>, position: usize) -> Option<()> {
+        match self.constants.form(position) {
+            ConstantForm::Inline(encoded) => self.begin(CONSTANT, encoded.len())?,
+            &ConstantForm::Sent(number) => self.begin(SENT_CONSTANT, number as usize)?,
+        }
+        if let ConstantForm::Inline(encoded) = self.constants.form(position) {
+            self.bytes.extend_from_slice(encoded);
+        }
+        self.bytes.extend_from_slice(&(object.as_ptr().addr() as u64).to_le_bytes());
+        self.memo.push(object);
+        Some(())
+    }
+
+    /// Writes a container or an instance that the message does not have yet.
+    #[inline]
+    fn append_new(&mut self, object: &Bound<'_, PyAny>, is_shared: bool, depth: u32) -> Option<()> {
         // Python code may run from here on, and remove the object from its container.
         let object = object.clone();
         let depth = depth.checked_sub(1)?;
@@ -237,10 +312,13 @@ impl Encoder {
     #[expect(clippy::inline_always, reason = "a call for each element slows a map of small containers")]
     fn append_text(&mut self, tag: u8, object: &Bound<'_, PyAny>, text: &[u8], known: isize) -> Option<()> {
         let is_repeated = text.len() <= SHORT_TEXT && self.bytes.len() < SMALL_MESSAGE;
-        if is_repeated || (text.len() < LONG && references(object) <= known) {
+        let is_shared = references(object) > known;
+        let may_recur = is_shared && self.has_results;
+        let tag = if may_recur && tag == STR && text.len() <= SHORT_TEXT { LABEL } else { tag };
+        if (is_repeated && !(may_recur && tag == BYTES)) || (text.len() < LONG && !is_shared) {
             return self.append_bytes(tag, text);
         }
-        self.append_shared_text(tag, object, text, references(object) > known)
+        self.append_shared_text(tag, object, text, is_shared)
     }
 
     fn append_shared_text(
@@ -252,6 +330,12 @@ impl Encoder {
     ) -> Option<()> {
         if is_shared && let Some(position) = self.memo.find(object) {
             return self.append_reference(position);
+        }
+        if is_shared && self.has_results && tag != LABEL {
+            if self.constants.has_seen(object) {
+                return self.append_repeated(object);
+            }
+            self.constants.mark_seen(object, text.len());
         }
         if text.len() >= LONG {
             self.remember_part(object.clone(), is_shared);

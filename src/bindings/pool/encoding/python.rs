@@ -10,7 +10,7 @@ use pyo3::types::{PyBool, PyBytes, PyDict, PyList, PyTuple};
 
 use super::super::super::{errors, guard};
 use super::super::codec::{self, LentBytes, PlainObject};
-use super::{Decoder, Encoder};
+use super::{ConstantRoute, Decoder, Encoder};
 
 /// A message and its buffers.
 type Message<'py> = (Bound<'py, PyBytes>, Vec<Py<PyAny>>);
@@ -45,6 +45,10 @@ impl PoolItem {
 pub(in super::super::super) struct PoolEncoder(Mutex<Option<Encoder>>);
 
 impl PoolEncoder {
+    pub(in super::super) fn with_route(rules: Bound<'_, PyAny>, route: ConstantRoute) -> Self {
+        Self(Mutex::new(Some(Encoder::new(rules, route))))
+    }
+
     /// Encodes an object, and passes the encoder to `read`. Returns `None` if the object is left to pickle.
     fn with<R>(
         &self,
@@ -68,7 +72,7 @@ impl PoolEncoder {
 impl PoolEncoder {
     #[new]
     fn new(rules: Bound<'_, PyAny>) -> Self {
-        Self(Mutex::new(Some(Encoder::new(rules))))
+        Self::with_route(rules, ConstantRoute::Inline)
     }
 
     /// Returns the arguments for `pool_decode`: a message and its buffers. Returns None if the object needs pickle.

@@ -10,26 +10,24 @@ use pyo3::types::{PyBytes, PyDict, PyList, PyString, PyTuple};
 
 use super::super::call;
 use super::super::codec::{LentBytes, references};
+use super::super::stopwatch::count_as_fixed;
 use super::encoder::Encoder;
 use super::index::ObjectIndex;
 use super::{
-    BUFFER, BYTEARRAY, BYTES, CACHED_MAX, CALL, CONSTANT, HAS_DICT_ITEMS, HAS_LIST_ITEMS, HAS_STATE,
-    HAS_STATE_SETTER, INSTANCE, LIST, MEMO, NEW, READONLY_BUFFER, TUPLE,
+    BUFFER, BYTEARRAY, BYTES, CACHED_MAX, CALL, HAS_DICT_ITEMS, HAS_LIST_ITEMS, HAS_STATE, HAS_STATE_SETTER,
+    INSTANCE, LIST, MEMO, NEW, READONLY_BUFFER, TUPLE,
 };
 use crate::cached::{Cached, intern};
 
 static PICKLE_BUFFER: Cached<PyAny> = Cached::new();
 static NEW_OBJECT: Cached<PyAny> = Cached::new();
 
-/// What the rules have answered about the classes and constants of a batch.
+/// What the rules have answered about the classes of a batch.
 pub(super) struct Reductions {
     rules: Py<PyAny>,
     classes: ObjectIndex,
     /// For each of `classes`, how its instances are sent.
     class_rules: Vec<ClassRule>,
-    constants: ObjectIndex,
-    /// For each of `constants`, its pickle.
-    pickles: Vec<Box<[u8]>>,
 }
 
 /// The fields of a `coterie._pool.reductions.Rule`.
@@ -89,23 +87,12 @@ impl Method {
 
 impl Reductions {
     pub(super) fn new(rules: Bound<'_, PyAny>) -> Self {
-        Self {
-            rules: rules.unbind(),
-            classes: ObjectIndex::default(),
-            class_rules: Vec::new(),
-            constants: ObjectIndex::default(),
-            pickles: Vec::new(),
-        }
+        Self { rules: rules.unbind(), classes: ObjectIndex::default(), class_rules: Vec::new() }
     }
 
     pub(super) fn forget_classes(&mut self, py: Python<'_>) {
         self.classes.clear(py);
         self.class_rules.clear();
-    }
-
-    pub(super) fn forget_constants(&mut self, py: Python<'_>) {
-        self.constants.clear(py);
-        self.pickles.clear();
     }
 
     fn rule(&mut self, object: &Bound<'_, PyAny>, class: &Bound<'_, PyAny>) -> PyResult<&mut ClassRule> {
@@ -122,16 +109,11 @@ impl Reductions {
         Ok(&mut self.class_rules[position])
     }
 
-    /// Pickles a constant, and returns its position in `pickles`.
-    fn add_constant(&mut self, object: &Bound<'_, PyAny>) -> PyResult<usize> {
+    fn pickle_constant(&self, object: &Bound<'_, PyAny>) -> PyResult<Box<[u8]>> {
         let py = object.py();
-        let pickled = self.rules.bind(py).call_method1(intern!(py, "constant"), (object,))?;
-        let pickled = pickled.cast::<PyBytes>()?.as_bytes().into();
-        if self.constants.len() == CACHED_MAX {
-            self.forget_constants(py);
-        }
-        self.pickles.push(pickled);
-        Ok(self.constants.push(object.clone()))
+        let pickled =
+            count_as_fixed(|| self.rules.bind(py).call_method1(intern!(py, "constant"), (object,)))?;
+        Ok(pickled.cast::<PyBytes>()?.as_bytes().into())
     }
 }
 
@@ -145,7 +127,7 @@ impl Encoder {
         let py = object.py();
         let reductions = self.reductions.as_mut()?;
         self.is_reduced = true;
-        if is_shared && let Some(position) = reductions.constants.find(&object) {
+        if is_shared && let Some(position) = self.constants.find(&object) {
             return self.append_constant(object, position);
         }
         let class = object.get_type().into_any();
@@ -160,6 +142,12 @@ impl Encoder {
         let (method, function) = rule.choose(&object);
         let slots = rule.slots.as_ref().map(|names| names.bind(py).clone());
         let is_mutable = rule.is_mutable;
+        if is_shared && self.has_results && !is_mutable {
+            if self.constants.has_seen(&object) {
+                return self.append_new_constant(object);
+            }
+            self.constants.mark_seen(&object, 0);
+        }
         let answer = function.map(|function| call::with_one(&function, &object)).transpose();
         let answer = self.checked(answer)?;
         match method {
@@ -263,17 +251,10 @@ impl Encoder {
     }
 
     fn append_new_constant(&mut self, object: Bound<'_, PyAny>) -> Option<()> {
-        let position = self.reductions.as_mut()?.add_constant(&object);
+        let reductions = self.reductions.as_ref()?;
+        let position = self.constants.add(&object, || reductions.pickle_constant(&object));
         let position = self.checked(position)?;
         self.append_constant(object, position)
-    }
-
-    fn append_constant(&mut self, object: Bound<'_, PyAny>, position: usize) -> Option<()> {
-        self.begin(CONSTANT, self.reductions.as_ref()?.pickles[position].len())?;
-        self.bytes.extend_from_slice(&self.reductions.as_ref()?.pickles[position]);
-        self.bytes.extend_from_slice(&(object.as_ptr().addr() as u64).to_le_bytes());
-        self.memo.push(object);
-        Some(())
     }
 
     /// Writes a `pickle.PickleBuffer`. The rules may take a large one out of band.
@@ -288,6 +269,7 @@ impl Encoder {
             let view = reductions.rules.bind(py).call_method1(intern!(py, "take"), (buffer,))?;
             if !view.is_none() {
                 self.buffers.push(view.unbind());
+                self.buffer_bytes += lent.bytes().len();
                 self.bytes.push(if is_readonly { READONLY_BUFFER } else { BUFFER });
                 return Ok(Some(()));
             }

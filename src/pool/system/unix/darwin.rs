@@ -33,6 +33,14 @@ fn inherit(memory: NonNull<u8>, length: usize, how: libc::c_int) -> io::Result<(
     Ok(())
 }
 
+/// Returns `None`, because the system does not count the sleeps of a thread.
+pub const fn thread_usage() -> Option<crate::system::ThreadUsage> {
+    None
+}
+
+/// Does nothing, because the system takes no such hint.
+pub const fn prepare_to_fill(_memory: *mut u8, _length: usize) {}
+
 /// Gives all whole pages within a range of shared memory back to the operating system. Their contents are
 /// lost, either immediately or later.
 pub fn release(memory: NonNull<u8>, length: usize) {

@@ -16,9 +16,10 @@ use rustix::mm::{self, Advice, MapFlags, ProtFlags};
 use rustix::param::page_size;
 use rustix::process::test_kill_process;
 use rustix::thread::futex::{self, Timespec};
+use rustix::time::{ClockId, clock_gettime};
 
 use super::{HUGE_PAGE, READ_WRITE, SleepBell, WaitResult, non_null, now, physical_memory, pid, readable};
-use crate::system::{SleepWords, Sleeper};
+use crate::system::{SleepWords, Sleeper, ThreadUsage};
 
 pub(super) fn memory_file() -> io::Result<OwnedFd> {
     Ok(memfd_create(c"coterie-pool", MemfdFlags::CLOEXEC)?)
@@ -94,6 +95,32 @@ pub fn release(memory: NonNull<u8>, length: usize) {
         // SAFETY: the caller owns the range. If the call fails, the memory is still freed once no process uses it.
         let _ = unsafe { mm::madvise(memory.as_ptr().add(skipped).cast(), whole, Advice::LinuxRemove) };
     }
+}
+
+/// Allocates the pages of new private memory at once, which is faster than a fault for each.
+pub fn prepare_to_fill(memory: *mut u8, length: usize) {
+    let skipped = memory.addr().next_multiple_of(page_size()) - memory.addr();
+    let start = memory.wrapping_add(skipped).cast();
+    let whole = length.saturating_sub(skipped);
+    // SAFETY: neither advice changes the contents of any memory. Older kernels refuse them, which does no harm.
+    unsafe {
+        if whole >= 2 * HUGE_PAGE {
+            let _ = mm::madvise(start, whole, Advice::LinuxHugepage); // as NumPy does for its arrays
+        }
+        let _ = mm::madvise(start, whole, Advice::LinuxPopulateWrite);
+    }
+}
+
+/// Returns what the calling thread has done so far.
+pub fn thread_usage() -> Option<ThreadUsage> {
+    // SAFETY: zero is valid for all fields, and the structure outlives the call.
+    let usage = unsafe {
+        let mut usage: libc::rusage = std::mem::zeroed();
+        (libc::getrusage(libc::RUSAGE_THREAD, &raw mut usage) == 0).then_some(usage)?
+    };
+    // The times of `getrusage` may be a whole tick behind.
+    let running = clock_gettime(ClockId::ThreadCPUTime).try_into().ok()?;
+    Some(ThreadUsage { running, sleeps: usage.ru_nvcsw as u64 })
 }
 
 /// Returns how many bytes this process may use: the machine's total memory, or its lowest cgroup limit.

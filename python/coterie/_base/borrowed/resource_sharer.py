@@ -1,0 +1,59 @@
+"""The private interfaces of `multiprocessing.resource_sharer`, the thread from which processes fetch descriptors.
+
+`tests/python/pool/test_side_effects.py` uses each of them. The module is imported only once it is needed.
+"""
+
+# ruff: noqa: SLF001 - see above
+from __future__ import annotations
+
+from collections.abc import Callable
+from importlib import import_module
+from typing import Any
+
+_MODULE = "multiprocessing.resource_sharer"
+
+#: The address of a process's thread, and the number of something that can be fetched from it once.
+Ticket = tuple[object, int]
+
+
+def find_ticket(duplicate: Any) -> Ticket | None:
+    """Return the ticket of a `DupFd` or a `DupSocket`, or None for any other object."""
+    return duplicate._id if type(duplicate).__module__ == _MODULE else None
+
+
+def count_unfetched() -> int:
+    """Return how many tickets of this process are still valid."""
+    return len(_sharer()._cache)
+
+
+def is_unfetched(ticket: Ticket) -> bool:
+    """Return whether a ticket of this process is still valid."""
+    return ticket[1] in _sharer()._cache
+
+
+def revoke_ticket(ticket: Ticket) -> None:
+    """Close the descriptor behind a ticket of this process, unless it has been fetched."""
+    if (entry := _sharer()._cache.pop(ticket[1], None)) is not None:
+        _, close = entry
+        close()
+
+
+def offer_answer(answer: Callable[[], object]) -> Ticket:
+    """Return a ticket for what `answer` returns. The thread calls it between two fetches."""
+    ticket: Ticket = _sharer().register(lambda connection, _: connection.send(answer()), lambda: None)
+    return ticket
+
+
+def fetch_answer(ticket: Ticket) -> Any:
+    """Return the answer that another process has offered."""
+    with _sharer().get_connection(ticket) as connection:
+        return connection.recv()
+
+
+def stop_thread(timeout: float) -> None:
+    """Let the thread finish the current fetch, and end it."""
+    _sharer().stop(timeout)
+
+
+def _sharer() -> Any:
+    return import_module(_MODULE)._resource_sharer
