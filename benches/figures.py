@@ -22,6 +22,8 @@ class Figure(NamedTuple):
     unit: str
     theirs: list[float]
     ours: list[float]
+    #: Coterie's memory as a multiple of the peer's, if it was measured.
+    memory: float | None = None
 
     @property
     def speedups(self) -> list[float]:
@@ -35,8 +37,16 @@ class Figure(NamedTuple):
         return median(self.speedups)
 
 
-def record(workload: str, peer: str, unit: str, *, theirs: Iterable[float], ours: Iterable[float]) -> None:
+def record(
+    workload: str,
+    peer: str,
+    unit: str,
+    *,
+    theirs: Iterable[float],
+    ours: Iterable[float],
+    memory: float | None = None,
+) -> None:
     """Store a `Figure`, if `publish.py` has started this benchmark."""
     if path := os.environ.get(VARIABLE):
         with Path(path).open("a", encoding="utf-8") as file:
-            print(json.dumps(Figure(workload, peer, unit, [*theirs], [*ours])), file=file)
+            print(json.dumps(Figure(workload, peer, unit, [*theirs], [*ours], memory)), file=file)

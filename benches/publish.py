@@ -37,6 +37,7 @@ TABLES = {
     "pool": "bench_pool.py --quick --only 'map of small ints;map of dataclasses;map of array rows;map of items;"
     "imap;apply;1 MB in and out;import,;Executor: submit'",
     "programs": "bench_programs.py",
+    "cliffs": "bench_cliffs.py",
     "arrays": "bench_array.py --without-numpy --only 'sum of 10⁸' polynomial sin² 'x + x.T' histogram argmax"
     " percentile sort fft matmul qr svd",
     "Zarr": "bench_xarray.py --sources zarr",
@@ -52,7 +53,7 @@ TABLES = {
     "balancers": "bench_pickers.py --backends 10",
 }
 #: The tables that show only their extremes and their losses. Their mean covers all workloads.
-ABRIDGED = {"arrays", "Zarr", "netCDF", "cluster arrays", "balancers"}
+ABRIDGED = {"cliffs", "arrays", "Zarr", "netCDF", "cluster arrays", "balancers"}
 #: The rows of the README: a title, a table, a peer, and a pattern. Several matching workloads count by their
 #: geometric mean.
 HEADLINES = [
@@ -120,9 +121,10 @@ def markdown(rows: Sequence[Sequence[str]]) -> str:
 
 
 def extremes(figures: Sequence[Figure]) -> list[Figure]:
-    """Return the figures with the two lowest and the two highest speedups, and every loss, in their order."""
+    """Return the figures with the two lowest and the two highest speedups, the most memory, and every loss."""
     ranked = sorted(figures, key=lambda figure: figure.speedup)
     outermost = ranked[:2] + ranked[-2:]
+    outermost += sorted((each for each in figures if each.memory), key=lambda each: each.memory)[-1:]
     return [figure for figure in figures if figure in outermost or figure.speedup < 1]
 
 
@@ -146,6 +148,8 @@ def table(figures: Sequence[Figure], *, is_abridged: bool = False) -> str:
             speedups = speedup_with_range(compared[0])
         else:
             speedups = "; ".join(f"{figure.peer}: {speedup_with_range(figure)}" for figure in compared)
+        if compared[0].memory is not None:
+            speedups += f", with {rounded(compared[0].memory, 2)} times the memory"
         rows.append([workload, quantity(median(compared[0].ours), compared[0].unit), speedups])
     if has_one_peer and len(figures) > 1:
         title = f"*geometric mean of all {len(figures)}*" if is_abridged else "*geometric mean*"
