@@ -227,9 +227,7 @@ def _shifted(x: ArrayLike, axes: Axes, sign: int) -> Array:
     x = elementwise.asarray(x)
     shifted_axes = axes_of(axes, x.ndim)
     # `sign` gives the direction. It matters for odd lengths, where shifting forward twice does not restore the array.
-    rolled = roll(x, [sign * (known_shape(x)[one] // 2) for one in shifted_axes], shifted_axes)
-    # As in Dask, an axis with a single chunk is not divided.
-    return rolled.rechunk({one: -1 for one in shifted_axes if len(x.chunks[one]) == 1})
+    return roll(x, [sign * (known_shape(x)[one] // 2) for one in shifted_axes], shifted_axes)
 
 
 @ignores_dask_masks

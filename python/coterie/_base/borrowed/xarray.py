@@ -29,6 +29,8 @@ LABELED_ARRAYS = ("xarray.core.dataarray", "xarray.core.variable")
 FIT_LINE = "_nanpolyfit_1d"
 #: The name of the function that `.dt` applies to each chunk.
 DATE_FIELD = "_access_through_series"
+#: The names that the parameter for a variable's chunks has had in the check of their alignment with Zarr's.
+CHUNKS_TO_ALIGN = ("nd_var_chunks", "nd_v_chunks")
 
 
 def wrapped_functions() -> dict[str, str]:
@@ -46,6 +48,8 @@ def wrapped_functions() -> dict[str, str]:
         "xarray.computation.apply_ufunc:apply_variable_ufunc": "ufunc",
         "xarray.core.groupby:GroupBy._flox_reduce": "groups",
         f"{xarray.save_mfdataset.__module__}:to_netcdf": "write",
+        f"{ZARR_BACKEND}:_determine_zarr_chunks": "stored chunks",
+        f"{ZARR_BACKEND}:validate_grid_chunks_alignment": "alignment",
         "xarray:save_mfdataset": "write several",
     }
     for kind in ("DataArray", "Dataset", "DataTree"):

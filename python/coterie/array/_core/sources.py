@@ -106,14 +106,11 @@ def exact(block: NDArray, dtype: DType, name: str) -> NDArray:
 
 
 def declared(block: NDArray, dtype: DType, name: str) -> NDArray:
-    """Like `exact`, for a dtype that a user has declared: booleans are refused, and other conversions warn."""
+    """Like `exact`, for a dtype that a user has declared: a conversion of numbers or booleans warns."""
     converted = exact(block, dtype, name)
     if block.dtype.kind in "biufc" and block.size and not np.can_cast(block.dtype, dtype, "equiv"):
         mismatch = f"{name} gave elements of dtype {block.dtype}, but {dtype} was declared"
         remedy = f"say dtype={str(block.dtype)!r}, or convert the result in the function"
-        # As numbers, a mask would no longer select or invert as a mask.
-        if block.dtype == bool:
-            raise TypeError(f"{mismatch}; {remedy}")
         warnings.warn(f"{mismatch}, so they are converted; {remedy}", RuntimeWarning, stacklevel=1)
     return converted
 

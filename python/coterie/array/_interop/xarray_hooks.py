@@ -28,6 +28,8 @@ from coterie.array._io import locations
 # The arguments of xarray's own groupby reductions. Any other argument is meant for flox.
 _OF_XARRAY = {"ddof", "dim", "fill_value", "func", "keep_attrs", "min_count", "numeric_only", "q", "skipna"}
 _Function = Callable[..., Any]
+# Whether all lazy variables that xarray is writing hold Coterie arrays, so that our `store` writes them.
+_is_own_write = contextvars.ContextVar("is_own_write", default=False)
 
 
 def install() -> None:
@@ -53,6 +55,8 @@ def _install() -> None:
             "groups": _reduce_groups,
             "write": _write,
             "write several": _with_engine,
+            "stored chunks": _choose_stored_chunks,
+            "alignment": _check_alignment,
             "windows": _windows,
             "load": _loaded,
         }
@@ -165,14 +169,34 @@ def _write(write: _Function, /, *args: object, **settings: object) -> object:
     call = inspect.signature(write).bind(*args, **settings)
     call.apply_defaults()
     given = call.arguments
+    data, target, *_ = given.values()
     if given.get("mode") == "w":
-        data, target, *_ = given.values()
         # Writing a netCDF file truncates the whole file, so the group matters only for Zarr.
         group = given.get("group") if write.__name__ == "to_zarr" else None
         options = given.get("kwargs", given).get("storage_options")
         for variable in _variables(data):
             locations.refuse_to_replace(borrowed_xarray.data_of(variable), target, group, options)
-    return _with_engine(write, *args, **settings)
+    lazy = [borrowed_xarray.data_of(one) for one in _variables(data) if one.chunks is not None]
+    context = contextvars.copy_context()
+    context.run(_is_own_write.set, all(isinstance(one, Array) for one in lazy))
+    return context.run(_with_engine, write, *args, **settings)
+
+
+def _choose_stored_chunks(
+    choose: _Function, /, enc_chunks: object, var_chunks: Any, *args: object, **settings: object
+) -> object:
+    """Give a new Zarr array the variable's longest chunks, as `da.to_zarr` does. xarray would refuse uneven ones."""
+    if _is_own_write.get() and var_chunks:
+        var_chunks = tuple((max(parts),) for parts in var_chunks)
+    return choose(enc_chunks, var_chunks, *args, **settings)
+
+
+def _check_alignment(check: _Function, /, *args: object, **settings: Any) -> object:
+    """Check only the edges of the written region. Inside it, `store` gives each Zarr chunk a single writer."""
+    for name in borrowed_xarray.CHUNKS_TO_ALIGN:
+        if _is_own_write.get() and settings.get(name):
+            settings[name] = tuple((sum(parts),) for parts in settings[name])
+    return check(*args, **settings)
 
 
 def _with_engine(write: _Function, /, *args: object, **settings: object) -> object:

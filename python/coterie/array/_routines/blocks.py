@@ -496,7 +496,7 @@ def map_blocks(
         Arrays, and other arguments of the function, which are passed unchanged.
     dtype : dtype, optional
         The type of the returned elements. By default the function is called with arrays of one element to
-        find out. Numbers of another type are converted with a warning; booleans and changed values raise TypeError.
+        find out. Numbers and booleans of another type are converted with a warning; changed values raise TypeError.
     chunks : tuple, optional
         The lengths of the returned blocks, if they differ from those that the function receives.
     drop_axis, new_axis : int or sequence of int, optional

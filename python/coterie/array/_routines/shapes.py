@@ -754,15 +754,19 @@ def tile(A: ArrayLike, reps: ShapeLike) -> Array:  # noqa: N803 - NumPy's own na
 def roll(array: ArrayLike, shift: Any, axis: Axes = None) -> Array:
     """Shift elements along axes, wrapping around from the end to the beginning, as :func:`numpy.roll` does.
 
+    Unlike in Dask, the result has the chunks of the input.
+
     >>> da.roll(da.arange(5), 2).compute()
     array([3, 4, 0, 1, 2])
     """
     array = asarray(array)
     if axis is None:
-        return reshape(roll(ravel(array), int(np.sum(shift)), 0), array.shape) if array.ndim else array.copy()
+        if not array.ndim:
+            return array.copy()
+        flat = roll(ravel(array), int(np.sum(shift)), 0)
+        return reshape(flat, array.shape).rechunk(array.chunks)
     expression = node(array)
     shape = list(array.shape)
-    chunks = list(array.chunks)
     for one, along in np.broadcast(shift, as_tuple(axis)):
         rolled = axis_of(int(along), array.ndim)
         length = shape[rolled]
@@ -779,9 +783,7 @@ def roll(array: ArrayLike, shift: Any, axis: Axes = None) -> Array:
                 axes[rolled] = (rolled, start, 1)
                 parts.append((origin, expression.view(size, axes)))
             expression = ArrayNode.assemble(parts, shape)
-            bounds = {(bound - cut) % length for bound in chunking.cuts(chunks[rolled])}
-            chunks[rolled] = result_chunks.between(sorted({0, *bounds, length}))
-    return from_node(expression, chunks, array.dtype)
+    return from_node(expression, array.chunks, array.dtype)
 
 
 # ── Diagonals ────────────────────────────────────────────────────────────────────────────────────────────────────────
