@@ -74,6 +74,7 @@ from coterie.array import (
 )
 from coterie.array._core import running as _running
 from coterie.array._core.dispatch import register_by_name as _register_by_name
+from coterie.array._core.replay import record_functions as _record_functions
 from coterie.array._core.running import *
 from coterie.array._interop import dask as _dask
 from coterie.array._interop.dask import *
@@ -160,6 +161,7 @@ __array_api_version__ = "2024.12"
 # Do not register the functions in `_array_api` with NumPy. Calls such as `np.sort(x)` compute eagerly in Dask
 # and in earlier releases of this package, and programs rely on that.
 _register_by_name({name: globals()[name] for name in __all__ if name not in _array_api.__all__})
+_record_functions(globals())
 standard._inherited.update(  # noqa: SLF001 - a public module, which must not show this name
     {name: globals()[name] for name in (*__all__, "fft", "__array_api_version__", "__array_namespace_info__")}
 )

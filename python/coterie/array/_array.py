@@ -19,7 +19,7 @@ import numpy as np
 from coterie._base.borrowed import dask as borrowed_dask
 from coterie._engine import layers
 from coterie.array import standard
-from coterie.array._core import base, chunking, earlier, foreign, interface, running
+from coterie.array._core import base, chunking, earlier, foreign, interface, replay, running
 from coterie.array._core.earlier import also_accepts
 from coterie.array._core.masks import has_mask, is_masked
 from coterie.array._core.resolver import boxed
@@ -66,23 +66,31 @@ def _operators(name: str, ufunc: np.ufunc) -> tuple[_Operator, _Operator]:
     return _operator(f"__{name}__", ufunc), _operator(f"__r{name}__", ufunc, is_reflected=True)
 
 
-def _without_matrices(operator: _Operator) -> _Operator:
-    """Make ``*`` refuse an `np.matrix`, for which NumPy would compute the matrix product."""
+def _without_matrices(operator: _Operator, is_reflected: bool) -> _Operator:
+    """Make ``*`` refuse an `np.matrix` if NumPy would compute a matrix product that has other elements."""
 
     @functools.wraps(operator)
     def checked(self: interface.Array, other: Any) -> Any:
-        if isinstance(other, np.matrix):
+        operands = (other, self) if is_reflected else (self, other)
+        if isinstance(other, np.matrix) and _has_matrix_product(*operands):
             raise TypeError("* is ambiguous for a numpy.matrix; use @ for the matrix product, or np.multiply")
         return operator(self, other)
 
     return checked
 
 
+def _has_matrix_product(left: Any, right: Any) -> bool:
+    """Whether the shapes allow a product of matrices with several terms in each sum. A vector counts as a row."""
+    columns = left.shape[-1] if left.ndim else 1
+    rows = right.shape[-2] if right.ndim > 1 else 1
+    return bool(columns == rows != 1) or math.isnan(columns + rows)
+
+
 class _InstallsHooks:
     """A method that installs the xarray hooks when it is looked up on an instance. NumPy looks on the class."""
 
     def __init__(self, method: Function) -> None:
-        self._method = method
+        self._method = replay.record_method(method)
 
     def __get__(self, array: Array | None, owner: type | None = None) -> Callable[..., Any]:
         if array is None:
@@ -143,7 +151,9 @@ class Array(interface.Array):
 
     @property
     def shape(self) -> Shape:
-        """The length along each axis; nan where it is not known yet."""
+        """The length along each axis; nan where it is not known yet. Lengths that come from Dask are computed now."""
+        if self._state.unresolved is not None and base.is_called_by_program():
+            base.try_counting(self)
         return tuple(map(sum, self.chunks))
 
     @property
@@ -154,6 +164,8 @@ class Array(interface.Array):
     @property
     def size(self) -> Any:
         """The number of elements."""
+        if self._state.unresolved is not None and base.is_called_by_program():
+            base.try_counting(self)
         return math.prod(self.shape)
 
     @property
@@ -164,6 +176,8 @@ class Array(interface.Array):
     @property
     def nbytes(self) -> Any:
         """The size of all elements in bytes."""
+        if self._state.unresolved is not None and base.is_called_by_program():
+            base.try_counting(self)
         return self.size * self.itemsize
 
     @property
@@ -422,7 +436,7 @@ class Array(interface.Array):
 
     __add__, __radd__ = _operators("add", np.add)
     __sub__, __rsub__ = _operators("sub", np.subtract)
-    __mul__, __rmul__ = map(_without_matrices, _operators("mul", np.multiply))
+    __mul__, __rmul__ = map(_without_matrices, _operators("mul", np.multiply), (False, True))
     __truediv__, __rtruediv__ = _operators("truediv", np.true_divide)
     __floordiv__, __rfloordiv__ = _operators("floordiv", np.floor_divide)
     __mod__, __rmod__ = _operators("mod", np.remainder)
@@ -713,6 +727,7 @@ class Array(interface.Array):
 
 
 base.register_array_class(Array)
+replay.record_methods(Array, properties=("T", "mT", "real", "imag"))
 
 
 def _unpickled(expression: bytes) -> interface.Array:

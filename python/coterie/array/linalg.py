@@ -26,7 +26,7 @@ import numpy as np
 from numpy.linalg import LinAlgError
 
 from coterie.array import random
-from coterie.array._core import calls, chunking
+from coterie.array._core import calls, chunking, replay
 from coterie.array._core.base import Array, is_unresolved, known_shape
 from coterie.array._core.dispatch import dispatch, ignores_dask_masks
 from coterie.array._core.types import ArrayLike, Axes, DTypeLike, NDArray, Shape
@@ -713,3 +713,6 @@ def vector_norm(
     shape = [*(x.shape[one] for one in others), math.prod(known_shape(x)[one] for one in axes)]
     norms = norm(x.transpose([*others, *axes]).reshape(shape), ord, -1)
     return norms.reshape([1 if one in axes else n for one, n in enumerate(x.shape)]) if keepdims else norms
+
+
+replay.record_functions(globals())

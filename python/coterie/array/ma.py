@@ -25,6 +25,7 @@ from typing import Any
 
 import numpy as np
 
+from coterie.array._core import replay
 from coterie.array._core.base import Array, assign
 from coterie.array._core.foreign import may_have_mask
 from coterie.array._core.interface import SplitEvery
@@ -311,3 +312,6 @@ def where(condition: ArrayLike, x: object = None, y: object = None) -> Any:
     # Unlike in `np.where`, a Python number counts as an array of 64-bit elements.
     x, y = (one if one is np.ma.masked else elementwise.asarray(one) for one in (x, y))
     return mask_rules.where(condition, x, y)
+
+
+replay.record_functions(globals())

@@ -12,7 +12,7 @@ from __future__ import annotations
 import numpy as np
 
 from coterie.array._core import chunking
-from coterie.array._core.base import Array
+from coterie.array._core.base import Array, try_counting
 from coterie.array._core.types import ArrayLike, NDArray
 from coterie.array._routines import elementwise
 from coterie.array._routines.indexing import take
@@ -49,6 +49,7 @@ def trim_internal(x: ArrayLike, axes: object, boundary: object = None) -> Array:
     array([0, 1, 2, 3])
     """
     trimmed = elementwise.asarray(x)
+    try_counting(trimmed)
     for axis, border in enumerate(borders_of(axes, boundary, trimmed.ndim)):
         parts = trimmed.chunks[axis]
         blocks = zip(chunking.cuts(parts), border.inner(parts), strict=False)

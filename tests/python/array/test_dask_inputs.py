@@ -10,7 +10,8 @@ import numpy as np
 import pytest
 
 import coterie.array as da
-from coterie.array._core import spilling
+from coterie.array._core import backups, spilling
+from coterie.exceptions import UnavailableError
 
 MATRIX = np.cov(np.random.default_rng(0).random((4, 9)))
 INTEGERS = np.array([0, 1, 1, 2, 3, 5])
@@ -32,6 +33,9 @@ IGNORING = {
     "histogramdd": (MATRIX, 2, [(-1, 1)] * 4),  # NumPy 2.1 takes a missing range from the unmasked elements
     "einsum": ("ij->i", MATRIX),
     "linalg.solve": (MATRIX, MATRIX),
+    "piecewise": (INTEGERS, [INTEGERS > 1], [np.negative]),
+    "ravel_multi_index": (INTEGERS[None], (6,)),
+    "lib.stride_tricks.sliding_window_view": (INTEGERS, 2),
     "unravel_index": (INTEGERS, (2, 3)),
 }
 RESPECTING = ["argsort", "gradient", "median", "sort", "unique"]
@@ -168,7 +172,8 @@ def test_a_mask_that_dask_does_not_declare():
         assert_same(da.ma.getmaskarray(x), values.mask)
         assert_same(da.histogram(x), np.histogram(values))
         with pytest.raises(TypeError, match=r"map_blocks\(np.ma.asarray\)"):
-            da.sum(x).compute()
+            da.from_dask(x).sum().compute()
+        assert da.sum(x).compute() == values.sum()
         assert da.sum(x.map_blocks(np.ma.asarray)).compute() == values.sum()
 
 
@@ -188,6 +193,12 @@ def test_fill_values_diagonals_and_choices():
         lambda x, xp: xp.cov(MATRIX, aweights=abs(x[:, 0])),
         lambda x, xp: len(xp.ravel(x)),
         lambda x, xp: xp.shape(x),
+        lambda x, xp: xp.sort(x).shape,
+        lambda x, xp: (xp.sort(x) + 1).size,
+        lambda x, xp: xp.flip(x).nbytes,
+        lambda x, xp: np.shape(xp.flip(x)),
+        lambda x, xp: np.size(xp.flip(x)),
+        lambda x, xp: xp.random.default_rng().normal(x, 0),
         lambda x, xp: xp.split(x, 2),
         lambda x, xp: xp.linalg.det(x),
         lambda x, xp: xp.linalg.solve(MATRIX, x),
@@ -195,6 +206,18 @@ def test_fill_values_diagonals_and_choices():
 )
 def test_an_unknown_length_is_computed_when_it_is_needed(program):
     assert_same(program(selected(MATRIX), da), program(MATRIX, np))
+
+
+def test_an_unknown_length_is_not_computed_before_it_is_needed():
+    reads = []
+    x = selected(INTEGERS).map_blocks(lambda block: reads.append(1) or block, meta=INTEGERS[:0])
+    y = da.flip(x) + 1
+    assert "nan" in repr(y)
+    assert not reads
+    target = np.zeros(6)
+    y.store(target)
+    assert_same(target, INTEGERS[::-1] + 1)
+    assert len(reads) == 2
 
 
 @pytest.mark.requires(package="distributed")
@@ -225,6 +248,25 @@ class TestDasksDefaultClient:
         client.close()
         assert total.compute() == 0
 
+    def test_may_close_before_a_result_of_its_arrays_is_computed(self, client):
+        x = lazy(INTEGERS).persist()
+        frame = x.to_dask_dataframe().persist()
+        inputs = x, x * 1, x[x > 0], x[x > 0].persist(), dask.array.ma.masked_equal(x, 0), frame
+        totals = [*map(da.sum, inputs), da.map_blocks(np.sort, x).sum()]
+        where = da.map_blocks(lambda block: block * ("Dask" in threading.current_thread().name), x)
+        assert {one.compute() for one in (*totals, where.sum())} == {12}
+        client.close()
+        assert {one.compute() for one in totals} == {12}
+
+    def test_does_not_send_large_arrays_here(self, client, monkeypatch):
+        monkeypatch.setattr(backups, "SIZE_MAX", 8)
+        x = lazy(INTEGERS).persist()
+        totals = da.sum(x), da.sum(x[x > 0])
+        client.close()
+        for total in totals:
+            with pytest.raises(UnavailableError, match="has closed"):
+                total.compute()
+
     def test_releases_them_after_an_error(self, client):
         x = lazy(INTEGERS).map_blocks(lambda block: block + 1 // int(block[0]), meta=INTEGERS[:0])
         with pytest.raises(ZeroDivisionError):
@@ -241,8 +283,11 @@ class TestDasksDefaultClient:
     @pytest.mark.skipif("fork" not in multiprocessing.get_all_start_methods(), reason="needs fork")
     @pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
     @pytest.mark.usefixtures("client")
-    def test_is_not_awaited_by_a_forked_child(self):
-        total = da.sum(lazy(INTEGERS))
+    @pytest.mark.parametrize("persists", [False, True])
+    @pytest.mark.parametrize("make", [lazy, selected])
+    def test_is_not_awaited_by_a_forked_child(self, make, persists):
+        x = make(INTEGERS)
+        total = da.sum(x.persist() if persists else x)
         child = multiprocessing.get_context("fork").Process(target=lambda: assert_same(total, 12))
         child.start()
         child.join(20)

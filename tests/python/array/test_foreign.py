@@ -10,6 +10,7 @@ import pickle
 import re
 import sys
 import time
+import warnings
 import weakref
 from pathlib import Path
 
@@ -126,6 +127,7 @@ def test_arrays_of_dask_stay_lazy_and_give_its_values_chunks_and_reads(name, arg
         for one, other in zip(results, theirs, strict=True):
             # For a running sum of all elements, Dask takes the number of chunks as their length.
             is_comparable = isinstance(one, da.Array) and (name, arguments) != ("cumsum", "x")
+            is_comparable &= not name.endswith(("roll", "fftshift"))  # they keep their input's chunks
             if is_comparable and hasattr(other, "chunks") and not math.isnan(other.size + one.size):
                 assert one.chunks == other.chunks
 
@@ -153,6 +155,9 @@ REFUSED = {
     "astropy": lambda values: values * importlib.import_module("astropy.units").deg,
     "pint": lambda values: importlib.import_module("pint").Quantity(values, "degree"),
 }
+WITHOUT_UNIT = [
+    "argmax", "argmin", "argsort", "argwhere", "count_nonzero", "flatnonzero", "nanargmax", "nanargmin", "nonzero",
+]  # fmt: skip
 PACKAGES = {"hdf5": "h5py", "astropy": "astropy", "pint": "pint"}
 
 
@@ -191,22 +196,29 @@ def test_stored_arrays_and_tables_give_the_values_of_their_elements(kind):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", kinds(REFUSED))
-def test_what_chunks_cannot_hold_is_refused_with_the_remedy(kind):
+def test_what_chunks_cannot_hold_is_reported_with_the_remedy(kind):
     inputs = {name: REFUSED[kind](values) for name, values in VALUES.items()}
     failures = {}
     for name, arguments in (one for one in DIRECT if one[0] != "map_blocks"):
+        is_ufunc = isinstance(getattr(da, name, None), da.Ufunc)
+        if is_ufunc or (kind in ("astropy", "pint") and name in WITHOUT_UNIT):
+            continue
         try:
-            call(da, name, arguments, inputs)
+            with warnings.catch_warnings():
+                warnings.filterwarnings("error", ".*plain NumPy arrays")
+                call(da, name, arguments, inputs)
             failures[name, arguments] = "accepted"
         except Exception as error:
-            if not isinstance(error, TypeError) or not re.search("; (use|make|pass) ", str(error)):
+            if not isinstance(error, (TypeError, RuntimeWarning)) or not re.search(
+                "; (use|make|pass) ", str(error)
+            ):
                 failures[name, arguments] = repr(error)[:150]
     assert not failures, "\n".join(map(str, failures.items()))
 
 
 @pytest.mark.requires(package="astropy")
 @pytest.mark.slow
-def test_a_fits_table_is_refused_and_its_columns_are_right(tmp_path):
+def test_a_fits_table_gives_its_decoded_columns(tmp_path):
     from astropy.io import fits  # noqa: PLC0415
     from astropy.table import Table  # noqa: PLC0415
 
@@ -214,7 +226,10 @@ def test_a_fits_table_is_refused_and_its_columns_are_right(tmp_path):
     assert da.sum(Table({"a": np.ma.masked_less([1, 2], 2)})["a"]).compute() == 2
     rows = fits.getdata(tmp_path / "a.fits")
     with pytest.raises(TypeError, match="one column"):
-        da.from_array(rows)
+        da.flip(rows)
+    assert da.from_array(rows).tolist() == [(1, False), (40000, True)]
+    Table({"a": [1.5, 2.5]}).write(tmp_path / "b.fits")
+    assert da.flip(fits.getdata(tmp_path / "b.fits"))["a"].tolist() == [2.5, 1.5]
     assert [da.from_array(rows[name]).tolist() for name in ("n", "flag")] == [[1, 40000], [False, True]]
 
 
@@ -250,6 +265,8 @@ def test_a_matrix_is_a_plain_array_except_for_its_product():
     assert (x @ matrix).tolist() == (values @ values).tolist()
     assert da.from_array(matrix).sum().compute() == 10
     assert x.map_blocks(np.matrix, dtype=float).tolist() == values.tolist()
+    assert (x * matrix[0]).tolist() == (values * values[0]).tolist()
+    assert (matrix * x.sum()).tolist() == (values * 10).tolist()
     for left, right in ((x, matrix), (matrix, x)):
         with pytest.raises(TypeError, match="use @"):
             left * right
@@ -394,13 +411,14 @@ def test_small_blocks_are_computed_though_the_declared_result_would_not_fit():
 @pytest.mark.parametrize("chunks", [None, (np.nan,)])
 def test_no_result_is_converted_in_silence(chunks):
     x = da.arange(4.0, chunks=2)
-    with pytest.raises(TypeError, match="dtype='bool'"):
-        x.map_blocks(lambda block: block > 1, dtype=x.dtype, chunks=chunks).compute()
     # In a free-threaded build, `pytest.warns` does not see the warnings of the engine's threads.
     scheduler = "synchronous" if getattr(sys.flags, "context_aware_warnings", False) else None
     with pytest.warns(RuntimeWarning, match="dtype='float64'"):
         result = x.map_blocks(lambda block: block + 1, dtype="f4", chunks=chunks).compute(scheduler=scheduler)
     assert result.dtype == "f4"
+    with pytest.warns(RuntimeWarning, match="dtype='bool'"):
+        mask = x.map_blocks(lambda block: block > 1, dtype="u1", chunks=chunks).compute(scheduler=scheduler)
+    np.testing.assert_array_equal(mask, np.array([0, 0, 1, 1], "u1"), strict=True)
 
 
 @pytest.mark.parametrize(
@@ -458,6 +476,37 @@ def test_operands_with_units_or_masks_of_their_own_are_refused_with_the_remedy()
     assert da.sum(nddata.CCDData(np.ones(2), unit="adu")).compute() == 2
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", kinds(["astropy", "pint"]))
+def test_a_quantity_is_accepted_where_its_unit_is_kept_or_may_not_matter(kind):
+    numbers = np.array([90.0, 0.0])
+    angles = REFUSED[kind](numbers)
+    assert np.asarray(da.sin(angles)).tolist() == [1, 0]
+    assert da.sum(angles / angles[0]).compute() == 1
+    for name in WITHOUT_UNIT:
+        assert_values(da.compute(*leaves(getattr(da, name)(angles))), leaves(getattr(np, name)(numbers)))
+    with pytest.warns(RuntimeWarning, match="to_value"):
+        assert da.from_array(angles).tolist() == [90, 0]
+    with pytest.warns(RuntimeWarning, match="to_value"):
+        assert da.ones(1).map_blocks(REFUSED[kind], dtype=float).compute(scheduler="sync") == 1
+    with pytest.raises(TypeError, match="to_value"):
+        da.concatenate([angles, angles])
+
+
+def test_a_ufunc_leaves_sparse_delayed_and_unaligned_operands_to_their_libraries():
+    assert da.sqrt(scipy.sparse.csr_array([[4.0, 0]])).toarray().tolist() == [[2, 0]]
+    assert da.add(dask.delayed(2), 1).compute() == 3
+    labeled = xr.DataArray(da.arange(4).reshape(2, 2), {"x": [0, 1]}, ("x", "y"))
+    for other in (labeled.T, labeled[::-1]):
+        assert not da.subtract(labeled, other).any()
+
+
+def test_a_subclass_with_its_own_ufuncs_gets_a_warning():
+    kind = type("Logged", (np.ndarray,), {"__array_ufunc__": lambda *_: NotImplemented})
+    with pytest.warns(RuntimeWarning, match="without the subclass"):
+        assert da.sum(np.ones(2).view(kind)).compute() == 2
+
+
 def test_comparing_bytes_with_text_warns():
     names = da.from_array(np.array([b"a", b"b"]))
     with pytest.warns(RuntimeWarning, match=r"astype\(str\)"):
@@ -481,11 +530,9 @@ def test_a_depth_may_be_a_float(depth):
     [
         lambda module: module.arange(10, chunks=4).view("u1"),
         lambda module: module.arange(10, chunks=4, dtype="i4").view("i8"),
-        lambda module: module.fft.fftshift(module.arange(42, chunks=21).reshape(6, 7)),
-        lambda module: module.fft.ifftshift(module.arange(49, chunks=-1).reshape(7, 7).rechunk((2, 7))),
     ],
 )
-def test_views_and_shifted_spectra_have_the_chunks_of_dask(make):
+def test_views_have_the_chunks_of_dask(make):
     assert make(da).chunks == make(dask.array).chunks
     np.testing.assert_array_equal(make(da), make(dask.array))
 

@@ -43,11 +43,16 @@ def test_functions_that_skip_nan_treat_nat_as_numpy_does(name, array):
         assert_as_in_numpy(f"np.nan{name}({array}{arguments})")
 
 
-@pytest.mark.parametrize("name", ["sum", "mean", "prod", "cumsum", "nansum", "nancumsum"])
-def test_a_dtype_that_would_convert_time_spans_is_refused(name):
-    for array, dtype in [("spans", "i8"), ("spans", "m8[s]"), ("small", "m8[s]")]:
-        with pytest.raises(TypeError, match="astype"):
-            getattr(da, name)(da.from_array(ARRAYS[array], 2), dtype=dtype)
+@pytest.mark.parametrize("name", ["sum", "mean", "cumsum", "nansum", "nancumsum"])
+def test_a_dtype_converts_time_spans(name):
+    hours = np.array([1, 2, 3], "m8[h]")
+    for dtype in ("i8", "m8[s]"):
+        actual = getattr(da, name)(da.from_array(hours, 2), dtype=dtype)
+        np.testing.assert_array_equal(actual, getattr(np, name)(hours.astype(dtype)))
+
+
+def test_a_position_to_insert_at_may_be_a_whole_float():
+    assert da.insert(da.arange(2), 1.0, 7).tolist() == [0, 7, 1]
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ it. They use `Array` from `interface` to recognize an array, and `new_array` to 
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -20,7 +21,7 @@ from coterie.array._core.types import Chunks, DType, DTypeLike, Shape
 
 __all__ = ["Array", "State"]
 
-_SCALARS = frozenset({bool, int, float, str})
+SCALARS = frozenset({bool, int, float, str})
 
 
 _array_class: type[Array]
@@ -50,6 +51,13 @@ def state_of(array: BaseArray) -> State:
 def from_node(node: ArrayNode, chunks: Sequence[Shape], dtype: DTypeLike | None) -> Array:
     """Create an array from an expression of the engine."""
     return new_array(node, tuple(chunks), np.dtype(dtype))
+
+
+def is_called_by_program() -> bool:
+    """Whether the running function was called from outside Coterie and Dask."""
+    caller = sys._getframe(1).f_back  # noqa: SLF001 - documented by Python
+    module = "" if caller is None else caller.f_globals.get("__name__") or ""
+    return not module.startswith(("coterie.", "dask.", "distributed."))
 
 
 def try_counting(array: BaseArray) -> bool:
@@ -86,6 +94,7 @@ def assign(array: BaseArray, other: BaseArray) -> None:
     state.token = None
     state.windows = None
     state.is_mapped = False
+    state.origin = None
 
 
 def is_same(one: BaseArray, other: BaseArray) -> bool:
@@ -108,7 +117,7 @@ def map_arrays(
         return change(thing)
     # Subclasses are left alone, since their constructors may take other arguments.
     if type(thing) in (list, tuple):
-        if _SCALARS.issuperset(map(type, thing)):  # a list of numbers may be long
+        if SCALARS.issuperset(map(type, thing)):  # a list of numbers may be long
             return type(thing)(thing)
         return type(thing)(map_arrays(change, one, matches) for one in thing)
     if isinstance(thing, tuple) and hasattr(thing, "_make"):  # a named tuple

@@ -61,7 +61,7 @@ def check_width(dtype: DType, name: str) -> None:
 def joined(blocks: NDArray, dtype: DType, name: str) -> tuple[NDArray, Chunks | int]:
     """Join a grid of blocks whose lengths were not known in advance; return the elements and their chunks."""
     for index in np.ndindex(blocks.shape):
-        check_plain(blocks[index], f"the result of {name}")
+        check_plain(blocks[index], f"the result of {name}", may_drop_unit=True)
         check_unmasked(blocks[index], dtype, name)
         blocks[index] = np.asarray(blocks[index])
     # An empty block often has the default dtype, which must not widen the others.

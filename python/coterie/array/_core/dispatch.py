@@ -24,6 +24,7 @@ from coterie.array._core.foreign import admit_all, may_have_mask
 from coterie.array._core.inference import call_on_ones, describe
 from coterie.array._core.masks import is_masked, refuse_mask
 from coterie.array._core.selection import before_selection
+from coterie.array._core.sources import has_unit
 from coterie.array._core.types import Function
 from coterie.array._core.unresolved import AwaitsElements, AwaitsLengths
 
@@ -66,6 +67,18 @@ def fills_dask_masks(function: _F) -> _F:
         return import_module("dask.array.ma").filled(x, np.nan) if x.dtype.kind == "f" else x
 
     return _converting(function, filled)
+
+
+def ignores_unit(function: _F) -> _F:
+    """Pass a function the numbers of a quantity, because its result is the same in any unit."""
+
+    @functools.wraps(function)
+    def wrapper(*args: Any, **kwargs: object) -> object:
+        if args and has_unit(args[0]) and not np.any(getattr(args[0], "mask", False)):
+            args = (np.asarray(args[0]), *args[1:])
+        return function(*args, **kwargs)
+
+    return cast("_F", wrapper)
 
 
 def _converting(function: _F, convert: Callable[[Any], object]) -> _F:

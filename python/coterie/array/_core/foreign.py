@@ -5,7 +5,7 @@
     xarray objects with chunks               give their arrays
     Zarr and similar arrays                  are read lazily, in multiples of their stored chunks
     HDF5 and netCDF variables                get such chunks, but are read at once, so that their file may be closed
-    units, sparse arrays, some subclasses    are refused with the remedy (see `sources.check_plain`)
+    units and sparse arrays                  are refused with the remedy (see `sources.check_plain`)
     delayed objects                          are refused where an array is needed, because their shape is unknown
 
 Everything else, such as numbers, lists, NumPy arrays and pandas objects, is left to NumPy.
@@ -17,7 +17,7 @@ import contextlib
 import functools
 import math
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
@@ -27,13 +27,19 @@ from coterie._base.borrowed import dask as borrowed_dask, dask_dataframe
 from coterie._coterie import ArrayNode
 from coterie._engine import layers
 from coterie._engine.scope import default_client, is_future, is_instance
-from coterie.array._core import calls, chunking, dask_graphs, stored
+from coterie.array._core import backups, calls, chunking, dask_graphs, stored
 from coterie.array._core.base import Array, from_node, map_arrays
-from coterie.array._core.expressions import Block, functions_in, operations_of
+from coterie.array._core.expressions import (
+    Block,
+    Region,
+    functions_in,
+    last_operation,
+    operations_of,
+)
 from coterie.array._core.masks import Masked
 from coterie.array._core.memory import from_numpy
-from coterie.array._core.resolver import Resolver, Unresolved
-from coterie.array._core.sources import Reader, check_plain, declared, dtype_of, fitting
+from coterie.array._core.resolver import Resolver, Unresolved, unresolved_of
+from coterie.array._core.sources import MisdeclaredError, Reader, check_plain, declared, dtype_of, fitting
 from coterie.array._core.types import Chunks, ChunksLike, DType, NDArray, Shape
 from coterie.array._core.unresolved import AwaitsElements, promise, resolved_inputs
 
@@ -43,8 +49,10 @@ if TYPE_CHECKING:
 _FAMILIAR = frozenset({np.ndarray, int, float, complex, bool, str, slice, type(None), list, tuple, dict})
 
 
-def admit(thing: Any) -> Any:
+def admit(thing: Any, *, backs_up: bool = True) -> Any:
     """Return a chunked array for data that is lazy or stored, and anything else unchanged.
+
+    A caller that computes the array at once needs no `backups`, and passes ``backs_up=False``.
 
     Raises
     ------
@@ -57,8 +65,10 @@ def admit(thing: Any) -> Any:
         raise TypeError("a delayed object has no shape and dtype; pass da.from_delayed(value, shape, dtype)")
     if is_lazy(thing):
         if stored.is_from(thing, "xarray"):
-            return admit(thing.data)
-        return _admit_masked(thing) if has_masked_chunks(thing) else from_dask(thing, is_implicit=True)
+            return admit(thing.data, backs_up=backs_up)
+        if has_masked_chunks(thing):
+            return _admit_masked(thing)
+        return from_dask(thing, is_implicit=True, backs_up=backs_up)
     check_plain(thing)
     if isinstance(thing, np.ndarray) or stored.is_from(thing, "xarray") or not is_source(thing):
         return thing
@@ -155,7 +165,9 @@ def from_source(
 # ── Dask ─────────────────────────────────────────────────────────────────────────────────────────────────────────────
 
 
-def from_dask(x: Any, *, is_implicit: bool = False, fill_value: object = None) -> Array:
+def from_dask(
+    x: Any, *, is_implicit: bool = False, backs_up: bool = True, fill_value: object = None
+) -> Array:
     """Convert an array or a data frame of Dask.
 
     An implicit conversion must work wherever `np.asarray(x)` would. So Dask's default client computes the chunks, and
@@ -165,17 +177,41 @@ def from_dask(x: Any, *, is_implicit: bool = False, fill_value: object = None) -
         x = import_module("dask.array").from_delayed(import_module("dask").delayed(x), (), x.dtype)
     # This also copies a Dask array, because a later assignment to it must not change the result.
     x = dask_dataframe.with_ordered_shuffles(x) if is_dask_array(x) else dask_dataframe.to_array(x)
-    check_plain(borrowed_dask.meta_of(x))
+    check_plain(borrowed_dask.meta_of(x), may_drop_unit=not is_implicit)
     if has_masked_chunks(x):
         ma = import_module("dask.array.ma")
-        data = from_dask(ma.getdata(x), is_implicit=is_implicit)
-        mask = from_dask(ma.getmaskarray(x), is_implicit=is_implicit)
+        data = from_dask(ma.getdata(x), is_implicit=is_implicit, backs_up=backs_up)
+        mask = from_dask(ma.getmaskarray(x), is_implicit=is_implicit, backs_up=backs_up)
         return promise(Masked(data, mask, fill_value), x.chunks, x.dtype)
+    client = _scheduling_client() if backs_up else None
     if x.size > 0 and default_client() is not None and layers.needs_futures(x):
-        futures = x.persist().dask
-        held = from_futures([futures[key] for key in dask_graphs.keys_of(x)], x.chunks, x.dtype)
-        return promise(_Blocks(x, x.chunks, x.dtype, "Dask"), x.chunks, x.dtype) if held is None else held
-    return from_graph(x, x.chunks, x.dtype, "Dask", is_implicit=is_implicit)
+        graph = x.persist().dask
+        futures = [graph[key] for key in dask_graphs.keys_of(x)]
+        if (held := from_futures(futures, x.chunks, x.dtype)) is not None:
+            return held if client is None else _with_backup(held, client, futures)
+        array = promise(_Blocks(x, x.chunks, x.dtype, "Dask"), x.chunks, x.dtype)
+    else:
+        array = from_graph(x, x.chunks, x.dtype, "Dask", is_implicit=is_implicit)
+    if client is not None and isinstance(blocks := unresolved_of(array), _Blocks):
+        blocks.backup = backups.back_up(client, import_module("distributed").futures_of(x))
+    return array
+
+
+def _with_backup(held: Array, client: Client, futures: Sequence[Future]) -> Array:
+    """Return an array that reads the same futures, or a copy of their values once their client has closed."""
+    backup = backups.back_up(client, futures, held.nbytes)
+
+    @functools.cache
+    def join_blocks() -> NDArray:
+        blocks = np.fromiter((backup.values()[one.key] for one in futures), object).reshape(held.numblocks)
+        return calls.joined(blocks, held.dtype, "a future")[0]
+
+    def read(_block: Block, region: Region, _inputs: object) -> NDArray:
+        return np.array(join_blocks()[tuple(slice(*span) for span in region)])
+
+    call: Any = last_operation(calls.node(held))
+    function = backups.WithBackup(call.function, backup, calls.wrap(read, "a future", [], held.dtype))
+    return from_node(call._replace(function=function).build([]), held.chunks, held.dtype)
 
 
 def reads_dask_array(array: Array) -> bool:
@@ -255,7 +291,19 @@ def _as_block(chunks: Chunks, dtype: DType, name: str, value: object, block: Blo
 
 
 def _checked(dtype: DType, name: str, value: object, shape: tuple[int, ...]) -> NDArray:
-    return np.asarray(declared(fitting(value, shape, name), dtype, name))
+    with _checking_declaration([value]):
+        return np.asarray(declared(fitting(value, shape, name), dtype, name))
+
+
+@contextlib.contextmanager
+def _checking_declaration(blocks: Iterable[object]) -> Iterator[None]:
+    """Turn the refusal of chunks into the error that `replay` handles."""
+    try:
+        yield
+    except (TypeError, ValueError) as cause:
+        error = MisdeclaredError(*cause.args)
+        error.is_masked = any(map(np.ma.is_masked, blocks))
+        raise error from None
 
 
 def from_futures(futures: Sequence[Future], chunks: Sequence[Shape], dtype: DType) -> Array | None:
@@ -275,6 +323,8 @@ def from_futures(futures: Sequence[Future], chunks: Sequence[Shape], dtype: DTyp
 class _Blocks(Unresolved):
     """Chunks of unknown size in bytes. Dask's scheduler computes those of all such inputs together."""
 
+    backup: backups.Backup | None = None
+
     def __init__(self, collection: Any, chunks: Chunks, dtype: DType, name: str) -> None:
         super().__init__()
         self.collection = collection
@@ -289,10 +339,16 @@ class _Blocks(Unresolved):
             inputs = [one.collection for one in steps]
             keys = [dask_graphs.keys_of(one) for one in inputs]
             get: Any = import_module("dask.base").get_scheduler() or layers.threaded_scheduler(None)
-            results = get(dask_graphs.merged(inputs, [key for own in keys for key in own]), keys)
+            graph = dask_graphs.merged(inputs, [key for own in keys for key in own])
+            if needed := [one.backup for one in steps if one.backup and one.backup.is_needed]:
+                graph = backups.restore_futures(graph, needed)
+                get = import_module("dask").get  # a forked child has neither the client nor Dask's threads
+            results = get(graph, keys)
             computed.update(zip(steps, results, strict=True))
         blocks = np.fromiter(computed.pop(self), object).reshape(self._counts)
-        return resolver.keep_result(*calls.joined(blocks, self._dtype, self._name))
+        with _checking_declaration(blocks.flat):
+            elements, chunks = calls.joined(blocks, self._dtype, self._name)
+        return resolver.keep_result(elements, chunks)
 
 
 # For each running computation, the chunks that Dask has computed for steps that are still to come.

@@ -46,7 +46,7 @@ class Array(BaseArray):
     ) -> None: ...
     @property
     def shape(self) -> Shape:
-        """The length along each axis; nan where it is not known yet."""
+        """The length along each axis; nan where it is not known yet. Lengths that come from Dask are computed now."""
     @property
     def ndim(self) -> int:
         """The number of axes."""

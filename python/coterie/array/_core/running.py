@@ -198,7 +198,7 @@ def compute(
         # This recurses only once, because the inner call passes nothing but arrays.
         again = functools.partial(compute, memory_limit=memory_limit, progress=progress, engine=engine)
         if arrays_in(args):
-            args = map_arrays(foreign.admit, args, _has_numpy_chunks)
+            args = _admit_dask_arrays(args)
         results = replaced(lambda arrays: again(*arrays, **local, **options), args)
         # Like `dask.compute`, also compute Dask collections and xarray objects.
         return _with_others_computed(results)
@@ -210,7 +210,7 @@ def compute(
             raise ConfigError("memory_limit applies only to this machine; it cannot be combined with engine=")
         if threads or num_workers:
             message = "threads= and num_workers= apply only to this machine; an engine uses all its workers"
-            warnings.warn(message, RuntimeWarning, stacklevel=2)
+            warnings.warn(message, RuntimeWarning, stacklevel=3)
         from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - only clusters need it
 
         # Nested computations, such as finding an unknown length, use the same engine.
@@ -245,6 +245,10 @@ def _with_limit(local: _Settings, memory_limit: float | str | None) -> _Settings
     # The limit applies only to this machine, so no step may choose a cluster.
     scheduler = "threads" if thread_count(**local) else "sync"
     return {**local, "scheduler": scheduler, "memory_limit": memory_limit}
+
+
+def _admit_dask_arrays(args: tuple[object, ...]) -> tuple[Any, ...]:
+    return map_arrays(functools.partial(foreign.admit, backs_up=False), args, _has_numpy_chunks)
 
 
 def _has_numpy_chunks(thing: Any) -> bool:
@@ -398,7 +402,7 @@ def persist(*args: object, **settings: Any) -> tuple[Any, ...]:
                 return _persist_remotely(arrays, engine, settings.get("progress", False))
         return _in_memory(arrays, settings)
 
-    return replaced(kept, map_arrays(foreign.admit, args, _has_numpy_chunks))
+    return replaced(kept, _admit_dask_arrays(args))
 
 
 def load(arrays: list[Array], reason: str, **settings: Any) -> list[Array]:

@@ -11,7 +11,7 @@ import warnings
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -45,35 +45,83 @@ def holding(lock: Any) -> Iterator[None]:
             yield
 
 
-def check_plain(thing: Any, what: str = "an input") -> None:
-    """Raise TypeError for an array whose elements would mean something else in a plain NumPy array."""
+def check_plain(thing: Any, what: str = "an input", *, may_drop_unit: bool = False) -> None:
+    """Raise TypeError for an array whose elements would mean something else in a plain NumPy array; warn if they might.
+
+    `may_drop_unit` is for a program that asks for the conversion, and so may keep track of the unit itself.
+    """
     if type(thing) is np.ndarray or isinstance(thing, Array):
         return
     if isinstance(thing, np.ma.MaskedArray):
         thing = np.ma.getdata(thing)
     elif is_from(thing, *borrowed_xarray.LABELED_ARRAYS):
         thing = borrowed_xarray.data_of(getattr(thing, "variable", thing))
-    if (remedy := _remedy(thing)) is not None:
+    if (loss := _find_loss(thing, may_drop_unit)) is not None:
         kind = f"{type(thing).__module__.partition('.')[0]}.{type(thing).__name__}"
-        raise TypeError(f"{what} is a {kind}, but chunks can only be plain NumPy arrays; {remedy}")
+        message = f"{what} is a {kind}, but chunks can only be plain NumPy arrays; {loss.remedy}"
+        if loss.is_refused:
+            raise TypeError(message)
+        warnings.warn(message, RuntimeWarning, stacklevel=1)
 
 
-def _remedy(thing: object) -> str | None:
-    """Return what to use in place of an array that cannot be a chunk; None for any other object."""
+class _Loss(NamedTuple):
+    """What to use in place of an array that cannot be a chunk, and whether going on would give wrong results."""
+
+    remedy: str
+    is_refused: bool = True
+
+
+def _find_loss(thing: Any, may_drop_unit: bool) -> _Loss | None:
     kind: Any = type(thing)
-    if hasattr(kind, "to_value") or (hasattr(kind, "magnitude") and hasattr(kind, "units")):
-        return "use the numbers in a unit of your choice: x.to_value(unit), or with pint x.m_as(unit)"
+    has_own_ufuncs = isinstance(thing, np.ndarray) and kind.__array_ufunc__ is not np.ndarray.__array_ufunc__
+    if has_own_ufuncs and np.any(getattr(thing, "mask", False)):
+        return _Loss("use np.ma.array(np.asarray(x), mask=x.mask)")
+    if has_unit(thing):
+        remedy = "use the numbers in a unit of your choice: x.to_value(unit), or with pint x.m_as(unit)"
+        unit = getattr(thing, "unit", getattr(thing, "units", None))
+        return None if str(unit) in ("", "dimensionless") else _Loss(remedy, not may_drop_unit)
     if hasattr(kind, "nnz"):
-        return "make each chunk dense, by toarray() or todense(), or keep the array in dask.array"
+        return _Loss("make each chunk dense, by toarray() or todense(), or keep the array in dask.array")
     if is_from(thing, "astropy.nddata") and np.any(getattr(thing, "mask", False)):
-        return "use np.asanyarray(x), which keeps the mask, or x.data"
-    is_subclass = isinstance(thing, np.ndarray)
-    if is_subclass and kind.__array_ufunc__ is not np.ndarray.__array_ufunc__:
-        return "use np.asarray(x) if the numbers mean the same without the subclass"
-    # A table with a method `field` of its own, as in FITS files, decodes its columns when they are accessed.
-    if is_subclass and getattr(kind, "field", np.recarray.field) is not np.recarray.field:
-        return "use one column at a time, as in x['name']"
-    return None
+        return _Loss("use np.asanyarray(x), which keeps the mask, or x.data")
+    if has_own_ufuncs:
+        return _Loss("use np.asarray(x) if the numbers mean the same without the subclass", is_refused=False)
+    return _Loss("use one column at a time, as in x['name']") if _encoded_columns(thing) else None
+
+
+def has_unit(thing: object) -> bool:
+    """Whether an object is a quantity, as of astropy or pint."""
+    kind = type(thing)
+    return hasattr(kind, "to_value") or (hasattr(kind, "magnitude") and hasattr(kind, "units"))
+
+
+def decode_table(table: Any) -> Any:
+    """Return plain records for a table that stores columns in another form, and any other object itself."""
+    decoded = _encoded_columns(table)
+    if not decoded:
+        return table
+    columns = {name: decoded.get(name, np.asarray(table)[name]) for name in table.dtype.names}
+    fields = [(name, column.dtype, column.shape[1:]) for name, column in columns.items()]
+    return np.asarray(np.rec.fromarrays(list(columns.values()), dtype=fields))
+
+
+def _encoded_columns(table: Any) -> dict[str, NDArray]:
+    """Return the columns, except text, that a table decodes when they are accessed, as FITS does with scaled numbers."""
+    if not isinstance(table, np.recarray) or type(table).field is np.recarray.field:
+        return {}
+    stored = np.asarray(table)
+    columns = {name: np.asarray(table.field(name)) for name in stored.dtype.names or ()}
+    return {
+        name: column
+        for name, column in columns.items()
+        if column.dtype.kind not in "SU" and not np.may_share_memory(column, stored)
+    }
+
+
+class MisdeclaredError(TypeError, ValueError):
+    """A chunk from Dask has a mask, a dtype or a shape that was not declared."""
+
+    is_masked = False
 
 
 def check_unmasked(block: object, dtype: DType, name: str) -> None:
@@ -133,7 +181,7 @@ class ShapeError(ValueError):
 
 def fitting(block: Any, shape: tuple[int, ...], name: str, remedy: str = REMEDY) -> NDArray:
     """Reshape a block that a function returned to the declared shape. Only axes of length one may differ."""
-    check_plain(block, f"the result of {name}")
+    check_plain(block, f"the result of {name}", may_drop_unit=True)
     # A traced function returns a lazy array, which must not be computed.
     block = block if isinstance(block, Array) else np.asanyarray(block)
     if block.shape == shape:
@@ -217,7 +265,7 @@ class Reader:
                     f"reading {self._name} gives {type(block).__name__}, and chunks can only be NumPy arrays; "
                     "leave out asarray=False to convert them"
                 )
-            check_plain(block, f"a part of {self._name}")
+            check_plain(block, f"a part of {self._name}", may_drop_unit=True)
             # Hold the locks during the conversion, because a lazy object does not read its file until now.
             block = block if isinstance(block, np.ndarray) else np.asarray(block)
         shape = tuple(end - start for start, end in region)

@@ -32,7 +32,7 @@ from coterie.array._core.expressions import Block, Call, Fold, Operation, Scan, 
 from coterie.array._core.homes import Persisted
 from coterie.array._core.masks import is_masked, parts_of
 from coterie.array._core.resolver import boxed
-from coterie.array._core.sources import check_plain
+from coterie.array._core.sources import MisdeclaredError
 from coterie.array._core.threads import inside, this_thread
 from coterie.array._core.types import DTypeLike, NDArray
 from coterie.array._routines import creation
@@ -89,7 +89,7 @@ def from_dask(x: Any) -> Array:
     np.float64(16.0)
     """
     # Our arrays also pass for Dask arrays.
-    return x.copy() if isinstance(x, Array) else foreign.from_dask(x)
+    return x.copy() if isinstance(x, Array) else foreign.from_dask(x, backs_up=False)
 
 
 def from_delayed(
@@ -112,7 +112,6 @@ def from_delayed(
     if dtype is None and meta is None:
         raise ValueError("from_delayed() needs the argument dtype=, as the object is not computed yet")
     kind = np.dtype(meta.dtype if dtype is None else dtype)
-    check_plain(meta, "meta=")
     value = layers.started(value)
     chunks = tuple((length,) for length in shape)
     is_graph = hasattr(value, "dask") and hasattr(value, "key")
@@ -238,6 +237,7 @@ class _Tasks(layers.Layer):
         self._name = token(x)
         self.array = x.copy()
         state_of(self.array).token = self._name
+        state_of(self.array).origin = state_of(x).origin
 
     @functools.cached_property
     def is_shared(self) -> bool:
@@ -326,7 +326,13 @@ class _Task:
         # none on the main thread either: Dask runs a task there only if the user chose a single-threaded scheduler.
         is_alone = self._part is not None or threading.current_thread() is threading.main_thread()
         with inside(deep=is_alone or this_thread.deep):
-            return self._computed()
+            try:
+                return self._computed()
+            except MisdeclaredError as error:
+                origin = state_of(self._x).origin
+                if origin is None or not error.is_masked:
+                    raise
+                return _Task(origin.masked.rechunk(self._x.chunks), self._part)()
 
     def _computed(self) -> object:
         x = self._x if self._part is None else self._x[self._part]

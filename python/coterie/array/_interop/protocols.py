@@ -12,7 +12,7 @@ import numpy as np
 
 from coterie.array import linalg
 from coterie.array._core import calls, foreign, running, stored
-from coterie.array._core.base import Array, assign, is_unresolved, map_arrays
+from coterie.array._core.base import Array, assign, is_unresolved, map_arrays, try_counting
 from coterie.array._core.dispatch import IMPLEMENTATIONS, dispatch
 from coterie.array._core.sources import check_plain
 from coterie.array._core.threads import this_thread
@@ -206,6 +206,7 @@ def signature(function: Function) -> inspect.Signature:
 
 
 def _size(a: Array, axis: int | None = None) -> object:
+    try_counting(a)
     return a.size if axis is None else a.shape[axis]
 
 

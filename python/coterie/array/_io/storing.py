@@ -18,7 +18,7 @@ import numpy as np
 from coterie._base.borrowed import xarray as borrowed_xarray
 from coterie._base.system import files, paths
 from coterie.array._core import chunking, dask_graphs, foreign, running
-from coterie.array._core.base import Array
+from coterie.array._core.base import Array, try_counting
 from coterie.array._core.calls import node
 from coterie.array._core.expressions import (
     Block,
@@ -234,6 +234,7 @@ def _stays(steps: Sequence[Operation], first: int, shape: tuple[int, ...]) -> bo
 
 def _region(source: Array, target: object, region: Any) -> _Region:
     """Return the indices of the target to write to: a range or an array for each axis of the source."""
+    try_counting(source)
     shape = getattr(target, "shape", None)
     whole = (slice(None),) * source.ndim if region is None else region
     parts = list(whole) if isinstance(whole, tuple) else [whole]

@@ -12,7 +12,7 @@ from numpy import can_cast, finfo, iinfo, isdtype
 
 from coterie.array._core import calls
 from coterie.array._core.base import Array, known_shape
-from coterie.array._core.dispatch import dispatch, like
+from coterie.array._core.dispatch import dispatch, ignores_unit, like
 from coterie.array._core.types import ArrayLike, DTypeLike, NDArray
 from coterie.array._routines import creation, elementwise, products, ranking, reductions, sets, shapes, ufuncs
 from coterie.array._routines.arguments import axes_of
@@ -150,6 +150,7 @@ def sort(
     return _ordered(x, axis, descending, stable, kind, as_indices=False)
 
 
+@ignores_unit
 def argsort(
     x: ArrayLike, /, axis: int | None = -1, *, descending: bool = False, stable: bool = True, kind: Any = None
 ) -> Array:

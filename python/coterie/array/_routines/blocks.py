@@ -28,7 +28,7 @@ from coterie.array._core.expressions import Block, BlockFunction, BlockSpan, Opa
 from coterie.array._core.homes import Home
 from coterie.array._core.masks import MASKED, has_mask, is_masked, with_mask
 from coterie.array._core.selection import selection_of
-from coterie.array._core.sources import check_plain, declared, exact, fitting, takes
+from coterie.array._core.sources import declared, exact, fitting, takes
 from coterie.array._core.stored import is_from
 from coterie.array._core.threads import inside
 from coterie.array._core.types import ArrayLike, Chunks, DType, DTypeLike, NDArray, Shape
@@ -67,7 +67,6 @@ def _result_dtype(
     name: str, func: _Function, args: Sequence[object], kwargs: _Named, dtype: DTypeLike | None, meta: Any
 ) -> DType:
     """Return the dtype of a function's blocks: from `dtype`, from `meta`, or else from a trial call."""
-    check_plain(meta, "meta=")
     if dtype is None and is_from(meta, "pandas") and hasattr(meta, "columns"):
         raise TypeError(
             f"{name} makes arrays, but meta= is a data frame; use x.to_dask_array().{name}(...) to get a data frame"

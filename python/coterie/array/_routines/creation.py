@@ -14,7 +14,7 @@ from coterie.array._core import calls, chunking, earlier, foreign
 from coterie.array._core.base import Array, arrays_in, from_node, known_shape, with_chunks
 from coterie.array._core.dispatch import like
 from coterie.array._core.memory import from_numpy
-from coterie.array._core.sources import check_plain
+from coterie.array._core.sources import check_plain, decode_table
 from coterie.array._core.types import ArrayLike, ChunksLike, DType, DTypeLike, NDArray, ShapeLike
 from coterie.array._routines import elementwise, shapes
 from coterie.array._routines.arguments import as_shape
@@ -85,7 +85,7 @@ def full(
     """
     check("full", Named, layout)
     lengths = _shape(shape)
-    check_plain(fill_value)
+    check_plain(fill_value, may_drop_unit=True)
     value = np.array(fill_value, dtype)
     if value.ndim:
         raise ValueError(f"fill_value must be scalar, not an array of shape {value.shape}")
@@ -509,7 +509,8 @@ def from_array(
         x = foreign.admit(x)
         return x if isinstance(chunks, str) and chunks == "auto" else x.rechunk(chunks)
     if getitem is None:
-        check_plain(x)
+        x = decode_table(x)
+        check_plain(x, may_drop_unit=True)
     if isinstance(x, np.ma.MaskedArray):
         return from_numpy(x, chunks, copy)
     if not isinstance(meta, np.ndarray | np.generic | None):

@@ -123,7 +123,7 @@ def apply(ufunc: np.ufunc, *operands: Any) -> Any:
             message = (
                 "bytes never equal strings; convert the bytes with x.astype(str) before you compare them"
             )
-            warnings.warn(message, RuntimeWarning, stacklevel=3)
+            warnings.warn(message, RuntimeWarning, stacklevel=4)
         compare = operator.eq if ufunc is np.equal else operator.ne
         return mapped(compare, compare.__name__, list(map(asarray, operands)), bool)
     try:
@@ -576,6 +576,7 @@ def select(condlist: Sequence[ArrayLike], choicelist: Sequence[object], default:
     return astype(chosen, dtype)
 
 
+@ignores_dask_masks
 @like(np.piecewise)
 def piecewise(x: ArrayLike, condlist: Any, funclist: Sequence[Any], *args: object, **kw: object) -> Array:
     """Apply each function to the elements for which its condition is true, as :func:`numpy.piecewise` does.

@@ -16,7 +16,7 @@ from coterie._coterie import ArrayNode
 from coterie.array._core import calls, chunking, foreign, result_chunks, running
 from coterie.array._core.base import Array, from_node, is_same, is_unresolved, known_shape, with_chunks
 from coterie.array._core.calls import node
-from coterie.array._core.dispatch import dispatch, ignores_dask_masks, like, push_down
+from coterie.array._core.dispatch import dispatch, ignores_dask_masks, ignores_unit, like, push_down
 from coterie.array._core.inference import describe
 from coterie.array._core.memory import from_numpy
 from coterie.array._core.resolver import Resolver, Unresolved
@@ -657,6 +657,7 @@ class _NonzeroIndices(AwaitsElements):
         return indices if self._function is np.nonzero else stack(indices, 1)
 
 
+@ignores_unit
 @like(np.nonzero)
 def nonzero(a: ArrayLike) -> tuple[Array, ...]:
     """Return the indices of the elements that are not zero, as :func:`numpy.nonzero` does.
@@ -671,6 +672,7 @@ def nonzero(a: ArrayLike) -> tuple[Array, ...]:
     return tuple(promise(Part(call, axis), [(np.nan,)], np.int64) for axis in range(a.ndim))
 
 
+@ignores_unit
 @like(np.flatnonzero)
 def flatnonzero(a: ArrayLike) -> Array:
     """Return the indices of nonzero elements in the flattened array, as :func:`numpy.flatnonzero` does.
@@ -681,6 +683,7 @@ def flatnonzero(a: ArrayLike) -> Array:
     return nonzero(elementwise.asarray(a).ravel())[0]
 
 
+@ignores_unit
 @like(np.argwhere)
 def argwhere(a: ArrayLike) -> Array:
     """Return the indices of nonzero elements, a row for each, as :func:`numpy.argwhere` does.
@@ -758,6 +761,7 @@ def unravel_index(indices: ArrayLike, shape: Any, order: Any = "C") -> tuple[Arr
     return tuple(elementwise.mapped(find, "unravel_index", [x], np.int64) for find in finders)
 
 
+@ignores_dask_masks
 @like(np.ravel_multi_index)
 def ravel_multi_index(
     multi_index: Iterable[object], dims: Any, mode: Any = "raise", order: Any = "C"

@@ -17,7 +17,7 @@ import numpy as np
 from coterie.array._core import calls, chunking
 from coterie.array._core.base import Array, from_node, is_same, is_unresolved, known_shape, state_of
 from coterie.array._core.calls import node
-from coterie.array._core.dispatch import dispatch, fills_dask_masks
+from coterie.array._core.dispatch import dispatch, fills_dask_masks, ignores_unit
 from coterie.array._core.expressions import Region
 from coterie.array._core.interface import Options, Out, SplitEvery
 from coterie.array._core.masks import is_masked, unmasked
@@ -71,15 +71,10 @@ def _in_native_order(a: ArrayLike) -> Array:
     return x if x.dtype.isnative else x.astype(x.dtype.newbyteorder("="))
 
 
-def _for_times(x: Array, dtype: DTypeLike | None, function: _Function) -> DTypeLike | None:
-    """Refuse a `dtype=` that converts from or to time spans, which NumPy ignores or refuses."""
-    if dtype is None or "m" not in (x.dtype.kind, np.dtype(dtype).kind):
-        return dtype
-    if x.dtype.kind == "m" and np.dtype(dtype) in (x.dtype, np.dtype("m8")):
-        return None
-    raise TypeError(
-        f"{function.__name__}() cannot convert {x.dtype} to {np.dtype(dtype)}; call x.astype() first"
-    )
+def _for_times(x: Array, dtype: DTypeLike | None) -> DTypeLike | None:
+    """Drop a `dtype=` that leaves time spans as they are. NumPy would refuse its unit."""
+    is_same = dtype is not None and x.dtype.kind == "m" and np.dtype(dtype) in (x.dtype, np.dtype("m8"))
+    return None if is_same else dtype
 
 
 def _reduce(
@@ -105,7 +100,7 @@ def _reduce(
     out = given.pop("out", None)
     x = _in_native_order(a)
     if "dtype" in own:
-        own["dtype"] = _for_times(x, own["dtype"], function)
+        own["dtype"] = _for_times(x, own["dtype"])
     if x.ndim == 0 and isinstance(axis, Integral) and axis in (0, -1) and function not in _STRICT:
         axis = None
     axes = axes_of(axis, x.ndim)
@@ -676,6 +671,7 @@ _least_number = functools.partial(_least, skips_nan=True)
 _greatest_number = functools.partial(_greatest, skips_nan=True)
 
 
+@ignores_unit
 def argmin(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
     """Return the index of the minimum along an axis, as :func:`numpy.argmin` does.
 
@@ -685,6 +681,7 @@ def argmin(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: U
     return _reduce(np.argmin, _least, a, axis, keepdims, options)
 
 
+@ignores_unit
 def argmax(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
     """Return the index of the maximum along an axis, as :func:`numpy.argmax` does.
 
@@ -694,6 +691,7 @@ def argmax(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: U
     return _reduce(np.argmax, _greatest, a, axis, keepdims, options)
 
 
+@ignores_unit
 def count_nonzero(a: ArrayLike, axis: Axes = None, keepdims: bool = False) -> Array:
     """Count the elements that are not zero, as :func:`numpy.count_nonzero` does.
 
@@ -884,6 +882,7 @@ def nanmax(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: U
     return _reduce(np.nanmax, _skip_maximum, a, axis, keepdims, options)
 
 
+@ignores_unit
 @fills_dask_masks
 def nanargmin(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
     """Return the index of the minimum without nan, as :func:`numpy.nanargmin` does.
@@ -894,6 +893,7 @@ def nanargmin(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options
     return _reduce(np.nanargmin, _least_number, a, axis, keepdims, options)
 
 
+@ignores_unit
 @fills_dask_masks
 def nanargmax(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
     """Return the index of the maximum without nan, as :func:`numpy.nanargmax` does.
@@ -915,7 +915,7 @@ def _scan(
             f"method must be 'sequential' or 'blelloch', not {method!r}; it does not change the result"
         )
     x = _in_native_order(a)
-    result = _scanned(x, axis, _for_times(x, dtype, function), function)
+    result = _scanned(x, axis, _for_times(x, dtype), function)
     return result if out is None else write(out, result, "unsafe")
 
 

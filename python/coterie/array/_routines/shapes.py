@@ -62,7 +62,7 @@ def shape(array: object) -> Shape:
     >>> da.shape(da.ones((2, 3)))
     (2, 3)
     """
-    if isinstance(array, (np.ndarray, Array)):
+    if isinstance(array, np.ndarray):
         return array.shape
     converted = asarray(array)
     try_counting(converted)
@@ -225,10 +225,11 @@ def reshape_blockwise(x: ArrayLike, shape: ShapeLike, chunks: Any = None) -> Arr
            [4, 5, 6, 7]])
     """
     x = asarray(x)
+    size = math.prod(known_shape(x))
     lengths = [int(length) for length in as_shape(shape)]
     # If one length is -1, then `-math.prod(lengths)` is the product of the other lengths.
-    lengths = [x.size // -math.prod(lengths) if length == -1 else length for length in lengths]
-    if math.prod(known_shape(x)) != math.prod(lengths):
+    lengths = [size // -math.prod(lengths) if length == -1 else length for length in lengths]
+    if size != math.prod(lengths):
         raise ValueError(f"cannot reshape array of size {x.size} into shape {tuple(lengths)}")
     if tuple(lengths) == x.shape:
         return x.copy()
@@ -671,6 +672,8 @@ def insert(arr: ArrayLike, obj: Any, values: object, axis: int | None = None) ->
     length = arr.shape[axis]
     obj = obj if isinstance(obj, slice) else np.asarray(obj)
     indices = np.atleast_1d(np.arange(length)[obj] if isinstance(obj, slice) else obj)
+    if indices.dtype.kind == "f" and np.all(indices % 1 == 0):
+        indices = indices.astype(np.intp)
     if indices.ndim > 1 or (indices.size and indices.dtype.kind not in "iu"):
         # Let NumPy refuse other indices, and read a mask as its installed version does.
         marks = np.flatnonzero(np.insert(np.zeros(length, bool), obj, True))

@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from itertools import pairwise
 from typing import Any
 
 import numpy as np
 
-from coterie.array._core.foreign import admit, admit_all, has_masked_chunks, may_have_mask
+from coterie._base.borrowed import dask as borrowed_dask
+from coterie._base.borrowed.xarray import LABELED_ARRAYS
+from coterie.array._core import replay
+from coterie.array._core.base import Array, arrays_in
+from coterie.array._core.foreign import admit, admit_all, is_dask_array, is_delayed
+from coterie.array._core.sources import has_unit
+from coterie.array._core.stored import is_from
 
 __all__ = [
     "Ufunc", "abs", "absolute", "add", "arccos", "arccosh", "arcsin", "arcsinh", "arctan", "arctan2",
@@ -23,12 +30,37 @@ __all__ = [
 ]  # fmt: skip
 
 
-def _is_left_to_dask(operand: Any) -> bool:
-    """Whether an operand is a Dask array whose mask `admit` could lose.
+def _admit_operands(operands: Sequence[Any]) -> Sequence[Any]:
+    """Convert lazy and stored operands, unless their own library must apply the ufunc. NumPy handles the rest."""
+    if any(map(_needs_own_library, operands)) or _need_alignment(operands):
+        return operands
+    return list(map(admit, operands))
+
+
+def _needs_own_library(operand: Any) -> bool:
+    """Whether `admit` could lose an operand's mask, unit or class.
 
     Even a mask that hides nothing matters for undefined results. After boolean indexing, Dask does not declare a mask.
     """
-    return has_masked_chunks(operand) or (may_have_mask(operand) and np.isnan(operand.size))
+    if is_dask_array(operand):
+        return type(borrowed_dask.meta_of(operand)) is not np.ndarray or bool(np.isnan(operand.size))
+    is_special = has_unit(operand) or hasattr(type(operand), "nnz") or is_delayed(operand)
+    is_subclass = (
+        isinstance(operand, np.ndarray) and type(operand).__array_ufunc__ is not np.ndarray.__array_ufunc__
+    )
+    return is_special or is_subclass
+
+
+def _need_alignment(operands: Sequence[Any]) -> bool:
+    """Whether xarray's objects have different dimensions or labels, so that their positions do not correspond."""
+    labeled = [one for one in operands if not isinstance(one, Array) and is_from(one, *LABELED_ARRAYS)]
+    for first, second in pairwise(labeled):
+        own, other = (getattr(one, "indexes", {}) for one in (first, second))
+        if first.dims != second.dims or not all(
+            own[name].equals(other[name]) for name in own if name in other
+        ):
+            return True
+    return False
 
 
 class Ufunc:
@@ -53,16 +85,16 @@ class Ufunc:
         ones = ", ".join(["da.ones(3, dtype=int)"] * ufunc.nin)
         self.__doc__ = f"Apply :data:`numpy.{name}` lazily.\n\n>>> lazy = da.{name}({ones})"
 
+    @replay.record
     def __call__(self, *args: Any, **settings: Any) -> Any:
-        if any(map(_is_left_to_dask, args)):
-            return self._ufunc(*args, **settings)
-        return self._ufunc(*map(admit, args), **admit_all(settings))  # which calls Array.__array_ufunc__
+        operands = _admit_operands(args)
+        return self._ufunc(*operands, **(admit_all(settings) if arrays_in(operands) else settings))
 
+    @replay.record
     def outer(self, first: Any, second: Any, **settings: Any) -> Any:
         """Apply the ufunc to each pair of an element of `first` and an element of `second`."""
-        if _is_left_to_dask(first) or _is_left_to_dask(second):
-            return self._ufunc.outer(first, second, **settings)
-        return self._ufunc.outer(admit(first), admit(second), **admit_all(settings))
+        operands = _admit_operands((first, second))
+        return self._ufunc.outer(*operands, **(admit_all(settings) if arrays_in(operands) else settings))
 
     def __getattr__(self, name: str) -> Any:
         # `copy` and `pickle` look up private attributes before `_ufunc` is set, which would recurse forever.

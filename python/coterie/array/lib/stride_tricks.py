@@ -19,7 +19,7 @@ from coterie._coterie import ArrayNode
 from coterie.array._core import chunking, result_chunks
 from coterie.array._core.base import Array, from_node, known_shape, state_of
 from coterie.array._core.calls import node
-from coterie.array._core.dispatch import like
+from coterie.array._core.dispatch import ignores_dask_masks, like
 from coterie.array._core.types import ArrayLike, Axes, ShapeLike
 from coterie.array._routines import creation
 from coterie.array._routines.arguments import as_tuple, axis_of
@@ -32,6 +32,7 @@ def __dir__() -> list[str]:
     return __all__
 
 
+@ignores_dask_masks
 @like(np.lib.stride_tricks.sliding_window_view)
 def sliding_window_view(
     x: ArrayLike,
