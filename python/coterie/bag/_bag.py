@@ -521,6 +521,8 @@ class Bag(Lazy):
         on_self: object,
         on_other: object = None,
         how: Literal["inner", "left", "right", "outer"] = "inner",
+        *,
+        shuffle: bool = False,
     ) -> Bag:
         """Join with another collection, and return ``(other element, own element)`` pairs that have the same key.
 
@@ -535,11 +537,14 @@ class Bag(Lazy):
         how : {"inner", "left", "right", "outer"}
             Which unmatched elements to keep, paired with None. "left" keeps those of this bag, "right" keeps
             those of `other`, and "outer" keeps both.
+        shuffle : bool, default False
+            Whether to shuffle both sides even if one is small. The pairs of each key then follow each other in one
+            partition.
 
         Notes
         -----
         A side is small if its pickle is at most as large as four partitions of the other side; this bound is at least
-        256 KiB and at most 8 MiB. A list, or a bag with one partition, is always sent in an inner or left join.
+        256 KiB and at most 8 MiB. A list, or a bag with one partition, is sent at any size in an inner or left join.
 
         Examples
         --------
@@ -558,7 +563,8 @@ class Bag(Lazy):
             other = of_partitions([other]) if hasattr(other, "dask") else Bag([list(other)])
         own_side = joins.Side(list(self._expressions), mine, how in ("left", "outer"))
         other_side = joins.Side(list(expressions_of(other)), others, how in ("right", "outer"))
-        return type(self)(joins.join(own_side, other_side))
+        plan = joins.shuffle_sides if shuffle else joins.join
+        return type(self)(plan(own_side, other_side))
 
     def product(self, other: Bag) -> Bag:
         """Return the Cartesian product of this bag and another bag, as pairs."""
@@ -776,7 +782,18 @@ def of_partitions(values: Iterable[object]) -> Bag:
 def _with_own_bags(
     args: tuple[object, ...], kwargs: dict[str, object]
 ) -> tuple[tuple[object, ...], dict[str, object]]:
-    return tuple(map(admit, args)), {name: admit(value) for name, value in kwargs.items()}
+    """Convert Dask's bags among arguments, unless their partitions do not match ours. Then the function gets them whole."""
+    counts = {one.npartitions for one in (*args, *kwargs.values()) if isinstance(one, Bag)}
+
+    def convert(value: object) -> object:
+        converted = admit(value)
+        return (
+            value
+            if counts and isinstance(converted, Bag) and converted.npartitions not in counts
+            else converted
+        )
+
+    return tuple(map(convert, args)), {name: convert(value) for name, value in kwargs.items()}
 
 
 def only_bags(values: Iterable[object]) -> list[Bag]:

@@ -57,13 +57,17 @@ def plan(marker: Call, measure: Measure) -> Sequence[Expression]:
     elif _is_small(mine, own_size, other_size, measure):
         result = [call(each.mapped, itemgetter(1, 0), part) for part in _broadcast(mine, other)]
     else:
-        # Both sides go into one shuffle, and each element is tagged with its side.
-        tagged = [
-            call(keys.sided, at, side.key, one) for at, side in enumerate([other, mine]) for one in side.parts
-        ]
-        groups = shuffle(tagged, keys.whole, count)
-        result = [call(keys.paired, one, keeps_mine=mine.keeps, keeps_others=other.keeps) for one in groups]
+        result = shuffle_sides(mine, other)
     return [*result, *([] for _ in range(count - len(result)))]
+
+
+def shuffle_sides(mine: Side, other: Side) -> list[Call]:
+    """Return the partitions of a join whose sides go into one shuffle. Each element is tagged with its side."""
+    tagged = [
+        call(keys.sided, at, side.key, one) for at, side in enumerate([other, mine]) for one in side.parts
+    ]
+    groups = shuffle(tagged, keys.whole, max(len(mine.parts), len(other.parts)))
+    return [call(keys.paired, one, keeps_mine=mine.keeps, keeps_others=other.keeps) for one in groups]
 
 
 def _is_small(side: Side, first: int, opposite: int, measure: Measure) -> bool:

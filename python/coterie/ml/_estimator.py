@@ -284,7 +284,7 @@ def _admitting(method: _Method) -> _Method:
         def with_data(data: Sequence[object]) -> object:
             return method(self, *data[: len(args)], **dict(zip(named, data[len(args) :], strict=True)))
 
-        data = admitted(*given, counts_rows=reads_now)
+        data = admitted(*given, counts_rows=reads_now, backs_up=name not in ("fit", "partial_fit", "score"))
         try:
             result = with_data(data)
         except _NeedsMemoryError:

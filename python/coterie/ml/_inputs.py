@@ -13,11 +13,11 @@ from coterie._base.borrowed import dask as borrowed_dask, dask_dataframe
 from coterie.array._core import foreign, stored
 
 
-def admitted(*data: Any, counts_rows: bool = True) -> list[Any]:
+def admitted(*data: Any, counts_rows: bool = True, backs_up: bool = True) -> list[Any]:
     """Return the data with chunked arrays in place of Dask's arrays and data frames, Zarr arrays and the like.
 
     With `counts_rows`, Dask first counts the rows of each chunk whose length is unknown, for all data together.
-    Computing such an array would otherwise load all of it.
+    Computing such an array would otherwise load all of it. For `backs_up`, see `foreign.admit`.
     """
     arrays = [_as_array(one) if is_frame(one) else one for one in data]
     if len(data) > 1 and any(map(foreign.is_dask_array, data)):
@@ -30,7 +30,9 @@ def admitted(*data: Any, counts_rows: bool = True) -> list[Any]:
             arrays[at] = borrowed_dask.with_chunks(arrays[at], chunks)
     # SciPy's sparse matrices and arrays all have `nnz`.
     return [
-        one if isinstance(one, np.ndarray) or hasattr(type(one), "nnz") else foreign.admit(one)
+        one
+        if isinstance(one, np.ndarray) or hasattr(type(one), "nnz")
+        else foreign.admit(one, backs_up=backs_up)
         for one in arrays
     ]
 
@@ -45,13 +47,24 @@ def _as_array(frame: Any) -> Any:
     dtypes = {frame.dtype} if frame.ndim == 1 else set(frame.dtypes)
     if frame.ndim == 1 and frame.dtype.kind not in "biuf":
         return dask_dataframe.to_pandas(frame)
-    if frame.ndim == 2 and (texts := list(frame.select_dtypes("string").columns)):
+    if frame.ndim == 2 and (texts := _text_columns(frame)):
         raise ValueError(
             f"the columns {texts} hold strings: encode them as numbers, or pass labels as a series"
         )
     if len(dtypes) > 1 or not all(isinstance(dtype, np.dtype) and dtype.kind in "biuf" for dtype in dtypes):
         frame = frame.astype(float)  # missing values become nan
     return dask_dataframe.to_array(frame)
+
+
+def _text_columns(frame: Any) -> list[Any]:
+    """Return the names of the columns of strings, unless their first rows spell numbers."""
+    strings = frame.select_dtypes("string")
+    try:
+        if len(strings.columns):
+            strings.partitions[0].astype(float).compute()
+    except (TypeError, ValueError):
+        return list(strings.columns)
+    return []
 
 
 def _check_same_order(arrays: list[Any]) -> None:

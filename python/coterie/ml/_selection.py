@@ -8,7 +8,7 @@ import numpy as np
 from sklearn import metrics, model_selection  # type: ignore[import-untyped]
 from sklearn.utils.multiclass import unique_labels  # type: ignore[import-untyped]
 
-from coterie.array import Array
+from coterie.array import Array, union1d
 from coterie.array._core.types import NDArray
 from coterie.ml._estimator import check_weight, checked_weights, is_chunked
 from coterie.ml._inputs import admitted
@@ -80,7 +80,7 @@ def accuracy_score(
     ----------
     y_true, y_pred : array_like or Array
         The true labels and the predicted labels. With several columns, as for one-hot labels, a row is correct if all
-        its columns are.
+        its columns are. In chunked images of classes, which scikit-learn refuses, each element counts.
     normalize : bool, default True
         If False, return the number of correct predictions instead of the fraction.
     sample_weight : array_like or Array, optional
@@ -93,7 +93,7 @@ def accuracy_score(
     >>> accuracy_score(da.asarray([1, 0, 1, 1]), [1, 0, 0, 1])
     0.75
     """
-    y_true, y_pred, sample_weight = with_known_rows(*admitted(y_true, y_pred, sample_weight))
+    y_true, y_pred, sample_weight = with_known_rows(*admitted(y_true, y_pred, sample_weight, backs_up=False))
     if not is_chunked(y_true, y_pred):
         if sample_weight is not None:
             sample_weight = np.asarray(sample_weight, float)
@@ -101,6 +101,9 @@ def accuracy_score(
     true, pred = map(as_labels, (y_true, y_pred))
     if true.shape != pred.shape:
         raise ValueError(f"y_true and y_pred must have the same shape, not {true.shape} and {pred.shape}")
+    if (sample_weight is None or np.shape(sample_weight) == true.shape) and _are_images(true, pred):
+        weights = None if sample_weight is None else np.ravel(sample_weight)
+        return accuracy_score(true.ravel(), pred.ravel(), normalize=normalize, sample_weight=weights)
     if true.ndim not in (1, 2) or not true.size:
         raise ValueError(
             f"labels must have one or two axes and at least 1 sample, not the shape {true.shape}"
@@ -110,6 +113,13 @@ def accuracy_score(
         right, total = rows.total(matches)
     check_weight(total)
     return float(right / total if normalize else right)
+
+
+def _are_images(true: Any, pred: Any) -> bool:
+    """Whether labels have too many axes or classes to be rows of one-hot labels."""
+    if true.ndim != 2 or not {true.dtype.kind, pred.dtype.kind} <= {"i", "u"}:
+        return bool(true.ndim > 2)
+    return len(union1d(true, pred).compute()) > 2
 
 
 def as_labels(labels: Any) -> Any:

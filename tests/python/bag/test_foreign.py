@@ -130,3 +130,9 @@ def test_a_long_chain_of_delayed_objects_is_computed() -> None:
     for _ in range(1200):
         value = dask.delayed(abs)(value)
     assert bag.range(2, npartitions=2).map(operator.add, value).compute(scheduler="sync") == [0, 1]
+
+
+def test_a_bag_of_dask_with_other_partitions_is_passed_whole() -> None:
+    table = dask.bag.from_sequence("abc", npartitions=1)
+    letters = bag.range(2, npartitions=2).map(lambda n, table: table[n], table)
+    assert letters.compute(scheduler="sync") == ["a", "b"]

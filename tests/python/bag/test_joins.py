@@ -60,6 +60,15 @@ def test_a_side_whose_first_partition_is_small_may_still_be_large(monkeypatch: p
     assert late.join(late.map(abs), int).count().compute(scheduler="sync") == 600
 
 
+def test_a_shuffle_on_request_keeps_the_pairs_of_a_key_together() -> None:
+    numbers = bag.range(6, npartitions=2)
+    joined = numbers.join(numbers, lambda n: n % 3, shuffle=True)
+    runs = joined.map_partitions(
+        lambda part: [len(list(run)) for _, run in itertools.groupby(n % 3 for n, _ in part)]
+    )
+    assert runs.compute(scheduler="sync") == [4, 4, 4]
+
+
 def test_a_long_chain_of_joins_is_computed() -> None:
     numbers = bag.range(4, npartitions=2)
     for _ in range(60):

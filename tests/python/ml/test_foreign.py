@@ -139,6 +139,13 @@ def test_the_column_names_of_a_frame_are_checked() -> None:
         ml.train_test_split(table.assign(name=names))
 
 
+def test_the_columns_of_a_frame_may_spell_numbers() -> None:
+    table = dd.from_pandas(pd.DataFrame({"a": ["1", "2", "4"], "b": [2, 4, 8]}), npartitions=2)
+    predicted = ml.LinearRegression().fit(table[["a"]], table.b).predict(table[["a"]])
+    assert predicted.shape == (3,)
+    np.testing.assert_allclose(predicted, [2, 4, 8])
+
+
 def test_parameters_that_need_memory_load_the_data_of_other_libraries() -> None:
     X, y, _ = arrays(shuffled)
     expected = ml.LinearRegression(positive=True).fit(TABLE[:, :3], TABLE[:, 3])

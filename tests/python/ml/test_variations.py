@@ -216,6 +216,8 @@ def assert_same_outcome(ours: Any, theirs: Any, *data: Any) -> None:
 def test_accuracy_is_that_of_scikit_learn_for_all_pairs_of_labels() -> None:
     pairs = itertools.product(labels(CLASSES).items(), labels(ROWS.argmax(axis=1)).items())
     for (one, true), (other, pred) in pairs:
+        if {one, other} - {"one-hot"} == {"several outputs"}:
+            continue  # these count as images
         if one == other or {one, other} & {"i8", "strings", "one-hot"}:
             assert_same_outcome(ml.accuracy_score, metrics.accuracy_score, true, pred)
 
@@ -274,3 +276,9 @@ def test_weights_of_an_accuracy_count_as_doubles(normalize: bool) -> None:
 
     for weights in [*((WEIGHTS * 2).astype("u1").astype(dtype) for dtype in DTYPES), *BAD_WEIGHTS.values()]:
         assert_same_outcome(ours, theirs, CLASSES, weights)
+
+
+def test_each_element_of_an_image_counts_in_an_accuracy() -> None:
+    image = da.arange(4).reshape(2, 2)
+    assert ml.accuracy_score(image, image.T) == 0.5
+    assert ml.accuracy_score(image[None] > 1, image.T[None] > 1) == 0.5
