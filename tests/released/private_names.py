@@ -57,7 +57,8 @@ def _is_private(statement: ast.ImportFrom, alias: ast.alias) -> bool:
 def _defined_names(statement: ast.stmt) -> set[str]:
     if isinstance(statement, (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)):
         return {statement.name}
-    return _names(statement, ast.Store)
+    loops = (node.target for node in ast.walk(statement) if isinstance(node, (ast.comprehension, ast.For)))
+    return _names(statement, ast.Store).difference(*(_names(target, ast.Store) for target in loops))
 
 
 def _used_names(statement: ast.stmt) -> set[str]:
@@ -65,7 +66,7 @@ def _used_names(statement: ast.stmt) -> set[str]:
     return fixtures | (_names(statement, ast.Load) - _names(statement, ast.Store))
 
 
-def _names(statement: ast.stmt, context: type) -> set[str]:
+def _names(statement: ast.AST, context: type) -> set[str]:
     names = (node for node in ast.walk(statement) if isinstance(node, ast.Name))
     return {name.id for name in names if isinstance(name.ctx, context)}
 
