@@ -50,7 +50,7 @@ make_with = python=$$(scripts/python.sh $(2)) && $(MAKE) --no-print-directory VE
 CARGO ?= cargo
 CARGO_DENY ?= $(BIN)/cargo-deny
 # Directories are here, too, because their modification time changes when a file is removed.
-SOURCES := Cargo.toml Cargo.lock pyproject.toml README.md $(shell find src macros python -name __pycache__ -prune -o \
+SOURCES := Cargo.toml Cargo.lock pyproject.toml PYPI.md $(wildcard LICENSE-*) $(shell find src macros python -name __pycache__ -prune -o \
 	\( -type d -o -name '*.rs' -o -name Cargo.toml -o -name '*.py' -o -name '*.pyi' -o -name py.typed -o -name 'page.*' -o -name '*.js' -o -name '*.css' \) -print)
 
 # The Python tests use the wheel if it is current, as it is after `make demo`. Otherwise they use the source tree, and
@@ -67,7 +67,7 @@ CHECKS := set-up check-pins lint& wheel docs& check-stubs typing lint notebooks 
 # With .ci/run, these run every test. `coverage` runs all of tests/python and tests/engines, whatever their markers.
 NIGHTLY := coverage test-rust-slow worlds test-applications test-fuzz test-chaos test-power test-upgrade test-next-format test-mixed \
 	test-pythons test-lowest test-newest test-source test-doctor soak-pool test-portable-pool test-free-threaded test-scientific \
-	test-released-slow test-released-earlier check-macos test-arm test-windows
+	test-released-slow test-released-earlier test-downstream check-macos test-arm test-windows
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
@@ -113,12 +113,13 @@ check: ## linters, types, docs and notebooks
 	@$(TIMED) check $(foreach target,$(CHECKS),"$(target)")
 
 .PHONY: fix
-fix: set-up ## make automatic changes: formatting, safe fixes of lints, the client for threads, stubs
+fix: set-up ## make automatic changes: formatting, safe fixes of lints, the client for threads, the wheel's texts, stubs
 	$(CARGO) fmt --all
 	$(BIN)/python scripts/unasync.py --write
 	$(BIN)/python scripts/array_interface.py --write
 	$(BIN)/ruff check --fix --quiet .
 	$(BIN)/ruff format --quiet .
+	$(BIN)/python scripts/wheel_texts.py --write
 	$(MAKE) --no-print-directory stubs
 
 .PHONY: clean
@@ -176,8 +177,8 @@ $(VENV)/.engines $(VENV)/.scientific: $(VENV)/.%: $(VENV)/.test
 	$(INSTALL) --group $*
 	@touch $@
 
-$(VENV)/.cross: $(VENV)/.builder
-	$(INSTALL) --group cross
+$(VENV)/.cross $(VENV)/.downstream $(VENV)/.downstream-nightly: $(VENV)/.%: $(VENV)/.builder
+	$(INSTALL) --group $*
 	@touch $@
 
 # This must succeed when the pins need repair, even that of uv itself.
@@ -220,7 +221,7 @@ $(VENV)/.editable: pyproject.toml Cargo.toml $(MADE) | $(VENV)/.builder
 LONE_CRATES := benches/raftcore benches/etcdload $(call on_linux,tests/preload)
 
 .PHONY: lint
-lint: set-up ## rustfmt, clippy, rustdoc, ruff, licences, platform code, and whether the generated client for threads is up to date
+lint: set-up ## rustfmt, clippy, rustdoc, ruff, licences, platform code, and whether generated files are up to date
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --quiet --locked --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS=-Dwarnings $(CARGO) doc --quiet --locked --no-deps
@@ -232,6 +233,7 @@ lint: set-up ## rustfmt, clippy, rustdoc, ruff, licences, platform code, and whe
 	$(BIN)/ruff format --check .
 	$(BIN)/python scripts/unasync.py
 	$(BIN)/python scripts/platform_code.py
+	$(BIN)/python scripts/wheel_texts.py
 	CARGO_DENY=$(CARGO_DENY) $(BIN)/python scripts/licences.py
 
 DEV_BUILD := --quiet --locked --features $(FEATURES)
@@ -340,6 +342,7 @@ quick-examples:
 .PHONY: set-up-ci
 set-up-ci: set-up
 	$(call make_with,engines,$(ENGINES_PYTHON)) set-up-engines SERVERS=backends
+	$(call make_with,downstream,$(ENGINES_PYTHON)) .venv-downstream/.downstream
 
 .PHONY: test-engines-ci
 test-engines-ci:
@@ -458,6 +461,13 @@ ENGINE_TESTS ?= tests/engines
 engines: set-up-engines wheel ## tests with real servers on this machine: Redis, etcd, ZooKeeper, Dask and Ray (MARKED=ci or MARKED="not ci" for a part)
 	$(BIN)/python -m pytest -q -m "$(MARKED)" --durations 10 $(PYTEST_OPTIONS) $(ENGINE_TESTS)
 
+DOWNSTREAM_TESTS ?= tests/downstream
+DOWNSTREAM_GROUPS := downstream $(if $(filter-out ci,$(or $(MARKED),all)),downstream-nightly)
+.PHONY: test-downstream
+test-downstream: wheel ## real packages, with Coterie in the place of their pools and arrays; installs gigabytes unless MARKED=ci
+	$(call make_with,downstream,$(ENGINES_PYTHON)) $(DOWNSTREAM_GROUPS:%=.venv-downstream/.%) wheel
+	.venv-downstream/bin/python -m pytest -q -n 2 --dist worksteal -m "$(MARKED)" --durations 10 $(PYTEST_OPTIONS) $(DOWNSTREAM_TESTS)
+
 # The tests of packages that the main environment may lack.
 .PHONY: test-optional-packages
 test-optional-packages: $(VENV)/.engines wheel
@@ -507,6 +517,7 @@ set-up-bench: $(VENV)/.bench set-up-engines wheel
 .PHONY: publish-figures
 publish-figures: set-up-bench
 	scripts/proxy-tools.sh $(BIN)/python benches/publish.py $(TABLES)
+	$(BIN)/python scripts/wheel_texts.py --write
 
 .PHONY: test-wheel
 test-wheel: wheel ## test the wheel in an empty environment, with no Rust on the path
