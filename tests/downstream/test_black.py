@@ -19,3 +19,9 @@ def test_black_makes_the_same_changes(run_on_both_pools, sources):
     assert len(split_diffs(expected.stdout)) > 1
     assert split_diffs(actual.stdout) == split_diffs(expected.stdout)
     assert sorted(actual.stderr.splitlines()) == sorted(expected.stderr.splitlines())
+
+
+def test_black_reports_the_same_syntax_error(run_on_both_pools, sources, invalid_source):
+    expected, actual = run_on_both_pools(*BLACK, "--check", sources[0], invalid_source, items=2, status=123)
+    assert "def f(:" in expected.stderr
+    assert sorted(actual.stderr.splitlines()) == sorted(expected.stderr.splitlines())
