@@ -54,7 +54,7 @@ For all parts
 #   _base  raft                                                   `_base`: sizes, types, addresses, durable writes
 #   _coterie  exceptions  protocol                                `_coterie`: the compiled module, see `src/bindings`
 #
-# A pool with `engine=` loads `_engine.pool_core` by name, like a plugin. That module does not import `Pool`.
+# A pool with `engine=` loads `_engine.pool_backend` by name, like a plugin. That module does not import `Pool`.
 #
 # Inside `_cluster`:
 #

@@ -396,7 +396,7 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             self._connect = functools.partial(Pool, size, initializer, initargs, **options)
             self._pool = self._connect()
             self._sent_once = _SentOnce()
-            core = runtime_of(self._pool).cluster
+            core = runtime_of(self._pool).backend.cluster
             self._engine = core and core.engine
             return self.effective_n_jobs(asked)
         # These are the variables that joblib sets in loky's workers.

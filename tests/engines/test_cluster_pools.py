@@ -248,7 +248,7 @@ def test_a_forked_process_has_its_own_connection(dask_address: str) -> None:
 def test_a_scheduler_may_restart_and_a_late_worker_may_lack_coterie() -> None:
     with DaskServer(0) as server, coterie.Pool(engine=server.address) as pool:
         engine, waiting = open_engine(pool), pool.apply_async(abs, (1,))
-        eventually(lambda: any(chunk.future for chunk in list(pool._runtime.cluster.running)))  # type: ignore[union-attr]
+        eventually(lambda: any(chunk.future for chunk in list(pool._runtime.backend.cluster.running)))  # type: ignore[union-attr]
         server.stop()
         with pytest.raises(coterie.UnavailableError):
             waiting.get(60)

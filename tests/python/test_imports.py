@@ -21,13 +21,16 @@ NAMES = {*MODULES, "coterie._coterie"}
 
 
 def imported(node: ast.AST) -> Iterator[str]:
-    """The modules of the package that code imports, also inside functions and for type checking."""
+    """The modules of the package that code imports, also inside functions, but not only for type checking."""
     match node:
         case ast.Import(names):
             yield from (alias.name for alias in names if alias.name in NAMES)
         case ast.ImportFrom(module=str(home), names=names) if home in NAMES:
             for alias in names:
                 yield f"{home}.{alias.name}" if f"{home}.{alias.name}" in NAMES else home
+        case ast.If(test=ast.Name("TYPE_CHECKING"), orelse=statements):
+            for statement in statements:
+                yield from imported(statement)
         case _:
             for child in ast.iter_child_nodes(node):
                 yield from imported(child)
@@ -80,7 +83,7 @@ def test_no_modules_import_each_other_in_a_cycle(entry: str) -> None:
 def test_the_engines_of_pools_import_nothing_that_loads_them() -> None:
     # A pool imports its core for clusters by name.
     imports = IMPORTS | {
-        "coterie._pool.runtime": {*IMPORTS["coterie._pool.runtime"], "coterie._engine.pool_core"}
+        "coterie._pool.runtime": {*IMPORTS["coterie._pool.runtime"], "coterie._engine.pool_backend"}
     }
     both = {
         module: others

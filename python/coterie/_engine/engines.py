@@ -29,15 +29,15 @@ def open_engine(engine: Any, processes: int | None = None) -> Engine:
         return engine
     if is_instance(engine, "coterie._pool.pool.Pool"):
         runtime = engine._check_running()  # noqa: SLF001 - the method is named as in multiprocessing
-        if runtime.cluster is not None:
-            if names := runtime.cluster.own_settings:
+        if runtime.backend.cluster is not None:
+            if names := runtime.backend.cluster.own_settings:
                 warnings.warn(
                     f"only a pool's own calls get its {' and '.join(names)}; this computation uses only the "
                     "pool's cluster. Do the setup inside your functions, and pass the cluster's address as engine=",
                     RuntimeWarning,
                     stacklevel=3,
                 )
-            own: Engine = runtime.cluster.engine
+            own: Engine = runtime.backend.cluster.engine
             return own
         return _of_pools.setdefault(id(engine), PoolEngine(engine))
     kind = "dask"

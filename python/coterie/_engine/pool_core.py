@@ -1,4 +1,4 @@
-"""The core of a pool that runs its tasks on a Dask or Ray cluster. It has the interface of `PoolCore`.
+"""The core of a pool that runs its tasks on a Dask or Ray cluster.
 
 One thread submits chunks of items and collects their results, no matter how many chunks are running. A second thread
 runs the callbacks.
@@ -19,7 +19,6 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable
 from concurrent.futures import CancelledError, Future
 from contextvars import ContextVar, copy_context
-from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 from coterie._engine import clusters, pool_chunks
@@ -30,7 +29,8 @@ from coterie._engine.tasks import Parcel, opened, packed, size_of
 from coterie._pool import seeds
 from coterie._pool.functions import CallStyle, Dumper
 from coterie._pool.host import Host
-from coterie._pool.starters import Starter
+from coterie._pool.options import PoolOptions
+from coterie._pool.reach import Main
 from coterie.exceptions import ConfigError, UnavailableError, WorkerDiedError
 
 # A function or initializer larger than this many bytes is sent only once.
@@ -74,7 +74,9 @@ class Pickle:
         return self._handle
 
 
-class _Function(NamedTuple):
+class RemoteFunction(NamedTuple):
+    """A function that tasks on the cluster call."""
+
     name: str
     style: CallStyle
     definition: Pickle
@@ -83,7 +85,7 @@ class _Function(NamedTuple):
 class _Chunk:
     """The items that one task on the cluster processes."""
 
-    def __init__(self, job: Job, first: int, function: _Function, items: list[object]) -> None:
+    def __init__(self, job: Job, first: int, function: RemoteFunction, items: list[object]) -> None:
         self.job = job
         self.first = first
         self.count = len(items)
@@ -96,17 +98,16 @@ class _Chunk:
         self.began = 0.0
 
 
-class RemoteCore(Starter):
-    """Submits a pool's items to a cluster, as many at once as it can run. This is also the pool's `Starter`."""
+class RemoteCore:
+    """Submits a pool's items to a cluster, as many at once as it can run."""
 
-    def __init__(self, notify: Callable[[int], None], options: SimpleNamespace) -> None:
-        super().__init__()
+    def __init__(self, notify: Callable[[int], None], options: PoolOptions) -> None:
         self._notify = notify
         self._options = options
         self._id = uuid.uuid4().hex
-        self._dump = Dumper(self.main)
-        begin = (options.initializer, tuple(options.initargs))
-        self._initializer = options.initializer and Pickle(self._dump.function(begin)[0])
+        self._dump = Dumper(Main())
+        begin = (options.initializer, options.initargs)
+        self._initializer = None if options.initializer is None else Pickle(self._dump.function(begin)[0])
         self.engine = self._open()
         #: The number of tasks that can run at a time.
         self.size: int = options.processes or self.engine.size
@@ -163,27 +164,20 @@ class RemoteCore(Starter):
                 return max(self.engine.size, _EXPECTED if self.engine.is_elastic else 1)
         return self.size
 
-    def define(self, style: CallStyle, function: Callable[..., object]) -> _Function:
+    def define(self, style: CallStyle, function: Callable[..., object]) -> RemoteFunction:
         inner: object = function
         while isinstance(inner, functools.partial):
             inner = inner.args[0] if inner.func is seeds.call_seeded else inner.func
         name = getattr(inner, "__name__", type(inner).__name__)
         # Dask derives a task's name from its key, and stops at the first word that contains anything but letters.
         name = "-".join(re.findall("[A-Za-z_]+", self._options.name or name)) or "call"
-        return _Function(name, style, Pickle(self._dump.function(function)[0]))
+        return RemoteFunction(name, style, Pickle(self._dump.function(function)[0]))
 
     def open_map(self, chunk: int, is_sorted: bool, is_observed: bool, _is_together: bool) -> Job:
         job = self.open_calls(is_observed)
         job.chunk = chunk
         job.is_sorted = is_sorted
         self.unsealed.add(job.id)
-        return job
-
-    def new_map(
-        self, job: Job, function: _Function, _count: int, items: Iterable[object] | None, _chunks: None
-    ) -> Job:
-        if items is not None:
-            job.offer(function, items, sealed=True)
         return job
 
     def open_calls(self, is_observed: bool) -> Job:
@@ -384,19 +378,19 @@ class RemoteCore(Starter):
         if threading.current_thread() not in (self._dispatcher, self._notifier):
             self._notifier.join()
 
-    def stop(self) -> None:
+    def release_cluster(self) -> None:
         """Free this pool's state on the workers, and release the cluster."""
         engine = vars(self).pop("engine", None)
         if engine is not None and self._initializer is not None:
             engine.on_workers(pool_chunks.forget, self._id)
         self.running.clear()
         self._initializer = None
-        self._options.engine = None
+        self._options = self._options._replace(engine=None)
 
     def populate(self, _size: int) -> None:
         """Do nothing: the workers are the cluster's."""
 
-    def leave(self) -> None:
+    def reset_after_fork(self) -> None:
         self.changed = threading.Condition()  # a thread of the parent may have held it
 
     def statistics(self) -> dict[str, object]:
@@ -428,7 +422,7 @@ def _read(index: int, failed: bool, encoded: Any) -> _Outcome:
 
 
 class Job:
-    """The items of a map, or single calls, and their results. It has the interfaces of `PoolJob` and `PoolMap`."""
+    """The items of a map, or single calls, and their results. It is also the map's collector."""
 
     chunk = 1
     is_sorted = False
@@ -447,7 +441,9 @@ class Job:
         self._results: dict[int, _Outcome] = {}
         self._forgotten: set[int] = set()
 
-    def offer(self, function: _Function, items: Iterable[object], sealed: bool, _chunks: None = None) -> None:
+    def offer(
+        self, function: RemoteFunction, items: Iterable[object], sealed: bool, _chunks: None = None
+    ) -> None:
         for item in items:
             self._rest.append(item)
             if len(self._rest) == self.chunk:
@@ -466,10 +462,10 @@ class Job:
             self._core.unsealed.discard(self.id)
         self._core.events.put(None)
 
-    def offer_call(self, function: _Function, item: object, _waits: bool) -> int:
+    def offer_call(self, function: RemoteFunction, item: object, _waits: bool) -> int:
         return self._enter(function, [item])
 
-    def _enter(self, function: _Function, items: list[object]) -> int:
+    def _enter(self, function: RemoteFunction, items: list[object]) -> int:
         with self._core.changed:
             first = self._offered
             self._offered += len(items)

@@ -27,6 +27,7 @@ from typing import Any, Literal, ParamSpec, TypeVar
 from coterie._base.borrowed import stdlib
 from coterie._base.borrowed.stdlib import MaybeEncodingError, RemoteTraceback
 from coterie._base.system import at_fork, workers
+from coterie._coterie import PoolJob
 from coterie._pool import cpus, stats as statistics
 from coterie._pool.failures import set_cause
 from coterie._pool.functions import ONE, STAR, Function
@@ -166,20 +167,19 @@ class Future(concurrent.futures.Future[R]):
         """Submit the call."""
         self._calls = calls
         runtime = calls.runtime
-        if runtime.threads:
+        if runtime.backend.shares_objects:
             args = (function, args, kwargs)
             kwargs = {}
             function = self._run
         try:
-            definition, item = runtime.prepare(function, args, kwargs)
+            definition, item = runtime.backend.define_call(function, args, kwargs)
             self._index = calls.job.offer_call(definition, item, False)
             calls.register(runtime, self._index, self)
         except Exception as error:
-            if runtime.threads:
+            if runtime.backend.shares_objects:
                 raise
             self._receive(True, error)  # a function that cannot be pickled fails only its future
-        if runtime.threads:
-            runtime.core.grow()
+        runtime.backend.grow()
 
     def _run(self, function: Callable[..., R], args: tuple[object, ...], kwargs: dict[str, object]) -> None:
         """Make the call in a worker thread, which also runs the callbacks, as in `ThreadPoolExecutor`."""
@@ -196,7 +196,7 @@ class Future(concurrent.futures.Future[R]):
         self._calls = None
         # If the executor broke but a worker thread is still running the call, ignore the error. `_run` sets the result.
         if self._state == stdlib.FINISHED or (
-            calls and calls.runtime.threads and calls.job.runners(self._index)
+            calls and calls.runtime.backend.shares_objects and calls.job.runners(self._index)
         ):
             return
         try:
@@ -234,7 +234,7 @@ class _ExecutorCalls(Calls[Future[Any]]):
         rejects.
         """
         runtime = self.runtime
-        if len(self._receivers) != 1 or runtime.threads or runtime.cluster is not None:
+        if len(self._receivers) != 1 or runtime.backend.shares_objects or not isinstance(self.job, PoolJob):
             return
         try:
             if not self.job.wait_directly(index, _DIRECT_WAIT, accept):
@@ -246,7 +246,7 @@ class _ExecutorCalls(Calls[Future[Any]]):
             if (future := self._receivers.get(index)) is not None and future.done():
                 self._receivers.pop(index, None)
             raise
-        runtime.catch_up()
+        runtime.backend.catch_up()
         runtime.copies.release()
 
     def futures(self) -> dict[int, Future[Any]]:
@@ -265,7 +265,7 @@ class _ExecutorCalls(Calls[Future[Any]]):
         if self.runtime.core.failure() is None:
             return None
         why = self.runtime.termination_error()
-        kind = BrokenThreadPool if self.runtime.threads else BrokenProcessPool
+        kind = BrokenThreadPool if self.runtime.backend.shares_objects else BrokenProcessPool
         error: BaseException = kind(f"the executor is broken: {why}")
         error.__cause__ = why
         return error
@@ -293,7 +293,7 @@ class _ExecutorCalls(Calls[Future[Any]]):
         The workers of CPython's executor receive the signal directly, but this executor's workers do not.
         """
         jobs = [self.job, *(feed.job for feed in self.runtime.open_feeds())]
-        if not any(map(self.runtime.ignores_ctrl_c, jobs)):
+        if not any(map(self.runtime.backend.ignores_ctrl_c, jobs)):
             self.cancel_waiting(interrupt=True)
             for calls in (self, *self.earlier):
                 calls.runtime.interrupt(calls.job, None)
@@ -449,7 +449,7 @@ class Executor(ProcessPoolExecutor):
             threads.names = (f"{thread_name_prefix}_{number}" for number in itertools.count())
             self._settings["thread_name_prefix"] = thread_name_prefix
         self._use(_ExecutorCalls(pool, None))
-        self._max_workers = self._calls.runtime.processes
+        self._max_workers = self._calls.runtime.backend.size
         self._mp_context: Any = mp_context or multiprocessing
 
     def _use(self, calls: _ExecutorCalls) -> None:
@@ -524,7 +524,7 @@ class Executor(ProcessPoolExecutor):
             The results. The first exception ends the iterator, and items that no worker has started are
             cancelled.
         """
-        if self._calls.runtime.threads:
+        if self._calls.runtime.backend.shares_objects:
             chunksize = 1  # as in `ThreadPoolExecutor`
         if chunksize < 1:
             raise ValueError("chunksize must be >= 1.")
@@ -551,8 +551,7 @@ class Executor(ProcessPoolExecutor):
         # As in `concurrent.futures`, all calls are submitted before the first result is asked for.
         submit = feed.top_up if buffersize else feed.exhaust
         submit()
-        if calls.runtime.threads:
-            calls.runtime.core.grow()
+        calls.runtime.backend.grow()
         if feed.submitter.error is not None:
             feed.exhaust()  # The items that were read before the input raised its exception still run.
             raise feed.submitter.error
@@ -593,7 +592,7 @@ class Executor(ProcessPoolExecutor):
 
     def _end_workers(self, *, kill: bool = False) -> None:
         calls = self._calls
-        if calls.runtime.threads or calls.runtime.cluster is not None:
+        if not calls.runtime.backend.owns_processes:
             raise ConfigError(
                 "threads and workers of other engines cannot be ended, only processes on this machine"
             )
@@ -628,7 +627,7 @@ class Executor(ProcessPoolExecutor):
                     Executor.__init__(self, **self._settings)
         self._is_used = True
         calls = self._calls
-        follows_cells = calls.runtime.cell is not None and not calls.closed
+        follows_cells = calls.runtime.backend.notebook is not None and not calls.closed
         if follows_cells and runtime_for_call(calls.pool) is not calls.runtime:
             with _renewal:
                 if self._calls is calls:

@@ -30,9 +30,10 @@ _COLLECTOR_TIMEOUT = 1.0
 
 
 if TYPE_CHECKING:
+    from coterie._pool.backends.core import Core
 
     class _Runtime(Protocol):
-        core: PoolCore
+        core: Core
 
         def notify(self, job: int) -> None: ...
 
@@ -81,7 +82,7 @@ class Host:
                 self.starter.renew()
             return self.starter.start(worker)
 
-    def end(self, core: PoolCore) -> None:
+    def end(self, core: Core) -> None:
         """End the workers and wait until they have ended. Do nothing in a forked child: it has no workers."""
         if self._owner != os.getpid():
             return
@@ -100,7 +101,7 @@ class Host:
             time.sleep(0.0005)
         finish()
 
-    def release(self, core: PoolCore, *, waits_for_tasks: bool) -> None:
+    def release(self, core: Core, *, waits_for_tasks: bool) -> None:
         """Wait until the workers have ended, then end the pool's threads and its template."""
         core.wait_stopped()
         core.join_threads()
@@ -112,20 +113,22 @@ class Host:
 
     def _core(self) -> PoolCore | None:
         runtime = self._runtime()
-        return None if runtime is None or self._owner != os.getpid() else runtime.core
+        if runtime is None or self._owner != os.getpid():
+            return None
+        return runtime.core if isinstance(runtime.core, PoolCore) else None
 
     def _is_placed(self, view: memoryview) -> bool:
-        runtime = self._runtime()
-        return runtime is not None and runtime.core.is_placed(view)
+        core = self._core()
+        return core is not None and core.is_placed(view)
 
     def notify(self, job: int) -> None:
         if (runtime := self._runtime()) is not None:
             runtime.notify(job)
 
     def serve(self, job: int) -> None:
-        if (runtime := self._runtime()) is not None:
+        if (core := self._core()) is not None:
             with self.copies.unchanged():
-                runtime.core.serve(job)
+                core.serve(job)
 
     def fetch_descriptors(self, report: bytes) -> None:
         fetch_descriptors(report, owner=self)

@@ -95,7 +95,7 @@ class Feed:
         self.runtime: Runtime | None = runtime
         self._pool = runtime.pool()
         self._outcomes = outcomes
-        self._window = (window or 2 * runtime.expected_size + 2) * self.submitter.chunksize
+        self._window = (window or 2 * runtime.backend.expected_size + 2) * self.submitter.chunksize
         self._window_max = max(self._window, 0 if window else WINDOW_MAX)
         self.ready: deque[Any] = deque()
         # The batches of results that have left the job, but have not reached `ready`.
@@ -211,7 +211,7 @@ class Feed:
                     values += _with_failures(results, failures)
             runtime = self.runtime
             if values and runtime is not None:
-                runtime.catch_up()
+                runtime.backend.catch_up()
                 self.submitter.collected += len(values) if whole is None else sum(map(len, self._fetched))
             self._fetched = []
             self.ready.extend(() if self.is_abandoned or runtime is None else values)
@@ -372,7 +372,7 @@ class IMapIterator(multiprocessing.pool.IMapIterator, Generic[R]):  # type: igno
                     if not feed.fetch_ready(runtime) and not feed.wait(seconds_until(end)):
                         raise multiprocessing.TimeoutError
             except KeyboardInterrupt:
-                if feed.runtime is not None and not feed.runtime.ignores_ctrl_c(feed.job):
+                if feed.runtime is not None and not feed.runtime.backend.ignores_ctrl_c(feed.job):
                     try:
                         feed.runtime.interrupt(feed.job, None)
                     finally:

@@ -1,20 +1,49 @@
-"""Checks the options of a pool, before any worker is started."""
+"""The options of a pool, and their checks."""
 
-from __future__ import annotations
-
+# The annotations are not postponed, because a named tuple would compile each of them at every start.
 import sys
 from collections.abc import Callable, Mapping
-from types import SimpleNamespace
-from typing import Any
+from multiprocessing.context import BaseContext
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from coterie._pool import cpus
+from coterie._pool.progress import Watcher
 from coterie.exceptions import ConfigError
+
+if TYPE_CHECKING:
+    from coterie._pool.starters.interpreters import Interpreter
 
 # The upper bound for settings such as byte sizes and thread counts. It exceeds the capacity of any machine.
 _SANE = 1 << 47
 _SIZES = ("retries", "memory_limit", "blas_threads")
 # How deeply pools may be nested.
 _DEPTH_MAX = 3
+
+
+class PoolOptions(NamedTuple):
+    """The arguments of `Pool`, and the attributes by which its subclasses differ."""
+
+    processes: int | None
+    initializer: Callable[..., object] | None
+    initargs: tuple[object, ...]
+    maxtasksperchild: int | None
+    context: BaseContext | None
+    backend: str
+    retries: int
+    task_timeout: float | None
+    memory_limit: int | None
+    seed: int | None
+    progress: bool | Watcher | None
+    name: str | None
+    engine: object
+    resources: Mapping[str, float] | None
+    blas_threads: int | None
+    logs: bool
+    keep_workers: bool
+    whole_chunks: bool
+    is_executor: bool
+    is_multiprocessing: bool
+    interpreter: "Interpreter | None"
 
 
 def _has(method: str) -> Callable[[object], bool]:
@@ -53,37 +82,37 @@ _NOT_FOR_THREADS = {"task_timeout": "a thread cannot be ended", "seed": "threads
 _NOT_FOR_CLUSTERS = ("backend", "context", "maxtasksperchild", "task_timeout", "memory_limit", "blas_threads")
 
 
-def checked(**given: Any) -> SimpleNamespace:
-    """Return the arguments of `Pool` as attributes, or raise the error of the first one that is wrong."""
-    del given["self"]  # the options must not keep the pool alive
-    if isinstance(given["memory_limit"], str):
-        given["memory_limit"] = _memory_limit(given["memory_limit"])
+def check_options(options: PoolOptions) -> None:
+    """Raise the error of the first option that is wrong."""
+    given = options._asdict()
     for name, is_valid, error, text in _RULES:
         if given[name] is not None and not is_valid(given[name]):
             raise error(f"{name} must be {text}, not {given[name]!r}" if error is ConfigError else text)
     for name, why in _NOT_FOR_THREADS.items():
-        if given["backend"] == "thread" and given[name] is not None:
+        if options.backend == "thread" and given[name] is not None:
             raise ConfigError(f"{name} needs processes: {why}")
     for name in _NOT_FOR_CLUSTERS:
-        if given["engine"] is not None and given[name] not in (None, "process"):
+        if options.engine is not None and given[name] not in (None, "process"):
             raise ConfigError(f"{name} is for workers on this machine; it cannot be combined with engine=")
-    if given["whole_chunks"] and (given["backend"] == "thread" or given["engine"] is not None):
+    if options.whole_chunks and (options.backend == "thread" or options.engine is not None):
         raise ConfigError(
             "whole_chunks needs worker processes on this machine: leave it out for threads and engine="
         )
-    if given["resources"] is not None and given["engine"] is None:
+    if options.resources is not None and options.engine is None:
         raise ConfigError("resources are those of a cluster's workers; they need engine=")
     _check_process()
-    return SimpleNamespace(**given)
 
 
-def _memory_limit(text: str) -> int:
+def parse_memory_limit(limit: int | str | None) -> int | None:
+    """Return a memory limit in bytes."""
+    if not isinstance(limit, str):
+        return limit
     from coterie._base.sizes import parse_bytes  # noqa: PLC0415 - seldom needed
 
     try:
-        return parse_bytes(text)
+        return parse_bytes(limit)
     except (ValueError, OverflowError):
-        raise ConfigError(f"memory_limit must be bytes, or an amount like '64 MiB', not {text!r}") from None
+        raise ConfigError(f"memory_limit must be bytes, or an amount like '64 MiB', not {limit!r}") from None
 
 
 def _check_process() -> None:

@@ -10,8 +10,9 @@ from multiprocessing.context import BaseContext
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
 from coterie._base.borrowed.stdlib import CLOSE, INIT, RUN, TERMINATE
-from coterie._pool import forks, options, progress as bars
+from coterie._pool import forks, progress as bars
 from coterie._pool.functions import ONE, STAR, loads
+from coterie._pool.options import PoolOptions, check_options, parse_memory_limit
 from coterie._pool.results import AsyncResult, CallResult, MapResult, typed_as, wait_for
 from coterie._pool.runtime import Runtime
 from coterie.exceptions import StoppedError
@@ -184,17 +185,34 @@ class Pool(multiprocessing.pool.Pool):
         keep_workers: bool = False,
         whole_chunks: bool = False,
     ) -> None:
-        # `locals()` holds exactly the parameters, because no other variable has been assigned yet.
-        checked = options.checked(
-            **locals(),
+        options = PoolOptions(
+            processes=processes,
+            initializer=initializer,
+            initargs=tuple(initargs),
+            maxtasksperchild=maxtasksperchild,
+            context=context,
+            backend=backend,
+            retries=retries,
+            task_timeout=task_timeout,
+            memory_limit=parse_memory_limit(memory_limit),
+            seed=seed,
+            progress=progress,
+            name=name,
+            engine=engine,
+            resources=resources,
+            blas_threads=blas_threads,
+            logs=logs,
+            keep_workers=keep_workers,
+            whole_chunks=whole_chunks,
             is_executor=self._is_executor,
             is_multiprocessing=self._is_multiprocessing,
             interpreter=self._interpreter,
         )
-        runtime = Runtime(self, checked)
+        check_options(options)
+        runtime = Runtime(self, options)
         self._runtime = runtime
-        self._processes = runtime.processes
-        self._max_workers = runtime.processes  # dask reads `_max_workers` of an executor
+        self._processes = runtime.backend.size
+        self._max_workers = runtime.backend.size  # dask reads `_max_workers` of an executor
         self._state = RUN
 
     @property
@@ -422,7 +440,7 @@ class Pool(multiprocessing.pool.Pool):
         runtime = self._check_running()
         if isinstance(thing, (bytes, bytearray, memoryview)):
             # Cast to plain bytes, because the shared memory does not preserve a view's format or shape.
-            return runtime.shared_copy(memoryview(thing).cast("B"))
+            return runtime.backend.shared_copy(memoryview(thing).cast("B"))
         body, views = runtime.host.dumps.parted(thing)
         if not views:
             raise TypeError(
@@ -430,7 +448,7 @@ class Pool(multiprocessing.pool.Pool):
             )
         # Rebuild the object around the shared copies. When it is later pickled for a task, these buffers are
         # recognized by their addresses and are not copied again.
-        return loads(body, buffers=[runtime.shared_copy(view) for view in views])
+        return loads(body, buffers=[runtime.backend.shared_copy(view) for view in views])
 
     # Shutdown
 
@@ -472,17 +490,18 @@ class Pool(multiprocessing.pool.Pool):
     def _runtime_for_call(self) -> Runtime:
         """Return the runtime that takes the next call: in a notebook, a new one if another cell has run."""
         runtime = self._check_running()
-        if runtime.cell is None or not runtime.is_outdated():
+        workers = runtime.backend.notebook
+        if workers is None or not workers.are_outdated():
             return runtime
         with runtime.lock:
             # Check again, because another thread may have replaced the runtime in the meantime.
-            if self._runtime is runtime and runtime.is_outdated():
+            if self._runtime is runtime and workers.are_outdated():
                 try:
-                    self._runtime = Runtime(self, runtime.options, previous=runtime)
+                    self._runtime = Runtime(self, runtime.backend.options, previous=runtime)
                 except forks.UnsafeForkError as obstacle:
-                    runtime.keep_workers(str(obstacle))
+                    workers.keep(str(obstacle))
                 else:
-                    runtime.retire(self._runtime)
+                    workers.hand_over(runtime, self._runtime)
         return self._runtime
 
     def _check_running(self) -> Runtime:

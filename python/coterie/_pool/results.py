@@ -9,15 +9,18 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sized
-from typing import Any, Generic, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
 
 from coterie._base.system.workers import wait_in_slices
-from coterie._coterie import PoolFunction, PoolJob, PoolMap
+from coterie._coterie import PoolFunction
 from coterie._pool.chunks import Chunks
 from coterie._pool.functions import ONE, CallStyle, Function
 from coterie._pool.progress import INTERVAL, Bar, bar as new_bar
 from coterie._pool.runtime import Calls, Runtime, TerminatedError
 from coterie._pool.whole_chunks import WholeChunks
+
+if TYPE_CHECKING:
+    from coterie._pool.backends.core import Job, Map
 
 R = TypeVar("R")
 F = TypeVar("F", bound=Function)
@@ -44,7 +47,7 @@ class AsyncResult(multiprocessing.pool.AsyncResult, Generic[R]):  # type: ignore
 
     # Whether the pool was terminated before the result arrived.
     _is_lost = False
-    _job: PoolJob | None = None
+    _job: Job | None = None
     # The call's index within its job, if this is the result of one call and not of a map.
     _index: int | None = None
 
@@ -118,7 +121,7 @@ class AsyncResult(multiprocessing.pool.AsyncResult, Generic[R]):  # type: ignore
             if runtime is None or job is None:
                 # The call has finished, so the exception came from the call, even if it is a `KeyboardInterrupt`.
                 raise
-            if isinstance(error, KeyboardInterrupt) and not runtime.ignores_ctrl_c(job):
+            if isinstance(error, KeyboardInterrupt) and not runtime.backend.ignores_ctrl_c(job):
                 try:
                     runtime.interrupt(job, self._index)
                 finally:
@@ -169,7 +172,7 @@ class AsyncResult(multiprocessing.pool.AsyncResult, Generic[R]):  # type: ignore
         self._job = None
         self._pool = None
         if runtime is not None:
-            runtime.catch_up()
+            runtime.backend.catch_up()
             runtime.copies.release()
         if self._callback_done is None:
             return
@@ -195,7 +198,7 @@ wait_for = AsyncResult._get_or_interrupt  # noqa: SLF001 - the package's alias f
 class CallResult(AsyncResult[R]):
     """The result of a single call."""
 
-    # What `PoolJob.outcomes` has returned for this call.
+    # What `Job.outcomes` has returned for this call.
     _taken: list[list[tuple[int, bool, object]]] | None = None
 
     def start(
@@ -204,7 +207,7 @@ class CallResult(AsyncResult[R]):
         """Submit the call. If the caller `waits`, no other thread needs to watch for the result."""
         runtime = cast("Runtime", self._runtime)
         try:
-            function, item = runtime.prepare(func, args, kwds)
+            function, item = runtime.backend.define_call(func, tuple(args), dict(kwds))
             # If there are no callbacks, the caller fetches the result, so the pool's thread runs no Python code.
             if self._callback_done is None:
                 self._index = runtime.calls.offer_call(function, item, waits)
@@ -218,7 +221,7 @@ class CallResult(AsyncResult[R]):
         return self
 
     def _take(self, runtime: Runtime, end: float | None) -> tuple[bool, object] | None:
-        job = cast("PoolJob", self._job)
+        job = cast("Job", self._job)
         index = cast("int", self._index)
         if not self._taken:
             if not job.wait(seconds_until(end), index):
@@ -244,7 +247,7 @@ class CallResult(AsyncResult[R]):
 class MapResult(AsyncResult[list[R]]):
     """The results of a map."""
 
-    _map: PoolMap
+    _map: Map
     _bar: Bar | None = None
     _count = 0
     _chunksize = 1
@@ -298,21 +301,21 @@ class MapResult(AsyncResult[list[R]]):
         runtime = cast("Runtime", self._runtime)
         self._count = len(items)
         self._is_fed = waits
-        func = runtime.with_changes(func, items)
-        func, style, items = runtime.with_seeds(func, style, items)
+        func = runtime.backend.with_globals(func, items)
+        func, style, items = runtime.backend.with_seeds(func, style, items)
         is_together = chunksize is not None
         if chunksize is None:
             # The default of multiprocessing: four chunks for each worker, rounded up.
-            chunksize = -(-self._count // (4 * runtime.expected_size))
+            chunksize = -(-self._count // (4 * runtime.backend.expected_size))
         chunksize = max(1, min(chunksize, CHUNK_MAX))
         self._chunksize = chunksize
-        if runtime.options.whole_chunks and chunksize > 1:
+        if runtime.backend.options.whole_chunks and chunksize > 1:
             self._whole = WholeChunks(func, style, chunksize)
             func = self._whole.function
             style = ONE
             items = list(self._whole.split_items(items))
             chunksize = 1
-        function, chunks = runtime.define_map(func, style, items, chunksize, fails_once=True)
+        function, chunks = runtime.backend.define_map(func, style, items, chunksize, fails_once=True)
         is_observed = self._callback_done is not None
         # Take results in any order, because each one has its own slot in the result list.
         job = runtime.core.open_map(chunksize, False, is_observed, is_together)
@@ -320,7 +323,7 @@ class MapResult(AsyncResult[list[R]]):
         items = items if isinstance(items, Sized) else list(items)
         self._is_list = isinstance(items, (list, tuple, range))
         self._bar = new_bar(runtime.progress, self._count, runtime.name)
-        self._map = runtime.new_map(job, function, len(items), items if waits else None, chunks)
+        self._map = runtime.backend.new_map(job, function, len(items), items if waits else None, chunks)
         if is_observed:
             # Register the listener before any item is submitted, so that no notification is missed.
             runtime.listeners[job.id] = self._notify
@@ -356,7 +359,7 @@ class MapResult(AsyncResult[list[R]]):
     ) -> None:
         """Submit items; `sealed` marks them as the last ones. Large items are held back until workers need them."""
         runtime = cast("Runtime", self._runtime)
-        job = cast("PoolJob", self._job)
+        job = cast("Job", self._job)
         with self._unchanged(runtime):
             job.offer(function, items, sealed, chunks)
         if self._callback_done is not None and not runtime.is_alive():

@@ -37,13 +37,13 @@ class Submitter:
     ) -> None:
         dumper = runtime.host.dumps
         self._rules = dumper.rules
-        self._is_local = runtime.cluster is None
-        has_state = self._is_local and not runtime.threads and not is_constant(func, dumper.main)
-        func = runtime.with_changes(func, iterable)
-        func, style, iterable = runtime.with_seeds(func, style, iterable)
+        self._is_local = runtime.backend.cluster is None
+        has_state = runtime.backend.owns_processes and not is_constant(func, dumper.main)
+        func = runtime.backend.with_globals(func, iterable)
+        func, style, iterable = runtime.backend.with_seeds(func, style, iterable)
         #: If this is set, the items that this object submits and counts are whole chunks.
         self.whole: WholeChunks | None = None
-        if runtime.options.whole_chunks and chunksize > 1:
+        if runtime.backend.options.whole_chunks and chunksize > 1:
             self.whole = WholeChunks(func, style, chunksize)
             func = self.whole.function
             style = ONE
@@ -57,10 +57,12 @@ class Submitter:
             func, style, self._input = _with_function(func, style, self._input)
         # None after `stop`.
         self._function: PoolFunction | None
-        self._function, self._chunks = runtime.define_map(func, style, iterable, chunksize, fails_once=False)
+        self._function, self._chunks = runtime.backend.define_map(
+            func, style, iterable, chunksize, fails_once=False
+        )
         self.job = runtime.core.open_map(chunksize, is_sorted, is_observed, True)
         self.chunksize = chunksize
-        self._has_threads = runtime.threads
+        self._has_threads = runtime.backend.shares_objects
         #: The numbers of items that were submitted, and whose results the feed has collected.
         self.offered = 0
         self.collected = 0

@@ -7,7 +7,7 @@ import signal
 import sys
 import threading
 import traceback
-from types import FrameType, SimpleNamespace
+from types import FrameType
 from typing import TYPE_CHECKING
 
 from coterie._base.borrowed import stdlib
@@ -16,6 +16,7 @@ from coterie._coterie import PoolWorkerChannel, pool_follow
 from coterie._pool import copies, cpus, initialized, limits, notebooks
 from coterie._pool.failures import dump_failure, unencodable
 from coterie._pool.functions import Dumper, Main, loads
+from coterie._pool.options import PoolOptions
 from coterie._pool.relay import Relay, WorkerRelay
 
 if TYPE_CHECKING:
@@ -68,7 +69,7 @@ class _WorkerCodec(Codec):
 class WorkerSetup:
     """Everything that a pool's worker processes start with. They inherit this object, or receive it as a pickle."""
 
-    def __init__(self, options: SimpleNamespace, files: list[tuple[int, ...]], relay: Relay) -> None:
+    def __init__(self, options: PoolOptions, files: list[tuple[int, ...]], relay: Relay) -> None:
         workers = len(files)
         threads = options.blas_threads
         # For each worker, the descriptors of the pool's shared memory.

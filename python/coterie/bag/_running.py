@@ -74,13 +74,13 @@ def running(expressions: Sequence[Expression], /, **settings: Unpack[Settings]) 
             run = Run(memory)
         elif isinstance(workers, Pool):
             runtime = runtime_of(workers)
-            budget = max(1 << 20, memory // runtime.processes)
+            budget = max(1 << 20, memory // runtime.backend.size)
             run = Run(
                 budget,
                 # This `map` is lazy: it makes progress only while it is iterated. Dropping it cancels the work.
                 lambda work, expressions: IMapIterator(Feed(runtime_for_call(workers), work, expressions)),
                 # Workers of a cluster cannot open this machine's temporary file, so their results travel in messages.
-                shares_files=runtime.cluster is None,
+                shares_files=runtime.backend.cluster is None,
             )
         else:
             from coterie.bag._cluster import TASK_MEMORY, ClusterRun  # noqa: PLC0415 - seldom needed
@@ -155,7 +155,7 @@ def _opened(engine: Any, processes: int | None) -> Engine | Pool:
     if processes is not None and "://" in engine:
         warnings.warn(f"all workers of {engine} are used: leave out the number of processes", stacklevel=7)
     if isinstance(engine, Pool):
-        if (cluster := runtime_of(engine).cluster) is None:
+        if (cluster := runtime_of(engine).backend.cluster) is None:
             return engine
         if cluster.own_settings:
             warnings.warn(

@@ -80,7 +80,7 @@ def test_a_future_holds_its_exception_with_the_workers_traceback(executor: Execu
     error = executor.submit(fails).exception(TIMEOUT)
     assert isinstance(error, KeyError)
     assert error.args == ("told",)
-    if not executor._calls.pool._runtime.threads:
+    if not executor._calls.pool._runtime.backend.shares_objects:
         assert "in fails" in str(error.__cause__)
     assert executor.submit(abs, -1).result(TIMEOUT) == 1
 

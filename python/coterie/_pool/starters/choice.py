@@ -6,13 +6,13 @@ import multiprocessing
 import pickle
 import sys
 from multiprocessing import context as contexts
-from types import SimpleNamespace
 from typing import Any
 
 from coterie._base.borrowed import stdlib
 from coterie._base.system import refuse_on_windows
 from coterie._base.system.workers import CAN_FORK, IS_FORK_SAFE
 from coterie._pool import forks, notebooks
+from coterie._pool.options import PoolOptions
 from coterie._pool.relay import Relay
 from coterie._pool.starters import CHECKED_FORK, FRESH, Starter
 from coterie._pool.starters.templates import ForkedTemplate, ReserveTemplate
@@ -32,7 +32,7 @@ def chosen_method(context: contexts.BaseContext | None) -> str | None:
 
 
 def choose_starter(
-    options: SimpleNamespace,
+    options: PoolOptions,
     setup: WorkerSetup,
     relay: Relay,
     way: str | None = None,
@@ -82,13 +82,13 @@ def choose_starter(
         return starter
 
 
-def _first_way(options: SimpleNamespace) -> str:
+def _first_way(options: PoolOptions) -> str:
     if options.interpreter is not None:
         return FRESH
     return chosen_method(options.context) or (CHECKED_FORK if IS_FORK_SAFE else "spawn")
 
 
-def _replaces_interpreters(options: SimpleNamespace) -> bool:
+def _replaces_interpreters(options: PoolOptions) -> bool:
     """Return whether the pool stands in for one that does not fork, so that programs do not expect a fork."""
     # `ProcessPoolExecutor` spawns its workers if it has to replace them. joblib and dask.bag never fork.
     is_spawned = options.is_executor and options.maxtasksperchild is not None
@@ -109,7 +109,7 @@ def _checked_template(plan: Plan, servers: list[str]) -> Starter:
     raise forks.UnsafeForkError(obstacle)
 
 
-def _fresh_template(plan: Plan, options: SimpleNamespace, servers: list[str]) -> Starter:
+def _fresh_template(plan: Plan, options: PoolOptions, servers: list[str]) -> Starter:
     """Start a template in a new interpreter, unless the initializer's arguments can only be inherited."""
     from coterie._pool.starters.interpreters import FreshTemplate, Interpreter  # noqa: PLC0415 - seldom needed
 

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from types import SimpleNamespace
 
 from coterie._coterie import PoolCore, PoolWorkerChannel
+from coterie._pool.options import PoolOptions
 from coterie._pool.starters import Starter
 
 # Seconds to wait for idle threads to end.
@@ -18,7 +19,7 @@ _TIMEOUT = 0.2
 class Threads(Starter):
     """Workers are threads of this process."""
 
-    def __init__(self, core: PoolCore, options: SimpleNamespace) -> None:
+    def __init__(self, core: PoolCore, options: PoolOptions) -> None:
         super().__init__()
         self.core = core
         self._initializer = options.initializer
