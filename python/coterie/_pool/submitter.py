@@ -174,20 +174,27 @@ class Submitter:
             count = len(self._drawn)
             count -= 0 if is_last and self.error is None else count % self.chunksize
             batch = self._drawn[:count]
-            self._drawn[:count] = ()
             if (function := self._function) is None or self.is_sealed or not (batch or is_last):
+                del self._drawn[:count]
                 return
             if is_last:
                 self.total = self.offered + count
             # The core pickles an iterator's items immediately, but may pickle a list's items later.
             is_pickled_now = self.in_background and not self.is_plain
+            items = iter(batch) if is_pickled_now else batch
+            offer = itertools.starmap(self.job.offer, [(function, items, is_last, self._chunks)])
+            accepted: list[None] = []
+            del self._drawn[:count]
             try:
-                self.job.offer(function, iter(batch) if is_pickled_now else batch, is_last, self._chunks)
-            except BaseException:  # after Ctrl-C, the rest of the batch is missing, so the map must not go on
-                self.is_interrupted = True
-                raise
-            self.is_sealed = is_last
-            self.offered += count
+                # No bytecode runs between the offer and the append. So a Ctrl-C that Python handles just after the
+                # offer is not mistaken for one that has cut it short.
+                accepted.extend(offer)
+            finally:
+                if accepted:
+                    self.is_sealed = is_last
+                    self.offered += count
+                else:  # the rest of the batch is missing, so the map must not go on
+                    self.is_interrupted = True
             self._check_full()
         if is_last:
             self._sender.stop()
