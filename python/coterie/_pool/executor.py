@@ -267,7 +267,9 @@ class _ExecutorCalls(Calls[Future[Any]]):
         why = self.runtime.termination_error()
         kind = BrokenThreadPool if self.runtime.backend.shares_objects else BrokenProcessPool
         error: BaseException = kind(f"the executor is broken: {why}")
-        error.__cause__ = why
+        # Do not print the same explanation twice.
+        if self.runtime.starter.start_failure is None:
+            error.__cause__ = why
         return error
 
     def close(self, why: str, *, cancel: bool = False) -> None:

@@ -204,7 +204,7 @@ class Runtime:
                 pid=pid,
                 signal=number or None,
             )
-        return TaskError(f"the pool does not work: {value}")
+        return TaskError(f"the pool does not work: {self.starter.start_failure or value}")
 
 
 def _new_backend(host: Host, options: PoolOptions, previous: Backend | None) -> Backend:

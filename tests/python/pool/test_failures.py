@@ -460,7 +460,7 @@ def test_an_exit_code_before_the_first_task_fails_the_pool_at_once(tmp_path: Pat
     done = run_python(script, timeout=60)
     assert done.returncode == 1
     assert "before it could work" in done.stderr
-    assert "freeze_support" in done.stderr
+    assert "__main__" in done.stderr
 
 
 PARENT = """

@@ -165,7 +165,7 @@ def test_a_script_without_a_guard_fails_even_if_its_workers_never_read_their_arg
     )
     done = run_python(script)
     assert done.returncode == 1
-    assert done.stderr.count("bootstrapping phase") == 1
+    assert done.stderr.count("started workers again") == 1
     assert "before it could work" in done.stderr
 
 

@@ -115,6 +115,16 @@ def run_finalizers() -> None:
     _util._run_finalizers()
 
 
+def run_exit_functions() -> None:
+    """Run the functions of `atexit`, which `os._exit` skips."""
+    atexit._run_exitfuncs()
+
+
+def is_importing_script() -> bool:
+    """Return whether multiprocessing has just started this process, which now imports its parent's script."""
+    return getattr(process.current_process(), "_inheriting", False)
+
+
 # Forks
 
 

@@ -28,6 +28,8 @@ class Starter:
     starts_early = False
     # How worker processes start: one of multiprocessing's methods, `CHECKED_FORK` or `FRESH`.
     way: str | None = None
+    # Why workers cannot start, if the starter knows more than their exit code.
+    start_failure: str | None = None
 
     def __init__(self) -> None:
         self._lock = threading.RLock()

@@ -27,7 +27,7 @@ from coterie._base.system.workers import (
 from coterie._pool import notebooks
 from coterie._pool.functions import dump_by_value
 from coterie._pool.relay import Relay
-from coterie._pool.starters import FRESH, Starter, imported
+from coterie._pool.starters import FRESH, Starter, imported, unguarded
 from coterie._pool.starters.imported import Definitions, ImportedMain, Origin
 from coterie._pool.starters.spawned import Candidate, receive
 from coterie._pool.starters.templates import Template
@@ -82,6 +82,7 @@ class ByContext(Starter):
         self.sentinel = self._lifeline.sentinel
 
     def start(self, worker: int) -> int:
+        unguarded.refuse_during_import()
         with self._lock, contextlib.ExitStack() as undo:
             # A child inherits the signal mask of the thread that starts it, and this may be the pool's own thread,
             # which blocks all signals. So use the saved mask. Block SIGINT too, because Ctrl-C in the terminal must not
@@ -100,15 +101,7 @@ class ByContext(Starter):
             process.name = process.name.replace("Process", self._kind)
             environment = {} if self._interpreter is None else self._interpreter.environment
             prepare_start(process, environment=environment, imports_script=self._imports_script)
-            try:
-                process.start()
-            except (ConnectionError, EOFError) as error:
-                # Recent Python versions import the script in the fork server, so a missing `__main__` guard
-                # already causes an error here.
-                error.add_note(
-                    "a worker ended before it could work: is the pool opened under `if __name__ == '__main__':`?"
-                )
-                raise
+            _start_process(process)
             self._workers[worker] = process
             self._first.setdefault(worker, process)
             return int(process.pid)
@@ -155,6 +148,9 @@ class ByContext(Starter):
         with self._lock:
             process: processes.BaseProcess = self._workers[worker]
             process.join()
+            if process.exitcode == unguarded.EXIT_CODE and self.start_failure is None:
+                self.start_failure = unguarded.REASON
+                unguarded.log_failure()
             return exit_status(process.exitcode)
 
     def stop(self) -> None:
@@ -164,6 +160,22 @@ class ByContext(Starter):
 
     def leave(self) -> None:
         self._lifeline.close()
+
+
+def _start_process(process: processes.BaseProcess) -> None:
+    try:
+        with unguarded.marking_as_worker(process):
+            process.start()
+    except (ConnectionError, EOFError) as error:
+        if isinstance(error, BrokenPipeError):
+            # The worker has not read its large arguments, and multiprocessing does not tell its exit code.
+            advice = 'is the script\'s work under `if __name__ == "__main__":`?'
+        else:
+            # Recent Python versions import the script in the fork server.
+            advice = "see the fork server's error above"
+        error.add_note(f"a worker ended before it could work: {advice}")
+        error.__traceback__ = None  # multiprocessing's frames do not show the cause
+        raise
 
 
 class _Work:
@@ -186,6 +198,7 @@ class FreshTemplate(Template):
     way = FRESH
 
     def __init__(self, plan: Plan, interpreter: Interpreter) -> None:
+        unguarded.refuse_during_import()
         plan.setup.relay.replaces_fork = True
         self._interpreter = interpreter
         super().__init__(plan)
