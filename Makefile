@@ -67,7 +67,7 @@ CHECKS := set-up check-pins lint& wheel docs& check-stubs typing lint notebooks 
 # With .ci/run, these run every test. `coverage` runs all of tests/python and tests/engines, whatever their markers.
 NIGHTLY := coverage test-rust-slow worlds test-applications test-fuzz test-chaos test-power test-upgrade test-next-format test-mixed \
 	test-pythons test-lowest test-newest test-source test-doctor soak-pool test-portable-pool test-free-threaded test-scientific \
-	test-released-slow test-released-earlier test-downstream check-macos test-arm test-windows
+	test-released-slow test-released-earlier test-downstream check-macos test-like-macos test-arm test-windows
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
@@ -541,6 +541,10 @@ wheels: $(VENV)/.cross ## in wheelhouse/: wheels for Linux on x86-64 and ARM and
 check-macos: $(VENV)/.cross ## type-check the crates and their tests for macOS; a warning is an error
 	RUSTFLAGS=-Dwarnings scripts/cross.sh $(BIN) cargo-zigbuild check --quiet --locked --workspace --all-targets \
 		--features mutants --target aarch64-apple-darwin
+
+.PHONY: test-like-macos
+test-like-macos: set-up-tests wheel ## the quick Python tests with macOS's branches, spawned workers, no /proc and 256 descriptors
+	ulimit -Sn 256 && PYTHONPATH="$(CURDIR)/tests/like_macos" $(PYTEST) -m "not slow" tests/python
 
 .PHONY: check-windows
 check-windows: set-up ## type-check the crates and the package for Windows; a warning is an error
