@@ -38,6 +38,8 @@ if TYPE_CHECKING:
     from coterie._pool.copies import Array
 
 _USES = ("LOAD_GLOBAL", "STORE_GLOBAL")
+# pickle does not call `reducer_override` for these.
+_CONTAINERS = (dict, frozenset, list, set, tuple)
 _GENERATORS = (("random", "Random"), ("numpy.random", "Generator"), ("numpy.random", "RandomState"))
 
 # Maps each class that this process has sent to the id of the process that defined it. Received classes map to None.
@@ -128,6 +130,8 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,unused-ignore]
                 copies[name] = Call(inherited, self._main.shared[id(value)][0])
             elif any(type(value) is kind for kind in generators):
                 copies[name] = sent_generator(value)
+            elif type(value) in _CONTAINERS and (reduced := self._main.reduce_sentinel(value)):
+                copies[name] = Call(reduced[0], *reduced[1])
             elif "numpy" in sys.modules and globals_of([function], "STORE_SUBSCR", "STORE_SLICE"):
                 from coterie._pool.fingerprints import Contents  # noqa: PLC0415 - most functions assign no items
 

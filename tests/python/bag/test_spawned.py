@@ -136,21 +136,21 @@ class Region:
 FREE, PAID, LOOP = Plan(["mail"]), Plan(["mail", "phone"]), Plan([])
 LOOP.features.append(LOOP)
 OTHERS = {"team": Plan({"seats"}), "trial": Plan([])}
-EUROPE, RULE = Region("eu"), Plan(FREE)
+EUROPE, NOTHING, RULE = Region("eu"), {}, Plan(FREE)
 
-def find(): return [PAID, OTHERS["team"], OTHERS["trial"], EUROPE, FREE, LOOP]
+def find(): return [PAID, OTHERS["team"], OTHERS["trial"], EUROPE, NOTHING, FREE, LOOP]
 """
 
 USER_OF_PLANS = """
 import multiprocessing, operator, warnings
 from coterie import bag
-from plans import EUROPE, LOOP, OTHERS, PAID, RULE, find
+from plans import EUROPE, LOOP, NOTHING, OTHERS, PAID, RULE, find
 import plans
 
 WANTED = {plans.FREE}
 
 def compare(_):
-    ours = [PAID, OTHERS["team"], CHOSEN, EUROPE, *WANTED, LOOP]
+    ours = [PAID, OTHERS["team"], CHOSEN, EUROPE, NOTHING, *WANTED, LOOP]
     return *map(operator.is_, ours, find()), PAID.features, RULE.features is CHOSEN, plans.FREE.features
 
 if __name__ == "__main__":
