@@ -21,6 +21,7 @@ from concurrent.futures import CancelledError, Future
 from contextvars import ContextVar, copy_context
 from typing import Any, NamedTuple
 
+from coterie._coterie import PoolEncoder
 from coterie._engine import clusters, pool_chunks
 from coterie._engine.clusters import Cluster
 from coterie._engine.engines import open_engine
@@ -472,6 +473,9 @@ class Job:
         if not self.is_dropped:
             self._core.enter(_Chunk(self, first, function, items))
         return first
+
+    def new_encoder(self, rules: object) -> PoolEncoder:
+        return PoolEncoder(rules)
 
     def has_room(self) -> bool:
         return True

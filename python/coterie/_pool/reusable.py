@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import contextlib
 import functools
 import multiprocessing
 import pickle
@@ -84,8 +85,9 @@ class Workers:
         number, pickled = self._publisher.publish()
         shared = self._shared
         if shared is None or shared.number != number:
-            view = runtime_of(pool).core.place(memoryview(pickled))
-            shared = calls.Version(number, pickled if view is None else pickle.PickleBuffer(view))
+            with contextlib.suppress(MemoryError):
+                pickled = pickle.PickleBuffer(runtime_of(pool).backend.shared_copy(memoryview(pickled)))
+            shared = calls.Version(number, pickled)
             self._shared = shared
         return shared
 

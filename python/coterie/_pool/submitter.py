@@ -9,7 +9,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator
 
-from coterie._coterie import PoolEncoder, PoolFunction
+from coterie._coterie import PoolFunction
 from coterie._pool.chunks import is_constant
 from coterie._pool.functions import ONE, STAR, CallStyle, Function, call_with
 from coterie._pool.runtime import Runtime
@@ -146,7 +146,7 @@ class Submitter:
         size = self.chunksize
         has_threads = self._has_threads
         sender = self._sender
-        snapshot = (self.job.new_encoder if self._is_local else PoolEncoder)(self._rules).snapshot
+        snapshot = self.job.new_encoder(self._rules).snapshot
         # An item is encoded here only if it cannot share objects with its chunk or its function.
         may_encode = self._chunks is None and self._is_local
         may_change = False
