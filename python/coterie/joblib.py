@@ -22,9 +22,8 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any
 
-import cloudpickle  # type: ignore[import-untyped]
 from joblib._memmapping_reducer import (  # type: ignore[import-untyped]
     TemporaryResourcesManager,
     _get_backing_memmap,
@@ -41,17 +40,21 @@ from joblib.parallel import (  # type: ignore[import-untyped]
 from coterie._base.system import refuse_on_windows
 from coterie._base.system.libraries import maps_deleted_file
 from coterie._base.system.workers import set_signal_mask
+from coterie._base.warning import warn_caller
 from coterie._engine import choice
-from coterie._pool import cpus, forks
-from coterie._pool.by_value import cloudpickle_reducers
-from coterie._pool.copies import Call, Key, Reduced, Reducers, SharedCopies
+from coterie._pool import cpus
+from coterie._pool.copies import Key, SharedCopies
 from coterie._pool.executor import as_in_futures
-from coterie._pool.functions import Dumper, Main
+from coterie._pool.functions import Dumper
 from coterie._pool.pool import Pool, runtime_of
 from coterie._pool.results import AsyncResult
 from coterie._pool.reusable import Settings, Workers, idle
-from coterie._serialization import calls, script
-from coterie._serialization.settings import include_packages
+from coterie._serialization import script
+from coterie._serialization.namespaces import WorkerNamespace
+from coterie._serialization.pickler import Pickler
+from coterie._serialization.reducing import Call, Reduced, Reducers
+from coterie._serialization.settings import calls
+from coterie._serialization.settings.snapshots import include_packages
 from coterie.exceptions import ConfigError, StoppedError, WorkerDiedError
 
 if TYPE_CHECKING:
@@ -131,12 +134,7 @@ class _MappedFiles:
             mmap_mode=mmap_mode,
             unlink_on_gc_collect=False,
         )
-        table = {kind: self._choose(reduce) for kind, reduce in reducers.items()}
-
-        class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-            dispatch_table: ClassVar[Reducers] = {**cloudpickle_reducers(), **table}
-
-        self._pickler = Pickler
+        self._reducers: Reducers = {kind: self._choose(reduce) for kind, reduce in reducers.items()}
 
     def use(self, pool: Pool) -> None:
         """Begin a joblib call, whose arrays are sent through the shared memory of `pool`."""
@@ -179,7 +177,7 @@ class _MappedFiles:
         file = io.BytesIO()
         buffers = list[pickle.PickleBuffer]()
         with self._copies.unchanged(self.sent) as sent:
-            self._pickler(file, pickle.HIGHEST_PROTOCOL, buffer_callback=buffers.append).dump(call)
+            Pickler(file, buffers.append, self._reducers).dump(call)
         self.sent |= sent
         return file.getvalue(), buffers
 
@@ -265,7 +263,7 @@ class _SentOnce:
         # Maps an argument's id to the argument and its pickle. The argument is kept alive so that its id is not reused.
         # The most recently used entry is last.
         self._kept: dict[int, tuple[object, Pickle]] = {}
-        self._dump = Dumper(Main())
+        self._dump = Dumper(WorkerNamespace())
 
     def changed(self, batch: Any) -> Any:
         """Replace the large arguments of a joblib batch in place, and return the batch."""
@@ -481,7 +479,7 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         problems = self._warnings
         self._warnings = frozenset()
         for problem in sorted(problems):
-            forks.warn_caller(problem)
+            warn_caller(problem)
 
     def retrieve_result_callback(self, out: tuple[object, BaseException | None]) -> Any:
         """Return the result of a call, or raise its exception."""

@@ -38,8 +38,6 @@ def imported(node: ast.AST) -> Iterator[str]:
 
 IMPORTS = {name: set(imported(ast.parse(path.read_text("utf-8")))) for name, path in MODULES.items()}
 TABLES = re.findall(r"(?:^#   \w.*\n)+", MODULES["coterie"].read_text("utf-8"), flags=re.MULTILINE)
-# The modules of the pool that `_serialization` is built on.
-PICKLING = {"coterie._pool." + name for name in ("by_value", "copies", "fingerprints", "generators", "reach")}
 
 
 def rows_of(table: str) -> dict[str, int]:
@@ -67,7 +65,6 @@ def test_no_import_runs_upwards(package: str, table: str) -> None:
         if (own := entry_of(module, package))
         and (target := entry_of(other, package))
         and target != own
-        and not (own == "_serialization" and other in PICKLING)
         and rows[target] <= rows[own]
     ]
     assert not upwards

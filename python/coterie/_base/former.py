@@ -67,6 +67,8 @@ _HOMES = {
     "_diagram": ("sim._diagram.choice", "sim._diagram.story", "sim"),
     "_histories": ("check",),
     "_member": ("",),
+    **{f"_pool.{name}": (f"_serialization.{name}",) for name in ("by_value", "initialized")},
+    "_pool.reach": ("_serialization.introspection",),
     "_proxy": ("balance",),
     "aio._embed": ("aio",),
     "array._standard": ("array._routines.array_api",),

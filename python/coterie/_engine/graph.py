@@ -13,8 +13,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, NoReturn
 
 from coterie._engine.tasks import Parcel, Slot, call as call, enter as enter, packed  # noqa: PLC0414 - `ENTRY` names this module
-from coterie._pool.functions import Dumper, Main
+from coterie._pool.functions import Dumper
 from coterie._pool.progress import Watcher, bar as new_bar
+from coterie._serialization.namespaces import WorkerNamespace
 from coterie.exceptions import ConfigError
 
 
@@ -72,7 +73,7 @@ class Shared:
     __slots__ = ("task",)
 
     def __init__(self, thing: object) -> None:
-        self.task = Task("arguments", _unchanged, packed(Dumper(Main()), thing))
+        self.task = Task("arguments", _unchanged, packed(Dumper(WorkerNamespace()), thing))
 
 
 def _unchanged(parcel: Parcel) -> Parcel:
@@ -209,7 +210,7 @@ class Polled(Engine):
 
 def calls(sources: Iterable[Source]) -> Iterator[tuple[Task, Parcel, list[Source]]]:
     """Yield each task of a graph after its dependencies, with its pickled call and those dependencies."""
-    dump = Dumper(Main())
+    dump = Dumper(WorkerNamespace())
     seen: set[Task] = set()
     # Each entry holds a task's unvisited dependencies, the task itself, its arguments, and all its dependencies.
     stack: list[tuple[Iterator[Source], Task | None, list[object], list[Source]]]

@@ -22,8 +22,8 @@ from types import CodeType, ModuleType
 from typing import Any, NamedTuple
 
 from coterie._base.system import paths
-from coterie._pool.initialized import plain_pickle
-from coterie._pool.reach import defined_in, globals_of
+from coterie._serialization.fingerprints import plain_pickle
+from coterie._serialization.introspection import defined_in, globals_of
 from coterie.exceptions import ConfigError
 
 _Sources = dict[str, tuple[str, str]]

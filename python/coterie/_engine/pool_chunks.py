@@ -15,10 +15,10 @@ from dataclasses import dataclass
 from coterie._engine.cancellation import checked
 from coterie._engine.modules import reserved
 from coterie._engine.tasks import Parcel, opened, packed
-from coterie._pool import initialized
 from coterie._pool.functions import CallStyle, call_with
-from coterie._pool.reach import module_name, reached
 from coterie._pool.worker import Codec
+from coterie._serialization import initialized
+from coterie._serialization.introspection import module_name, reached
 
 # A worker keeps the initializer's globals for at most this many pools, because it is not always told when a pool ends.
 _POOLS_MAX = 8

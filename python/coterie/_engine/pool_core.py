@@ -31,7 +31,7 @@ from coterie._pool import seeds
 from coterie._pool.functions import CallStyle, Dumper
 from coterie._pool.host import Host
 from coterie._pool.options import PoolOptions
-from coterie._pool.reach import Main
+from coterie._serialization.namespaces import WorkerNamespace
 from coterie.exceptions import ConfigError, UnavailableError, WorkerDiedError
 
 # A function or initializer larger than this many bytes is sent only once.
@@ -106,7 +106,7 @@ class RemoteCore:
         self._notify = notify
         self._options = options
         self._id = uuid.uuid4().hex
-        self._dump = Dumper(Main())
+        self._dump = Dumper(WorkerNamespace())
         begin = (options.initializer, options.initargs)
         self._initializer = None if options.initializer is None else Pickle(self._dump.function(begin)[0])
         self.engine = self._open()

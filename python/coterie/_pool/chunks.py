@@ -17,9 +17,10 @@ from typing import Any, cast
 
 from coterie._coterie import PoolFunction
 from coterie._pool.functions import ONE, CallStyle, Definition, Dumper, Function, call_with
-from coterie._pool.reach import Main, held, is_importable, walk
 from coterie._pool.reductions import is_value
 from coterie._pool.side_effects import SideEffectError, has_side_effect
+from coterie._serialization.introspection import held, walk
+from coterie._serialization.namespaces import WorkerNamespace, is_importable
 
 # An object of one of these types is constant if all its parts are constant.
 _COMPOSITES = (FunctionType, BuiltinFunctionType, MethodType, functools.partial, tuple, frozenset)
@@ -134,7 +135,7 @@ def _raise_error(error: Exception) -> object:
     raise error
 
 
-def is_constant(function: object, main: Main) -> bool:
+def is_constant(function: object, main: WorkerNamespace) -> bool:
     """Return whether a function has no state that one call could change for later calls."""
 
     def parts_of(thing: object) -> Iterable[object]:

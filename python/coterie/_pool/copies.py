@@ -20,18 +20,12 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from coterie._base.system import libraries, workers
 from coterie._coterie import PoolCore
+from coterie._serialization.reducing import Call, Reduced
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     Array: TypeAlias = NDArray[Any]
-
-# The result of `__reduce__`.
-Reduced = str | tuple[Any, ...]
-# The reduction function of each type, like `copyreg.dispatch_table`.
-Reducers = dict[type, Callable[[Any], Reduced]]
-# A `buffer_callback` of pickle: returns False to take a buffer out of band, True to leave it in the pickle.
-Take = Callable[[pickle.PickleBuffer], bool]
 
 # The minimum size of a shared buffer, in bytes. Smaller buffers are faster to copy than to map.
 _LARGE = 1 << 20
@@ -204,17 +198,6 @@ class SharedCopies:
         return None if core is None else core.place(view)
 
 
-def is_shared(value: object) -> bool:
-    """Return whether `value` is a NumPy array whose memory stays shared with a forked child."""
-    array: Any = getattr(sys.modules.get("numpy"), "ndarray", ())
-    if not issubclass(type(value), array):
-        return False
-    while isinstance(value, array | memoryview):
-        value = value.obj if isinstance(value, memoryview) else value.base
-    # Objects from `multiprocessing.sharedctypes` are recognized by their `_wrapper` attribute.
-    return "ACCESS_COPY" not in repr(value) if type(value) is mmap.mmap else hasattr(value, "_wrapper")
-
-
 def _is_same(view: memoryview, copy: memoryview) -> bool:
     """Return whether a copy has the same bytes as the buffer."""
     import ctypes  # noqa: PLC0415 - NumPy has loaded it already
@@ -226,16 +209,6 @@ def _is_same(view: memoryview, copy: memoryview) -> bool:
 
 def _address(view: memoryview) -> int:
     return int(sys.modules["numpy"].frombuffer(view, "u1").__array_interface__["data"][0])
-
-
-class Call:
-    """An object that is unpickled as the result of a call."""
-
-    def __init__(self, function: Callable[..., object], *arguments: object) -> None:
-        self._reduced = function, arguments
-
-    def __reduce__(self) -> Reduced:
-        return self._reduced
 
 
 def load(body: bytes | memoryview, *buffers: object) -> object:

@@ -19,9 +19,9 @@ from types import BuiltinFunctionType, MemberDescriptorType, TracebackType
 from typing import Any, cast
 
 from coterie._base.borrowed.stdlib import REDUCERS, MaybeEncodingError, RemoteTraceback
-from coterie._pool.copies import Reduced, Reducers
-from coterie._pool.reach import Main
 from coterie._pool.side_effects import SentDescriptors, Transfer, refusing_reducers
+from coterie._serialization.namespaces import WorkerNamespace
+from coterie._serialization.reducing import Reduced, Reducers
 from coterie.exceptions import TaskError
 
 _TBLIB = "tblib.pickling_support"
@@ -223,9 +223,8 @@ class _ErrorDumper:
 class _ErrorPickler(ForkingPickler):
     """Pickles by name, as multiprocessing does, but reduces all exceptions with `reduce_error`."""
 
-    reduce_error: _Reduce
-
-    def __init__(self, file: io.BytesIO, reducers: Reducers) -> None:
+    def __init__(self, file: io.BytesIO, reduce_error: _Reduce, reducers: Reducers) -> None:
+        self.reduce_error = reduce_error
         super().__init__(file, pickle.HIGHEST_PROTOCOL)
         self.dispatch_table = {**self.dispatch_table, **reducers}
 
@@ -233,40 +232,30 @@ class _ErrorPickler(ForkingPickler):
         return self.reduce_error(thing) if isinstance(thing, BaseException) else NotImplemented
 
 
-@functools.cache
-def _by_value_pickler() -> Any:
-    from coterie._pool import by_value  # noqa: PLC0415 - cloudpickle loads slowly
-
-    class ErrorPickler(by_value.Pickler):
-        reduce_error: _Reduce
-
-        def reducer_override(self, thing: object) -> Any:
-            if isinstance(thing, BaseException):
-                return self.reduce_error(thing)
-            return super().reducer_override(thing)
-
-    return ErrorPickler
-
-
 def _dumps(thing: object, reduce: _Reduce, reducers: Reducers) -> bytes:
     """Pickle by name, or else by value."""
-
-    def dump(new_pickler: Callable[[io.BytesIO], Any]) -> bytes:
-        file = io.BytesIO()
-        pickler = new_pickler(file)
-        pickler.reduce_error = reduce
-        pickler.dump(thing)
-        return file.getvalue()
-
+    file = io.BytesIO()
     try:
-        return dump(lambda file: _ErrorPickler(file, reducers))
+        _ErrorPickler(file, reduce, reducers).dump(thing)
     except Exception:
         # If this fails too, keep the first error, which is more informative.
         with contextlib.suppress(Exception):
-            return dump(
-                lambda file: _by_value_pickler()(file, Main(is_pool=True), None, _SHARING_REDUCERS | reducers)
-            )
+            return _dumps_by_value(thing, reduce, reducers)
         raise
+    return file.getvalue()
+
+
+def _dumps_by_value(thing: object, reduce: _Reduce, reducers: Reducers) -> bytes:
+    from coterie._serialization import by_value  # noqa: PLC0415 - cloudpickle loads slowly
+
+    def override(part: object) -> object:
+        return reduce(part) if isinstance(part, BaseException) else None
+
+    file = io.BytesIO()
+    by_value.Pickler(file, WorkerNamespace(is_pool=True), None, _SHARING_REDUCERS | reducers, override).dump(
+        thing
+    )
+    return file.getvalue()
 
 
 def _own_reducer(kind: type[BaseException]) -> _Reduce | None:

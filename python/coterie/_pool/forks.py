@@ -11,13 +11,12 @@ import functools
 import sys
 import threading
 import time
-import warnings
 from collections.abc import Callable, Container, Iterable
 from importlib import _bootstrap
 
-from coterie._base import fork_safe
+from coterie._base import fork_safe, kernels
 from coterie._base.system import threads
-from coterie._pool import notebooks
+from coterie._base.warning import warn_caller
 
 # A thread counts as stuck if it uses no CPU time for `_IDLE_POLLS` polls, which are `_INTERVAL` seconds apart. Elapsed
 # time alone proves nothing on a busy machine.
@@ -71,7 +70,7 @@ def open_connections(ignored: Container[int]) -> list[str]:
         return []
     from coterie._base.system import connections  # noqa: PLC0415 - most programs have no socket
 
-    return connections.peers(sockets, {*fork_safe.descriptors(), notebooks.marimo_descriptor()})
+    return connections.peers(sockets, {*fork_safe.descriptors(), kernels.marimo_descriptor()})
 
 
 def warn_of_connections(servers: list[str]) -> None:
@@ -82,19 +81,6 @@ def warn_of_connections(servers: list[str]) -> None:
             "receive each other's replies. Close the connections before the workers start, or choose 'forkserver' "
             "with context= or multiprocessing.set_start_method. If no task uses them, choose 'fork'."
         )
-
-
-def warn_caller(message: str) -> None:
-    """Issue a `RuntimeWarning` for the line of the program that has called Coterie."""
-    frame = sys._getframe()  # noqa: SLF001 - documented, despite its name
-    level = 1
-    while frame.f_back and str(frame.f_globals.get("__name__")).partition(".")[0] in (
-        "coterie",
-        "contextlib",
-    ):
-        frame = frame.f_back
-        level += 1
-    warnings.warn(message, RuntimeWarning, stacklevel=level)
 
 
 def is_single_threaded() -> bool:

@@ -19,11 +19,12 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 
 from coterie._base.borrowed import stdlib
 from coterie._coterie import PoolCore, PoolEncoder, pool_decode
-from coterie._pool.copies import Call, Reduced, Reducers, SharedCopies, Take, load
+from coterie._pool.copies import SharedCopies, load
 from coterie._pool.failures import tblib_reducers
-from coterie._pool.reach import Main as Main  # noqa: PLC0414 - exported, because each `Dumper` needs one
 from coterie._pool.reductions import Rules, is_value
 from coterie._pool.side_effects import SentDescriptors, SideEffectError, Transfer, refusing_reducers
+from coterie._serialization.namespaces import WorkerNamespace
+from coterie._serialization.reducing import Call, Reduced, Reducers, Take
 
 if TYPE_CHECKING:
     from coterie._pool.copies import Array
@@ -59,7 +60,7 @@ def call_with(function: Function, style: CallStyle, item: Any) -> object:
 
 
 def dump_by_value(
-    thing: object, main: Main, take: Take | None = None, reducers: Reducers | None = None
+    thing: object, main: WorkerNamespace, take: Take | None = None, reducers: Reducers | None = None
 ) -> bytes:
     """Pickle an object with cloudpickle, for the receiver that `main` describes."""
     file = io.BytesIO()
@@ -67,13 +68,15 @@ def dump_by_value(
     return file.getvalue()
 
 
-def dump_reusable(thing: object, main: Main) -> bytes:
+def dump_reusable(thing: object, main: WorkerNamespace) -> bytes:
     """Pickle an object by value, to be loaded any number of times. Raise `SideEffectError` if that is impossible."""
     return dump_by_value(thing, main, reducers=refusing_reducers())
 
 
-def _cloudpickler(file: io.BytesIO, main: Main, take: Take | None, reducers: Reducers) -> pickle.Pickler:
-    from coterie._pool import by_value  # noqa: PLC0415 - cloudpickle loads slowly
+def _cloudpickler(
+    file: io.BytesIO, main: WorkerNamespace, take: Take | None, reducers: Reducers
+) -> pickle.Pickler:
+    from coterie._serialization import by_value  # noqa: PLC0415 - cloudpickle loads slowly
 
     return by_value.Pickler(file, main, take, _extra_reducers(reducers))
 
@@ -137,7 +140,10 @@ class Dumper:
     """
 
     def __init__(
-        self, main: Main, is_shared: _ViewTest = lambda _: False, copies: SharedCopies | None = None
+        self,
+        main: WorkerNamespace,
+        is_shared: _ViewTest = lambda _: False,
+        copies: SharedCopies | None = None,
     ) -> None:
         self.main = main
         self._is_shared = is_shared

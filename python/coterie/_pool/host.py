@@ -15,11 +15,12 @@ from coterie._base.system import at_fork
 from coterie._coterie import PoolCore
 from coterie._pool.copies import SharedCopies
 from coterie._pool.failures import rebuild_error
-from coterie._pool.functions import Dumper, Main, loads
+from coterie._pool.functions import Dumper, loads
 from coterie._pool.relay import Relay
 from coterie._pool.side_effects import fetch_descriptors
 from coterie._pool.starters import Starter
 from coterie._pool.starters.templates import Template
+from coterie._serialization.namespaces import WorkerNamespace
 from coterie.exceptions import TaskError, TaskTimeoutError, WorkerDiedError
 
 # The pools that have open file descriptors. A forked child must close the descriptors, or readers would not see
@@ -49,7 +50,7 @@ class Host:
         # without a callback is not cleared until after finalizers have run.
         self._runtime = weakref.ref(runtime, id)
         self._owner = os.getpid()
-        self.dumps = Dumper(Main())
+        self.dumps = Dumper(WorkerNamespace())
         self.copies = SharedCopies(self._core)
         self.starter = Starter()
         self.has_begun = False

@@ -20,6 +20,22 @@ _SIZES = ("retries", "memory_limit", "blas_threads")
 _DEPTH_MAX = 3
 
 
+class Peer(NamedTuple):
+    """How the library that a pool stands in for treats the program's state."""
+
+    #: Whether programs expect workers to keep the state of their start: globals, a random seed, connections.
+    inherits_state: bool = False
+    #: Whether the script's functions carry their globals even to workers that have imported the script.
+    copies_script: bool = False
+    #: Whether tasks can return all that cloudpickle can pickle.
+    returns_by_value: bool = False
+
+
+MULTIPROCESSING = Peer(inherits_state=True)
+DASK_BAG = Peer(copies_script=True)
+LOKY = Peer(returns_by_value=True)
+
+
 class PoolOptions(NamedTuple):
     """The arguments of `Pool`, and the attributes by which its subclasses differ."""
 
@@ -42,7 +58,7 @@ class PoolOptions(NamedTuple):
     keep_workers: bool
     whole_chunks: bool
     is_executor: bool
-    is_multiprocessing: bool
+    peer: Peer
     interpreter: "Interpreter | None"
 
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 from coterie._base.borrowed.stdlib import CLOSE, INIT, RUN, TERMINATE
 from coterie._pool import forks, progress as bars
 from coterie._pool.functions import ONE, STAR, loads
-from coterie._pool.options import PoolOptions, check_options, parse_memory_limit
+from coterie._pool.options import DASK_BAG, MULTIPROCESSING, PoolOptions, check_options, parse_memory_limit
 from coterie._pool.results import AsyncResult, CallResult, MapResult, typed_as, wait_for
 from coterie._pool.runtime import Runtime
 from coterie.exceptions import StoppedError
@@ -156,8 +156,7 @@ class Pool(multiprocessing.pool.Pool):
 
     # True for an executor's pool: its workers start with the first call, and are named as in `concurrent.futures`.
     _is_executor = False
-    # False if the pool stands in for new interpreters, which inherit neither a random state nor connections.
-    _is_multiprocessing = True
+    _peer = MULTIPROCESSING
     # If it is set, workers start from such an interpreter, as loky's do, whatever multiprocessing's start method is.
     _interpreter: Interpreter | None = None
     # This is a class attribute, so that `__del__` and `__repr__` work even if `__init__` has rejected its arguments.
@@ -205,7 +204,7 @@ class Pool(multiprocessing.pool.Pool):
             keep_workers=keep_workers,
             whole_chunks=whole_chunks,
             is_executor=self._is_executor,
-            is_multiprocessing=self._is_multiprocessing,
+            peer=self._peer,
             interpreter=self._interpreter,
         )
         check_options(options)
@@ -522,7 +521,7 @@ def runtime_of(pool: Pool) -> Runtime:
 runtime_for_call = Pool._runtime_for_call  # noqa: SLF001 - the package's alias for this private method
 
 
-class UnseededPool(Pool):
-    """A pool in which each worker gets different random numbers, as in the new interpreters of joblib and dask.bag."""
+class BagPool(Pool):
+    """The pool of one computation of bags."""
 
-    _is_multiprocessing = False
+    _peer = DASK_BAG

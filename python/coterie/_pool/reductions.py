@@ -19,10 +19,10 @@ from typing import Any, Literal
 
 from coterie._base.borrowed import stdlib
 from coterie._coterie import PoolCore
-from coterie._pool.copies import Reduced
 from coterie._pool.failures import reduce_error
-from coterie._pool.reach import Main
 from coterie._pool.side_effects import has_side_effect, is_connection, refuse_object
+from coterie._serialization.namespaces import WorkerNamespace
+from coterie._serialization.reducing import Reduced
 
 # The modules that define immutable types which compare by value, such as `Path` and `Decimal`.
 _VALUES = frozenset(
@@ -80,7 +80,7 @@ class Rules:
 
     def __init__(
         self,
-        main: Main,
+        main: WorkerNamespace,
         by_value: Callable[[object], bytes],
         reduce_array: Callable[[Any], Reduced],
         reduce_view: Callable[[memoryview], Reduced],
@@ -146,7 +146,7 @@ class Rules:
         else:
             if self._main.is_pool or b"__main__" not in pickled:
                 return pickled
-            if isinstance(thing, (type, FunctionType)) and self._main.knows(thing):
+            if isinstance(thing, (type, FunctionType)) and self._main.has(thing):
                 return pickled
         if may_have_state:
             raise pickle.PicklingError("a function that travels by value is no constant")
@@ -160,7 +160,7 @@ class Rules:
 
 
 def _is_received(kind: type) -> bool:
-    from coterie._pool import by_value  # noqa: PLC0415 - cloudpickle loads slowly
+    from coterie._serialization import by_value  # noqa: PLC0415 - cloudpickle loads slowly
 
     return by_value.is_received(kind)
 

@@ -22,9 +22,10 @@ import time
 from collections.abc import Iterator
 from typing import Any, NoReturn
 
+from coterie._base import kernels
 from coterie._base.system import datagrams, workers
+from coterie._base.warning import warn_caller
 from coterie._coterie import PoolListener
-from coterie._pool import notebooks
 
 # Printed text is forwarded in pieces of at most this many characters.
 _TEXT_MAX = 1 << 14
@@ -59,6 +60,7 @@ class Relay:
         self._lock = threading.RLock()
         self._listener: PoolListener | None = None
         self._datagram_count = 0
+        self._warned: set[str] = set()
         # Whether `admit` has been called. If so, a worker must wait to be admitted before it starts working.
         self.has_limit = False
         self._parts: dict[tuple[int, int], list[bytes]] = {}
@@ -162,9 +164,12 @@ class Relay:
                 case "streams", streams:
                     for each in streams:
                         self.streams[each] = self.streams.pop(each, None)
+                case "warning", subject, text if subject not in self._warned:
+                    self._warned.add(subject)
+                    warn_caller(text)
                 case "sigint":
                     self._ignores_ctrl_c = True
-                case _:  # text for a stream that is None
+                case _:  # text for a stream that is None, or a repeated warning
                     pass
         except Exception:  # noqa: BLE001 - reported like an uncaught exception in a thread
             sys.excepthook(*sys.exc_info())
@@ -186,8 +191,9 @@ class WorkerRelay:
         self._relay = relay
         self._socket = relay.theirs
         self._has_limit = relay.has_limit
+        self._warned: set[str] = set()
         # The streams of a notebook or a console are not files, so a worker cannot write to them.
-        is_interactive = relay.forwards and (hasattr(sys, "ps1") or notebooks.is_marimo())
+        is_interactive = relay.forwards and (hasattr(sys, "ps1") or kernels.is_marimo())
         names = ("stdout", "stderr") if is_interactive else ()
         self._streams = [name for name in names if not isinstance(getattr(sys, name), io.TextIOWrapper)]
         relay.is_used |= bool(self._streams)
@@ -238,6 +244,12 @@ class WorkerRelay:
     def report_definitions(self, definitions: dict[str, tuple[int, ...]]) -> None:
         """Tell the pool which functions and classes this worker has imported from the script."""
         _send_record(self._socket, ("definitions", definitions))
+
+    def warn(self, subject: str, text: str) -> None:
+        """Issue a warning in the pool's process, unless it has had one about this subject."""
+        if subject not in self._warned:
+            self._warned.add(subject)
+            self._report(("warning", subject, text))
 
     def report_ctrl_c_ignored(self) -> None:
         """Tell the pool not to interrupt tasks."""

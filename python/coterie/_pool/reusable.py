@@ -15,13 +15,14 @@ from typing import NamedTuple
 from coterie._base.system import at_fork
 from coterie._base.system.workers import IS_FORK_SAFE
 from coterie._pool.functions import Function
-from coterie._pool.pool import Pool, UnseededPool, runtime_of
+from coterie._pool.options import LOKY
+from coterie._pool.pool import Pool, runtime_of
 from coterie._pool.starters.interpreters import Interpreter
-from coterie._serialization import calls
+from coterie._serialization.settings import calls
 
 # Every worker needs these modules, so the template imports them once. On macOS it must not, because they load Apple's
 # libraries, which do not survive a fork.
-_MODULES = ("joblib", "coterie._serialization.calls") if IS_FORK_SAFE else ()
+_MODULES = ("joblib", "coterie._serialization.settings.calls") if IS_FORK_SAFE else ()
 
 
 class Settings(NamedTuple):
@@ -36,8 +37,10 @@ class Settings(NamedTuple):
     forks: bool
 
 
-class _ReusablePool(UnseededPool):
+class _ReusablePool(Pool):
     """A pool whose workers have the program's settings, but none of its files and sockets unless they are forked."""
+
+    _peer = LOKY
 
     def __init__(self, settings: Settings, version: calls.Version) -> None:
         self._interpreter = None if settings.forks else Interpreter(settings.environment, _MODULES)

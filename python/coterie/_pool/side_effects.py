@@ -21,7 +21,7 @@ from coterie._base.system import at_fork
 from coterie.exceptions import TaskError
 
 if TYPE_CHECKING:
-    from coterie._pool.copies import Reduced, Reducers
+    from coterie._serialization.reducing import Reduced, Reducers
 
 # multiprocessing registers reducers without side effects for these classes, and for those of its managers.
 _CALLABLES = (MethodType, MethodDescriptorType, WrapperDescriptorType, functools.partial)

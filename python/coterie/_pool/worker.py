@@ -10,17 +10,20 @@ import traceback
 from types import FrameType
 from typing import TYPE_CHECKING
 
+from coterie._base import kernels
 from coterie._base.borrowed import stdlib
 from coterie._base.system.workers import accept_ctrl_c
 from coterie._coterie import PoolWorkerChannel, pool_follow
-from coterie._pool import copies, cpus, initialized, limits, notebooks
+from coterie._pool import copies, cpus, limits
 from coterie._pool.failures import dump_failure, unencodable
-from coterie._pool.functions import Dumper, Main, loads
+from coterie._pool.functions import Dumper, loads
 from coterie._pool.options import PoolOptions
 from coterie._pool.relay import Relay, WorkerRelay
+from coterie._serialization import initialized
+from coterie._serialization.namespaces import WorkerNamespace
 
 if TYPE_CHECKING:
-    from coterie._pool.generators import Draws
+    from coterie._serialization.generators import Draws
 
 # How many seconds a worker waits for multiprocessing queues to flush after its initializer has failed.
 _TIMEOUT = 1.0
@@ -31,7 +34,7 @@ class Codec:
 
     def __init__(self) -> None:
         self.loads = loads
-        self.dumps = Dumper(Main(is_pool=True))
+        self.dumps = Dumper(WorkerNamespace(is_pool=True))
         self.report_unfetched = self.dumps.descriptors.report_unfetched
 
     def failure(self, error: BaseException) -> bytes:
@@ -80,11 +83,10 @@ class WorkerSetup:
         # The pickle of both, in place of them, in a fresh template. Each worker unpickles it for itself, because the
         # initializer's module may open a connection when it is imported.
         self.pickled_call: bytes | None = None
-        self.inherits_seed = options.is_multiprocessing
+        self.inherits_seed = options.peer.inherits_state
         # Set in a notebook whose pool replaces its workers.
         self.draws: Draws | None = None
-        # As in loky, tasks can return all that cloudpickle can pickle.
-        self.returns_by_value = options.interpreter is not None
+        self.returns_by_value = options.peer.returns_by_value
         # How deeply pools are nested: 1 in the main program's pool, 2 in a pool that one of its workers creates.
         self.depth = cpus.depth + 1
         # How many workers share the CPUs.
@@ -100,7 +102,7 @@ class WorkerSetup:
         # The program's signal handlers, which forked workers keep. marimo's SIGINT handler is left out, because it
         # belongs to marimo's kernel.
         self.sigterm = signal.getsignal(signal.SIGTERM)
-        self.sigint = None if notebooks.is_marimo() else signal.getsignal(signal.SIGINT)
+        self.sigint = None if kernels.is_marimo() else signal.getsignal(signal.SIGINT)
 
     def __getstate__(self) -> dict[str, object]:
         """Return the state for a worker that is not forked. The program's signal handlers are replaced with None."""
@@ -172,6 +174,7 @@ def _initialize(setup: WorkerSetup, worker: int) -> None:
     if setup.draws is not None:
         setup.draws.begin(worker, streams, is_complete=is_complete)
     initialized.initialize(setup.initializer_call, returns_by_value=setup.returns_by_value)
+    initialized.record().warn = setup.relay.warn
     if setup.draws is not None:
         initialized.watch_generators(setup.draws)
 

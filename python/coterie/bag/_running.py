@@ -115,7 +115,7 @@ def home(expressions: Sequence[Expression]) -> Engine | None:
 @contextmanager
 def _workers(settings: Settings, persisted_on: Engine | None) -> Iterator[Engine | Pool | None]:
     """Provide a cluster, a pool on this machine, or None for the calling thread."""
-    from coterie._pool.pool import Pool, UnseededPool  # noqa: PLC0415 - multiprocessing loads slowly
+    from coterie._pool.pool import BagPool, Pool  # noqa: PLC0415 - multiprocessing loads slowly
 
     engine = settings.get("engine")
     scheduler = settings.get("scheduler")
@@ -130,7 +130,7 @@ def _workers(settings: Settings, persisted_on: Engine | None) -> Iterator[Engine
         yield workers
     elif scheduler in _BACKENDS:
         options: dict[str, Any] = {"backend": _BACKENDS[scheduler], "progress": settings.get("progress")}
-        with UnseededPool(processes, retries=_RETRIES, name="bag", **options) as pool:
+        with BagPool(processes, retries=_RETRIES, name="bag", **options) as pool:
             yield pool
     elif scheduler not in choice.ALONE:
         known = ", ".join(map(repr, (*filter(None, _BACKENDS), *choice.ALONE)))

@@ -24,7 +24,8 @@ from typing import Any, NamedTuple, NoReturn, TypeAlias, TypeVar
 from coterie._base.system import scratch_files
 from coterie._base.system.files import read_at
 from coterie._pool.failures import add_note
-from coterie._pool.functions import Main, dump_by_name, dump_by_value
+from coterie._pool.functions import dump_by_name, dump_by_value
+from coterie._serialization.namespaces import WorkerNamespace
 
 T = TypeVar("T")
 #: A `Call`, a `Piece`, a `Slot`, stored elements, or a plain value.
@@ -242,7 +243,7 @@ def dump(thing: object) -> bytes | memoryview:
     try:
         return dump_by_name(thing)
     except Exception:  # noqa: BLE001 - whatever a user's class raises; cloudpickle's error says more
-        return dump_by_value(thing, Main())
+        return dump_by_value(thing, WorkerNamespace())
 
 
 def keep(path: str | None, blobs: Sequence[bytes | memoryview]) -> list[Extent]:

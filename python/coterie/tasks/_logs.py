@@ -10,7 +10,8 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import NamedTuple
 
-from coterie._pool.functions import Main, dump_by_value
+from coterie._pool.functions import dump_by_value
+from coterie._serialization.namespaces import WorkerNamespace
 
 
 def set_up(configure: Callable[[], object]) -> None:
@@ -114,6 +115,6 @@ def _describe_handler(handler: logging.Handler) -> _Handler:
     target = getattr(handler, "baseFilename", None) or streams.get(id(getattr(handler, "stream", ...)), "")
     if kind.__module__.partition(".")[0] == "logging":
         with contextlib.suppress(Exception):  # whatever a user's formatter raises
-            details = dump_by_value((handler.formatter, handler.filters), Main())
+            details = dump_by_value((handler.formatter, handler.filters), WorkerNamespace())
             return _Handler(kind.__name__, target, getattr(handler, "encoding", None), handler.level, details)
     return _Handler(kind.__name__, "", None, handler.level, b"")

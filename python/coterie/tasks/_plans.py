@@ -7,7 +7,6 @@ reach it by a fork if that is safe, and otherwise by value.
 from __future__ import annotations
 
 import contextlib
-import io
 import logging
 import pickle
 import sys
@@ -18,17 +17,16 @@ from operator import attrgetter
 from types import FunctionType, ModuleType
 from typing import Any
 
-import cloudpickle  # type: ignore[import-untyped,unused-ignore]
-
 from coterie._base.system import refuse_on_windows, trees
 from coterie._cluster.client.connections import origin_of
 from coterie._cluster.client.synchronous.contexts import context_of
 from coterie._cluster.connect.jobs import JobStore, worker_client
 from coterie._cluster.connect.synchronous import Client
-from coterie._pool import forks, reach
-from coterie._serialization import script
-from coterie._serialization.receiver import Receiver
-from coterie._serialization.settings import Recorder, Snapshot, include_packages
+from coterie._pool import forks
+from coterie._serialization import introspection, pickler, script
+from coterie._serialization.namespaces import WorkerNamespace
+from coterie._serialization.settings.receiver import Receiver
+from coterie._serialization.settings.snapshots import Recorder, Snapshot, include_packages
 from coterie.exceptions import ConfigError
 from coterie.tasks import _logs, _modules
 
@@ -123,22 +121,22 @@ def plan_for(store: JobStore, loader: Callable[[], JobStore] | None = None, *, f
     return plan
 
 
-class _GuardedMain(reach.Main):
+class _GuardedMain(WorkerNamespace):
     """For a process that has imported the script up to its guard."""
 
     def __init__(self) -> None:
         super().__init__()
         self._guard = script.find_running_guard()
 
-    def knows(self, thing: FunctionType | type) -> bool:
+    def has(self, thing: FunctionType | type) -> bool:
         is_late = (
             isinstance(thing, FunctionType)
-            and reach.is_of_main(thing)
+            and introspection.is_of_main(thing)
             and thing.__code__.co_firstlineno > self._guard.line
         )
         return (
             not is_late
-            and reach.has_its_name(thing)
+            and introspection.has_its_name(thing)
             and thing.__qualname__.partition(".")[0] in self._guard.names
         )
 
@@ -256,24 +254,22 @@ def _dumps(thing: object, store: JobStore, home: _modules.Home | None) -> bytes:
     names = script.find_running_guard().names if home is not None and home.module == "__main__" else ()
     in_script = {id(vars(sys.modules["__main__"])[name]): name for name in names}
 
-    class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,unused-ignore]
-        def reducer_override(self, obj: Any) -> object:
-            if obj is store:
-                state = vars(store) | {"_client": None}  # the plan carries the client
-                return (_loaded_store, ()) if home else (object.__new__, (JobStore,), state)
-            if id(obj) in in_script:
-                return _global, ("__main__", in_script[id(obj)])
-            if isinstance(obj, (FunctionType, type)) and obj.__module__ != "__main__":
-                with contextlib.suppress(AttributeError):
-                    named = attrgetter(obj.__qualname__)(sys.modules.get(obj.__module__))
-                    if not _is_importable(obj.__module__):
-                        raise pickle.PicklingError(f"the module {obj.__module__} cannot be imported")
-                    if named is not obj and named.__wrapped__ is obj:  # its `Task` has taken its name
-                        return _global, (obj.__module__, f"{obj.__qualname__}.__wrapped__")
-            return super().reducer_override(obj)
+    def override(obj: Any) -> object:
+        if obj is store:
+            state = vars(store) | {"_client": None}  # the plan carries the client
+            return (_loaded_store, ()) if home else (object.__new__, (JobStore,), state)
+        if id(obj) in in_script:
+            return _global, ("__main__", in_script[id(obj)])
+        if isinstance(obj, (FunctionType, type)) and obj.__module__ != "__main__":
+            with contextlib.suppress(AttributeError):
+                named = attrgetter(obj.__qualname__)(sys.modules.get(obj.__module__))
+                if not _is_importable(obj.__module__):
+                    raise pickle.PicklingError(f"the module {obj.__module__} cannot be imported")
+                if named is not obj and named.__wrapped__ is obj:  # its `Task` has taken its name
+                    return _global, (obj.__module__, f"{obj.__qualname__}.__wrapped__")
+        return None
 
-    Pickler(file := io.BytesIO()).dump(thing)
-    return file.getvalue()
+    return pickler.dumps(thing, override)
 
 
 def _loaded_store() -> JobStore:

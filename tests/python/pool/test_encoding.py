@@ -32,7 +32,8 @@ from hypothesis import given, settings, strategies as st
 from coterie import Executor, Pool
 from coterie._coterie import PoolEncoder, pool_decode
 from coterie._pool import functions, reductions
-from coterie._pool.functions import Dumper, Main
+from coterie._pool.functions import Dumper
+from coterie._serialization.namespaces import WorkerNamespace
 
 
 @dataclasses.dataclass
@@ -275,7 +276,7 @@ SAMPLES = {
 
 
 def encoder():
-    return PoolEncoder(Dumper(Main()).rules)
+    return PoolEncoder(Dumper(WorkerNamespace()).rules)
 
 
 def through_encoder(thing, using=None):
@@ -362,7 +363,7 @@ def test_a_graph_of_objects_keeps_its_shape(leaves, chance):
             container.append(chance.choice(objects))
     root = chance.sample(objects, 3)
     objects = container = None  # the encoder looks at reference counts
-    dumper = Dumper(Main())
+    dumper = Dumper(WorkerNamespace())
     arrived = pickle.loads((dumper.encode(root) or dumper.function(root))[0])
     assert structure(arrived) == structure(pickle.loads(pickle.dumps(root, 5)))
 

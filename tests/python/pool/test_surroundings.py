@@ -19,7 +19,7 @@ from threadpoolctl import threadpool_info
 
 from coterie import ConfigError, Executor, Pool, aio
 from coterie._pool import cpus
-from coterie._pool.pool import UnseededPool
+from coterie._pool.pool import BagPool
 
 METHODS = start_methods("fork", "spawn", "forkserver")
 
@@ -67,10 +67,10 @@ def test_a_seed_survives_the_deaths_of_workers(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", [Pool, UnseededPool])
+@pytest.mark.parametrize("kind", [Pool, BagPool])
 def test_without_a_seed_workers_draw_different_numbers(kind: type[Pool]) -> None:
     np.random.set_bit_generator(np.random.MT19937())  # as after the import
-    if kind is UnseededPool:
+    if kind is BagPool:
         np.random.seed(5)  # noqa: NPY002 - the workers of joblib and of bags must not all continue from this seed
     random.seed(5)
     with kind(4) as pool:

@@ -19,7 +19,7 @@ from waiting import TIMEOUT, eventually, is_running, wait_for_file
 
 from coterie import ConfigError, Executor, Pool
 from coterie._base.system import datagrams, libraries, workers
-from coterie._pool.fingerprints import is_own
+from coterie._serialization.fingerprints import is_own
 
 windows_only = pytest.mark.skipif(not IS_WINDOWS, reason="other systems have their own tests of this")
 

@@ -6,20 +6,21 @@ import functools
 import operator
 from typing import TYPE_CHECKING
 
+from coterie._base import kernels
 from coterie._base.system.threads import status as thread_status
 from coterie._coterie import PoolCore, PoolFunction
-from coterie._pool import forks, notebooks
+from coterie._pool import forks
 from coterie._pool.backends import Backend, LocalBackend, pack_arguments
 from coterie._pool.chunks import Chunks, EncodedFunction, is_constant
 from coterie._pool.functions import CallStyle, Function, dump_by_name
 from coterie._pool.host import Host
 from coterie._pool.options import PoolOptions
-from coterie._pool.reach import is_importable
 from coterie._pool.relay import Relay
 from coterie._pool.starters import Starter
 from coterie._pool.starters.choice import choose_starter, chosen_method
 from coterie._pool.starters.templates import ReserveTemplate
 from coterie._pool.worker import WorkerSetup
+from coterie._serialization.namespaces import is_importable
 
 if TYPE_CHECKING:
     from coterie._pool.backends.core import Job
@@ -58,7 +59,7 @@ class ProcessBackend(LocalBackend):
 
     def _choose_starter(self, previous: Backend | None = None, *, is_reserve: bool = False) -> None:
         # The pools of joblib and of bags get all their globals with each call, or last for only one call.
-        if self.options.is_multiprocessing and notebooks.cell() is not None:
+        if self.options.peer.inherits_state and kernels.cell() is not None:
             from coterie._pool.notebook.cells import CellWorkers  # noqa: PLC0415 - only notebooks need it
 
             replaced = None if previous is None else previous.notebook
@@ -82,6 +83,8 @@ class ProcessBackend(LocalBackend):
     def start(self) -> None:
         if self.notebook is not None:
             self.notebook.begin(self.host.starter)
+        else:
+            self.host.starter.main.checks_conflicts = self.options.peer.inherits_state
         super().start()
         self._relay.listen()
 
@@ -92,7 +95,7 @@ class ProcessBackend(LocalBackend):
             self.core.populate(self.size)
 
     def catch_up(self) -> None:
-        self._relay.catch_up()
+        self._relay.catch_up(always=self.host.starter.main.may_report_conflicts)
 
     def ignores_ctrl_c(self, job: Job) -> bool:
         """Return whether the initializer or a task has changed the handler of SIGINT."""

@@ -6,14 +6,15 @@ import threading
 import time
 from typing import TYPE_CHECKING
 
+from coterie._base import kernels
 from coterie._base.system.workers import is_background_thread
-from coterie._pool import forks, notebooks
-from coterie._pool.generators import Draws
+from coterie._base.warning import warn_caller
 from coterie._pool.notebook.changes import Snapshot
 from coterie._pool.options import PoolOptions
 from coterie._pool.relay import Relay
 from coterie._pool.starters import Starter
 from coterie._pool.starters.templates import ForkedTemplate
+from coterie._serialization.generators import Draws
 
 if TYPE_CHECKING:
     from coterie._pool.runtime import Runtime
@@ -42,11 +43,11 @@ class CellWorkers:
         """Note that the workers start now."""
         self.snapshot.describe_workers(starter.main, is_forked=isinstance(starter, ForkedTemplate))
         if not self._are_kept:
-            self._cell = notebooks.cell()
+            self._cell = kernels.cell()
 
     def are_outdated(self) -> bool:
         """Return whether another cell has run since the workers were started."""
-        cell = notebooks.cell()
+        cell = kernels.cell()
         if self._cell is None or cell is None or cell is self._cell:
             return False
         # Keep the current workers if the call comes from a callback. Such a call continues earlier work, and new
@@ -55,12 +56,12 @@ class CellWorkers:
 
     def keep(self, obstacle: str) -> None:
         """Let the running cell use these workers, because `obstacle` prevents a fork of new ones."""
-        forks.warn_caller(
+        warn_caller(
             f"The pool keeps the workers of an earlier cell, because this process now has {obstacle}. They see your "
             "current functions and globals, but not reloaded modules, library settings or a new working directory. "
             "Create a new pool for those, or pass keep_workers=True to do without them."
         )
-        self._cell = notebooks.cell()
+        self._cell = kernels.cell()
 
     @staticmethod
     def hand_over(replaced: Runtime, successor: Runtime) -> None:

@@ -16,11 +16,13 @@ from importlib import import_module
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
-from coterie._pool import forks, generators, reach
-from coterie._pool.fingerprints import ATOMS, Contents, Fingerprint, is_own
+from coterie._base.warning import warn_caller
 from coterie._pool.functions import Function, dump_reusable
-from coterie._pool.initialized import record, sent_generator
 from coterie._pool.side_effects import SideEffectError
+from coterie._serialization import introspection
+from coterie._serialization.fingerprints import ATOMS, Contents, Fingerprint, is_generator, is_own
+from coterie._serialization.initialized import record, sent_generator
+from coterie._serialization.namespaces import WorkerNamespace
 
 _MISSING = object()
 _serial_numbers = itertools.count()
@@ -48,7 +50,7 @@ class Snapshot:
     """The variables of a notebook, and of its own modules and classes, when a pool's workers started."""
 
     def __init__(self) -> None:
-        self._main = reach.Main()
+        self._main = WorkerNamespace()
         self._is_forked = True
         self._environment = dict(os.environ)
         # Comparing the private dict behind `os.environ` is many times faster than comparing the mapping.
@@ -58,9 +60,11 @@ class Snapshot:
         self._sent: dict[_Variable, tuple[Fingerprint, _Change | None]] = {}
         self._generators: list[object] = []
         # The functions, classes and modules that the workers have.
-        self._inherited = {id(each): each for each in reach.walk([sys.modules["__main__"]], self._record)}
+        self._inherited = {
+            id(each): each for each in introspection.walk([sys.modules["__main__"]], self._record)
+        }
 
-    def describe_workers(self, main: reach.Main, *, is_forked: bool) -> None:
+    def describe_workers(self, main: WorkerNamespace, *, is_forked: bool) -> None:
         """Note how the workers have started.
 
         Unless they are forked, they have none of the variables. Functions then bring their own globals, so that only
@@ -76,10 +80,10 @@ class Snapshot:
     def _record(self, owner: object) -> Iterator[object]:
         """Take the fingerprints of a module's or a class's variables, and yield the code that they refer to."""
         if isinstance(owner, FunctionType):
-            held = Contents(list(reach.held(owner)))
+            held = Contents(list(introspection.held(owner)))
             self._generators += held.generators
             yield from held.code
-            if (module := sys.modules.get(reach.module_name(owner.__globals__))) is not None:
+            if (module := sys.modules.get(introspection.module_name(owner.__globals__))) is not None:
                 yield module
         elif isinstance(owner, (type, ModuleType)):
             for variable, value in _variables(owner, list(vars(owner))):
@@ -106,10 +110,10 @@ class Snapshot:
         ]
         changed: dict[_Variable, object] = {}
         parts = functools.partial(self._compare, changed, is_map=is_map)
-        reached = list(reach.walk(_code_in(roots), parts))
+        reached = list(introspection.walk(_code_in(roots), parts))
         if is_map:
             # The map's items are not all known, so include each class that has a method which the code may call.
-            reached += reach.walk(self._classes_used_by(reached), parts)
+            reached += introspection.walk(self._classes_used_by(reached), parts)
         if vars(os.environ).get("_data") != self._environment_data:
             self._warn_of_environment(reached)
         if not changed:
@@ -117,8 +121,8 @@ class Snapshot:
         # Variables that tasks assign are the worker's own state.
         for each in reached:
             if isinstance(each, FunctionType):
-                for name in reach.names_in(each.__code__, "STORE_GLOBAL"):
-                    changed.pop(_Variable(reach.module_name(each.__globals__), "", name), None)
+                for name in introspection.names_in(each.__code__, "STORE_GLOBAL"):
+                    changed.pop(_Variable(introspection.module_name(each.__globals__), "", name), None)
         changes = (self._change(variable, value, is_map=is_map) for variable, value in changed.items())
         sent = tuple(filter(None, changes))
         return functools.partial(_call_with_changes, sent, function) if sent else function
@@ -138,7 +142,7 @@ class Snapshot:
     def _compare(self, changed: dict[_Variable, object], code: object, *, is_map: bool) -> Iterator[object]:
         """Add to `changed` the variables of a function or class that must be sent. Yield the code that it refers to."""
         if isinstance(code, FunctionType):
-            yield from _code_in(reach.held(code))
+            yield from _code_in(introspection.held(code))
         elif isinstance(code, type):
             yield from _methods(code)
         is_inherited = self._is_forked and id(code) in self._inherited
@@ -165,7 +169,7 @@ class Snapshot:
                 and name.isidentifier()
                 and os.environ.get(name) != self._environment.get(name)
             ):
-                forks.warn_caller(
+                warn_caller(
                     f"Tasks do not see the new value of the environment variable {name}: it has changed since the "
                     "workers started. Pass the value as an argument."
                 )
@@ -186,14 +190,14 @@ class Snapshot:
         reason = "a copy would lose what tasks write to its file or shared memory"
         if not (fingerprint.contents.shared_arrays or fingerprint.contents.has_file):
             try:
-                sent = sent_generator(value) if generators.is_generator(value) else value
+                sent = sent_generator(value) if is_generator(value) else value
                 change = (*variable, next(_serial_numbers), dump_reusable(sent, self._main))
             except SideEffectError:
                 change = (*variable, next(_serial_numbers), [value])
             except Exception as error:  # noqa: BLE001 - whatever a user's class raises
                 reason = str(error)
         if change is None:
-            forks.warn_caller(
+            warn_caller(
                 f"Tasks do not see the new value of {str(variable)!r}: it has changed since the workers started, and "
                 f"cannot be sent to them ({reason}). Set it before the workers start, or create it in the function."
             )
@@ -206,8 +210,8 @@ class Snapshot:
 def _is_set_on_demand(variable: _Variable) -> bool:
     """Return whether a function of its module assigns a global, as an earlier task may have done in the worker."""
     module = sys.modules.get(variable.module)
-    functions = [] if module is None or variable.owner else reach.defined_in(module)
-    return variable.name in reach.globals_of(functions, "STORE_GLOBAL")
+    functions = [] if module is None or variable.owner else introspection.defined_in(module)
+    return variable.name in introspection.globals_of(functions, "STORE_GLOBAL")
 
 
 def _code_in(values: Iterable[object]) -> Iterator[object]:
@@ -225,7 +229,7 @@ def _used_by(code: object) -> Iterator[tuple[_Variable, object]]:
     if isinstance(code, type):
         yield from _variables(code, list(vars(code)))
     elif isinstance(code, FunctionType):
-        module = reach.module_name(code.__globals__)
+        module = introspection.module_name(code.__globals__)
         for name in _global_names(code.__code__) & code.__globals__.keys():
             value = code.__globals__[name]
             if not name.startswith("__"):
@@ -236,19 +240,19 @@ def _used_by(code: object) -> Iterator[tuple[_Variable, object]]:
 
 @functools.lru_cache(1024)
 def _global_names(code: CodeType) -> frozenset[str]:
-    return reach.names_in(code, "LOAD_GLOBAL").union(reach.evaluated_names(code))
+    return introspection.names_in(code, "LOAD_GLOBAL").union(introspection.evaluated_names(code))
 
 
 @functools.lru_cache(1024)
 def _attribute_names(code: CodeType) -> frozenset[str]:
-    return reach.names_in(code, "LOAD_ATTR") | reach.names_in(code, "LOAD_METHOD")
+    return introspection.names_in(code, "LOAD_ATTR") | introspection.names_in(code, "LOAD_METHOD")
 
 
 def _variables(owner: type | ModuleType, names: Iterable[str]) -> Iterator[tuple[_Variable, object]]:
     """Yield those of the `names` that are variables of a module or of a class that has a name, with their values."""
     if isinstance(owner, ModuleType):
-        variable = functools.partial(_Variable, reach.module_name(vars(owner)), "")
-    elif reach.has_its_name(owner):
+        variable = functools.partial(_Variable, introspection.module_name(vars(owner)), "")
+    elif introspection.has_its_name(owner):
         variable = functools.partial(_Variable, owner.__module__, owner.__qualname__)
         # `abc` and `enum` keep caches in private attributes.
         names = [name for name in names if not name.startswith("_")]
@@ -286,7 +290,7 @@ def _call_with_changes(
             if _received.get((module, path, name), (None,))[0] != serial_number:
                 value = pickled[0] if isinstance(pickled, list) else pickle.loads(pickled)
                 _received[module, path, name] = serial_number, value
-            owner = reach.attribute(import_module(module), path.split(".") if path else [])
+            owner = introspection.attribute(import_module(module), path.split(".") if path else [])
             replaced.append((owner, name, vars(owner).get(name, _MISSING)))
             setattr(owner, name, _received[module, path, name][1])
         return function(*args, **kwargs)

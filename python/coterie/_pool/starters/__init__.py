@@ -3,17 +3,18 @@
 - `templates.ForkedTemplate`: workers are forked from a template process, which was itself forked from this process
   when the pool was made, so they see all objects as they were then. `forks` says when that is possible.
 - `interpreters.FreshTemplate`: workers are forked from a template that is a new interpreter and inherits no objects.
-- `interpreters.ByContext`: multiprocessing starts the workers (spawn, forkserver). `imported` says what they have.
+- `interpreters.ByContext`: multiprocessing starts the workers (spawn, forkserver).
 - `threads.Threads`: workers are threads of this process.
 """
 
 from __future__ import annotations
 
+import functools
 import threading
 from typing import Any
 
 from coterie._base import fork_hooks  # noqa: F401 - the hooks are needed wherever a pool or its worker runs
-from coterie._pool.reach import Main
+from coterie._serialization.namespaces import WorkerNamespace
 
 # The ways to start workers besides multiprocessing's methods: a fork only while it is safe, and a fresh template.
 CHECKED_FORK = "checked fork"
@@ -23,7 +24,6 @@ FRESH = "fresh"
 class Starter:
     """Starts and ends the workers of a pool. The base class is a placeholder until a start method is chosen."""
 
-    main = Main()
     # Whether the initial workers are launched right away, before `start` is called for them.
     starts_early = False
     # How worker processes start: one of multiprocessing's methods, `CHECKED_FORK` or `FRESH`.
@@ -34,6 +34,11 @@ class Starter:
     def __init__(self) -> None:
         self._lock = threading.RLock()
         self._workers: dict[int, Any] = {}
+
+    @functools.cached_property
+    def main(self) -> WorkerNamespace:
+        """The script's definitions that the workers have: none, unless a subclass sets this."""
+        return WorkerNamespace()
 
     def start(self, worker: int) -> int:
         """Start a worker, and return its process id; 0 for a thread."""

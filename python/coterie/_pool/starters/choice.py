@@ -8,10 +8,11 @@ import sys
 from multiprocessing import context as contexts
 from typing import Any
 
+from coterie._base import kernels
 from coterie._base.borrowed import stdlib
 from coterie._base.system import refuse_on_windows
 from coterie._base.system.workers import CAN_FORK, IS_FORK_SAFE
-from coterie._pool import forks, notebooks
+from coterie._pool import forks
 from coterie._pool.options import PoolOptions
 from coterie._pool.relay import Relay
 from coterie._pool.starters import CHECKED_FORK, FRESH, Starter
@@ -28,7 +29,7 @@ def chosen_method(context: contexts.BaseContext | None) -> str | None:
         return context.get_start_method()
     # In marimo's kernel, the start method is not the user's choice: it is inherited from how the kernel itself was
     # started.
-    return None if notebooks.is_marimo() else _start_method.chosen()
+    return None if kernels.is_marimo() else _start_method.chosen()
 
 
 def choose_starter(
@@ -53,10 +54,10 @@ def choose_starter(
 
         spawning = options.context or multiprocessing.get_context("spawn" if chosen == FRESH else chosen)
         starter: Starter = ByContext(spawning, setup, kind, relay, options.interpreter)
-        if not options.is_multiprocessing and options.interpreter is None:
-            from coterie._pool.starters.copied import CopiedMain  # noqa: PLC0415 - cloudpickle loads slowly
+        if options.peer.copies_script:
+            from coterie._serialization.copied import CopiedNamespace  # noqa: PLC0415 - cloudpickle loads slowly
 
-            starter.main = CopiedMain(starter.main)
+            starter.main = CopiedNamespace(starter.main)
         return starter
     context: Any = options.context or multiprocessing.get_context("fork")
     name = options.name or context.Process.__name__.replace("Process", kind)
@@ -92,7 +93,7 @@ def _replaces_interpreters(options: PoolOptions) -> bool:
     """Return whether the pool stands in for one that does not fork, so that programs do not expect a fork."""
     # `ProcessPoolExecutor` spawns its workers if it has to replace them. joblib and dask.bag never fork.
     is_spawned = options.is_executor and options.maxtasksperchild is not None
-    return sys.version_info >= (3, 14) or is_spawned or not options.is_multiprocessing
+    return sys.version_info >= (3, 14) or is_spawned or not options.peer.inherits_state
 
 
 def _checked_template(plan: Plan, servers: list[str]) -> Starter:

@@ -15,6 +15,7 @@ from multiprocessing import (
 )
 from typing import Any
 
+from coterie._base import kernels
 from coterie._base.borrowed import stdlib
 from coterie._base.system.workers import (
     Lifeline,
@@ -24,15 +25,15 @@ from coterie._base.system.workers import (
     set_signal_mask,
     share,
 )
-from coterie._pool import notebooks
 from coterie._pool.functions import dump_by_value
 from coterie._pool.relay import Relay
-from coterie._pool.starters import FRESH, Starter, imported, unguarded
-from coterie._pool.starters.imported import Definitions, ImportedMain, Origin
+from coterie._pool.starters import FRESH, Starter, unguarded
 from coterie._pool.starters.spawned import Candidate, receive
 from coterie._pool.starters.templates import Template
 from coterie._pool.template import Plan
 from coterie._pool.worker import WorkerSetup
+from coterie._serialization import imported
+from coterie._serialization.imported import Definitions, ImportedNamespace, Origin
 
 # Seconds between two checks whether the workers have died while they imported the script.
 _INTERVAL = 0.05
@@ -65,11 +66,11 @@ class ByContext(Starter):
         self._interpreter = interpreter
         setup.relay.replaces_fork = interpreter is not None
         self._imports_script = (
-            interpreter is None and not notebooks.is_marimo() and imported.is_script_importable()
+            interpreter is None and not kernels.is_marimo() and imported.is_script_importable()
         )
         if self._imports_script:
             relay.is_used = True
-            self.main = ImportedMain(self._workers_have)
+            self.main = ImportedNamespace(self._workers_have)
         # The first process in each worker's place. One of them reports what it has imported, unless all of them die.
         self._first: dict[int, processes.BaseProcess] = {}
         self.way = context.get_start_method() if interpreter is None else FRESH
@@ -137,11 +138,11 @@ class ByContext(Starter):
                 needed[name] = origin
             return True
 
-        pickles = [(needed, dump_by_value(call, ImportedMain(assume)))]
+        pickles = [(needed, dump_by_value(call, ImportedNamespace(assume)))]
         if needed:
             # A function that uses a lock cannot be sent by value, but the worker may well have it.
             with contextlib.suppress(Exception):
-                pickles.append(({}, dump_by_value(call, ImportedMain(imported.is_unconditional))))
+                pickles.append(({}, dump_by_value(call, ImportedNamespace(imported.is_unconditional))))
         return pickles
 
     def reap(self, worker: int) -> int | None:

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from typing import Any
 
 from coterie._pool.functions import loads
-from coterie._pool.starters import imported
 from coterie._pool.worker import WorkerSetup, work
+from coterie._serialization import imported
 
 #: A pickle, and the definitions that a worker needs to unpickle it.
 Candidate = tuple[imported.Definitions, bytes]

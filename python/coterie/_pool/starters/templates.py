@@ -7,10 +7,8 @@ import os
 import signal
 import socket
 import struct
-import sys
 from collections import deque
 from multiprocessing import connection
-from types import FunctionType
 from typing import Any
 
 from coterie._base.borrowed import stdlib
@@ -19,19 +17,15 @@ from coterie._base.system.workers import (
     KILL,
 )
 from coterie._coterie import pool_await_end
-from coterie._pool import forks, reach, template
-from coterie._pool.copies import is_shared
+from coterie._pool import forks, template
 from coterie._pool.relay import READY
 from coterie._pool.starters import CHECKED_FORK, Starter
 from coterie._pool.template import LEAVE, REAP, REPLY, REQUEST, START, UNKNOWN, Plan
+from coterie._serialization.namespaces import InheritedNamespace
 
 # A child sends this instead of `READY` if it was forked while another thread was importing a module. That
 # module is only half initialized in the child.
 _IMPORT = b"I"
-# The modules that define locks, events and queues. Processes share such objects by inheriting them.
-_INHERITED = {"_thread", "threading", "queue", "_queue"} | {
-    f"multiprocessing.{name}" for name in ("connection", "queues", "sharedctypes", "synchronize")
-}
 
 
 class WorkerProcess:
@@ -228,28 +222,6 @@ class Template(Starter):
             os.close(self._alive.pop())
 
 
-class InheritedMain(reach.Main):
-    """For forked workers: they have everything that ``__main__`` contained at the time of the fork."""
-
-    def __init__(self, initializer: object) -> None:
-        super().__init__()
-        items = dict(vars(sys.modules["__main__"])).items()
-        self._things = {
-            name: thing for name, thing in items if isinstance(thing, (FunctionType, type, reach.Cached))
-        }
-        self.inherited = {
-            id(thing): (name, thing) for name, thing in items if type(thing).__module__ in _INHERITED
-        }
-        self.shared = {id(thing): (name, thing) for name, thing in items if is_shared(thing)}
-        if initializer is not None:
-            functions = filter(reach.is_of_main, reach.reached(initializer)[0])
-            self.initialized = frozenset(reach.globals_of(functions, "STORE_GLOBAL") & dict(items).keys())
-
-    def knows(self, thing: FunctionType | type) -> bool:
-        root, *path = thing.__qualname__.split(".")
-        return reach.attribute(self._things.get(root), path) is thing
-
-
 class ForkedTemplate(Template):
     """Workers are forked from a copy of this process, as it was when the pool was made.
 
@@ -259,7 +231,7 @@ class ForkedTemplate(Template):
     """
 
     def __init__(self, plan: Plan, *, is_checked: bool = False, starts_early: bool = True) -> None:
-        self.main = InheritedMain(plan.setup.initializer)
+        self.main = InheritedNamespace(plan.setup.initializer)
         self.way = CHECKED_FORK if is_checked else "fork"
         relay = plan.setup.relay
         reports = -1

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import io
 import pickle
 import platform
 import threading
@@ -38,15 +37,9 @@ class Portable:
 
 def dumps(thing: object, reduced: Callable[[object], object] = lambda _: None) -> bytes:
     """Pickle an object for another process; `reduced` may return a `__reduce__` tuple for any part of it."""
-    import cloudpickle  # type: ignore[import-untyped]  # noqa: PLC0415 - it loads slowly
+    from coterie._serialization import pickler  # noqa: PLC0415 - cloudpickle loads slowly
 
-    class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-        def reducer_override(self, thing: object) -> object:
-            return reduced(thing) or _reduced(thing) or super().reducer_override(thing)
-
-    file = io.BytesIO()
-    Pickler(file).dump(thing)
-    return file.getvalue()
+    return pickler.dumps(thing, lambda part: reduced(part) or _reduced(part))
 
 
 @contextmanager

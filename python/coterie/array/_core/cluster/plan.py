@@ -19,7 +19,8 @@ import numpy as np
 
 from coterie._engine.graph import Shared, Source, Task
 from coterie._engine.tasks import Parcel, size_of
-from coterie._pool.functions import Dumper, Main
+from coterie._pool.functions import Dumper
+from coterie._serialization.namespaces import WorkerNamespace
 from coterie.array._core.cluster import indices as ix, programs, steps
 from coterie.array._core.cluster.indices import Selection
 from coterie.array._core.cluster.pieces import Job, Request, Writer, computed, selecting, with_reduced
@@ -63,7 +64,7 @@ class Plan:
         self._steps = expressions
         self._requests: dict[Step, list[Request]] = collections.defaultdict(list)
         self._reductions: dict[Hashable, Job] = {}
-        self._dump = Dumper(Main())
+        self._dump = Dumper(WorkerNamespace())
         #: For each task, the number of bytes that it receives from other tasks or returns.
         self.held = collections.Counter[Source]()
 

@@ -14,12 +14,12 @@ from importlib import import_module
 from types import FunctionType, ModuleType
 from typing import Any
 
-from coterie._pool import reach
-from coterie._pool.fingerprints import ATOMS, is_own
 from coterie._serialization import script
-from coterie._serialization.assignments import read_assignments
-from coterie._serialization.descriptions import Describer, Description, Scope, read_parts
-from coterie._serialization.merging import MISSING, Merge, Path, Twins
+from coterie._serialization.fingerprints import ATOMS, is_own
+from coterie._serialization.namespaces import WorkerNamespace
+from coterie._serialization.settings.assignments import read_assignments
+from coterie._serialization.settings.descriptions import Describer, Description, Scope, read_parts
+from coterie._serialization.settings.merging import MISSING, Merge, Path, Twins
 
 # How far below a module's globals objects are looked for, and the length of the longest container that is searched.
 _DEPTH_MAX = 4
@@ -31,7 +31,7 @@ _CONTAINERS = (dict, frozenset, list, set, tuple)
 class Constants:
     """The objects that the script imports, and those of the program's other modules. `main` describes the workers."""
 
-    def __init__(self, main: reach.Main) -> None:
+    def __init__(self, main: WorkerNamespace) -> None:
         self._describer = Describer(Scope(), main)
         self._main = main
         variables = read_parts(sys.modules["__main__"])

@@ -7,7 +7,8 @@ import sys
 from collections.abc import Callable
 from types import FunctionType
 
-from coterie._pool import reach
+from coterie._serialization import introspection
+from coterie._serialization.namespaces import WorkerNamespace
 
 # Tells apart two definitions of one name: the first lines of a function and of those that it wraps. Empty for a class.
 Origin = tuple[int, ...]
@@ -17,7 +18,7 @@ Definitions = dict[str, Origin]
 def definitions() -> Definitions:
     """Return the functions and classes of this process's ``__main__``. A worker sends them to its pool."""
     items = list(vars(sys.modules["__main__"]).items())
-    kinds = (FunctionType, type, reach.Cached)
+    kinds = (FunctionType, type, introspection.Cached)
     return {name: _origin(thing) for name, thing in items if issubclass(type(thing), kinds)}
 
 
@@ -35,18 +36,18 @@ def has_main_file() -> bool:
     return main.get("__spec__") is not None or os.path.exists(main.get("__file__") or "")  # noqa: PTH110 - pathlib loads slowly
 
 
-class ImportedMain(reach.Main):
+class ImportedNamespace(WorkerNamespace):
     """For workers that import the script again. `has` says whether they have a definition of a name."""
 
     def __init__(self, has: Callable[[str, Origin], bool]) -> None:
         super().__init__()
         self._has = has
 
-    def knows(self, thing: FunctionType | type) -> bool:
-        if not reach.has_its_name(thing):
+    def has(self, thing: FunctionType | type) -> bool:
+        if not introspection.has_its_name(thing):
             return False
         name = thing.__qualname__.partition(".")[0]
-        return self._has(name, _origin(reach.inherited(name)))
+        return self._has(name, _origin(introspection.inherited(name)))
 
 
 def is_unconditional(name: str, origin: Origin) -> bool:
@@ -57,5 +58,5 @@ def is_unconditional(name: str, origin: Origin) -> bool:
 
 
 def _origin(thing: object) -> Origin:
-    layers = () if isinstance(thing, type) else reach.walk([thing], reach.wrapped)
+    layers = () if isinstance(thing, type) else introspection.walk([thing], introspection.wrapped)
     return tuple(each.__code__.co_firstlineno for each in layers if type(each) is FunctionType)

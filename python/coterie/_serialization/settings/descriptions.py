@@ -20,9 +20,10 @@ from importlib import import_module
 from types import FunctionType, MemberDescriptorType, ModuleType
 from typing import Any, NamedTuple, NoReturn
 
-from coterie._pool import by_value, generators, reach
-from coterie._pool.copies import Call
-from coterie._pool.fingerprints import ATOMS, Fingerprint, is_own
+from coterie._serialization import by_value, introspection
+from coterie._serialization.fingerprints import ATOMS, Fingerprint, is_generator, is_own
+from coterie._serialization.namespaces import WorkerNamespace
+from coterie._serialization.reducing import Call
 
 # A value with a larger pickle uses up `Describer.room`, and is described again only if its fingerprint has changed.
 _CACHED_BYTES = 1 << 14
@@ -34,7 +35,7 @@ _DICTS = (dict, defaultdict, OrderedDict)
 # The names that Python, `abc` and pytest add to modules and classes.
 _INTERNAL_PREFIXES = ("__", "_abc_", "@")
 _ORDERED = ATOMS | {tuple}
-_DEFINITIONS = (FunctionType, type, ModuleType, reach.Cached)
+_DEFINITIONS = (FunctionType, type, ModuleType, introspection.Cached)
 _PLAIN_BASES = ("object", "ABC", "Generic", "Protocol", "SimpleNamespace", "Namespace", "_AttributeHolder")
 # The methods of objects that stand for something outside the process, and of lazy ones, which pickling would load.
 _RESOURCE_METHODS = frozenset({"fileno", "close", "aclose", "__del__", "__class__", "_fetch_all"})
@@ -60,7 +61,7 @@ class Description(NamedTuple):
 
     def walk(self) -> Iterator[Any]:
         """Yield this description and those of all parts."""
-        return reach.walk([self], lambda each: (each.parts or {}).values())
+        return introspection.walk([self], lambda each: (each.parts or {}).values())
 
     def is_complete(self) -> bool:
         """Return whether the object can be copied. A part that refers back to its owner has no pickle of its own."""
@@ -91,7 +92,7 @@ class Scope(NamedTuple):
 class Describer:
     """Describes objects at one moment, for the receiver that `main` describes. Without one, it pickles nothing."""
 
-    def __init__(self, scope: Scope, main: reach.Main | None = None, cache: Cache | None = None) -> None:
+    def __init__(self, scope: Scope, main: WorkerNamespace | None = None, cache: Cache | None = None) -> None:
         self._scope = scope
         #: How many more bytes of large values are pickled. Other large values can only be compared.
         self.room = 0.0
@@ -100,7 +101,7 @@ class Describer:
         self.cache: Cache = {}
         # Keeps the objects alive, so that no address is used twice.
         self._seen: dict[int, tuple[object, Description]] = {}
-        self._main = main and _ReferringMain(main, self._seen)
+        self._main = main and _ReferringNamespace(main, self._seen)
         self._own_modules: dict[str, bool] = {}
 
     def describe(self, value: Any, depth: int = 0) -> Description:
@@ -127,8 +128,8 @@ class Describer:
         """Return whether an object is a small container, or consists of attributes that the program has defined."""
         kind: Any = type(value)
         if kind is FunctionType:
-            return bool(value.__closure__) and self._is_own(reach.module_name(value.__globals__))
-        if kind is reach.Cached:
+            return bool(value.__closure__) and self._is_own(introspection.module_name(value.__globals__))
+        if kind is introspection.Cached:
             return self._is_changed_singleton(value)
         if kind is list:
             return len(value) <= _PARTS_MAX
@@ -166,7 +167,7 @@ class Describer:
         if kind is ContextVar:
             return self._add_parts(opaque, read_parts(value), depth)
         # If all workers had the state of the program's generator, they would draw the same numbers.
-        if generators.is_generator(value):
+        if is_generator(value):
             return opaque._replace(pickled=self._dump(value))
         whole = self._describe_whole(value, opaque)
         if whole.digest is not None or depth >= _DEPTH_MAX or opaque.kind.startswith("coterie."):
@@ -226,7 +227,7 @@ class Describer:
         if self._main is None:
             return None
         if issubclass(type(value), ModuleType):
-            return pickle.dumps(Call(import_module, reach.module_name(read_namespace(value))))
+            return pickle.dumps(Call(import_module, introspection.module_name(read_namespace(value))))
         if value.__module__ == "__main__":
             return self._dump(value)
         # A module's lambda is not sent, because it would take copies of the module's globals along.
@@ -256,16 +257,16 @@ class Describer:
         return file.getvalue()
 
 
-class _ReferringMain(reach.Main):
+class _ReferringNamespace(WorkerNamespace):
     """Makes a pickle refer to objects that have been described, so that a constant in a set keeps its identity."""
 
-    def __init__(self, main: reach.Main, seen: dict[int, tuple[object, Description]]) -> None:
+    def __init__(self, main: WorkerNamespace, seen: dict[int, tuple[object, Description]]) -> None:
         super().__init__()
         self._main = main
         self._seen = seen
 
-    def knows(self, thing: FunctionType | type) -> bool:
-        return self._main.knows(thing)
+    def has(self, thing: FunctionType | type) -> bool:
+        return self._main.has(thing)
 
     def reduce_sentinel(self, thing: object) -> tuple[Any, ...] | None:
         _, description = self._seen.get(id(thing), (None, None))
@@ -283,10 +284,10 @@ def name_kind(value: Any) -> str:
     kind = type(value)
     if kind is FunctionType:
         code = value.__code__
-        return f"{reach.module_name(value.__globals__)}.{value.__qualname__}:{code.co_firstlineno}"
+        return f"{introspection.module_name(value.__globals__)}.{value.__qualname__}:{code.co_firstlineno}"
     if issubclass(kind, ModuleType):
-        return f"module {reach.module_name(read_namespace(value))}"
-    if issubclass(kind, (type, reach.Cached)):
+        return f"module {introspection.module_name(read_namespace(value))}"
+    if issubclass(kind, (type, introspection.Cached)):
         name = f"definition {value.__module__}.{getattr(value, '__qualname__', '')}"
     else:
         name = kind.__name__ if kind in ATOMS else f"{kind.__module__}.{kind.__qualname__}"
@@ -311,14 +312,14 @@ def read_parts(value: Any) -> dict[Any, Any]:
         return dict(value)
     if kind is FunctionType:
         return dict(
-            zip(value.__code__.co_freevars, map(reach.contents, value.__closure__ or ()), strict=True)
+            zip(value.__code__.co_freevars, map(introspection.contents, value.__closure__ or ()), strict=True)
         )
     if issubclass(kind, (type, ModuleType)):
         variables = vars(value).copy()
         return {
             name: each for name, each in variables.items() if not str(name).startswith(_INTERNAL_PREFIXES)
         }
-    if kind in (ContextVar, reach.Cached):
+    if kind in (ContextVar, introspection.Cached):
         return _read_held(value.get if kind is ContextVar else value)
     return _read_attributes(value)
 
@@ -400,7 +401,7 @@ class _PlainPickler(pickle.Pickler):
             number, _ = self._numbers.setdefault(id(thing), (self._count, thing))
             if number != self._count:
                 return str, (number,)
-        return (str, (name_kind(thing),)) if generators.is_generator(thing) else NotImplemented
+        return (str, (name_kind(thing),)) if is_generator(thing) else NotImplemented
 
 
 class _SortingPickler(_PlainPickler):

@@ -14,11 +14,11 @@ import weakref
 import zlib
 from collections import deque
 from collections.abc import Callable
-from types import FunctionType, MethodType, ModuleType
-from typing import Any
+from types import BuiltinMethodType, FunctionType, MethodType, ModuleType
+from typing import Any, NoReturn
 
-from coterie._pool import generators, reach
-from coterie._pool.copies import Reduced, is_shared
+from coterie._serialization import introspection
+from coterie._serialization.reducing import Reduced, is_shared
 
 #: The types whose values never change.
 ATOMS = frozenset({bool, bytes, complex, float, int, str, type(None)})
@@ -33,8 +33,21 @@ _CHECKED_BYTES = 1 << 23
 # A single call does not compare the contents of a value with more objects than this, which takes longer than the call.
 _OBJECTS_OF_SMALL = 50
 # The standard library's classes that hold the program's values: as items or arguments, and as attributes.
-_HOLDERS = (bytearray, deque, dict, frozenset, list, set, tuple, functools.partial, MethodType, reach.Cached)
+_HOLDERS = (
+    bytearray,
+    deque,
+    dict,
+    frozenset,
+    list,
+    set,
+    tuple,
+    functools.partial,
+    MethodType,
+    introspection.Cached,
+)
+_IMMUTABLE: tuple[type, ...] = (*ATOMS, type(...), ModuleType)
 _RECORDS = ("types.SimpleNamespace", "argparse.Namespace")
+_GENERATORS = (("random", "Random"), ("numpy.random", "Generator"), ("numpy.random", "RandomState"))
 _STANDARD_LIBRARY = os.path.normcase(os.__file__).rpartition(os.sep)[0] + os.sep
 
 
@@ -133,16 +146,16 @@ class Contents:
         if issubclass(kind, (FunctionType, type, ModuleType)):
             if is_own(thing):
                 self.code.append(thing)
-            return self._address(thing), *(reach.wrapped(thing) if kind is FunctionType else ())
-        if issubclass(kind, (functools.partial, MethodType, reach.Cached)):
-            return *reach.held(thing), getattr(thing, "__func__", None)
+            return self._address(thing), *(introspection.wrapped(thing) if kind is FunctionType else ())
+        if issubclass(kind, (functools.partial, MethodType, introspection.Cached)):
+            return *introspection.held(thing), getattr(thing, "__func__", None)
         if issubclass(kind, getattr(sys.modules.get("numpy"), "ndarray", ())):
             return self._elements(thing)
-        if generators.is_generator(thing):
+        if is_generator(thing):
             self.generators.append(thing)
             return self._address(thing)
         self.has_file |= kind is io.TextIOWrapper
-        state = kind, _items(thing), _attributes(thing) or self._address(thing)
+        state = kind, _items(thing), read_attributes(thing) or self._address(thing)
         return _shortened(state) if self._shortens else state
 
     def _address(self, thing: object) -> int:
@@ -179,6 +192,11 @@ class _Walker(pickle.Pickler):
         return object, (), [self._state_of(thing)]
 
 
+def is_generator(thing: object) -> bool:
+    """Return whether an object is a random generator of Python or NumPy."""
+    return any(type(thing) is getattr(sys.modules.get(module), name, None) for module, name in _GENERATORS)
+
+
 def is_own(thing: FunctionType | type | ModuleType) -> bool:
     """Return whether a function, class or module is part of the program, and not of an installed library."""
     if isinstance(thing, ModuleType):
@@ -189,8 +207,8 @@ def is_own(thing: FunctionType | type | ModuleType) -> bool:
     return module is not None and is_own(module)
 
 
-def _is_own_module(namespace: reach.Namespace) -> bool:
-    name = reach.module_name(namespace)
+def _is_own_module(namespace: introspection.Namespace) -> bool:
+    name = introspection.module_name(namespace)
     path = namespace.get("__file__")
     if name == "__main__" or not isinstance(path, str):
         return name == "__main__"
@@ -249,7 +267,7 @@ def _items(thing: Any) -> object:
     return None
 
 
-def _attributes(thing: object) -> object:
+def read_attributes(thing: object) -> object:
     """Return the attributes that make up an object's value. A library's private attributes are often only caches."""
     kind = type(thing)
     package = _package(kind)
@@ -269,6 +287,45 @@ def _attributes(thing: object) -> object:
     if package in sys.stdlib_module_names or is_own(kind):
         return attributes
     # Generators are kept, because SciPy's distributions hold theirs in a private attribute.
-    return {
-        name: each for name, each in attributes.items() if name[:1] != "_" or generators.is_generator(each)
-    }
+    return {name: each for name, each in attributes.items() if name[:1] != "_" or is_generator(each)}
+
+
+def summarize_state(value: object) -> object:
+    """Return a value that is equal before and after a call only if the call cannot have changed `value`.
+
+    A `Fingerprint` takes what it cannot compare as unchanged. This takes it as changed.
+    """
+    # The objects that a method or a `partial` holds are compared separately.
+    if issubclass(type(value), (*_IMMUTABLE, MethodType, BuiltinMethodType, functools.partial)):
+        return None
+    if issubclass(type(value), type | FunctionType):
+        attributes = [each for name, each in vars(value).items() if not name.startswith("__")]
+        return [(id(each), type(each) in (dict, list, set) and summarize_state(each)) for each in attributes]
+    return plain_pickle(value) or object()
+
+
+def plain_pickle(value: object) -> bytes | None:
+    """Pickle a small value that consists of numbers, text and built-in containers; return None for any other."""
+    pickled = _BoundedBuffer()
+    try:
+        _PlainPickler(pickled).dump(value)
+    # This also catches a value that is nested too deeply, or that another thread is changing.
+    except (OverflowError, RuntimeError, TypeError):
+        return None
+    return bytes(pickled)
+
+
+class _PlainPickler(pickle.Pickler):
+    """Pickles numbers, text and built-in containers only, and so runs none of the user's code."""
+
+    def reducer_override(self, _: object) -> NoReturn:
+        raise TypeError
+
+
+class _BoundedBuffer(bytearray):
+    """A file in memory that refuses to grow beyond `_BYTES_MAX`."""
+
+    def write(self, data: bytes) -> None:
+        if len(self) + len(data) > _BYTES_MAX:
+            raise OverflowError
+        self.extend(data)

@@ -11,8 +11,8 @@ from contextvars import ContextVar
 from types import FunctionType, ModuleType
 from typing import Any
 
-from coterie._pool import reach
-from coterie._serialization.descriptions import (
+from coterie._serialization import introspection
+from coterie._serialization.settings.descriptions import (
     Describer,
     Description,
     name_kind,
@@ -131,7 +131,7 @@ class Merge:
             # An import or a user's class may raise anything.
             with contextlib.suppress(Exception), contextlib.ExitStack() as undo:
                 undo.callback(resolver.reset, resolver.set(lambda each: self.add(each, MISSING, None, path)))
-                return pickle.loads(wanted.pickled)  # noqa: S301 - the program wrote it
+                return pickle.loads(wanted.pickled)
         self.obstacles.append(path)
         return default
 
@@ -160,7 +160,7 @@ class Merge:
         is_container = type(own) is list or (issubclass(type(own), dict) and earlier is None)
         removed = [key for key in (present if is_container else before) if key not in parts]
         self.changes += [(*path, key) for key in removed]
-        if type(own) is reach.Cached and parts[None] is not present.get(None):
+        if type(own) is introspection.Cached and parts[None] is not present.get(None):
             self.obstacles.append(path)
         if is_container and (removed or list(parts) != list(present)):
             self._edits.append(functools.partial(_refill_container, own, parts))

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from importlib.util import resolve_name
 from types import ModuleType
 
-from coterie._pool.fingerprints import is_own
+from coterie._serialization.fingerprints import is_own
 from coterie._serialization.script import is_guard, parse_source, read_source
 
 #: The parts of a dotted name, such as ``config.options``.

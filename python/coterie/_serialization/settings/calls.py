@@ -10,8 +10,8 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from coterie._base.system.workers import CAN_FORK
-from coterie._serialization.receiver import Receiver
-from coterie._serialization.settings import Recorder, Snapshot
+from coterie._serialization.settings.receiver import Receiver
+from coterie._serialization.settings.snapshots import Recorder, Snapshot
 
 #: Only this process and its forks have this value.
 PROCESS_TOKEN = os.urandom(8)
@@ -60,7 +60,7 @@ def initialize_worker(
     version: Version, program: bytes, initializer: Callable[..., object] | None, *arguments: object
 ) -> None:
     """Apply the first settings, and call the user's initializer. `program` is `PROCESS_TOKEN` of the sender."""
-    _Worker.receiver = Receiver(pickle.loads(version.pickled), _REMEDY)  # noqa: S301 - the program wrote it
+    _Worker.receiver = Receiver(pickle.loads(version.pickled), _REMEDY)
     _Worker.number = version.number
     _Worker.is_forked = program == PROCESS_TOKEN
     if _Worker.is_forked:
@@ -74,7 +74,7 @@ def run_call(version: Version, pickled: bytes, *buffers: Any) -> tuple[object, l
     """Run a pickled call with its settings. Return its result, and the warnings for the program."""
     receiver = _Worker.receiver
     if version.number != _Worker.number:
-        receiver.update(pickle.loads(version.pickled))  # noqa: S301 - the program wrote it
+        receiver.update(pickle.loads(version.pickled))
         _Worker.number = version.number
     call = _load_call(pickled, buffers)
     receiver.set_up_frameworks()
@@ -89,7 +89,7 @@ def run_call(version: Version, pickled: bytes, *buffers: Any) -> tuple[object, l
 def _load_call(pickled: bytes, buffers: tuple[Any, ...]) -> Any:
     try:
         with _Worker.receiver.importing(is_news=False):
-            return pickle.loads(pickled, buffers=buffers)  # noqa: S301 - the program wrote it
+            return pickle.loads(pickled, buffers=buffers)
     except (Exception, SystemExit) as error:
         names = [frame.f_code.co_name for frame, _ in traceback.walk_tb(error.__traceback__)]
         if CAN_FORK and not _Worker.is_forked and (isinstance(error, ImportError) or "<module>" in names):

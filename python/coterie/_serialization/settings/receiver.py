@@ -12,11 +12,17 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
-from coterie._serialization.assignments import follow_calls, read_assignments, split_module
-from coterie._serialization.descriptions import Describer, Description, name_kind, read_namespace, read_parts
-from coterie._serialization.libraries import ACCESSORS, awaits_configuration, set_up_django
-from coterie._serialization.merging import MISSING, Merge, Path, Twins
-from coterie._serialization.settings import Snapshot
+from coterie._serialization.settings.assignments import follow_calls, read_assignments, split_module
+from coterie._serialization.settings.descriptions import (
+    Describer,
+    Description,
+    name_kind,
+    read_namespace,
+    read_parts,
+)
+from coterie._serialization.settings.libraries import ACCESSORS, awaits_configuration, set_up_django
+from coterie._serialization.settings.merging import MISSING, Merge, Path, Twins
+from coterie._serialization.settings.snapshots import Snapshot
 
 
 class Receiver:
@@ -181,7 +187,7 @@ class Receiver:
             }
             earlier = self._libraries.get(name, present)
             changed = {key: each for key, each in values.items() if not each.equals(earlier.get(key))}
-            if copies := {key: pickle.loads(each.pickled) for key, each in changed.items() if each.pickled}:  # noqa: S301 - the program wrote them
+            if copies := {key: pickle.loads(each.pickled) for key, each in changed.items() if each.pickled}:
                 accessor.write(sys.modules[name], copies)
             left_out = changed.keys() - copies.keys() - accessor.read(sys.modules[name]).keys()
         except Exception:  # noqa: BLE001 - whatever the library raises

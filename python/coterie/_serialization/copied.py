@@ -12,22 +12,24 @@ from types import FunctionType, SimpleNamespace
 from typing import Any, cast
 
 from coterie._base.borrowed import stdlib
-from coterie._pool import by_value, forks, reach
-from coterie._serialization.constants import Constants
-from coterie._serialization.descriptions import refuse_object
+from coterie._base.warning import warn_caller
+from coterie._serialization import by_value
+from coterie._serialization.namespaces import WorkerNamespace
+from coterie._serialization.settings.constants import Constants
+from coterie._serialization.settings.descriptions import refuse_object
 
 
-class CopiedMain(reach.Main):
+class CopiedNamespace(WorkerNamespace):
     """Leaves to the workers only those definitions that they have `imported`, and that cannot be copied."""
 
-    def __init__(self, imported: reach.Main) -> None:
+    def __init__(self, imported: WorkerNamespace) -> None:
         super().__init__()
         self._imported = imported
         self._is_copied: dict[FunctionType | type, bool] = {}
         self._constants = Constants(imported)
 
-    def knows(self, thing: FunctionType | type) -> bool:
-        if not self._imported.knows(thing):
+    def has(self, thing: FunctionType | type) -> bool:
+        if not self._imported.has(thing):
             return False
         if thing not in self._is_copied:
             self._try_to_copy(thing)
@@ -47,7 +49,7 @@ class CopiedMain(reach.Main):
             )
         except Exception as error:  # noqa: BLE001 - whatever a user's class raises
             self._is_copied[thing] = False
-            forks.warn_caller(
+            warn_caller(
                 f"{thing.__qualname__} uses a global that cannot be sent to the workers ({error}). So it sees the "
                 "globals of their own import of the script, without the changes under `if __name__ == '__main__':`. "
                 "Pass such values as arguments."
@@ -56,17 +58,17 @@ class CopiedMain(reach.Main):
             self._is_copied |= attempt.is_copied
 
 
-class _Attempt(reach.Main):
+class _Attempt(WorkerNamespace):
     """Copies every definition that a pickle reaches, and records them."""
 
-    def __init__(self, imported: reach.Main) -> None:
+    def __init__(self, imported: WorkerNamespace) -> None:
         super().__init__()
         self._imported = imported
         self.is_copied: dict[FunctionType | type, bool] = {}
 
-    def knows(self, thing: FunctionType | type) -> bool:
+    def has(self, thing: FunctionType | type) -> bool:
         # A metaclass, as of enums and of an ORM's models, keeps state that a copy of the class would lack.
         has_metaclass = isinstance(thing, type) and type(thing) not in (type, ABCMeta)
-        is_known = has_metaclass and self._imported.knows(thing)
+        is_known = has_metaclass and self._imported.has(thing)
         self.is_copied[thing] = not is_known
         return is_known

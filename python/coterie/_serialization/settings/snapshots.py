@@ -17,9 +17,9 @@ from collections.abc import Iterable, Iterator
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
-from coterie._pool import reach
-from coterie._serialization import script
-from coterie._serialization.assignments import (
+from coterie._serialization import introspection, script
+from coterie._serialization.namespaces import WorkerNamespace
+from coterie._serialization.settings.assignments import (
     IMPORT,
     Assignments,
     Dotted,
@@ -27,8 +27,15 @@ from coterie._serialization.assignments import (
     read_assignments,
     split_module,
 )
-from coterie._serialization.descriptions import Cache, Describer, Description, Scope, name_kind, read_parts
-from coterie._serialization.libraries import ACCESSORS, is_django_ready
+from coterie._serialization.settings.descriptions import (
+    Cache,
+    Describer,
+    Description,
+    Scope,
+    name_kind,
+    read_parts,
+)
+from coterie._serialization.settings.libraries import ACCESSORS, is_django_ready
 
 # The most that is sent of one variable, if the source changes it by name.
 _BYTES_MAX = 64 << 20
@@ -61,7 +68,7 @@ class Snapshot(NamedTuple):
 class Recorder:
     """Takes snapshots. `main` describes the script of workers that import it."""
 
-    def __init__(self, main: reach.Main | None = None) -> None:
+    def __init__(self, main: WorkerNamespace | None = None) -> None:
         self._main = main
         self._cache: Cache = {}
         self._packages: frozenset[str] = frozenset()
@@ -80,7 +87,7 @@ class Recorder:
         variables |= {name: _read_variables(name) for name in own}
         if self._main is not None:
             variables["__main__"] = _read_script_variables()
-        describer = Describer(scope, self._main or reach.Main(), self._cache)
+        describer = Describer(scope, self._main or WorkerNamespace(), self._cache)
         named = frozenset(name for dotted in changed for name in split_module(dotted)[1])
         modules = {
             name: _describe_module(name, values, describer, named) for name, values in variables.items()
@@ -115,17 +122,19 @@ def _is_excluded(module: str) -> bool:
 def _find_callers(own: list[str]) -> set[str]:
     """Return the script, the program's modules that are on the stack, and those that these import."""
     frames = script.walk_stack(sys._getframe())  # noqa: SLF001 - documented, despite its name
-    running = {reach.module_name(frame.f_globals) for frame in frames}.intersection(own) | {"__main__"}
+    running = {introspection.module_name(frame.f_globals) for frame in frames}.intersection(own) | {
+        "__main__"
+    }
     values = [value for name in running for value in read_parts(sys.modules[name]).values()]
     namespaces = [vars(each) for each in values if type(each) is ModuleType]
     namespaces += [each.__globals__ for each in values if type(each) is FunctionType]
-    return running | set(map(reach.module_name, namespaces)).intersection(own)
+    return running | set(map(introspection.module_name, namespaces)).intersection(own)
 
 
 def _find_replaced(scope: Scope, *, imports_script: bool) -> frozenset[Dotted]:
     """Return `Snapshot.replaced`. Only the source tells that a connection is not the one that the import has opened."""
     frames = script.walk_stack(sys._getframe())  # noqa: SLF001 - documented, despite its name
-    functions = [(reach.module_name(each.f_globals), each.f_code.co_name) for each in frames]
+    functions = [(introspection.module_name(each.f_globals), each.f_code.co_name) for each in frames]
     if not imports_script:
         functions.append(("__main__", IMPORT))
     replaced: set[Dotted] = set()
@@ -175,14 +184,18 @@ def _read_installed_variables(sources: list[Assignments], scope: Scope) -> dict[
 def _find_used_data(function: FunctionType) -> Iterator[tuple[str, str, object]]:
     """Yield the data that a function names in its own module, and that it assigns in others."""
     namespace = function.__globals__
-    for name in sorted(reach.globals_of([function], "LOAD_GLOBAL", "STORE_GLOBAL") & namespace.keys()):
+    for name in sorted(
+        introspection.globals_of([function], "LOAD_GLOBAL", "STORE_GLOBAL") & namespace.keys()
+    ):
         value = namespace[name]
         if type(value) is ModuleType:
-            assigned = reach.names_in(function.__code__, "STORE_ATTR") & vars(value).keys()
+            assigned = introspection.names_in(function.__code__, "STORE_ATTR") & vars(value).keys()
             if not _is_excluded(value.__name__):
                 yield from ((value.__name__, each, vars(value)[each]) for each in assigned)
-        elif not (callable(value) or name.startswith("__") or _is_excluded(reach.module_name(namespace))):
-            yield reach.module_name(namespace), name, value
+        elif not (
+            callable(value) or name.startswith("__") or _is_excluded(introspection.module_name(namespace))
+        ):
+            yield introspection.module_name(namespace), name, value
 
 
 def _describe_module(

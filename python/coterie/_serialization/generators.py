@@ -32,15 +32,6 @@ _numbers = itertools.count()
 _known: dict[int, tuple[object, int, tuple[int, ...] | None]] = {}
 
 
-def is_generator(thing: object) -> bool:
-    """Return whether an object is a random generator of Python or NumPy."""
-    numpy = sys.modules.get("numpy.random")
-    return type(thing) in (
-        random.Random,
-        *(getattr(numpy, name, None) for name in ("Generator", "RandomState")),
-    )
-
-
 def stream_of(generator: Any) -> int:
     """Return the stream of one of the notebook's generators."""
     _, stream, earlier = _known.pop(id(generator), (None, None, None))

@@ -1,4 +1,4 @@
-"""Inspects functions without running them: what they call, which variables they use, and whether workers have them."""
+"""Inspects functions without running them: what they call, and which variables they use."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import contextlib
 import functools
 import operator
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from types import BuiltinMethodType, CellType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
@@ -15,41 +15,6 @@ Namespace = dict[str, Any]
 Cached: Any = type(functools.cache(len))
 # Functions of pandas and numexpr that look up the names in a string among their caller's globals.
 _EVALUATING = frozenset({"eval", "evaluate", "query"})
-
-
-class Main:
-    """Says which definitions in this process's ``__main__`` the receiver of a pickle finds by name. By default, none.
-
-    With `is_pool`, the receiver is the pool's process, which has all modules of its workers. Only definitions in
-    ``__main__`` are then pickled by value. So, as in multiprocessing, a task cannot return a lambda from a module.
-    """
-
-    # Unpicklable globals, such as locks, that workers have inherited. Maps each object's `id` to its name and value.
-    inherited: Mapping[int, tuple[str, object]] = {}
-    # Like `inherited`, but for arrays whose memory the workers share with this process.
-    shared: Mapping[int, tuple[str, object]] = {}
-    # The inherited globals that the initializer assigns.
-    initialized: frozenset[str] = frozenset()
-
-    def __init__(self, *, is_pool: bool = False) -> None:
-        self.is_pool = is_pool
-
-    def knows(self, thing: FunctionType | type) -> bool:  # noqa: ARG002 - subclasses need it
-        """Return whether the receiver finds `thing`, a function or class of ``__main__``, by its name."""
-        return False
-
-    def reduce_sentinel(self, thing: object) -> tuple[Any, ...] | None:  # noqa: ARG002 - subclasses need it
-        """Return a reduction to the receiver's own object, if `thing` is a sentinel that the receiver may have."""
-        return None
-
-
-def is_importable(function: object, main: Main) -> bool:
-    """Return whether every worker can import `function` by name, so that its definition never changes."""
-    if not isinstance(function, (FunctionType, BuiltinMethodType, type)) or not has_its_name(function):
-        return False
-    return function.__module__ != "__main__" or (
-        isinstance(function, (FunctionType, type)) and main.knows(function)
-    )
 
 
 def has_its_name(thing: FunctionType | BuiltinMethodType | type) -> bool:

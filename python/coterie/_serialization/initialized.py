@@ -8,23 +8,18 @@ import sys
 import weakref
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
-from types import BuiltinMethodType, CellType, FunctionType, MethodType, ModuleType
-from typing import TYPE_CHECKING, NoReturn
+from types import CellType, FunctionType
+from typing import TYPE_CHECKING
 
-from coterie._pool import notebooks
-from coterie._pool.copies import Call
-from coterie._pool.reach import Namespace, contents, globals_of, held, module_name, reached
+from coterie._base import kernels
+from coterie._serialization.introspection import Namespace, contents, globals_of, held, module_name, reached
+from coterie._serialization.reducing import Call
 
 if TYPE_CHECKING:
-    from coterie._pool.generators import Draws
+    from coterie._serialization.generators import Draws
 
 # An initializer and its arguments.
 InitializerCall = tuple[Callable[..., object], tuple[object, ...]]
-
-# To detect the initializer's changes, plain data of up to this many bytes is compared before and after it
-# runs. Any other object that the initializer uses is assumed to have changed.
-_COMPARED_BYTES = 1 << 16
-_IMMUTABLE = (str, bytes, int, float, complex, type(None), type(...), ModuleType)
 
 
 class Record:
@@ -41,6 +36,8 @@ class Record:
         # Unpickles a random generator. A worker reuses the same object as long as the sender's generator is unchanged.
         cache = functools.lru_cache(64 if is_worker else 0)
         self.generator = cache(lambda _address, data: pickle.loads(data))
+        # Shows the program a warning about a global, once for each.
+        self.warn: Callable[[str, str], None] | None = None
         # In a notebook's worker: the generators that tasks may draw from.
         self.draws: Draws | None = None
 
@@ -76,14 +73,16 @@ def call_initializer(
 
     `shares_main` says whether this process's ``__main__`` module is the program that created the pool.
     """
+    from coterie._serialization.fingerprints import summarize_state  # noqa: PLC0415 - most pools have no initializer
+
     functions, objects = reached(initializer, arguments)
     main = vars(sys.modules["__main__"])
     namespaces = {id(main): main} | {id(each.__globals__): each.__globals__ for each in functions}
     snapshots = [(namespace, dict(namespace)) for namespace in namespaces.values()]
     cells = [(address, cell, contents(cell)) for each in functions for address, cell in closure_of(each)]
-    fingerprints = [(each, _fingerprint(each)) for each in objects]
+    fingerprints = [(each, summarize_state(each)) for each in objects]
     initializer(*arguments)
-    changed = {id(each) for each, earlier in fingerprints if earlier != _fingerprint(each)}
+    changed = {id(each) for each, earlier in fingerprints if earlier != summarize_state(each)}
 
     def is_set(value: object, earlier: object) -> bool:
         return value is not earlier or not changed.isdisjoint(map(id, (value, *held(value))))
@@ -101,7 +100,7 @@ def call_initializer(
 
 def watch_generators(draws: Draws) -> None:
     """Let `draws` watch the generators that the initializer has left, and those that arrive with functions."""
-    from coterie._pool.fingerprints import Contents  # noqa: PLC0415 - only notebooks need it
+    from coterie._serialization.fingerprints import Contents  # noqa: PLC0415 - only notebooks need it
 
     _of_process.draws = draws
     values = [
@@ -113,8 +112,8 @@ def watch_generators(draws: Draws) -> None:
 def sent_generator(generator: object) -> Call:
     """Return what to pickle for a random generator, so that it continues where the worker's last call left it."""
     stream = None
-    if notebooks.cell() is not None and not record().is_worker:
-        from coterie._pool.generators import stream_of  # noqa: PLC0415 - only notebooks need it
+    if kernels.cell() is not None and not record().is_worker:
+        from coterie._serialization.generators import stream_of  # noqa: PLC0415 - only notebooks need it
 
         stream = stream_of(generator)
     return Call(_received_generator, id(generator), pickle.dumps(generator), stream)
@@ -148,41 +147,3 @@ def _copy_to_imported_module(namespace: Namespace, names: set[str]) -> Namespace
     for target in (vars(module), *targets):
         target.update({name: namespace[name] for name in names})
     return targets[0] if targets else namespace
-
-
-def _fingerprint(value: object) -> object:
-    """Return a value that is equal before and after a call only if the call cannot have changed `value`."""
-    # The objects that a method or a `partial` holds are compared separately.
-    if issubclass(type(value), (*_IMMUTABLE, MethodType, BuiltinMethodType, functools.partial)):
-        return None
-    if issubclass(type(value), type | FunctionType):
-        attributes = [each for name, each in vars(value).items() if not name.startswith("__")]
-        return [(id(each), type(each) in (dict, list, set) and _fingerprint(each)) for each in attributes]
-    return plain_pickle(value) or object()
-
-
-def plain_pickle(value: object) -> bytes | None:
-    """Pickle a small value that consists of numbers, text and built-in containers; return None for any other."""
-    pickled = _BoundedBuffer()
-    try:
-        _PlainPickler(pickled).dump(value)
-    # This also catches a value that is nested too deeply, or that another thread is changing.
-    except (OverflowError, RuntimeError, TypeError):
-        return None
-    return bytes(pickled)
-
-
-class _PlainPickler(pickle.Pickler):
-    """Pickles numbers, text and built-in containers only, and so runs none of the user's code."""
-
-    def reducer_override(self, _: object) -> NoReturn:
-        raise TypeError
-
-
-class _BoundedBuffer(bytearray):
-    """A file in memory that refuses to grow beyond `_COMPARED_BYTES`."""
-
-    def write(self, data: bytes) -> None:
-        if len(self) + len(data) > _COMPARED_BYTES:
-            raise OverflowError
-        self.extend(data)

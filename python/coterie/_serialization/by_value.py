@@ -17,39 +17,50 @@ from __future__ import annotations
 
 import functools
 import io
-import operator
 import os
-import pickle
 import sys
 import weakref
 from abc import ABCMeta
 from collections.abc import Callable
 from types import CodeType, FunctionType, MethodType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import cloudpickle  # type: ignore[import-untyped,unused-ignore]
 
-from coterie._pool import reach
-from coterie._pool.copies import Call, Reduced, Reducers, Take
-from coterie._pool.initialized import addresses, closure_of, record, sent_generator
-from coterie._pool.reach import Main, Namespace, contents, globals_of, inherited, is_of_main, module_name
-
-if TYPE_CHECKING:
-    from coterie._pool.copies import Array
+from coterie._serialization import conflicts, introspection, pickler
+from coterie._serialization.fingerprints import Contents, is_generator
+from coterie._serialization.initialized import addresses, closure_of, record, sent_generator
+from coterie._serialization.introspection import (
+    Namespace,
+    contents,
+    globals_of,
+    inherited,
+    is_of_main,
+    module_name,
+)
+from coterie._serialization.namespaces import WorkerNamespace
+from coterie._serialization.reducing import Call, Reduced, Reducers, Take
 
 _USES = ("LOAD_GLOBAL", "STORE_GLOBAL")
 # pickle does not call `reducer_override` for these.
 _CONTAINERS = (dict, frozenset, list, set, tuple)
-_GENERATORS = (("random", "Random"), ("numpy.random", "Generator"), ("numpy.random", "RandomState"))
+
 
 # Maps each class that this process has sent to the id of the process that defined it. Received classes map to None.
 _origins: weakref.WeakKeyDictionary[type, int | None] = weakref.WeakKeyDictionary()
 
 
-class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,unused-ignore]
+class Pickler(pickler.Pickler):
     """Pickles by value what the receiver, which `main` describes, cannot import."""
 
-    def __init__(self, file: io.BytesIO, main: Main, take: Take | None, reducers: Reducers) -> None:
+    def __init__(
+        self,
+        file: io.BytesIO,
+        main: WorkerNamespace,
+        take: Take | None,
+        reducers: Reducers,
+        override: pickler.Override | None = None,
+    ) -> None:
         self._main = main
         # The functions reachable from this pickle. Those in `_sent` are sent by value, and those in `_known` by name.
         self._sent: set[FunctionType] = set()
@@ -58,21 +69,23 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,unused-ignore]
         self._shared_arrays: set[int] = set()
         # The classes that are sent by value. Their methods may be local functions of any module, as those of attrs are.
         self._classes: list[type] = []
-        # Set the dispatch table before `super().__init__`, which is the only place where a pickler reads it.
-        self.dispatch_table = {**cloudpickle_reducers(), **reducers, CodeType: _reduce_code}
-        super().__init__(file, protocol=pickle.HIGHEST_PROTOCOL, buffer_callback=take)
+        super().__init__(file, take, {**reducers, CodeType: _reduce_code}, override)
 
-    def reducer_override(self, obj: Any) -> object:  # noqa: PLR0911 - one for each kind of object
+    def reduce(self, obj: Any) -> object:  # noqa: PLR0911 - one for each kind of object
         # Returning NotImplemented makes pickle send a function or class by name.
         if isinstance(obj, (FunctionType, type)):
             if obj.__module__ == "__main__":
-                if self._main.knows(obj):
-                    return NotImplemented if reach.has_its_name(obj) else (inherited, (obj.__qualname__,))
+                if self._main.has(obj):
+                    return (
+                        NotImplemented
+                        if introspection.has_its_name(obj)
+                        else (inherited, (obj.__qualname__,))
+                    )
             elif self._main.is_pool and not (
                 self._classes or record().returns_by_value or _is_stray(obj) or is_received(obj)
             ):
                 return NotImplemented
-        elif type(obj) is reach.Cached and obj.__module__ == "__main__" and not self._main.knows(obj):
+        elif type(obj) is introspection.Cached and obj.__module__ == "__main__" and not self._main.has(obj):
             return _cache, (obj.__wrapped__, obj.cache_parameters())
         elif type(obj) is MethodType and any(obj.__self__ is each for each in self._classes):
             # The class may hold its own bound method, as pydantic's models do, and then has no attributes yet.
@@ -83,7 +96,7 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,unused-ignore]
             # Make the copy read-only, because writes to it would be silently lost.
             return _read_only, (obj.view(),)
         own = self._main.reduce_sentinel(obj) or _global_generator(obj)
-        return own or self._with_state(obj, super().reducer_override(obj))
+        return own or self._with_state(obj, super().reduce(obj))
 
     def _with_state(self, thing: FunctionType | type, reduced: Reduced) -> Reduced:
         """Adjust cloudpickle's reduction of a function or class, so that the worker keeps its own state."""
@@ -91,8 +104,8 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,unused-ignore]
         if not (isinstance(reduced, tuple) and len(reduced) == 6):
             return reduced
         if isinstance(thing, type) or thing not in self._sent:
-            for function in reach.reached(thing)[0]:
-                is_known = is_of_main(function) and self._main.knows(function)
+            for function in introspection.reached(thing)[0]:
+                is_known = is_of_main(function) and self._main.has(function)
                 (self._known if is_known else self._sent).add(function)
         if isinstance(thing, type):
             self._classes.append(thing)
@@ -114,27 +127,31 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,unused-ignore]
             kept = sorted(globals_of(self._known, "STORE_GLOBAL"))
         arguments = (sorted(assigned), neighbour, tuple(map(id, thing.__closure__ or ())), *reduced[1])
         set_state = functools.partial(_set_function_state, reduced[5], kept)
+        if self._main.checks_conflicts:
+            copies = {
+                name: each for name, each in reduced[2][1]["__globals__"].items() if name not in assigned
+            }
+            if readers := conflicts.find_readers(thing, copies, self._sent | self._known, self._main):
+                self._main.may_report_conflicts = True
+                set_state = functools.partial(conflicts.set_state_and_compare, set_state, readers)
         return _make_function, arguments, *reduced[2:5], set_state
 
     def _choose_globals(self, function: FunctionType, copies: Namespace) -> None:
         """Adjust `copies`, the globals that cloudpickle is about to send with a function."""
         code = function.__code__
         own = function.__globals__
-        copies.update({name: own[name] for name in reach.evaluated_names(code) if name in own})
-        generators = [getattr(sys.modules.get(module), kind, None) for module, kind in _GENERATORS]
+        copies.update({name: own[name] for name in introspection.evaluated_names(code) if name in own})
         for name, value in list(copies.items()):
             if name in self._main.initialized and is_of_main(function):
                 # The worker keeps the value that its initializer set. This process's value may not even be picklable.
                 del copies[name]
             elif id(value) in self._main.shared:
                 copies[name] = Call(inherited, self._main.shared[id(value)][0])
-            elif any(type(value) is kind for kind in generators):
+            elif is_generator(value):
                 copies[name] = sent_generator(value)
             elif type(value) in _CONTAINERS and (reduced := self._main.reduce_sentinel(value)):
                 copies[name] = Call(reduced[0], *reduced[1])
             elif "numpy" in sys.modules and globals_of([function], "STORE_SUBSCR", "STORE_SLICE"):
-                from coterie._pool.fingerprints import Contents  # noqa: PLC0415 - most functions assign no items
-
                 self._shared_arrays |= Contents(value).shared_arrays
 
 
@@ -173,18 +190,13 @@ def _is_stray(thing: FunctionType | type) -> bool:
     return module == "builtins" or (bool(rest) and not hasattr(sys.modules.get(module), root))
 
 
-def cloudpickle_reducers() -> Reducers:
-    """Return cloudpickle's reducers as a dict, in which lookups are many times faster than in its `ChainMap`."""
-    return functools.reduce(operator.or_, reversed(cloudpickle.CloudPickler.dispatch_table.maps), {})
-
-
 def _reduce_code(code: CodeType) -> Reduced:
     """Reduce code as cloudpickle does, but keep the source's file name: tracebacks then show the line."""
     rebuild, fields = cloudpickle.CloudPickler.dispatch_table[CodeType](code)
     return rebuild, tuple(code.co_filename if field == "<dynamic-code>" else field for field in fields)
 
 
-def _read_only(array: Array) -> Array:
+def _read_only(array: Any) -> object:
     view = array.view()
     view.setflags(write=False)
     return view

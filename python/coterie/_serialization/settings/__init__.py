@@ -1,0 +1,7 @@
+"""Gives jobs and joblib's calls the program's settings. `snapshots.py` states the rule.
+
+- `snapshots.py`, `descriptions.py`: the program's side.
+- `receiver.py`, `merging.py`: the worker's side.
+- `assignments.py`, `libraries.py`: what the source assigns; settings that libraries keep behind functions.
+- `calls.py`, `constants.py`: how joblib and spawned bags use these.
+"""
