@@ -21,7 +21,7 @@ class ClusterBackend(Backend):
 
     def __init__(self, host: Host, options: PoolOptions) -> None:
         # Only the core refers to the user's client, so that an ended pool does not keep it open.
-        super().__init__(host, options._replace(engine=None))
+        super().__init__(host, options.without_engine())
         self.core = RemoteCore(host.notify, options)
         self.cluster = self.core
         self.size = self.core.size

@@ -386,7 +386,7 @@ class RemoteCore:
             engine.on_workers(pool_chunks.forget, self._id)
         self.running.clear()
         self._initializer = None
-        self._options = self._options._replace(engine=None)
+        self._options = self._options.without_engine()
 
     def populate(self, _size: int) -> None:
         """Do nothing: the workers are the cluster's."""

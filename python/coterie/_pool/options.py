@@ -1,10 +1,11 @@
 """The options of a pool, and their checks."""
 
-# The annotations are not postponed, because a named tuple would compile each of them at every start.
+from __future__ import annotations
+
 import sys
 from collections.abc import Callable, Mapping
 from multiprocessing.context import BaseContext
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NoReturn, Self, dataclass_transform
 
 from coterie._pool import cpus
 from coterie._pool.progress import Watcher
@@ -20,7 +21,18 @@ _SIZES = ("retries", "memory_limit", "blas_threads")
 _DEPTH_MAX = 3
 
 
-class Peer(NamedTuple):
+@dataclass_transform(kw_only_default=True, frozen_default=True)
+class _Frozen:
+    """A frozen record whose fields type checkers see. A dataclass or a named tuple takes milliseconds to load."""
+
+    def __init__(self, **fields: object) -> None:
+        vars(self).update(fields)
+
+    def __setattr__(self, name: str, _: object) -> NoReturn:
+        raise AttributeError(f"{name} cannot be changed")
+
+
+class Peer(_Frozen):
     """How the library that a pool stands in for treats the program's state."""
 
     #: Whether programs expect workers to keep the state of their start: globals, a random seed, connections.
@@ -36,7 +48,7 @@ DASK_BAG = Peer(copies_script=True)
 LOKY = Peer(returns_by_value=True)
 
 
-class PoolOptions(NamedTuple):
+class PoolOptions(_Frozen):
     """The arguments of `Pool`, and the attributes by which its subclasses differ."""
 
     processes: int | None
@@ -59,7 +71,11 @@ class PoolOptions(NamedTuple):
     whole_chunks: bool
     is_executor: bool
     peer: Peer
-    interpreter: "Interpreter | None"
+    interpreter: Interpreter | None
+
+    def without_engine(self) -> Self:
+        """Return a copy that does not keep the user's client of a cluster open."""
+        return type(self)(**vars(self) | {"engine": None})
 
 
 def _has(method: str) -> Callable[[object], bool]:
@@ -100,7 +116,7 @@ _NOT_FOR_CLUSTERS = ("backend", "context", "maxtasksperchild", "task_timeout", "
 
 def check_options(options: PoolOptions) -> None:
     """Raise the error of the first option that is wrong."""
-    given = options._asdict()
+    given = vars(options)
     for name, is_valid, error, text in _RULES:
         if given[name] is not None and not is_valid(given[name]):
             raise error(f"{name} must be {text}, not {given[name]!r}" if error is ConfigError else text)
