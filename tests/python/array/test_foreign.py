@@ -501,6 +501,12 @@ def test_a_ufunc_leaves_sparse_delayed_and_unaligned_operands_to_their_libraries
         assert not da.subtract(labeled, other).any()
 
 
+def test_a_ufunc_returns_an_array_if_labeled_operands_broadcast_by_position():
+    labeled = xr.DataArray(da.arange(4).reshape(2, 2), dims=("x", "y"))
+    anomaly = da.subtract(labeled, labeled.mean("x"))
+    assert anomaly.rechunk(-1).compute().tolist() == [[-1, -1], [1, 1]]
+
+
 def test_a_subclass_with_its_own_ufuncs_gets_a_warning():
     kind = type("Logged", (np.ndarray,), {"__array_ufunc__": lambda *_: NotImplemented})
     with pytest.warns(RuntimeWarning, match="without the subclass"):

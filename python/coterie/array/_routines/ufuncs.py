@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from itertools import pairwise
+from itertools import combinations
 from typing import Any
 
 import numpy as np
@@ -54,11 +54,13 @@ def _needs_own_library(operand: Any) -> bool:
 def _need_alignment(operands: Sequence[Any]) -> bool:
     """Whether xarray's objects have different dimensions or labels, so that their positions do not correspond."""
     labeled = [one for one in operands if not isinstance(one, Array) and is_from(one, *LABELED_ARRAYS)]
-    for first, second in pairwise(labeled):
+    for first, second in combinations(labeled, 2):
         own, other = (getattr(one, "indexes", {}) for one in (first, second))
-        if first.dims != second.dims or not all(
-            own[name].equals(other[name]) for name in own if name in other
-        ):
+        # NumPy matches the last dimensions.
+        rank = min(first.ndim, second.ndim)
+        if first.dims[first.ndim - rank :] != second.dims[second.ndim - rank :]:
+            return True
+        if not all(own[name].equals(other[name]) for name in own if name in other):
             return True
     return False
 
