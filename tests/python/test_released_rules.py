@@ -19,6 +19,7 @@ RULES = runpy.run_path(str(RELEASED / "private_names.py"))
         ("from coterie.testing import _options as options\ndef test(): options", True),
         ("def test(pool): pool._runtime", True),
         ("def core(pool): return pool._runtime\ndef test(core): pass", True),
+        ("def core(pool): pool._runtime\n@pytest.mark.usefixtures('core')\ndef test(): pass", True),
         ("PROGRAM = 'import coterie._pool'\ndef run(): PROGRAM\ndef test(): run()", True),
         ("def test(): coterie.__version__, sys._getframe(), os._exit(1)", False),
     ],

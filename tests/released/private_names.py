@@ -36,8 +36,7 @@ def find_dependents(source: str, private_names: set[str]) -> set[str]:
             }
             continue
         defined = _defined_names(statement)
-        first_line = min(each.lineno for each in [statement, *getattr(statement, "decorator_list", [])])
-        text = "\n".join(lines[first_line - 1 : statement.end_lineno])
+        text = "\n".join(lines[_span(statement)])
         if _PRIVATE_PATH.search(text) or private_names.intersection(_ATTRIBUTE.findall(text)):
             dependents |= defined
         for name in _used_names(statement):
@@ -48,6 +47,21 @@ def find_dependents(source: str, private_names: set[str]) -> set[str]:
         dependents |= new
         pending += new
     return dependents
+
+
+def remove_tests(source: str, names: set[str]) -> str:
+    """Replace tests by empty lines. Skipping them would still run their decorators."""
+    lines = source.split("\n")
+    for statement in ast.parse(source).body:
+        if getattr(statement, "name", None) in names:
+            span = _span(statement)
+            lines[span] = [""] * len(lines[span])
+    return "\n".join(lines)
+
+
+def _span(statement: ast.stmt) -> slice:
+    first_line = min(each.lineno for each in [statement, *getattr(statement, "decorator_list", [])])
+    return slice(first_line - 1, statement.end_lineno)
 
 
 def _is_private(statement: ast.ImportFrom, alias: ast.alias) -> bool:
@@ -63,6 +77,9 @@ def _defined_names(statement: ast.stmt) -> set[str]:
 
 def _used_names(statement: ast.stmt) -> set[str]:
     fixtures = {each.arg for each in statement.args.args} if hasattr(statement, "args") else set()
+    for decorator in getattr(statement, "decorator_list", []):
+        if ast.unparse(decorator).startswith("pytest.mark.usefixtures("):
+            fixtures |= set(map(ast.literal_eval, decorator.args))
     return fixtures | (_names(statement, ast.Load) - _names(statement, ast.Store))
 
 

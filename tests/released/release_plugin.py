@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import collections
-import functools
 import tomllib
 from pathlib import Path
 
 import pytest
-from private_names import VANISHED, find_dependents, find_private_names
+from private_names import VANISHED
 
 TABLE = tomllib.loads(Path(__file__).with_name("releases.toml").read_text(encoding="utf-8"))
 REASONS = ("corrected result", "lifted refusal", "warning", "wording", "conflict")
-USES_PRIVATE_NAME = "the test uses a private name"
 # If one vanished name takes more tests with it, the table must say where it has moved.
 DROPPED_MAX = 50
 
@@ -42,49 +40,31 @@ def names_of(item) -> set[str]:
 def is_selected(item) -> bool:
     names = names_of(item)
     is_slow = item.get_closest_marker("slow") is not None and names.isdisjoint(TABLE["examples"])
-    return is_slow == item.config.option.slow and names.isdisjoint(TABLE["not-programs"])
-
-
-def pytest_ignore_collect(collection_path, config):
-    tests = config.rootpath / "tests" / "python"
-    return any(collection_path == tests / name for name in TABLE["not-programs"]) or None
+    return is_slow == item.config.option.slow
 
 
 def pytest_collection_modifyitems(config, items):
-    private_names = find_private_names(config.rootpath / "python" / "coterie")
-
-    @functools.cache
-    def dependents_in(file: Path) -> set[str]:
-        return find_dependents(file.read_text(encoding="utf-8"), private_names)
-
     items[:] = filter(is_selected, items)
     for item in items:
-        definition = item.nodeid.partition("[")[0].split("::")[1]
-        if definition in dependents_in(item.path):
-            item.add_marker(pytest.mark.skip(USES_PRIVATE_NAME))
         for name in names_of(item).intersection(differences(config)):
             item.add_marker(pytest.mark.xfail(reason=differences(config)[name], strict=True))
 
 
 def count_dropped(config) -> collections.Counter[str]:
-    """Return how many tests have dropped out, for each cause."""
+    """Return how many tests have dropped out, for each vanished name."""
     reporter = config.pluginmanager.get_plugin("terminalreporter")
     reports = reporter.stats.get("skipped", []) if reporter else []
     causes = (report.longrepr[2].removeprefix("Skipped: ") for report in reports)
-    return collections.Counter(cause for cause in causes if cause.startswith((USES_PRIVATE_NAME, VANISHED)))
-
-
-def is_too_many(cause: str, count: int) -> bool:
-    return cause.startswith(VANISHED) and count > DROPPED_MAX
+    return collections.Counter(cause for cause in causes if cause.startswith(VANISHED))
 
 
 def pytest_sessionfinish(session):
-    if any(is_too_many(*each) for each in count_dropped(session.config).items()):
+    if any(count > DROPPED_MAX for count in count_dropped(session.config).values()):
         session.exitstatus = pytest.ExitCode.TESTS_FAILED
 
 
 def pytest_terminal_summary(terminalreporter, config):
     for cause, count in count_dropped(config).most_common():
         terminalreporter.line(f"{count} dropped out, because {cause}")
-        if is_too_many(cause, count):
+        if count > DROPPED_MAX:
             terminalreporter.line("That is too many: add the name to [moved] in releases.toml", red=True)

@@ -15,7 +15,7 @@ import sys
 import tomllib
 from pathlib import Path
 
-from private_names import redirect_imports
+from private_names import find_dependents, find_private_names, redirect_imports, remove_tests
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
@@ -32,13 +32,32 @@ def export_release(commit: str, tree: Path) -> None:
     subprocess.run(["tar", "-x"], cwd=tree, input=archive.stdout, check=True)
 
 
-def prepare_tests(tests: Path, moved: dict[str, str]) -> None:
-    """Let the release's test modules be imported, and add the plugin and the test of docstrings."""
-    for file in tests.rglob("*.py"):
+def drop_tests(tree: Path, table: dict) -> int:
+    """Remove the tests that are no user's programs. Return how many of them use private names."""
+    tests = tree / "tests" / "python"
+    private_names = find_private_names(tree / "python" / "coterie")
+    count = 0
+    for file in list(tests.rglob("*.py")):
+        path = file.relative_to(tests).as_posix()
+        if path in table["not-programs"]:
+            file.unlink()
+            continue
         source = file.read_text(encoding="utf-8")
-        redirected = redirect_imports(source, moved)
-        if redirected != source:
-            file.write_text(redirected, encoding="utf-8")
+        private = {
+            name for name in find_dependents(source, private_names) if name.startswith(("test_", "Test"))
+        }
+        listed = {name.removeprefix(f"{path}::") for name in table["not-programs"]}
+        modified = file.stat().st_mtime
+        file.write_text(
+            redirect_imports(remove_tests(source, private | listed), table["moved"]), encoding="utf-8"
+        )
+        os.utime(file, (modified, modified))
+        count += len(private)
+    return count
+
+
+def add_plugin(tests: Path) -> None:
+    """Add the plugin with its table, and the test of docstrings."""
     for name in ("private_names.py", "release_plugin.py", "releases.toml"):
         shutil.copy(HERE / name, tests)
     shutil.copy(HERE / "docstrings.py", tests / "test_docstrings.py")
@@ -51,7 +70,9 @@ def main() -> int:
     options, arguments = parser.parse_known_args()
     tree = ROOT / "target" / "released" / options.version
     export_release(table["releases"][options.version]["commit"], tree)
-    prepare_tests(tree / "tests" / "python", table["moved"])
+    count = drop_tests(tree, table)
+    print(f"{count} test functions of {options.version} drop out, because they use private names", flush=True)
+    add_plugin(tree / "tests" / "python")
     command = [sys.executable, "-m", "pytest", "-p", "release_plugin", f"--release={options.version}", "-rfE"]
     if sys.platform == "linux":
         command = ISOLATED + command
