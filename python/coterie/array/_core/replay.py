@@ -65,7 +65,8 @@ def record_functions(namespace: dict[str, Any]) -> None:
     """Make the public functions of a module record their calls."""
     for name in namespace["__all__"]:
         function = namespace[name]
-        if inspect.isfunction(function) and name not in _NOT_REPEATED:
+        is_ours = inspect.isfunction(function) and function is not vars(np).get(name)
+        if is_ours and name not in _NOT_REPEATED:
             namespace[name] = wrapper = _record_once(function)
             wrapper.__module__ = namespace["__name__"]  # pickle finds a function by its module and name
             wrapper.__qualname__ = function.__name__ if function.__name__ in namespace["__all__"] else name
