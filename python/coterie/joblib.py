@@ -302,7 +302,8 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
     a module's changes cannot be copied, such as a connection, it takes none of them, and you get a `RuntimeWarning`.
 
     With ``fork=True`` in ``joblib.parallel_config``, the workers inherit everything instead, including connections.
-    They are also forked, with a warning, for calls whose modules cannot be imported twice.
+    They are also forked, with a warning, for calls whose modules cannot be imported twice. With ``settings=False``,
+    they have only what their own imports set up.
 
     Large arrays reach the workers through shared memory, as ordinary arrays. Each array is copied once per
     joblib call. As with joblib's own backends, do not modify an array until that call returns.
@@ -400,7 +401,14 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         # These are the variables that joblib sets in loky's workers.
         environment = self._prepare_worker_env(n_jobs)
         wanted = Settings(
-            n_jobs, threads, initializer, initargs, environment, _idle_timeout(given), wants_fork
+            n_jobs,
+            threads,
+            initializer,
+            initargs,
+            environment,
+            _idle_timeout(given),
+            wants_fork,
+            bool(given.get("settings", True)),
         )
         self._files = _MappedFiles(max_nbytes, temp_folder, mmap_mode)
         self._create_fallback = lambda: _Fallback(wanted, _MappedFiles(max_nbytes, temp_folder, mmap_mode))
@@ -534,6 +542,8 @@ def _wants_fork(given: Mapping[str, Any]) -> bool:
         return False
     if given.get("engine") is not None:
         raise ConfigError("the workers of a cluster cannot be forked: leave out fork= or engine=")
+    if not given.get("settings", True):
+        raise ConfigError("forked workers inherit all settings: leave out fork=True or settings=False")
     refuse_on_windows("fork=True", "set up each worker in an initializer=")
     return True
 

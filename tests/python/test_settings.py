@@ -31,7 +31,76 @@ class Case(NamedTuple):
 PLAN = "class Plan:\n def __init__(self, price): self.price = price\nFREE, PAID = Plan(0), Plan(9)\n"
 CONNECT = "db = None\nready = False\ndef connect():\n global db, ready\n db = sqlite3.connect(':memory:')\n ready = True"
 ONCE = "{0} = False\ndef once():\n global {0}\n if not {0}: {1}; {0} = True"
+THREAD = "threading.Thread(target=setattr, args=(sys, __name__, 1)).run()"
+SESSION = "import sqlalchemy as sa, sqlalchemy.orm as orm\nA = 1\nS = orm.scoped_session(orm.sessionmaker(sa.create_engine('sqlite://')))"
+
+
+def guard_setup(state, test, mark):
+    """Return a case in which a worker must run a set-up exactly once, and still get a setting."""
+    once = f"def once():\n global flag\n if {test}: return\n L.append(1); {THREAD}; {mark}"
+    return Case(
+        f"A, L = 1, []\n{state}\n{once}", "it.once(); it.A = 2", "once(), getattr(sys, __name__), A, L"
+    )
+
+
 CASES = {
+    "once_by_bool": guard_setup("flag = False", "flag", "flag = True"),
+    "once_by_pid": guard_setup("flag = None", "flag == os.getpid()", "flag = os.getpid()"),
+    "once_by_counter": guard_setup("flag = 0", "flag > 0", "flag += 1"),
+    "once_by_key": guard_setup("flag = {}", "flag.get('k')", "flag['k'] = 1"),
+    "once_by_set": guard_setup("flag = set()", "'k' in flag", "flag.add('k')"),
+    "once_by_class": guard_setup("class C: on = False", "C.on", "C.on = True"),
+    "flags": Case("on = False\nD = {}", "", "1"),
+    "once_by_module": guard_setup("import flags", "flags.on", "flags.on = True"),
+    "once_by_import": guard_setup("from flags import D", "'k' in D", "D['k'] = 1"),
+    "once_by_method": Case(
+        f"class C:\n up = False\n def once(self):\n  if not self.up: self.go()\n def go(self): {THREAD}; self.up = True\nc = C()",
+        "it.c.once()",
+        "c.once(), getattr(sys, __name__)",
+    ),
+    "once_by_result": Case(
+        "on = None\ndef once():\n global on\n if not on: on = vars(sys).pop('a', 1)",
+        "it.once()",
+        "globals()['on']",
+        None,
+    ),
+    "lazy_setting": Case(
+        "C = None\ndef get():\n global C\n if C is None: C = argparse.Namespace()\n return C",
+        "it.get().a = 2",
+        "get()",
+    ),
+    "database": Case(CONNECT, "", "1"),
+    "once_elsewhere": Case(
+        "import database\n" + ONCE.format("done", "database.connect()"),
+        "it.once()",
+        "once(), bool(database.db)",
+    ),
+    "setting_behind_flag": Case(
+        f"A = on = 0\ndef start(a):\n global A, on\n if not on: A = a; {THREAD}; on = 1",
+        "it.start(2)",
+        "A",
+        0,
+        warns=True,
+    ),
+    "tested_setting": Case("A = 1\ndef put(a):\n global A\n if A != a: A = int(a)", "it.put(2)", "A"),
+    "reconfigured": Case(
+        SESSION, "it.A = 2; it.S.configure(bind=it.sa.create_engine('sqlite:///b'))", "A", 1, warns=True
+    ),
+    "only_used": Case(SESSION, "it.A = 2; it.S.scalar(it.sa.text('select 1'))", "A"),
+    "by_property": Case(
+        "import httpx\nc = httpx.Client()", "it.c.base_url = 'http://127.0.0.1'", "c.base_url"
+    ),
+    **{
+        f"lazy_generator_{index}": Case(
+            f"A, R = 1, None\ndef get():\n global R\n if R is None: R = {value}",
+            "it.get(); it.A = 2",
+            "A, R",
+            (2, None),
+        )
+        for index, value in enumerate(
+            ["random.Random()", "(random.Random(),)", "argparse.Namespace(r=random.Random(), n=1)"]
+        )
+    },
     "rebound": Case("A = 0\nB = int(os.environ.get('B', 1))", "it.A = 2; it.B = 3; it.C = 4", "A, B, C"),
     "by_setattr": Case("A = int('1')", "setattr(it, 'A', 2)", "A"),
     "in_place": Case(
@@ -174,6 +243,8 @@ def runner(request):
     return request.param
 
 
+@pytest.mark.requires(package="httpx")
+@pytest.mark.requires(package="sqlalchemy")
 @pytest.mark.requires(package="pydantic")
 def test_workers_see_each_kind_of_setting_or_the_program_is_warned(runner, tmp_path):
     install(tmp_path, "vendor.py", "key = _mode = None\ndef configure(mode):\n global _mode\n _mode = mode")
@@ -229,6 +300,32 @@ def test_workers_see_the_globals_that_the_script_creates_under_its_guard(runner,
             print(run())
     """
     assert run_program(tmp_path, runner, definitions, main) == ("1 2 3 4\n", "")
+
+
+def test_workers_start_clean_on_request(runner, tmp_path):
+    main = """
+        shop.ROWS.append(1)
+        print(run(), run(settings=False))
+        try: run(settings=False, fork=True)
+        except coterie.ConfigError: print("refused")
+    """
+    outputs = run_program(
+        tmp_path, runner, "import shop\ndef look(): return shop.ROWS", main, shop="ROWS = []"
+    )
+    assert outputs == ("[1] []\nrefused\n", "")
+
+
+def test_workers_run_the_new_code_after_a_reload(runner, tmp_path):
+    main = """
+        import importlib
+        print(run())
+        pathlib.Path("shop.py").write_text("K = 50\\ndef get(): return K + 1")
+        importlib.reload(shop)
+        print(run())
+    """
+    definitions = "import shop\ndef begin(): shop.get()\ndef look(): return shop.get()"
+    outputs = run_program(tmp_path, runner, definitions, main, shop="K = 1\ndef get(): return K")
+    assert outputs == ("1\n51\n", "")
 
 
 def test_an_installed_program_has_settings_too(runner, tmp_path):

@@ -35,6 +35,7 @@ class Settings(NamedTuple):
     environment: Mapping[str, str]
     idle_timeout: float
     forks: bool
+    copies_settings: bool
 
 
 class _ReusablePool(Pool):
@@ -62,7 +63,7 @@ class Workers:
         self.settings = settings
         self._lock = threading.Lock()
         self._pool: Pool | None = None
-        self._publisher = calls.Publisher()
+        self._publisher = calls.Publisher(is_enabled=settings.copies_settings)
         # The last version, as `share_settings` has returned it.
         self._shared: calls.Version | None = None
         # Set when `_pool` is ended, which also ends the thread that watches it.
@@ -74,7 +75,8 @@ class Workers:
         """Return the running pool, which stays until `release` is called."""
         with self._lock:
             self._idle_since = None
-            if self._pool is None or not runtime_of(self._pool).is_alive():
+            is_stale = not self.is_busy() and self._publisher.detect_reload()
+            if is_stale or self._pool is None or not runtime_of(self._pool).is_alive():
                 self._end()
                 self._pool = _ReusablePool(self.settings, self._publisher.publish())
                 self._ended = threading.Event()
@@ -86,6 +88,8 @@ class Workers:
     def share_settings(self, pool: Pool) -> calls.Version:
         """Return the program's current settings. They are in shared memory, so that calls do not copy them."""
         number, pickled = self._publisher.publish()
+        if not number:
+            return calls.Version(number, pickled)
         shared = self._shared
         if shared is None or shared.number != number:
             with contextlib.suppress(MemoryError):

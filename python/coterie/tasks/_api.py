@@ -228,6 +228,7 @@ class Tasks(HasStore):
         burst: bool = False,
         max_jobs: int | None = None,
         fork: bool = False,
+        settings: bool = True,
     ) -> None:
         """Run `concurrency` jobs at a time, by default one for each CPU, as `coterie worker` does.
 
@@ -242,7 +243,8 @@ class Tasks(HasStore):
 
         After its import, a process takes over the plain data that the program has changed. If one of a module's changes
         cannot be copied, such as a connection, it takes none of them, and you get a `RuntimeWarning`. With `fork`, or
-        if the import fails, the processes are forked and inherit everything, including connections.
+        if the import fails, the processes are forked and inherit everything, including connections. With
+        ``settings=False``, a process takes over nothing after its import.
 
         With a ``memory:`` client and only `burst`, the jobs run as in `drain`, except that periodic jobs are enqueued
         and delayed jobs stay.
@@ -265,7 +267,7 @@ class Tasks(HasStore):
             Scheduler(self._store).enqueue_due()
             Drain([self._store], skips_delays=False).run()
         else:
-            Worker({self._store: plan_for(self._store, fork=fork)}, options).run()
+            Worker({self._store: plan_for(self._store, fork=fork, settings=settings)}, options).run()
 
     def drain(self) -> None:
         """Run all jobs in this process, for a test. Retries and delays pass at once, and no periodic job is enqueued.

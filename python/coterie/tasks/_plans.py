@@ -108,13 +108,21 @@ class Plan:
         return self._receiver.take_problems() if self._receiver else []
 
 
-def plan_for(store: JobStore, loader: Callable[[], JobStore] | None = None, *, fork: bool = False) -> Plan:
+def plan_for(
+    store: JobStore,
+    loader: Callable[[], JobStore] | None = None,
+    *,
+    fork: bool = False,
+    settings: bool = True,
+) -> Plan:
     """Decide how the processes of a worker start. `loader` imports the store; by default, its module is looked for."""
+    if fork and not settings:
+        raise ConfigError("forked processes inherit all settings: leave out fork=True or settings=False")
     if fork:
         refuse_on_windows("a worker that forks", "set up each process in an around_process hook")
         return Plan(forwards=not _is_portable(store.client))
     plan = _choose_start(store, loader)
-    if plan.loader and loader is None:
+    if settings and plan.loader and loader is None:
         include_packages([plan.origin, *plan.modules])
         plan.settings = Recorder(_GuardedMain() if plan.location else None).take_snapshot()
         plan.logs = _logs.Configuration()

@@ -3,5 +3,6 @@
 - `snapshots.py`, `descriptions.py`: the program's side.
 - `receiver.py`, `merging.py`: the worker's side.
 - `assignments.py`, `libraries.py`: what the source assigns; settings that libraries keep behind functions.
+- `setups.py`: the code that runs once, which a worker must run itself.
 - `calls.py`, `constants.py`: how joblib and spawned bags use these.
 """

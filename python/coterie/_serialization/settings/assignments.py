@@ -26,14 +26,14 @@ _VARYING_CALLS = frozenset(
     | {"now", "pipe", "today", "urandom", "utcnow"}
 )
 _CONSTRUCTING = (IMPORT, "__init__", "__post_init__")
-_FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
+FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 
 
 class Assignments:
     """The assignments in one module. Dotted names begin with the full name of the module that they belong to."""
 
     def __init__(self, module: str, source: str) -> None:
-        self._module = module
+        self.module = module
         tree = parse_source(source)
         #: The full name of each imported name.
         self.imports = dict(self._find_imports(tree))
@@ -46,8 +46,6 @@ class Assignments:
         self.called: set[Dotted] = set()
         #: The names that a function tests and then assigns, as it does to open a connection at its first use.
         self.on_demand: set[str] = set()
-        #: The functions that read each name.
-        self.readers: defaultdict[str, set[str]] = defaultdict(set)
         # The code from which the import computes each variable, attribute or key.
         self._origins: defaultdict[str, list[ast.AST]] = defaultdict(list)
         for statement in tree.body:
@@ -59,17 +57,17 @@ class Assignments:
     def is_varying(self, name: str, seen: set[Dotted] | None = None) -> bool:
         """Return whether the import computes a name from the process, a connection, the clock or random numbers."""
         seen = set() if seen is None else seen
-        if (self._module, name) in seen:
+        if (self.module, name) in seen:
             return False
-        seen.add((self._module, name))
+        seen.add((self.module, name))
         origins = [ast.Name(name)] if name in self.imports else self._origins.get(name, [])
         nodes = (node for origin in origins for node in ast.walk(origin))
         return any(self._is_varying_node(node, seen) for node in nodes)
 
     def _is_varying_node(self, node: ast.AST, seen: set[Dotted]) -> bool:
         if isinstance(node, ast.Call):
-            return not _VARYING_CALLS.isdisjoint(self._resolve(node.func)[-1:])
-        if not (dotted := self._resolve(node)):
+            return not _VARYING_CALLS.isdisjoint(self.resolve(node.func)[-1:])
+        if not (dotted := self.resolve(node)):
             return False
         if dotted[0] in _VARYING_MODULES or dotted[:2] in (("numpy", "random"), ("os", "open")):
             return True
@@ -80,18 +78,16 @@ class Assignments:
 
     def _visit(self, node: ast.AST, scope: str, shared: set[str] | None) -> None:
         """Record a node and its children. Inside a function, `shared` has the names that it declares global."""
-        if isinstance(node, _FUNCTIONS):
+        if isinstance(node, FUNCTIONS):
             self._origins[node.name].append(node)
             self.on_demand |= self._find_on_demand(node)
             scope = node.name
             shared = set()
-        elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Load):
-            self.readers[node.id].add(scope)
         elif isinstance(node, ast.Global) and shared is not None:
             shared.update(node.names)
         elif isinstance(node, ast.Expr) and isinstance(call := node.value, ast.Call):
             self._record_call(call, scope)
-        for target, value in _find_bindings(node):
+        for target, value in find_bindings(node):
             if not isinstance(target, ast.Name) or shared is None or target.id in shared:
                 self._record(target, value, scope)
         if scope in _CONSTRUCTING:
@@ -101,14 +97,14 @@ class Assignments:
             self._visit(child, scope, shared)
 
     def _record_call(self, call: ast.Call, scope: str) -> None:
-        callee = self._resolve(call.func)
+        callee = self.resolve(call.func)
         self.callees[scope].add(callee)
         if call.args or call.keywords:
             self.called.add(callee)
 
     def _record(self, target: ast.AST, value: ast.AST, scope: str) -> None:
-        own = tuple(self._module.split("."))
-        dotted = (*own, target.id) if isinstance(target, ast.Name) else self._resolve(target)
+        own = tuple(self.module.split("."))
+        dotted = (*own, target.id) if isinstance(target, ast.Name) else self.resolve(target)
         if scope in _CONSTRUCTING and dotted[: len(own)] == own:
             self._origins[dotted[-1]].append(value)
         elif dotted:
@@ -120,24 +116,24 @@ class Assignments:
         for node in ast.walk(function):
             if isinstance(node, (ast.If, ast.IfExp, ast.BoolOp)):
                 test = node.values[0] if isinstance(node, ast.BoolOp) else node.test
-                tested.update(map(self._resolve, ast.walk(test)))
-        targets = {self._resolve(target) for node in ast.walk(function) for target, _ in _find_bindings(node)}
+                tested.update(map(self.resolve, ast.walk(test)))
+        targets = {self.resolve(target) for node in ast.walk(function) for target, _ in find_bindings(node)}
         return {dotted[-1] for dotted in tested & targets if dotted}
 
-    def _resolve(self, node: ast.AST) -> Dotted:
+    def resolve(self, node: ast.AST) -> Dotted:
         """Return the dotted name of an expression, or nothing. A constant key counts as an attribute."""
         match node:
             case ast.Name(name):
-                return tuple(self.imports.get(name, f"{self._module}.{name}").split("."))
+                return tuple(self.imports.get(name, f"{self.module}.{name}").split("."))
             case ast.Attribute(owner, name) | ast.Subscript(owner, ast.Constant(str(name))):
-                return (*self._resolve(owner), name)
+                return (*self.resolve(owner), name)
             case ast.Subscript(owner) | ast.Call(owner):
-                return self._resolve(owner)
+                return self.resolve(owner)
             case _:
                 return ()
 
     def _find_imports(self, tree: ast.AST) -> Iterator[tuple[str, str]]:
-        package = getattr(sys.modules.get(self._module), "__package__", None) or ""
+        package = getattr(sys.modules.get(self.module), "__package__", None) or ""
         for node in ast.walk(tree):
             if isinstance(node, ast.Import):
                 for alias in node.names:
@@ -176,7 +172,7 @@ def split_module(dotted: Dotted) -> tuple[str, Dotted]:
     return "", ()
 
 
-def _find_bindings(node: ast.AST) -> Iterator[tuple[ast.AST, ast.AST]]:
+def find_bindings(node: ast.AST) -> Iterator[tuple[ast.AST, ast.AST]]:
     """Yield each target that a statement assigns, with the expression that it gets."""
     match node:
         case ast.Assign(targets, value):

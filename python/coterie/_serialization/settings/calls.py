@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import linecache
 import os
 import pickle
+import sys
 import threading
 import traceback
 from collections.abc import Callable
@@ -19,16 +21,18 @@ _REMEDY = "Set these in an initializer=, pass them as arguments, or give fork=Tr
 
 
 class Version(NamedTuple):
-    """The pickle of a snapshot. Its number changes only if a setting does."""
+    """The pickle of a snapshot. Its number changes only if a setting does, and is 0 for a clean start."""
 
     number: int
     pickled: Any
 
 
 class Publisher:
-    """Numbers the snapshots for one pool."""
+    """Numbers the snapshots for one pool. Unless `is_enabled`, its version is empty."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_enabled: bool) -> None:
+        self._is_enabled = is_enabled
+        self._specs: dict[str, object] = {}
         self._recorder = Recorder()
         self._lock = threading.Lock()
         self._snapshot: Snapshot | None = None
@@ -36,12 +40,29 @@ class Publisher:
 
     def publish(self) -> Version:
         """Return the settings as they are now."""
+        if not self._is_enabled:
+            return self._version
         with self._lock:
             snapshot = self._recorder.take_snapshot()
+            self._specs = {name: _read_spec(name) for name in snapshot.modules} | self._specs
             if snapshot != self._snapshot:
                 self._snapshot = snapshot
                 self._version = Version(self._version.number + 1, pickle.dumps(snapshot))
             return self._version
+
+    def detect_reload(self) -> bool:
+        """Return whether a module has been reloaded, which gives it a new spec. If so, forget the old source."""
+        with self._lock:
+            if all(_read_spec(name) is spec for name, spec in self._specs.items() if name in sys.modules):
+                return False
+            linecache.checkcache()
+            self._specs = {}
+            self._recorder = Recorder()
+            return True
+
+
+def _read_spec(module: str) -> object:
+    return getattr(sys.modules.get(module), "__spec__", None)
 
 
 class ImportFailedError(Exception):
@@ -60,6 +81,10 @@ def initialize_worker(
     version: Version, program: bytes, initializer: Callable[..., object] | None, *arguments: object
 ) -> None:
     """Apply the first settings, and call the user's initializer. `program` is `PROCESS_TOKEN` of the sender."""
+    if not version.number:
+        if initializer is not None:
+            initializer(*arguments)
+        return
     _Worker.receiver = Receiver(pickle.loads(version.pickled), _REMEDY)
     _Worker.number = version.number
     _Worker.is_forked = program == PROCESS_TOKEN
@@ -72,6 +97,8 @@ def initialize_worker(
 
 def run_call(version: Version, pickled: bytes, *buffers: Any) -> tuple[object, list[str]]:
     """Run a pickled call with its settings. Return its result, and the warnings for the program."""
+    if not version.number:
+        return pickle.loads(pickled, buffers=buffers)(), []
     receiver = _Worker.receiver
     if version.number != _Worker.number:
         receiver.update(pickle.loads(version.pickled))

@@ -17,6 +17,7 @@ from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterator, Set as AbstractSet
 from contextvars import ContextVar
 from importlib import import_module
+from pathlib import PurePath
 from types import FunctionType, MemberDescriptorType, ModuleType
 from typing import Any, NamedTuple, NoReturn
 
@@ -39,6 +40,8 @@ _DEFINITIONS = (FunctionType, type, ModuleType, introspection.Cached)
 _PLAIN_BASES = ("object", "ABC", "Generic", "Protocol", "SimpleNamespace", "Namespace", "_AttributeHolder")
 # The methods of objects that stand for something outside the process, and of lazy ones, which pickling would load.
 _RESOURCE_METHODS = frozenset({"fileno", "close", "aclose", "__del__", "__class__", "_fetch_all"})
+# The public attributes that a client changes by itself.
+_STATUS_ATTRIBUTES = ("pid", "server_version")
 
 
 class Description(NamedTuple):
@@ -54,6 +57,15 @@ class Description(NamedTuple):
     pickled: bytes | None
     #: Its items or attributes, if they are described one by one.
     parts: dict[Any, Description] | None = None
+    #: Whether its pickle holds a random generator.
+    is_random: bool = False
+    #: The public attributes of a library's object that is not plain data, if the program may have configured it.
+    options: dict[str, object] | None = None
+
+    def has_options_of(self, other: Description) -> bool:
+        """Return whether two objects agree in the options that both have. Others may be computed on demand."""
+        theirs = other.options or {}
+        return all(theirs.get(name, each) == each for name, each in (self.options or {}).items())
 
     def equals(self, other: Description | None) -> bool:
         """Return whether two objects have the same class and contents."""
@@ -82,6 +94,8 @@ class Scope(NamedTuple):
     packages: AbstractSet[str] = frozenset()
     #: The attributes that the program changes. Only these count in a library's object that is not plain data.
     attributes: AbstractSet[str] = frozenset()
+    #: The methods with which it may configure such an object.
+    methods: AbstractSet[str] = frozenset()
 
     def has_module(self, name: str) -> bool:
         """Return whether an imported module is the program's."""
@@ -168,7 +182,7 @@ class Describer:
             return self._add_parts(opaque, read_parts(value), depth)
         # If all workers had the state of the program's generator, they would draw the same numbers.
         if is_generator(value):
-            return opaque._replace(pickled=self._dump(value))
+            return opaque._replace(pickled=self._dump(value), is_random=True)
         whole = self._describe_whole(value, opaque)
         if whole.digest is not None or depth >= _DEPTH_MAX or opaque.kind.startswith("coterie."):
             return whole
@@ -182,7 +196,20 @@ class Describer:
             return whole._replace(
                 digest=(len(value), [self.describe(each, depth + 1).digest for each in items])
             )
-        changed = {name: each for name, each in read_parts(value).items() if name in self._scope.attributes}
+        if any(hasattr(kind, name) for name in self._scope.methods):
+            whole = whole._replace(
+                options={
+                    name: _summarize_option(each)
+                    for name, each in _read_public(value).items()
+                    if name not in self._scope.attributes
+                }
+            )
+        # A property usually keeps its value under its name with an underscore.
+        changed = {
+            name: each
+            for name, each in read_parts(value).items()
+            if not self._scope.attributes.isdisjoint((name, name.removeprefix("_")))
+        }
         return self._add_parts(whole, changed, depth)._replace(digest=None) if changed else whole
 
     def _read_variables(self, definition: Any) -> dict[Any, Any]:
@@ -202,7 +229,7 @@ class Describer:
     def _add_parts(self, whole: Description, values: dict[Any, Any], depth: int) -> Description:
         parts = {key: self.describe(each, depth + 1) for key, each in values.items()}
         summary = ascii([(key, each.kind, each.digest) for key, each in parts.items()])
-        return Description(whole.kind, whole.address, zlib.crc32(summary.encode()), whole.pickled, parts)
+        return whole._replace(digest=zlib.crc32(summary.encode()), parts=parts)
 
     def _describe_whole(self, value: object, opaque: Description) -> Description:
         earlier = self._earlier.get(id(value))
@@ -211,14 +238,16 @@ class Describer:
             return earlier[1]
         checksum = _Checksum()
         try:
-            pickler = _SortingPickler if _holds_sets(value) else _PlainPickler
-            pickler(checksum).dump(value)
+            pickler = _SortingPickler(checksum) if _holds_sets(value) else _PlainPickler(checksum)
+            pickler.dump(value)
         except Exception:  # noqa: BLE001 - whatever a user's class raises
             whole = opaque
         else:
             pickled = self._dump(value) if checksum.size <= max(self.room, _CACHED_BYTES) else None
             self.room -= len(pickled or b"")
-            whole = opaque._replace(digest=(checksum.size, checksum.value), pickled=pickled)
+            whole = opaque._replace(
+                digest=(checksum.size, checksum.value), pickled=pickled, is_random=pickler.is_random
+            )
         if checksum.size > _CACHED_BYTES and self._main is not None:
             self.cache[id(value)] = Fingerprint(value), whole
         return whole
@@ -341,6 +370,32 @@ def _read_attributes(value: object) -> dict[str, Any]:
     return parts
 
 
+def _read_public(value: object) -> dict[str, Any]:
+    return {
+        name: each
+        for name, each in _read_attributes(value).items()
+        if not name.startswith("_") and name not in _STATUS_ATTRIBUTES
+    }
+
+
+def _summarize_option(value: Any, depth: int = 5) -> object:
+    """Return what configuring an object changes in one of its attributes, and using it does not."""
+    kind = type(value)
+    if kind in ATOMS or issubclass(kind, PurePath):
+        return repr(value)
+    if depth == 0 or issubclass(kind, _DEFINITIONS):
+        return name_kind(value)
+    if issubclass(kind, (list, tuple)):
+        return [_summarize_option(each, depth - 1) for each in value[:_PARTS_MAX]]
+    if kind in _DICTS:
+        parts = {key: each for key, each in list(value.items()) if type(key) is str}
+    elif callable(value):  # a factory, which holds the options of what it creates
+        parts = _read_public(value)
+    else:  # it may be a connection or a pool, of which only the address stays the same
+        parts = {"url": read_namespace(value).get("url")}
+    return name_kind(value), {key: _summarize_option(each, depth - 1) for key, each in parts.items()}
+
+
 def refuse_object(thing: object) -> NoReturn:
     """A reducer for objects that must not be copied."""
     raise TypeError(f"cannot pickle {type(thing).__name__!r} object")
@@ -381,6 +436,7 @@ class _PlainPickler(pickle.Pickler):
     def __init__(self, file: _Checksum) -> None:
         super().__init__(file, 5)
         self.fast = True  # the memo would make the bytes depend on which strings are interned
+        self.is_random = False
         self._count = 0
         # For each class that is no resource: whether its objects may form cycles.
         self._kinds: dict[type, bool] = {}
@@ -401,6 +457,7 @@ class _PlainPickler(pickle.Pickler):
             number, _ = self._numbers.setdefault(id(thing), (self._count, thing))
             if number != self._count:
                 return str, (number,)
+        self.is_random |= is_generator(thing)
         return (str, (name_kind(thing),)) if is_generator(thing) else NotImplemented
 
 

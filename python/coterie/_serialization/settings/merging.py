@@ -157,10 +157,11 @@ class Merge:
             key: self.add(part, present.get(key, MISSING), before.get(key), (*path, key))
             for key, part in _list_parts(wanted).items()
         }
+        parts = {key: each for key, each in parts.items() if each is not MISSING}
         is_container = type(own) is list or (issubclass(type(own), dict) and earlier is None)
         removed = [key for key in (present if is_container else before) if key not in parts]
         self.changes += [(*path, key) for key in removed]
-        if type(own) is introspection.Cached and parts[None] is not present.get(None):
+        if type(own) is introspection.Cached and parts.get(None) is not present.get(None):
             self.obstacles.append(path)
         if is_container and (removed or list(parts) != list(present)):
             self._edits.append(functools.partial(_refill_container, own, parts))

@@ -12,7 +12,7 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
-from coterie._serialization.settings.assignments import follow_calls, read_assignments, split_module
+from coterie._serialization.settings.assignments import Dotted, read_assignments
 from coterie._serialization.settings.descriptions import (
     Describer,
     Description,
@@ -22,7 +22,12 @@ from coterie._serialization.settings.descriptions import (
 )
 from coterie._serialization.settings.libraries import ACCESSORS, awaits_configuration, set_up_django
 from coterie._serialization.settings.merging import MISSING, Merge, Path, Twins
+from coterie._serialization.settings.setups import Setup, overlaps
 from coterie._serialization.settings.snapshots import Snapshot
+
+_BLANKS = frozenset(map(pickle.dumps, (None, False, 0)))
+#: Paths, by module.
+_Paths = dict[str, set[Path]]
 
 
 class Receiver:
@@ -40,8 +45,8 @@ class Receiver:
         self._initialized: dict[str, set[str]] = {}
         # The addresses of the objects in modules whose changes are left out. Other modules may have imported them.
         self._withheld: set[int] = set()
-        # Whether each changed global has been copied, by module and name.
-        self._is_copied: dict[tuple[str, ...], bool] = {}
+        # The flags of the set-ups that the program has run, and that this process must run itself.
+        self._flags: set[Dotted] = set()
         self._is_initialized = False
         self._has_setup_failed = False
         self._has_news = False
@@ -137,45 +142,61 @@ class Receiver:
         )
 
     def _apply_modules(self, names: list[str]) -> None:
+        kept, disputed = self._find_kept(names) if self._snapshot.setups else ({}, {})
+        for name, merge in self._plan_merges(names, kept):
+            wanted = self._snapshot.modules[name]
+            self._problems.pop(name, None)
+            merge.obstacles += disputed.get(name, ())
+            if merge.obstacles:
+                withheld = [wanted]
+                if disputed.get(name) or merge.needs_warning():
+                    self._report(name, merge.obstacles, merge.changes)
+            else:
+                merge.commit()
+                self._applied[name] = wanted
+                roots = {path[0] for path in kept.get(name, ())}
+                withheld = [each for key, each in (wanted.parts or {}).items() if key in roots]
+            self._withheld.update(each.address for root in withheld for each in root.walk() if each.address)
+
+    def _plan_merges(self, names: list[str], kept: _Paths) -> Iterator[tuple[str, _ModuleMerge]]:
         modules = self._snapshot.modules
         twins = Twins(Describer(self._snapshot.scope))
         for name in self._find_imported():
             twins.pair_unchanged(modules[name], sys.modules[name], self._applied.get(name))
         for name in names:
+            initialized = {(each,) for each in self._initialized.get(name, ())}
             merge = _ModuleMerge(
-                twins, name, self._snapshot, self._initialized.get(name, set()), self._withheld
+                twins, name, self._snapshot, kept.get(name, set()) | initialized, self._withheld
             )
             merge.add(modules[name], sys.modules[name], self._applied.get(name))
-            self._problems.pop(name, None)
-            self._is_copied |= {
-                (name, path[0]): not merge.obstacles for path in merge.changes + merge.obstacles
-            }
-            if not merge.obstacles:
-                variables = vars(sys.modules[name])
-                flags = [path[0] for path in merge.changes if variables.get(path[0]) is False]
-                merge.commit()
-                variables.update({flag: False for flag in flags if self._is_setup_missing(name, flag)})
-                self._applied[name] = modules[name]
-                continue
-            self._withheld.update(each.address for each in modules[name].walk() if each.address)
-            if merge.needs_warning():
-                self._report(name, merge.obstacles, merge.changes)
+            yield name, merge
 
-    def _is_setup_missing(self, module: str, flag: str) -> bool:
-        """Return whether a flag only keeps a function from running twice, and what that sets up has not been copied."""
-        source = read_assignments(module)
-        readers = source.readers.get(flag, ())
-        if flag not in source.on_demand or len(readers) != 1:
+    def _find_kept(self, names: list[str]) -> tuple[_Paths, _Paths]:
+        """Return what this process must set up itself, and the part of that which may also hold a setting."""
+        merges = {name: each for name, each in self._plan_merges(names, {}) if each.changes or each.obstacles}
+        kept: _Paths = {name: set() for name in merges}
+        disputed: _Paths = {name: set() for name in merges}
+        for setup in self._snapshot.setups if merges else ():
+            has_run = any(each.select(each.changes + each.obstacles, setup.flags) for each in merges.values())
+            has_run = has_run or any(map(self._is_set_elsewhere, setup.flags))
+            if has_run and (
+                setup.has_effects
+                or any(each.select(each.obstacles, setup.writes) for each in merges.values())
+            ):
+                self._flags |= setup.flags
+            if setup.flags <= self._flags:
+                for name, merge in merges.items():
+                    kept[name].update(merge.select(merge.changes + merge.obstacles, setup.writes).values())
+                    disputed[name].update(merge.find_disputed(setup))
+        return kept, disputed
+
+    def _is_set_elsewhere(self, flag: Dotted) -> bool:
+        """Return whether the program has set a global of a module that this process has not imported yet."""
+        name = ".".join(flag[:-1])
+        if name not in self._snapshot.modules or self._is_imported(name):
             return False
-        outcomes: set[bool | None] = set()
-        for home, function in follow_calls(
-            [(module, each) for each in readers], self._snapshot.scope.has_module
-        ):
-            effects = map(split_module, home.targets[function] | home.callees[function])
-            variables = {(owner, *names[:1]) for owner, names in effects} - {(module, flag)}
-            outcomes.update(map(self._is_copied.get, variables))
-        # Other modules may read a public flag as a setting.
-        return False in outcomes or (flag.startswith("_") and outcomes == {None})
+        value = (self._snapshot.modules[name].parts or {}).get(flag[-1])
+        return value is not None and not value.address and value.pickled not in _BLANKS
 
     def _apply_library(self, name: str, values: dict[str, Description]) -> None:
         accessor = ACCESSORS[name]
@@ -200,7 +221,7 @@ class Receiver:
         place = "the script" if module == "__main__" else f"the module {module}"
         self._problems[module] = (
             f"Workers do not see the program's changes to {_join_names(obstacles + changes)} in {place}, because "
-            f"they cannot get a copy of {_join_names(obstacles)} (not plain data, or too large). {self._remedy}"
+            f"they cannot get a copy of {_join_names(obstacles)} (not plain data, too large, or set up once). {self._remedy}"
         )
 
     def find_spec(
@@ -242,12 +263,15 @@ class _ModuleMerge(Merge):
     """The changes to one module."""
 
     def __init__(
-        self, twins: Twins, module: str, snapshot: Snapshot, initialized: set[str], withheld: set[int]
+        self, twins: Twins, module: str, snapshot: Snapshot, kept: set[Path], withheld: set[int]
     ) -> None:
         super().__init__(twins)
         self._module = module
         self._snapshot = snapshot
-        self._initialized = initialized
+        self._kept = kept
+        # The objects that this process lacks, and their parts that have no value yet.
+        self._created: set[Path] = set()
+        self._blank: set[Path] = set()
         self._withheld = withheld
 
     def add(
@@ -255,7 +279,48 @@ class _ModuleMerge(Merge):
     ) -> object:
         if wanted.address in self._withheld and wanted.kind == name_kind(own) and not self.is_replaced(path):
             return own
-        return own if path and path[0] in self._initialized else super().add(wanted, own, earlier, path)
+        if path in self._kept:
+            if path[:-1] in self._created:  # a new object has no state of its own to keep
+                self.obstacles.append(path)
+            return own
+        if path[:-1] in self._created and wanted.pickled in _BLANKS:
+            self._blank.add(path)
+        if self._is_reconfigured(wanted, own, earlier) and not self.keeps_own(path):
+            self.obstacles.append(path)
+        return super().add(wanted, own, earlier, path)
+
+    def _is_reconfigured(self, wanted: Description, own: object, earlier: Description | None) -> bool:
+        if not wanted.options or (earlier and earlier.options and wanted.has_options_of(earlier)):
+            return False
+        return not wanted.has_options_of(self._twins.describer.describe(own))
+
+    def _load(self, wanted: Description, default: object, path: Path) -> Any:
+        if wanted.parts is not None:
+            self._created.add(path)
+        # With copies of a generator, all workers would draw the same numbers.
+        if wanted.is_random and not (self.is_replaced(path[:1]) and wanted.kind != name_kind(default)):
+            wanted = wanted._replace(pickled=None)
+        return super()._load(wanted, default, path)
+
+    def select(self, paths: list[Path], names: set[Dotted]) -> dict[Path, Path]:
+        """Return the paths that belong to one of a `Setup`'s variables, each with the path of that variable."""
+        module = self._module.split(".")
+        selected = {}
+        for path in set(paths) - self._blank:
+            for name in sorted(names, reverse=True):
+                if not name[0] and name[1] in path[1:]:
+                    selected[path] = path[: path.index(name[1], 1) + 1]
+                elif len(name) > len(module) and overlaps((*module, *path), [name]):
+                    selected[path] = path[: len(name) - len(module)]
+        return selected
+
+    def find_disputed(self, setup: Setup) -> list[Path]:
+        """Return the changes of a set-up that may be settings, and so must not be left out silently."""
+        resources = self.select(self.obstacles, setup.writes).values()
+        plain = [
+            path for path, root in self.select(self.changes, setup.writes).items() if root not in resources
+        ]
+        return [*self.select(plain, setup.shared), *self.select(list(resources), setup.chosen)]
 
     def keeps_own(self, path: Path) -> bool:
         """Return whether each import computes another value, such as ``os.getpid()``, and nothing else assigns it."""

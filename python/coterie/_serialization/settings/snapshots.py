@@ -36,6 +36,7 @@ from coterie._serialization.settings.descriptions import (
     read_parts,
 )
 from coterie._serialization.settings.libraries import ACCESSORS, is_django_ready
+from coterie._serialization.settings.setups import Program, Setup
 
 # The most that is sent of one variable, if the source changes it by name.
 _BYTES_MAX = 64 << 20
@@ -63,6 +64,7 @@ class Snapshot(NamedTuple):
     changed: frozenset[Dotted]
     #: What the running functions, and those that they call, assign.
     replaced: frozenset[Dotted]
+    setups: list[Setup]
 
 
 class Recorder:
@@ -70,6 +72,7 @@ class Recorder:
 
     def __init__(self, main: WorkerNamespace | None = None) -> None:
         self._main = main
+        self._program = Program()
         self._cache: Cache = {}
         self._packages: frozenset[str] = frozenset()
         # Whether each imported module is the program's.
@@ -82,7 +85,8 @@ class Recorder:
         assigned = frozenset[Dotted]().union(*(each.assigned for each in sources))
         changed = assigned.union(dotted[:-1] for each in sources for dotted in each.called)
         attributes = {name for dotted in changed for name in split_module(dotted)[1][1:]}
-        scope = Scope(self._packages, attributes)
+        self._program.add_modules({"__main__", *own})
+        scope = Scope(self._packages, attributes, self._program.configuring)
         variables = _read_installed_variables(sources, scope)
         variables |= {name: _read_variables(name) for name in own}
         if self._main is not None:
@@ -97,7 +101,10 @@ class Recorder:
         libraries = dict(_describe_libraries(describer))
         self._cache = describer.cache
         replaced = _find_replaced(scope, imports_script=self._main is not None)
-        return Snapshot(scope, modules, libraries, dict(os.environ), is_django_ready(), changed, replaced)
+        setups = self._program.find_setups(frozenset(_list_running(scope)))
+        return Snapshot(
+            scope, modules, libraries, dict(os.environ), is_django_ready(), changed, replaced, setups
+        )
 
     def _find_own_modules(self) -> list[str]:
         """Return the program's modules but the script. Each comes after those that it imports."""
@@ -131,10 +138,16 @@ def _find_callers(own: list[str]) -> set[str]:
     return running | set(map(introspection.module_name, namespaces)).intersection(own)
 
 
-def _find_replaced(scope: Scope, *, imports_script: bool) -> frozenset[Dotted]:
-    """Return `Snapshot.replaced`. Only the source tells that a connection is not the one that the import has opened."""
+def _list_running(scope: Scope) -> list[tuple[str, str]]:
+    """Return the program's functions on the stack, by module and name."""
     frames = script.walk_stack(sys._getframe())  # noqa: SLF001 - documented, despite its name
     functions = [(introspection.module_name(each.f_globals), each.f_code.co_name) for each in frames]
+    return [(module, name) for module, name in functions if scope.has_module(module)]
+
+
+def _find_replaced(scope: Scope, *, imports_script: bool) -> frozenset[Dotted]:
+    """Return `Snapshot.replaced`. Only the source tells that a connection is not the one that the import has opened."""
+    functions = _list_running(scope)
     if not imports_script:
         functions.append(("__main__", IMPORT))
     replaced: set[Dotted] = set()

@@ -1,0 +1,300 @@
+"""Finds the code that runs once, behind a flag. A worker that got only the flag would skip that code."""
+
+from __future__ import annotations
+
+import ast
+import re
+import sys
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Set as AbstractSet
+from typing import NamedTuple
+
+from coterie._serialization.script import is_guard, parse_source, read_source
+from coterie._serialization.settings.assignments import (
+    FUNCTIONS,
+    GUARD,
+    Assignments,
+    Dotted,
+    find_bindings,
+    read_assignments,
+    split_module,
+)
+from coterie._serialization.settings.descriptions import read_parts
+
+_ADDING = frozenset({"add", "append", "extend", "insert", "setdefault", "update"})
+# The calls that set nothing up.
+_HARMLESS = frozenset(
+    {"print", "debug", "info", "warn", "warning", "error"}
+    | {"bool", "dict", "float", "int", "len", "list", "Path", "str", "tuple"}
+)
+_CONFIGURING = re.compile(
+    r"(add|set)_|(bind|(re)?configure|define|init|initialize|mount|register|setup)(_|$)"
+)
+
+
+class Setup(NamedTuple):
+    """Code behind a flag. ``("", name)`` stands for an attribute of any object, or for a variable of a closure."""
+
+    flags: set[Dotted]
+    #: All that it changes, including the flags.
+    writes: set[Dotted]
+    #: Whether it does more than change the variables of one module.
+    has_effects: bool
+    #: What other code changes too, or reads although a worker may not set it up in the same way.
+    shared: set[Dotted]
+    #: What the running functions assign.
+    chosen: set[Dotted]
+
+
+def overlaps(name: Dotted, others: Iterable[Dotted]) -> bool:
+    """Return whether a variable is one of the others, holds one, or is part of one."""
+    return any(name[: len(other)] == other[: len(name)] for other in others)
+
+
+class _Code:
+    """What some nodes of a function read, assign and call."""
+
+    def __init__(self, function: _Function, nodes: Iterable[ast.AST]) -> None:
+        self.reads: set[Dotted] = set()
+        self.writes: set[Dotted] = set()
+        #: The writes that do not just reset a variable.
+        self.choices: set[Dotted] = set()
+        self.constants: set[Dotted] = set()
+        self.calls: set[Dotted] = set()
+        #: The calls whose results are not used, and their objects.
+        self.commands: set[tuple[Dotted, Dotted]] = set()
+        self._resolve = function.resolve
+        owners: set[ast.AST] = set()
+        for node in (each for root in nodes for each in ast.walk(root)):
+            if isinstance(node, (ast.Attribute, ast.Subscript)):
+                owners.add(node.value)
+            if node not in owners:
+                self._record(node)
+                self._record_bindings(node)
+        for names in (self.reads, self.writes, self.choices):
+            names.discard(())
+
+    def _record(self, node: ast.AST) -> None:
+        match node:
+            case ast.Name(ctx=ast.Load()) | ast.Attribute(ctx=ast.Load()) | ast.Subscript(ctx=ast.Load()):
+                self.reads.add(self._resolve(node))
+            case ast.Call(ast.Attribute(owner, method)) if method in _ADDING:
+                self.writes.add(self._resolve(owner))
+                self.choices.add(self._resolve(owner))
+                if not _is_container(self._resolve(owner)):
+                    self.calls.add(self._resolve(node.func))
+            case (
+                ast.Call(ast.Attribute(owner, "get"), [key, *_])
+                | ast.Call(ast.Name("getattr" | "hasattr"), [owner, key, *_])
+                | ast.Compare(key, [ast.In() | ast.NotIn()], [owner])
+            ):
+                self.reads.add(self._resolve(ast.Subscript(owner, key)))
+            case ast.Call(ast.Attribute(ast.Name("self" | "cls"), method)):
+                self.calls.add(("self", method))
+            case ast.Call(callee):
+                self.calls.add(self._resolve(callee))
+            case ast.Expr(ast.Call(ast.Attribute(ast.Name("self" | "cls"), method))):
+                self.commands.add((("self", method), ()))
+            case ast.Expr(ast.Call(callee) | ast.Await(ast.Call(callee))):
+                receiver = self._resolve(callee.value) if isinstance(callee, ast.Attribute) else ()
+                self.commands.add((self._resolve(callee), receiver))
+            case _:
+                pass
+
+    def _record_bindings(self, node: ast.AST) -> None:
+        for target, value in find_bindings(node):
+            name = self._resolve(target)
+            self.writes.add(name)
+            if isinstance(value, ast.Constant):
+                self.constants.add(name)
+            if not isinstance(value, ast.Constant) or value.value:
+                self.choices.add(name)
+
+
+class _Function:
+    """A function of the program, or the top-level code of its script."""
+
+    def __init__(self, source: Assignments, name: str, body: list[ast.stmt], parameters: set[str]) -> None:
+        self.module = source.module
+        self.name = name
+        self.has_parameters = bool(parameters - {"self", "cls"})
+        self._source = source
+        nodes = [each for statement in body for each in ast.walk(statement)]
+        self._statements = [each for each in nodes if isinstance(each, ast.stmt)]
+        self._nonlocals = {name for each in nodes if isinstance(each, ast.Nonlocal) for name in each.names}
+        declared = {name for each in nodes if isinstance(each, ast.Global) for name in each.names}
+        bindings = (each for statement in self._statements for each in find_bindings(statement))
+        self._bindings = [
+            (target.id, value)
+            for target, value in bindings
+            if isinstance(target, ast.Name) and target.id not in declared and name != GUARD
+        ]
+        self._locals = parameters.union(name for name, _ in self._bindings)
+        self.code = _Code(self, body)
+        self.returned = _Code(self, [each for each in nodes if isinstance(each, ast.Return)]).reads
+
+    def resolve(self, node: ast.AST) -> Dotted:
+        """Return the dotted name of an expression. A local variable has none."""
+        match node:
+            case ast.Name(name) if name in self._nonlocals:
+                return "", name
+            case ast.Name(name) if name not in self._locals:
+                return self._source.resolve(node)
+            case ast.Attribute(owner, name) | ast.Subscript(owner, ast.Constant(str(name))):
+                dotted = self.resolve(owner)
+                return (*dotted, name) if dotted and dotted[0] else ("", name)
+            case ast.Subscript(owner):
+                return self.resolve(owner)
+            case _:
+                return ()
+
+    def find_branches(self) -> Iterator[tuple[_Code, _Code]]:
+        """Yield each condition, with the code that depends on it."""
+        for node in self._statements:
+            if isinstance(node, ast.If):
+                names = {each.id for each in ast.walk(node.test) if isinstance(each, ast.Name)}
+                inputs = [
+                    value
+                    for name, value in self._bindings
+                    if name in names and getattr(value, "lineno", 0) < node.lineno
+                ]
+                guarded = node.body + node.orelse
+                if isinstance(node.body[-1], (ast.Return, ast.Raise, ast.Continue)):
+                    guarded = [each for each in self._statements if each.lineno > node.lineno]
+                yield _Code(self, [node.test, *inputs]), _Code(self, guarded)
+
+
+class Program:
+    """The functions of the program's modules. Each module is read once."""
+
+    def __init__(self) -> None:
+        #: The methods that the program calls, and whose names say that they configure an object.
+        self.configuring: frozenset[str] = frozenset()
+        self._modules: set[str] = set()
+        self._functions: list[_Function] = []
+        self._named: defaultdict[Dotted, list[_Function]] = defaultdict(list)
+        self._written: set[Dotted] = set()
+        self._readers: defaultdict[Dotted, set[_Function]] = defaultdict(set)
+        self._choosers: defaultdict[Dotted, set[_Function]] = defaultdict(set)
+        self._setups: dict[frozenset[tuple[str, str]], list[Setup]] = {}
+
+    def add_modules(self, modules: AbstractSet[str]) -> None:
+        """Read those modules that are new."""
+        for module in modules - self._modules:
+            self._modules.add(module)
+            self._setups.clear()
+            for function in _read_functions(module):
+                self._add_function(function)
+
+    def _add_function(self, function: _Function) -> None:
+        code = function.code
+        self._functions.append(function)
+        self._named[*function.module.split("."), function.name].append(function)
+        methods = {each[-1] for each in code.calls if each and ".".join(each[:-1]) not in sys.modules}
+        self.configuring |= set(filter(_CONFIGURING.match, methods))
+        self._written |= code.writes
+        for name in code.reads:
+            self._readers[name].add(function)
+        for name in code.choices if function.name != "__init__" else ():
+            self._choosers[name].add(function)
+
+    def find_setups(self, running: frozenset[tuple[str, str]]) -> list[Setup]:
+        """Return the set-ups. What the `running` functions, given by module and name, assign is a setting."""
+        if running not in self._setups:
+            callers = {each for each in self._functions if (each.module, each.name) in running}
+            others = [each for each in self._functions if each not in callers]
+            chosen = {name for each in callers for name in each.code.choices}
+            used = {name[-1] for each in others for name in each.code.reads}
+            self._setups[running] = [
+                setup
+                for each in others
+                for setup in self._find_in(
+                    each, chosen, is_repeated=each.name in used and not each.has_parameters
+                )
+            ]
+        return self._setups[running]
+
+    def _find_in(self, function: _Function, chosen: set[Dotted], *, is_repeated: bool) -> Iterator[Setup]:
+        for test, guarded in function.find_branches():
+            tested = test.reads.union(*(each.code.reads for each in self._find_callees(function, test)))
+            if tested.isdisjoint(self._written):
+                continue
+            blocks = self._follow_calls(function, guarded)
+            writes = {name for code in blocks.values() for name in code.writes}
+            if flags := (tested & (writes | function.code.writes)) - chosen:
+                writes, has_effects = self._find_effects(function, blocks, writes | flags)
+                shared = self._find_shared(self._choosers, writes, blocks)
+                # Through a local variable, other code may assign to any object.
+                shared |= {
+                    name for name, each in self._choosers.items() if not name[0] and not each <= blocks.keys()
+                }
+                if not is_repeated:
+                    shared |= function.returned | self._find_shared(self._readers, writes, blocks)
+                yield Setup(flags, writes, has_effects, shared, chosen)
+
+    @staticmethod
+    def _find_shared(
+        users: dict[Dotted, set[_Function]], names: set[Dotted], blocks: dict[_Function, _Code]
+    ) -> set[Dotted]:
+        """Return the variables that overlap with `names`, and have a user outside of `blocks`."""
+        heads = {name[:2] for name in names}
+        related = (name for name in users if name[:2] in heads and overlaps(name, names))
+        return {name for name in related if not users[name] <= blocks.keys()}
+
+    def _follow_calls(self, function: _Function, guarded: _Code) -> dict[_Function, _Code]:
+        blocks = {function: guarded}
+        pending = self._find_callees(function, guarded)
+        while pending:
+            if (callee := pending.pop()) not in blocks:
+                blocks[callee] = callee.code
+                pending += self._find_callees(callee, callee.code)
+        return blocks
+
+    def _find_effects(
+        self, function: _Function, blocks: dict[_Function, _Code], writes: set[Dotted]
+    ) -> tuple[set[Dotted], bool]:
+        """Return `Setup.writes` and `Setup.has_effects`."""
+        calls = {
+            name
+            for home, code in blocks.items()
+            for name in code.calls
+            if not self._look_up(home, name) and _HARMLESS.isdisjoint(name[-1:])
+        }
+        owners = {owner for code in blocks.values() for name, owner in code.commands if name in calls}
+        if owners:
+            return writes | {each for each in owners if each and ".".join(each) not in self._modules}, True
+        if len(writes) > 1:
+            homes = [("",), tuple(function.module.split("."))]
+            return writes, bool(calls) or not all(overlaps(name, homes) for name in writes)
+        # A value that is its own flag and is used, as in a cache, holds the results of its calls.
+        (flag,) = writes
+        is_used = overlaps(flag, function.returned) or self._find_shared(self._readers, writes, blocks)
+        is_cache = is_used and not any(flag in code.constants for code in blocks.values())
+        return writes, bool(calls) and not is_cache
+
+    def _find_callees(self, function: _Function, code: _Code) -> list[_Function]:
+        return [each for name in code.calls for each in self._look_up(function, name)]
+
+    def _look_up(self, caller: _Function, name: Dotted) -> list[_Function]:
+        """Return the functions that a name may stand for. A method is looked for in the caller's module."""
+        return self._named.get((*caller.module.split("."), name[1]) if name[:1] == ("self",) else name, [])
+
+
+def _is_container(dotted: Dotted) -> bool:
+    """Return whether a name is a local variable, or is known to hold a built-in container."""
+    module, names = split_module(dotted)
+    value: object = sys.modules.get(module)
+    for name in names:
+        value = read_parts(value).get(name)
+    return not dotted or type(value) in (dict, list, set)
+
+
+def _read_functions(module: str) -> Iterator[_Function]:
+    source = read_assignments(module)
+    tree = parse_source(read_source(module))
+    if module == "__main__":
+        yield _Function(source, GUARD, [each for each in tree.body if is_guard(each)], set())
+    for node in ast.walk(tree):
+        if isinstance(node, FUNCTIONS):
+            parameters = {each.arg for each in ast.walk(node.args) if isinstance(each, ast.arg)}
+            yield _Function(source, node.name, node.body, parameters)
