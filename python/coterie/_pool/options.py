@@ -75,7 +75,8 @@ class PoolOptions(_Frozen):
 
     def without_engine(self) -> Self:
         """Return a copy that does not keep the user's client of a cluster open."""
-        return type(self)(**vars(self) | {"engine": None})
+        fields: dict[str, Any] = vars(self) | {"engine": None}
+        return type(self)(**fields)
 
 
 def _has(method: str) -> Callable[[object], bool]:

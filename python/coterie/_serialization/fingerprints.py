@@ -45,7 +45,7 @@ _HOLDERS = (
     MethodType,
     introspection.Cached,
 )
-_IMMUTABLE: tuple[type, ...] = (*ATOMS, type(...), ModuleType)
+_IMMUTABLE: tuple[Any, ...] = (*ATOMS, type(...), ModuleType)
 _RECORDS = ("types.SimpleNamespace", "argparse.Namespace")
 _GENERATORS = (("random", "Random"), ("numpy.random", "Generator"), ("numpy.random", "RandomState"))
 _STANDARD_LIBRARY = os.path.normcase(os.__file__).rpartition(os.sep)[0] + os.sep
