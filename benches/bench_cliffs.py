@@ -6,7 +6,8 @@ Each measurement is a new process, and the libraries take turns. It has three fi
 
 - The time of one map on a pool whose workers have started. Short maps are repeated.
 - The CPU time of the pool's own process for each item, with all its threads.
-- The memory while the results are kept: the proportional set sizes of all processes, and all of Coterie's shared memory.
+- The memory while the results are kept: that of all processes, with each page counted once, and all shared memory.
+  Mapped files such as libraries are left out, because their share depends on what else runs on the machine.
 
 The peer is loky for classes that are sent by value, which multiprocessing cannot send.
 
@@ -91,9 +92,7 @@ def measure_memory() -> int:
     for process in list_family():
         with contextlib.suppress(OSError):  # the process has ended
             lines = Path(f"/proc/{process}/smaps_rollup").read_text().splitlines()
-            total += sum(
-                int(line.split()[1]) << 10 for line in lines if line.startswith(("Pss_Anon", "Pss_File"))
-            )
+            total += sum(int(line.split()[1]) << 10 for line in lines if line.startswith("Pss_Anon"))
     files = [
         each for each in Path("/proc/self/fd").iterdir() if each.exists() and "memfd" in str(each.readlink())
     ]

@@ -58,6 +58,9 @@ pub const THRESHOLD: usize = 1 << 15;
 /// The maximum number of granules to return to the operating system in one call.
 const TRIM_GRANULES_MAX: usize = 1 << 10;
 
+/// The number of words in the index that precede those of the granules.
+const HEADER_WORDS: usize = 3;
+
 // Each granule has a word in the index. Its low 16 bits hold the owner, and the higher bits hold the generation.
 const OWNER: u64 = 0xffff;
 const GENERATION: u64 = 1 << 16;
@@ -104,8 +107,8 @@ pub struct ArenaLocation {
 /// Shared memory that is divided into granules.
 #[derive(Debug)]
 pub struct Arena {
-    /// The arena's metadata: [`Arena::lowest`], [`Arena::counter`], a state word for each granule, and each
-    /// worker's in-use bits.
+    /// The arena's metadata: [`Arena::lowest`], [`Arena::counter`], [`Arena::high_water`], a state word for each
+    /// granule, and each worker's in-use bits.
     index: NonNull<[AtomicU64]>,
     /// The offset of the first granule in the memory file.
     start: usize,
@@ -140,7 +143,7 @@ unsafe impl Sync for Arena {}
 
 /// Returns the number of words in the index of an arena.
 pub(super) const fn index_words(granules: usize, workers: usize) -> usize {
-    2 + granules + workers * granules.div_ceil(64)
+    HEADER_WORDS + granules + workers * granules.div_ceil(64)
 }
 
 /// The arenas of this process. Only threads that are attached to the Python interpreter take this lock, so it
@@ -200,8 +203,18 @@ impl Arena {
         &self.index()[1]
     }
 
+    /// Returns the end of the granules that have ever been allocated.
+    fn high_water(&self) -> &AtomicU64 {
+        &self.index()[2]
+    }
+
+    /// Returns the granules that may be in use. A scan of all granules would allocate megabytes of the index.
+    fn touched(&self) -> Range<usize> {
+        0..self.granules.min(self.high_water().load(Ordering::SeqCst) as usize)
+    }
+
     fn word(&self, granule: usize) -> &AtomicU64 {
-        &self.index()[2..2 + self.granules][granule]
+        &self.index()[HEADER_WORDS..HEADER_WORDS + self.granules][granule]
     }
 
     fn is_free(&self, granule: usize) -> bool {
@@ -212,7 +225,7 @@ impl Arena {
     fn view(&self, worker: usize, granule: u32) -> (&AtomicU64, u64) {
         assert!(worker < self.workers && (granule as usize) < self.granules);
         let offset = worker * self.granules.div_ceil(64) + granule as usize / 64;
-        (&self.index()[2 + self.granules + offset], 1 << (granule % 64))
+        (&self.index()[HEADER_WORDS + self.granules + offset], 1 << (granule % 64))
     }
 
     /// Returns the offset of a granule in the memory file.
@@ -287,7 +300,7 @@ impl Arena {
 
     /// Returns the number of bytes that are allocated.
     pub fn used(&self) -> usize {
-        (0..self.granules).filter(|&granule| !self.is_free(granule)).count() * GRANULE
+        self.touched().filter(|&granule| !self.is_free(granule)).count() * GRANULE
     }
 
     /// Allocates an extent for `length` bytes; returns `None` when there is no room.
@@ -328,6 +341,8 @@ impl Arena {
 
     /// Allocates `count` granules starting at `head`, or none at all. On failure, returns the granule that was in use.
     fn take(&self, head: usize, count: usize) -> Result<(), usize> {
+        // Raise the mark first, so that `sweep` finds these granules if this party dies.
+        self.high_water().fetch_max((head + count) as u64, Ordering::SeqCst);
         for granule in head..head + count {
             let word = self.word(granule);
             let seen = word.load(Ordering::Relaxed);
@@ -430,13 +445,13 @@ impl Arena {
     /// Frees all extents that a dead worker owned, and clears its in-use bits.
     pub fn sweep(&self, worker: usize) {
         let owner = ArenaParty::Worker(worker).word();
-        for head in 0..self.granules {
+        for head in self.touched() {
             if self.word(head).load(Ordering::Acquire) & OWNER == owner {
                 self.free(head);
             }
         }
         // The worker may have been the last user of shared extents that the pool has dropped.
-        for first in (0..self.granules as u32).step_by(64) {
+        for first in (0..self.touched().end as u32).step_by(64) {
             let (view, _) = self.view(worker, first);
             let seen = view.swap(0, Ordering::SeqCst);
             for bit in (0..64).filter(|bit| seen >> bit & 1 == 1) {
@@ -461,19 +476,18 @@ impl Arena {
     /// when the pool ends.
     pub fn retire(&self) {
         self.retired.store(true, Ordering::Release);
-        // Skip the trim if the arena was never used, because its scan takes as long as shutting down a worker.
-        if self.changes() > 0 {
-            self.trim();
-        }
+        self.trim();
     }
 
     /// Releases free memory to the operating system. The granules are reserved while they are being released,
     /// so no party writes to them.
     pub fn trim(&self) {
         let mut head = 0;
-        while head < self.granules {
+        // The system may have allocated the whole of a huge page.
+        let touched = self.touched().end.next_multiple_of(HUGE_PAGE / GRANULE).min(self.granules);
+        while head < touched {
             // Reserve only a limited range at a time, so that concurrent allocations can still find free granules.
-            let end = self.granules.min(head + TRIM_GRANULES_MAX);
+            let end = touched.min(head + TRIM_GRANULES_MAX);
             let count = (head..end).take_while(|&granule| self.is_free(granule)).count();
             if count > 0 && self.take(head, count).is_ok() {
                 system::release(self.at(head), count * GRANULE);

@@ -527,6 +527,8 @@ pub struct WorkerChannel {
     seen_head: u64,
     /// The value of `result_tail` when the worker last rang the bell.
     announced_tail: u64,
+    /// The bytes that results have placed in the arena since then.
+    unannounced_bytes: usize,
     spinner: Spinner,
 }
 
@@ -546,7 +548,15 @@ impl WorkerChannel {
     pub fn new(memory: Arc<PoolMemory>, worker: usize) -> Self {
         let end = ChannelEnd::new(memory, worker);
         let reader = FragmentReader::default();
-        Self { end, reader, result_tail: 0, seen_head: 0, announced_tail: 0, spinner: Spinner::new() }
+        Self {
+            end,
+            reader,
+            result_tail: 0,
+            seen_head: 0,
+            announced_tail: 0,
+            unannounced_bytes: 0,
+            spinner: Spinner::new(),
+        }
     }
 
     /// Adds `nanoseconds` to the worker's time counters, which [`WorkerLane::spent`] returns.
@@ -607,6 +617,17 @@ impl WorkerChannel {
         if self.announced_tail != self.result_tail {
             self.ring();
             self.announced_tail = self.result_tail;
+            self.unannounced_bytes = 0;
+        }
+    }
+
+    /// Counts the bytes that the last result has in the arena. Rings the bell before many pile up there, because
+    /// reusing a page of the arena costs far less than allocating one.
+    #[inline]
+    pub fn count_placed(&mut self, bytes: usize) {
+        self.unannounced_bytes += bytes;
+        if self.unannounced_bytes >= 4 * RING {
+            self.ring_for_new_results();
         }
     }
 

@@ -4,10 +4,10 @@
 //! Items are assigned to workers in the order in which they were offered, whatever their job, as in multiprocessing.
 //!
 //! A job's items are handed to a worker in groups called *runs*, because one wake-up costs more than a
-//! hundred messages. Workers measure their items, and a run takes about one *slice*: 2 ms, or more in a large pool. The
-//! last runs of a job are shorter, so that all workers finish together. If an item runs for longer than a slice, the
-//! items queued behind it are taken back and given to another worker. If a job keeps its chunks together, each chunk
-//! is handed over and taken back only as a whole.
+//! hundred messages. Workers measure their items, and a run takes about one *slice*: 2 ms, or more in a large pool or
+//! for long chunks. The last runs of a job are shorter, so that all workers finish together. If an item runs for longer
+//! than a slice, the items queued behind it are taken back and given to another worker. If a job keeps its chunks
+//! together, each chunk is handed over and taken back only as a whole.
 //!
 //! The driver reports claims, results and worker deaths to the scheduler, and implements [`Lanes`]. The
 //! scheduler returns an [`ItemVerdict`] for each item that fails because its worker died or was killed.
@@ -35,8 +35,6 @@ pub const SLICE: Duration = Duration::from_millis(2);
 /// A pool's slice is one [`SLICE`] for each this many workers. The fixed cost of a run grows with their number, because
 /// the pool looks at all of them.
 const WORKERS_PER_SLICE: usize = 8;
-/// The last runs of a job shrink to one part in this many of a run. Shorter ones would cost more than they even out.
-const LAST_RUN_PARTS: u64 = 16;
 /// A worker that turns out to hold more than this many runs gives them up for an idle worker.
 const QUEUED_RUNS_MAX: u64 = 4;
 /// How many workers in a row may die while starting. A larger pool may lose each of its workers once.
@@ -363,7 +361,7 @@ impl Scheduler {
     /// long.
     pub fn poll(&mut self, now: Instant, lanes: &mut impl Lanes) {
         // Check the workers first, so that items that are taken back reach another worker in the same poll.
-        let has_idle = self.ready_workers().any(|worker| worker.open() == 0);
+        let has_idle = self.has_idle_worker();
         for worker in 0..self.workers.len() {
             self.check_worker(worker, has_idle, now, lanes);
         }
@@ -383,12 +381,13 @@ impl Scheduler {
     /// Returns the time by which `poll` must be called again, even if nothing else happens.
     pub fn deadline(&self, now: Instant) -> Instant {
         let mut deadline = Instant::NEVER;
-        let slice = SLICE * self.scale();
+        let has_idle = self.has_idle_worker();
         for worker in self.workers.iter().filter(|worker| worker.stage == WorkerStage::Working) {
             if worker.is_ready && worker.has_stealable_items() {
                 // This worker's queued items may have to move to another worker. If the worker has not
                 // claimed an item, its process may be suspended, so check on it at increasing intervals.
                 let waited = now - worker.since;
+                let slice = self.stall_timeout(worker, has_idle);
                 let until_slow = slice.saturating_sub(waited).max(slice / 4);
                 let delay = if worker.is_running() { until_slow } else { slice.max(waited / 4) };
                 deadline = deadline.min(now + delay);
@@ -415,7 +414,7 @@ impl Scheduler {
         let waited = now - state.since;
         // If a worker has items but does not claim any, its process may be suspended. Taking its items back
         // helps only if another worker is idle.
-        let is_slow = waited >= SLICE * self.scale() && (state.is_running() || has_idle);
+        let is_slow = waited >= self.stall_timeout(state, has_idle) && (state.is_running() || has_idle);
         let loses_items = if state.is_ready {
             (is_slow || has_idle && self.is_overloaded(state)) && state.has_stealable_items()
         } else {
@@ -424,6 +423,17 @@ impl Scheduler {
         if loses_items {
             self.take_back(worker, lanes);
         }
+    }
+
+    fn has_idle_worker(&self) -> bool {
+        self.ready_workers().any(|worker| worker.open() == 0)
+    }
+
+    /// Returns how long the worker may show no progress before its queued items are taken back.
+    fn stall_timeout(&self, worker: &PoolWorker, has_idle: bool) -> Duration {
+        // While all workers are busy, looking more often than once in a run would only disturb them.
+        let job = worker.pieces.back().filter(|_| !has_idle).and_then(|last| self.jobs.get(&last.job));
+        job.map_or(Duration::ZERO, PoolJob::run_time).max(SLICE * self.scale())
     }
 
     /// Returns whether the worker's items have turned out to take far longer than expected.
@@ -534,8 +544,7 @@ impl Scheduler {
         } else {
             (job.waiting + open).div_ceil(2 * workers)
         };
-        // The estimate may be wrong, so the shortest run is no longer than a chunk of multiprocessing.
-        let least = (wanted / LAST_RUN_PARTS).clamp(1, job.chunk);
+        let least = job.shortest_run();
         let share = share.saturating_sub(open);
         if open > 0 && share < least {
             return false;

@@ -177,7 +177,7 @@ pub(super) struct Sender<'a, 'py> {
     /// Whether the receiver takes ownership of data placed in the arena, or copies that data.
     mode: PartMode,
     route: ConstantRoute,
-    /// Whether some data did not fit into the arena.
+    /// Whether more items should wait, for example because some data did not fit into the arena.
     pub(super) is_crowded: bool,
     /// Whether the pickles that wait for their receivers hold too many of the process's descriptors.
     pub(super) lacks_descriptors: bool,

@@ -57,7 +57,7 @@ impl<'s, 'a, 'py> Offering<'s, 'a, 'py> {
     }
 
     /// Encodes up to `most` more items of a source; returns whether the source is exhausted. Stops when the
-    /// arena is full, or descriptors are scarce.
+    /// arena or the pool is full, or descriptors are scarce.
     pub(super) fn some(&mut self, source: &mut ItemSource, mut most: u64) -> PyResult<bool> {
         self.sender.is_crowded = false;
         self.has_handed_out = false;
@@ -218,5 +218,6 @@ impl<'s, 'a, 'py> Offering<'s, 'a, 'py> {
         // `offer` also sends and receives messages. That counts as transport time, not encoding time.
         self.watch.uncounted(|| self.core.pool.offer(self.job, function, items, sealed, self.waits));
         self.has_handed_out = true;
+        self.sender.is_crowded |= self.waits && !self.core.pool.has_room(self.job);
     }
 }

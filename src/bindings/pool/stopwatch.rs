@@ -106,6 +106,9 @@ impl Stopwatch {
         self.stride = if is_long { 1 } else { (self.stride * 2).min(STRIDE_MAX) };
         self.left = self.stride - 1;
         self.settle(now, channel);
+        if self.usage.1.is_none() && channel.has_next() {
+            self.usage = (now, system::thread_usage());
+        }
     }
 
     /// Pauses the stopwatch while the worker has no item to run.
@@ -116,9 +119,9 @@ impl Stopwatch {
     /// Ends a pause.
     pub(super) fn resume(&mut self) {
         let now = system::now();
-        if (now - self.since).as_nanos() as u64 > LONG {
-            self.usage = (now, system::thread_usage()); // the pause's sleep is not that of an item
-        }
+        // Start again, because the pause's sleep is not that of an item. A short call must not wait for that, so after
+        // short items `end` does it, if more items follow.
+        self.usage = (now, if self.stride == 1 { system::thread_usage() } else { None });
         self.since = now;
         self.left = 0; // the next items may call another function
     }

@@ -262,7 +262,9 @@ impl<'py> WorkerLoop<'_, 'py> {
         let is_encoded = self.sender.encode_result(result);
         self.send_constants(channel)?;
         let write = |kind, body: &[u8], kept: Vec<ExtentKeeper>| {
+            let placed = kept.iter().map(ExtentKeeper::size).sum();
             send(self.py, channel, kind, body)?;
+            channel.count_placed(placed);
             // Hand the arena extents over to the pool only after the message is written. If `send` fails,
             // they are dropped, which frees them.
             kept.into_iter().for_each(ExtentKeeper::send);

@@ -223,9 +223,11 @@ impl Pool {
     pub fn turn(&self, job: JobId) -> Option<(Vec<ResultRun>, bool, u64)> {
         let mut core = self.pumped();
         let runs = core.jobs.get_mut(&job)?.fetch(None);
+        let unfinished = core.scheduler.unfinished(job);
         // It takes `window` items to keep all workers busy. Double that, so they have work while the caller decodes.
-        let wanted = (2 * core.scheduler.window(job)).saturating_sub(core.scheduler.unfinished(job));
-        Some((runs, core.is_over(job), wanted))
+        let wanted = (2 * core.scheduler.window(job)).saturating_sub(unfinished);
+        let has_room = unfinished == 0 || core.has_room(job);
+        Some((runs, core.is_over(job), if has_room { wanted } else { 0 }))
     }
 
     /// Returns how many more items to draw from the job's input to keep all workers busy. The number of items

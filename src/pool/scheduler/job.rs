@@ -6,6 +6,10 @@ use std::time::Duration;
 
 use super::SLICE;
 
+/// A run may take this long if it is no longer than a chunk, for whose results the caller would wait anyway. Each run
+/// wakes the pool's process, which takes a CPU from a worker.
+const CHUNK_SLICE: Duration = Duration::from_millis(16);
+
 /// The number of past turns to remember. A turn is a series of consecutive `offer` calls for one job. Items
 /// that are taken back from a worker rejoin the queue according to the turn in which they were added.
 const PAST_TURNS: usize = 1024;
@@ -159,10 +163,32 @@ impl PoolJob {
         }
     }
 
-    /// Returns how many items can run within the pool's slice. Returns 1 if an item may take longer than `SLICE`.
+    /// Returns how many items make a run, or 1 if the time per item is unknown.
     pub(super) fn run(&self) -> u64 {
+        // Items that take longer than `SLICE` go singly even in a large pool, unless they are in chunks.
+        let in_slice = self.count_within(SLICE) * self.scale;
+        in_slice.max(self.count_within(CHUNK_SLICE).min(self.chunk)).max(1)
+    }
+
+    /// Returns how long a run is expected to take, up to `CHUNK_SLICE`.
+    pub(super) fn run_time(&self) -> Duration {
+        let nanoseconds = self.mean.unwrap_or(0.0) * self.run() as f64;
+        if self.run() > 1 {
+            Duration::from_nanos(nanoseconds as u64).min(CHUNK_SLICE)
+        } else {
+            Duration::ZERO
+        }
+    }
+
+    /// Returns the length to which the last runs shrink. Shorter ones would cost more than they even out.
+    pub(super) fn shortest_run(&self) -> u64 {
+        // The estimate may be wrong, so this is no longer than a chunk of multiprocessing.
+        (self.count_within(SLICE / 8) * self.scale).clamp(1, self.chunk)
+    }
+
+    fn count_within(&self, span: Duration) -> u64 {
         // Clamp the mean to at least one nanosecond, because a coarse clock may measure zero.
-        self.mean.map_or(1, |mean| (SLICE.as_nanos() as f64 / mean.max(1.0)) as u64 * self.scale).max(1)
+        self.mean.map_or(0, |mean| (span.as_nanos() as f64 / mean.max(1.0)) as u64)
     }
 
     /// Updates the mean time per item, given that `count` items took `span` in total.

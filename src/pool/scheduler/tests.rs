@@ -268,6 +268,15 @@ fn a_large_pool_has_longer_runs() {
 }
 
 #[test]
+fn a_job_with_long_chunks_has_longer_runs_and_is_checked_less_often() {
+    let mut pool = TestPool::new(settings(1));
+    pool.submit_chunks(1, 4000, 1000);
+    pool.run(0, Duration::from_micros(100));
+    assert_eq!(pool.waiting(0).len(), 160);
+    assert_eq!(pool.scheduler.deadline(pool.now), pool.now + MILLISECOND * 16);
+}
+
+#[test]
 fn the_last_runs_of_tiny_items_are_whole_chunks() {
     let mut pool = TestPool::new(settings(1));
     pool.submit_chunks(1, 41, 30);

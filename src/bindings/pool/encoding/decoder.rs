@@ -233,13 +233,28 @@ impl<'a, 'py> Reader<'a, 'py> {
         Some(tuple)
     }
 
-    /// Reads a list. Its elements may refer to it and run Python code, so it grows instead of having empty slots.
     fn list(&mut self, depth: u32) -> Option<Bound<'py, PyAny>> {
+        if self.is_numbered {
+            return self.growing_list(depth);
+        }
+        let length = self.count()? as Py_ssize_t;
+        // SAFETY: this thread is attached. Nothing refers to the list until it is filled completely, or dropped.
+        let list = unsafe { Bound::from_owned_ptr_or_opt(self.py, ffi::PyList_New(length))? };
+        for index in 0..length {
+            let element = self.object(depth)?.into_ptr();
+            // SAFETY: the index is within the list, which takes over the reference.
+            if unsafe { ffi::PyList_SetItem(list.as_ptr(), index, element) } != 0 {
+                return None;
+            }
+        }
+        Some(list)
+    }
+
+    /// Reads a list whose elements may refer to it and run Python code, so that it must have no empty slots.
+    fn growing_list(&mut self, depth: u32) -> Option<Bound<'py, PyAny>> {
         let length = self.count()?;
         let list = PyList::empty(self.py);
-        if self.is_numbered {
-            self.remember(list.clone().into_any());
-        }
+        self.remember(list.clone().into_any());
         for _ in 0..length {
             let element = self.object(depth)?;
             raised(self.py, list.append(element))?;
