@@ -313,7 +313,8 @@ class Dumper:
     def parted(self, thing: object) -> tuple[memoryview, list[memoryview]]:
         """Return the pickle of `thing`, and all buffers that can be taken out of it."""
         left_out = LeftOut(lambda view: view.nbytes > 0)
-        return dump_by_name(thing, left_out, self._reducers(_reduce_whole)), left_out.views
+        with Transfer(self.descriptors) as transferring:
+            return dump_by_name(thing, left_out, self._reducers(_reduce_whole) | transferring), left_out.views
 
     def _reducers(self, reduce_array: Callable[[Array], Reduced]) -> Reducers:
         """Return the reducers for a pickler. The one for NumPy arrays is included once NumPy is loaded."""

@@ -131,10 +131,23 @@ def globals_of(functions: Iterable[FunctionType], *operations: str) -> set[str]:
 @functools.lru_cache(1024)
 def names_in(code: CodeType, operation: str) -> frozenset[str]:
     """Return the arguments of one bytecode `operation` in `code` and in its nested functions."""
+    own = frozenset(_read_arguments(code, operation))
+    return own.union(*(names_in(each, operation) for each in code.co_consts if isinstance(each, CodeType)))
+
+
+def _read_arguments(code: CodeType, operation: str) -> list[str]:
+    """Return the arguments of an operation. Most need no disassembly, which takes tens of milliseconds for a class."""
     import dis  # noqa: PLC0415 - only initializers and functions that are sent by value need it
 
-    own = frozenset(each.argval for each in dis.get_instructions(code) if each.opname == operation)
-    return own.union(*(names_in(each, operation) for each in code.co_consts if isinstance(each, CodeType)))
+    opcodes = code.co_code[::2]
+    wanted = dis.opmap.get(operation)
+    if wanted not in set(opcodes):
+        return []
+    # As the documentation of `dis` says, this loads ``co_names[argument >> 1]``. With few names, that is one byte.
+    if operation == "LOAD_GLOBAL" and len(code.co_names) <= 128:
+        instructions = zip(opcodes, code.co_code[1::2], strict=True)
+        return [code.co_names[argument >> 1] for opcode, argument in instructions if opcode == wanted]
+    return [each.argval for each in dis.get_instructions(code) if each.opname == operation]
 
 
 def evaluated_names(code: CodeType) -> Iterator[str]:

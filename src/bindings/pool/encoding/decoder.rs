@@ -105,8 +105,9 @@ impl Decoder {
     /// Stores a constant that was sent ahead of a map's items. It is loaded anew even if an earlier map had it too,
     /// because tasks may have changed the attributes of a class.
     pub(in super::super) fn define_constant(&mut self, number: usize, encoded: &[u8]) {
+        let replaced = self.sent.get(number);
+        self.constants.retain(|old| *old.encoded != *encoded && Some(&old.encoded) != replaced);
         self.sent.set(number, encoded);
-        self.constants.clear();
     }
 
     fn load_constant<'py>(

@@ -1,0 +1,16 @@
+"""The pool reads the names in bytecode as `dis` does."""
+
+import pytest
+
+from coterie._serialization.introspection import names_in
+
+
+@pytest.mark.parametrize("count", [0, 1, 126, 127, 300])
+def test_the_globals_of_a_function_are_found_however_many_there_are(count):
+    names = {f"name{number}" for number in range(count)}
+    calls = ", ".join(f"{name}(item.size)" for name in names)
+    source = f"def function(item):\n global total\n total = 1\n while item: [{calls}]"
+    code = compile(source, "<test>", "exec")
+    assert names_in(code, "LOAD_GLOBAL") == names
+    assert names_in(code, "STORE_GLOBAL") == {"total"}
+    assert names_in(code, "STORE_ATTR") == names_in(code, "NO_OPERATION") == set()
