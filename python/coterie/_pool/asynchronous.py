@@ -273,8 +273,7 @@ class Pool:
                 # Once the loop is gone, no task can receive these results: cancel the calls.
                 weakref.finalize(loop, _cancel_calls, weakref.ref(runtime), weakref.ref(calls)).atexit = False
         future: asyncio.Future[R] = loop.create_future()
-        function, item = runtime.backend.define_call(func, tuple(args), dict(kwds))
-        index = calls.job.offer_call(function, item, False)
+        index = calls.offer(runtime, func, tuple(args), dict(kwds))
         calls.register(runtime, index, future)
         try:
             return await future

@@ -172,8 +172,7 @@ class Future(concurrent.futures.Future[R]):
             kwargs = {}
             function = self._run
         try:
-            definition, item = runtime.backend.define_call(function, args, kwargs)
-            self._index = calls.job.offer_call(definition, item, False)
+            self._index = calls.offer(runtime, function, args, kwargs)
             calls.register(runtime, self._index, self)
         except Exception as error:
             if runtime.backend.shares_objects:
@@ -241,6 +240,7 @@ class _ExecutorCalls(Calls[Future[Any]]):
                 return
             # Do not take the lock, because Ctrl-C could leave it locked.
             self._receivers.pop(index, None)
+            self._tickets.pop(index, None)
         except BaseException:
             # Unregister a finished future even after an exception, or later calls could not use this fast path.
             if (future := self._receivers.get(index)) is not None and future.done():

@@ -163,7 +163,7 @@ class Dumper:
 
         Objects that `pickle` cannot pickle are tried with cloudpickle.
         """
-        with Transfer(self.descriptors) as transferring:
+        with Transfer(self.descriptors, thing) as transferring:
             return self._dump_object(thing, self._reducers(self._reduce_array) | transferring)
 
     def _dump_object(self, thing: object, reducers: Reducers) -> Any:

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import operator
 import os
 import pickle
 import threading
 import time
 import weakref
+from contextvars import ContextVar
 from types import MethodDescriptorType, MethodType, WrapperDescriptorType
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -31,6 +33,8 @@ _TIMEOUT = 10.0
 # The descriptors that were fetched from exiting workers, until their results are read.
 _fetched: dict[resource_sharer.Ticket, Any] = {}
 _fetching = threading.RLock()
+#: While a call is being pickled: collects the tickets of its descriptors, which are revoked if it is canceled.
+call_tickets: ContextVar[list[resource_sharer.Ticket] | None] = ContextVar("call_tickets", default=None)
 
 
 class SideEffectError(pickle.PicklingError):
@@ -66,10 +70,22 @@ def refuse_object(thing: object) -> NoReturn:
     raise SideEffectError(f"the pickle of a {type(thing).__name__} can be loaded only once")
 
 
+class LateItem:
+    """The item of a call that may be pickled after its submission, and so carries its `call_tickets`."""
+
+    def __init__(self, item: object, tickets: list[resource_sharer.Ticket]) -> None:
+        self.item = item
+        self.tickets = tickets
+
+    def __reduce__(self) -> Reduced:
+        return operator.getitem, ((self.item,), 0)
+
+
 class Transfer:
     """Reduces each object of one message once, however many picklers are tried. Use it in a ``with`` block."""
 
-    def __init__(self, sent: SentDescriptors | None = None) -> None:
+    def __init__(self, sent: SentDescriptors | None = None, message: object = None) -> None:
+        self._tickets = message.tickets if type(message) is LateItem else call_tickets.get()
         self._sent = sent
         # Each object and its reduction, by the object's `id`.
         self._reductions: dict[int, tuple[object, Reduced]] = {}
@@ -85,6 +101,8 @@ class Transfer:
                 resource_sharer.revoke_ticket(descriptor.ticket)
         elif self._descriptors and self._sent is not None:
             self._sent.add(self._descriptors)
+            if self._tickets is not None:
+                self._tickets += [each.ticket for each in self._descriptors]
 
     def _reduce_object(self, thing: object) -> Reduced:
         if id(thing) not in self._reductions:
@@ -195,8 +213,8 @@ class _Descriptor:
                 return self.duplicate.detach()
             except EOFError as error:
                 raise TaskError(
-                    "a pipe, socket or tensor can be received only once, and was lost with a worker that has ended: "
-                    "submit the call again, or create the object in initializer="
+                    "a pipe, socket or tensor can be received only once. It was lost with a worker that has ended, or "
+                    "its sender has too many open files: pass the object in initargs=, or raise `ulimit -n`"
                 ) from error
 
 

@@ -18,6 +18,7 @@ from waiting import TIMEOUT, eventually
 
 from coterie import Executor, Pool, TaskError, aio
 from coterie._base.borrowed.resource_sharer import count_unfetched, stop_thread
+from coterie._pool.side_effects import SentDescriptors
 
 NUMBERS = range(12)
 
@@ -218,3 +219,26 @@ with socket.socket() as unused, coterie.Executor(1) as executor:
 def test_waiting_calls_do_not_use_up_the_descriptors():
     ended = run_python("-c", MANY_CALLS)
     assert ended.stdout.split() == ["150"] * 3, ended.stderr
+
+
+@pytest.mark.unix("tools")
+@pytest.mark.parametrize("is_bound", [False, True])
+@pytest.mark.parametrize("are_scarce", [False, True])
+def test_a_canceled_call_closes_its_pipe(is_bound, are_scarce, monkeypatch):
+    monkeypatch.setattr(SentDescriptors, "are_scarce", are_scarce)
+    with Executor(1) as executor:
+        busy = executor.submit(time.sleep, 600)
+        eventually(busy.running)
+        reader, writer = multiprocessing.Pipe(duplex=False)
+        with reader:
+            with writer:
+                call = (Tensor(writer),) if is_bound else (write, writer)
+                canceled = executor.submit(*call, 1)
+                kept = executor.submit(*call, 2)
+                assert canceled.cancel()
+                busy.cancel(force=True)
+                assert kept.result(TIMEOUT) == 2
+            assert reader.recv_bytes() == b"\x02"
+            assert reader.poll(TIMEOUT)
+            with pytest.raises(EOFError):
+                reader.recv_bytes()
