@@ -44,6 +44,15 @@ def guard_setup(state, test, mark):
 
 
 CASES = {
+    "circle_a": Case("import circle_b\nA = 1", "it.A = 2", "A"),
+    "circle_b": Case("import circle_a\nB = 1", "it.B = 2", "B, circle_a.A"),
+    "stream": Case("O = None", "it.O = argparse.Namespace(n=2, out=sys.stdout)", "O.n, O.out is sys.stdout"),
+    "nested_table": Case("T = {n: [n] for n in range(100)}\nROW = T[1]", "it.ROW.append(2)", "T[1], ROW"),
+    "made_by_new": Case(
+        "class C:\n one = None\n def __new__(cls):\n  if cls.one is None: cls.one = super().__new__(cls); cls.one.fee = 1\n  return cls.one",
+        "it.C().fee = 2",
+        "C().fee",
+    ),
     "once_by_bool": guard_setup("flag = False", "flag", "flag = True"),
     "once_by_pid": guard_setup("flag = None", "flag == os.getpid()", "flag = os.getpid()"),
     "once_by_counter": guard_setup("flag = 0", "flag > 0", "flag += 1"),
@@ -243,9 +252,6 @@ def runner(request):
     return request.param
 
 
-@pytest.mark.requires(package="httpx")
-@pytest.mark.requires(package="sqlalchemy")
-@pytest.mark.requires(package="pydantic")
 def test_workers_see_each_kind_of_setting_or_the_program_is_warned(runner, tmp_path):
     install(tmp_path, "vendor.py", "key = _mode = None\ndef configure(mode):\n global _mode\n _mode = mode")
     modules = {name: f"{case.module}\ndef look(): return {case.expression}" for name, case in CASES.items()}
@@ -300,6 +306,23 @@ def test_workers_see_the_globals_that_the_script_creates_under_its_guard(runner,
             print(run())
     """
     assert run_program(tmp_path, runner, definitions, main) == ("1 2 3 4\n", "")
+
+
+def test_a_function_of_a_submodule_may_configure_a_librarys_object(runner, tmp_path):
+    install(tmp_path, "web.py", "class App:\n def __init__(self): self.config = {}\n def close(self): pass")
+    (tmp_path / "shop").mkdir()
+    site = {"shop/site": "import web\napp = web.App()\ndef set_up(): app.config.update(rate=2)"}
+    look = "import shop.site\ndef look(): return shop.site.app.config"
+    assert run_program(tmp_path, runner, look, "shop.site.set_up(); print(run())", **site) == (
+        "{'rate': 2}\n",
+        "",
+    )
+
+
+def test_a_large_program_learns_once_how_to_skip_the_comparison(tmp_path):
+    large = "globals().update({f'A{n}': n for n in range(6000)})"
+    _, errors = run_program(tmp_path, "joblib", "import large\ndef look(): pass", "run(); run()", large=large)
+    assert errors.count("settings=False") == 1
 
 
 def test_workers_start_clean_on_request(runner, tmp_path):

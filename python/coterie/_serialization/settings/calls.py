@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import linecache
+import logging
 import os
 import pickle
 import sys
@@ -17,6 +18,8 @@ from coterie._serialization.settings.snapshots import Recorder, Snapshot
 
 #: Only this process and its forks have this value.
 PROCESS_TOKEN = os.urandom(8)
+# A snapshot of this many globals takes about a tenth of a second.
+_MANY_GLOBALS = 5000
 _REMEDY = "Set these in an initializer=, pass them as arguments, or give fork=True to joblib.parallel_config."
 
 
@@ -45,6 +48,8 @@ class Publisher:
         with self._lock:
             snapshot = self._recorder.take_snapshot()
             self._specs = {name: _read_spec(name) for name in snapshot.modules} | self._specs
+            if self._snapshot is None:
+                _warn_of_size(snapshot)
             if snapshot != self._snapshot:
                 self._snapshot = snapshot
                 self._version = Version(self._version.number + 1, pickle.dumps(snapshot))
@@ -59,6 +64,16 @@ class Publisher:
             self._specs = {}
             self._recorder = Recorder()
             return True
+
+
+def _warn_of_size(snapshot: Snapshot) -> None:
+    count = sum(len(module.parts or ()) for module in snapshot.modules.values())
+    if count > _MANY_GLOBALS:
+        logging.getLogger("coterie.joblib").warning(
+            "Each Parallel call takes time to compare the %d globals of your modules. If the calls need nothing that "
+            "the program sets at run time, give settings=False to joblib.parallel_config.",
+            count,
+        )
 
 
 def _read_spec(module: str) -> object:

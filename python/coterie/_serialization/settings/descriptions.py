@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import enum
+import gc
 import inspect
 import io
 import itertools
@@ -35,6 +36,7 @@ _OBJECTS_MAX = 1_000_000
 _DICTS = (dict, defaultdict, OrderedDict)
 # The names that Python, `abc` and pytest add to modules and classes.
 _INTERNAL_PREFIXES = ("__", "_abc_", "@")
+_TABLE_ITEMS = ATOMS | {dict, list, tuple}
 _ORDERED = ATOMS | {tuple}
 _DEFINITIONS = (FunctionType, type, ModuleType, introspection.Cached)
 _PLAIN_BASES = ("object", "ABC", "Generic", "Protocol", "SimpleNamespace", "Namespace", "_AttributeHolder")
@@ -146,9 +148,10 @@ class Describer:
         if kind is introspection.Cached:
             return self._is_changed_singleton(value)
         if kind is list:
-            return len(value) <= _PARTS_MAX
+            return len(value) <= _PARTS_MAX and not _is_table(value)
         if kind in _DICTS:
-            return len(value) <= _PARTS_MAX and ATOMS.issuperset(map(type, list(value)))
+            is_small = len(value) <= _PARTS_MAX and not _is_table(value)
+            return is_small and ATOMS.issuperset(map(type, list(value)))
         if issubclass(kind, type):
             return self._is_own(value.__module__) and not issubclass(kind, enum.EnumType)
         # An object that is hashed by its contents must not change.
@@ -169,7 +172,7 @@ class Describer:
             self._own_modules[module] = self._scope.has_module(str(module))
         return self._own_modules[module]
 
-    def _describe_object(self, value: Any, opaque: Description, depth: int) -> Description:
+    def _describe_object(self, value: Any, opaque: Description, depth: int) -> Description:  # noqa: PLR0911 - one for each kind of object
         kind = type(value)
         if issubclass(kind, _DEFINITIONS):
             whole = Description(opaque.kind, id(value), 0, self._dump_definition(value))
@@ -180,6 +183,9 @@ class Describer:
             return self._add_parts(opaque._replace(pickled=self._dump_empty(value)), read_parts(value), depth)
         if kind is ContextVar:
             return self._add_parts(opaque, read_parts(value), depth)
+        if value is sys.__stdout__ or value is sys.__stderr__:  # each process has its own
+            stream = "stdout" if value is sys.__stdout__ else "stderr"
+            return opaque._replace(digest=stream, pickled=self._dump(Call(getattr, sys, stream)))
         # If all workers had the state of the program's generator, they would draw the same numbers.
         if is_generator(value):
             return opaque._replace(pickled=self._dump(value), is_random=True)
@@ -306,6 +312,20 @@ class _ReferringNamespace(WorkerNamespace):
 
 def _resolve_reference(description: Description) -> object:
     return resolver.get()(description)
+
+
+def _is_table(container: object) -> bool:
+    """Return whether a container holds only built-in data, and more than `_PARTS_MAX` items with the nested ones."""
+    level = [container]
+    count = 0
+    for _ in range(_DEPTH_MAX):
+        level = gc.get_referents(*level)
+        count += len(level)
+        if not level:
+            return count > _PARTS_MAX
+        if count > _PARTS_MAX**2 or not _TABLE_ITEMS.issuperset(map(type, level)):
+            break
+    return False
 
 
 def name_kind(value: Any) -> str:

@@ -125,7 +125,9 @@ class Receiver:
         # Unpickling a value can import more modules.
         while pending := [name for name in self._find_imported() if name not in self._compared]:
             self._compared.update(pending)
-            self._apply_modules(pending)
+            modules = self._snapshot.modules
+            if changed := [name for name in pending if modules[name] != self._applied.get(name)]:
+                self._apply_modules(changed)
         for name, values in self._snapshot.libraries.items():
             is_due = self._is_imported(name) and values != self._libraries.get(name)
             if is_due and (self._is_initialized or not awaits_configuration(name)):
@@ -142,8 +144,9 @@ class Receiver:
         )
 
     def _apply_modules(self, names: list[str]) -> None:
-        kept, disputed = self._find_kept(names) if self._snapshot.setups else ({}, {})
-        for name, merge in self._plan_merges(names, kept):
+        describer = Describer(self._snapshot.scope)
+        kept, disputed = self._find_kept(names, describer) if self._snapshot.setups else ({}, {})
+        for name, merge in self._plan_merges(names, kept, describer):
             wanted = self._snapshot.modules[name]
             self._problems.pop(name, None)
             merge.obstacles += disputed.get(name, ())
@@ -158,10 +161,14 @@ class Receiver:
                 withheld = [each for key, each in (wanted.parts or {}).items() if key in roots]
             self._withheld.update(each.address for root in withheld for each in root.walk() if each.address)
 
-    def _plan_merges(self, names: list[str], kept: _Paths) -> Iterator[tuple[str, _ModuleMerge]]:
+    def _plan_merges(
+        self, names: list[str], kept: _Paths, describer: Describer
+    ) -> Iterator[tuple[str, _ModuleMerge]]:
         modules = self._snapshot.modules
-        twins = Twins(Describer(self._snapshot.scope))
+        twins = Twins(describer)
         for name in self._find_imported():
+            # Pair the module itself, even if a variable of an earlier one holds it, as after a circular import.
+            twins.objects[modules[name].address] = sys.modules[name]
             twins.pair_unchanged(modules[name], sys.modules[name], self._applied.get(name))
         for name in names:
             initialized = {(each,) for each in self._initialized.get(name, ())}
@@ -171,9 +178,13 @@ class Receiver:
             merge.add(modules[name], sys.modules[name], self._applied.get(name))
             yield name, merge
 
-    def _find_kept(self, names: list[str]) -> tuple[_Paths, _Paths]:
+    def _find_kept(self, names: list[str], describer: Describer) -> tuple[_Paths, _Paths]:
         """Return what this process must set up itself, and the part of that which may also hold a setting."""
-        merges = {name: each for name, each in self._plan_merges(names, {}) if each.changes or each.obstacles}
+        merges = {
+            name: each
+            for name, each in self._plan_merges(names, {}, describer)
+            if each.changes or each.obstacles
+        }
         kept: _Paths = {name: set() for name in merges}
         disputed: _Paths = {name: set() for name in merges}
         for setup in self._snapshot.setups if merges else ():

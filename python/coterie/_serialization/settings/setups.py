@@ -25,7 +25,7 @@ _ADDING = frozenset({"add", "append", "extend", "insert", "setdefault", "update"
 # The calls that set nothing up.
 _HARMLESS = frozenset(
     {"print", "debug", "info", "warn", "warning", "error"}
-    | {"bool", "dict", "float", "int", "len", "list", "Path", "str", "tuple"}
+    | {"bool", "dict", "float", "int", "len", "list", "Path", "__new__", "super", "str", "tuple"}
 )
 _CONFIGURING = re.compile(
     r"(add|set)_|(bind|(re)?configure|define|init|initialize|mount|register|setup)(_|$)"

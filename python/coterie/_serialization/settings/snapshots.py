@@ -81,7 +81,7 @@ class Recorder:
     def take_snapshot(self) -> Snapshot:
         """Describe the settings as they are now."""
         own = self._find_own_modules()
-        sources = [read_assignments(name) for name in _find_callers(own)]
+        sources = [read_assignments(name) for name in _find_callers(own, Scope(self._packages))]
         assigned = frozenset[Dotted]().union(*(each.assigned for each in sources))
         changed = assigned.union(dotted[:-1] for each in sources for dotted in each.called)
         attributes = {name for dotted in changed for name in split_module(dotted)[1][1:]}
@@ -126,8 +126,8 @@ def _is_excluded(module: str) -> bool:
     return package in ("", "coterie", "joblib", "__main__", "__mp_main__")
 
 
-def _find_callers(own: list[str]) -> set[str]:
-    """Return the script, the program's modules that are on the stack, and those that these import."""
+def _find_callers(own: list[str], scope: Scope) -> set[str]:
+    """Return the script, the program's modules that are on the stack, and those that these import or call."""
     frames = script.walk_stack(sys._getframe())  # noqa: SLF001 - documented, despite its name
     running = {introspection.module_name(frame.f_globals) for frame in frames}.intersection(own) | {
         "__main__"
@@ -135,7 +135,13 @@ def _find_callers(own: list[str]) -> set[str]:
     values = [value for name in running for value in read_parts(sys.modules[name]).values()]
     namespaces = [vars(each) for each in values if type(each) is ModuleType]
     namespaces += [each.__globals__ for each in values if type(each) is FunctionType]
-    return running | set(map(introspection.module_name, namespaces)).intersection(own)
+    imported = set(map(introspection.module_name, namespaces)).intersection(own)
+    return running | imported | {source.module for source, _ in _follow_running(scope)}
+
+
+def _follow_running(scope: Scope) -> Iterator[tuple[Assignments, str]]:
+    """Yield the running functions, the script's top level, and the functions that these call for an effect."""
+    return follow_calls([*_list_running(scope), ("__main__", IMPORT)], scope.has_module)
 
 
 def _list_running(scope: Scope) -> list[tuple[str, str]]:
