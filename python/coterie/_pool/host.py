@@ -44,7 +44,9 @@ class Host:
 
     loads = staticmethod(loads)
 
-    def __init__(self, runtime: _Runtime) -> None:
+    def __init__(self, runtime: _Runtime, *, whole_chunks: bool) -> None:
+        # What the core's indexes count.
+        self._unit = "chunk" if whole_chunks else "item"
         # Use a weak reference, because the core's threads keep this `Host` alive, and an unused pool must
         # still be garbage collected. Pass `id` as a dummy callback: since Python 3.15, a weak reference
         # without a callback is not cleared until after finalizers have run.
@@ -155,17 +157,19 @@ class Host:
         error.__cause__ = why
         return error
 
-    @staticmethod
-    def died(index: int, pid: int, signal: int) -> BaseException:
+    def died(self, index: int, pid: int, signal: int) -> BaseException:
         how = f"by signal {signal}" if signal else "by itself"
         return WorkerDiedError(
-            f"worker {pid} ended {how} while it ran item {index}", index=index, pid=pid, signal=signal or None
+            f"worker {pid} ended {how} while it ran {self._unit} {index}",
+            index=index,
+            pid=pid,
+            signal=signal or None,
         )
 
-    @staticmethod
-    def timed_out(index: int, pid: int) -> BaseException:
+    def timed_out(self, index: int, pid: int) -> BaseException:
         return TaskTimeoutError(
-            f"item {index} ran longer than it may (see task_timeout); worker {pid} was ended", index=index
+            f"{self._unit} {index} ran longer than it may (see task_timeout); worker {pid} was ended",
+            index=index,
         )
 
 

@@ -29,7 +29,7 @@ _VALUES = frozenset(
     {"builtins", "datetime", "decimal", "fractions", "ipaddress", "numpy", "pathlib", "re", "uuid"}
 )
 # These types compare by value, but may hold mutable objects.
-_HOLDERS = (BuiltinFunctionType, MethodType, tuple, frozenset)
+_HOLDERS = (BuiltinFunctionType, MethodType, tuple, frozenset, slice)
 # A class that has one of these attributes takes part in its own pickling.
 _HOOKS = ("__getnewargs_ex__", "__setstate__", "__getattr__")
 # These types hold NumPy's numbers exactly. NumPy's own reducer takes ten times as long, because it imports a module.

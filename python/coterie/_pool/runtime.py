@@ -73,7 +73,7 @@ class Runtime:
         self.unread: set[int] = set()
         self._saved: dict[int, list[tuple[int, bool, object]]] = {}
         self._is_terminated = False
-        self.host = Host(self)
+        self.host = Host(self, whole_chunks=options.whole_chunks)
         self.copies = self.host.copies
         self.backend: Backend = _new_backend(
             self.host, options, None if previous is None else previous.backend

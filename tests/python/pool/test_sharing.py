@@ -20,6 +20,7 @@ VALUES = {
     "bytes": [b"ab", b"cd"],
     "tuple": [(1.5, "a"), tuple(range(1000))],
     "frozenset": [frozenset({(1, 2)}), frozenset(range(1000))],
+    "decimals": [(decimal.Decimal(1), "a"), tuple(map(decimal.Decimal, range(250)))],
     "decimal": [decimal.Decimal("1.5"), decimal.Decimal(2)],
 }
 TABLES = {"list": [0.5] * 5000, "ndarray": np.ones(5000), "tuple": ([0.5] * 5000,)}
@@ -192,3 +193,18 @@ def test_a_class_is_sent_by_value_once_for_each_map(name):
             assert MAPS[name](pool, count_loads, records, 1)[-1] == (records[-1], count, 1, count)
             assert (Tally.dumps, Tally.loads) == (count, count)
         assert pool.stats().bytes_to_workers < 200 * 2 * len(records)
+
+
+def test_the_error_of_a_crash_counts_whole_chunks(chunked):
+    with pytest.raises(WorkerDiedError, match="ran chunk 5"):
+        chunked.map(lambda number: number == 57 and os._exit(1), range(80), 10)
+
+
+def test_a_reused_slice_is_a_snapshot(pool):
+    reused = slice([0])
+
+    def change(number):
+        reused.stop[0] = number
+        return reused
+
+    assert [each.stop[0] for each in pool.map(change, range(100), 100)] == list(range(100))

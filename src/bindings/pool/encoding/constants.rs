@@ -11,6 +11,7 @@ use pyo3::types::{PyBool, PyBytes, PyFloat, PyFrozenSet, PyInt, PyString, PyTupl
 
 use super::super::super::guard;
 use super::index::ObjectIndex;
+use super::reduction::Reductions;
 use super::{CONSTANT_BYTES_MAX, CONSTANTS_MAX};
 
 /// A constant of this many bytes is sent ahead in a message of its own, instead of in each message that has it.
@@ -173,13 +174,13 @@ impl Constants {
     }
 }
 
-/// Returns whether an object consists of immutable built-in values, which are nested at most `depth` deep.
-pub(super) fn is_frozen(object: &Bound<'_, PyAny>, depth: u32) -> bool {
+/// Returns whether an object consists of immutable values, which are nested at most `depth` deep.
+pub(super) fn is_frozen(object: &Bound<'_, PyAny>, depth: u32, reductions: &mut Reductions) -> bool {
     if let Ok(tuple) = object.cast_exact::<PyTuple>() {
-        return depth > 0 && tuple.iter_borrowed().all(|element| is_frozen(&element, depth - 1));
+        return depth > 0 && tuple.iter_borrowed().all(|element| is_frozen(&element, depth - 1, reductions));
     }
     if let Ok(set) = object.cast_exact::<PyFrozenSet>() {
-        return depth > 0 && set.iter().all(|element| is_frozen(&element, depth - 1));
+        return depth > 0 && set.iter().all(|element| is_frozen(&element, depth - 1, reductions));
     }
     object.is_exact_instance_of::<PyString>()
         || object.is_exact_instance_of::<PyInt>()
@@ -187,4 +188,5 @@ pub(super) fn is_frozen(object: &Bound<'_, PyAny>, depth: u32) -> bool {
         || object.is_exact_instance_of::<PyBytes>()
         || object.is_exact_instance_of::<PyBool>()
         || object.is_none()
+        || reductions.is_immutable(object)
 }

@@ -210,7 +210,7 @@ impl Encoder {
         let start = self.bytes.len() + self.buffer_bytes;
         self.append_new(object, true, depth)?;
         let size = self.bytes.len() + self.buffer_bytes - start;
-        if is_container && is_frozen(object, FROZEN_DEPTH_MAX) {
+        if is_container && is_frozen(object, FROZEN_DEPTH_MAX, self.reductions.as_mut()?) {
             self.constants.mark_seen(object, size);
         } else if size >= LONG && self.large_parts.len() < LARGE_PARTS_MAX {
             self.large_parts.push((object.clone().unbind(), size));
@@ -218,14 +218,16 @@ impl Encoder {
         Some(())
     }
 
-    /// Writes a built-in value that an earlier result had too, as a constant.
+    /// Writes an immutable value that an earlier result had too, as a constant.
     fn append_repeated(&mut self, value: &Bound<'_, PyAny>) -> Option<()> {
         let encode = || {
             let mut encoder = Self::default();
-            let is_encoded = encoder.encode(value, false)?;
-            is_encoded
-                .then(|| encoder.bytes.into())
-                .ok_or_else(|| internal("a value cannot be encoded again"))
+            if encoder.encode(value, false)? {
+                return Ok(encoder.bytes.into());
+            }
+            let reductions =
+                self.reductions.as_ref().ok_or_else(|| internal("a value cannot be encoded again"))?;
+            reductions.pickle_constant(value)
         };
         let position = self.constants.find(value).map_or_else(|| self.constants.add(value, encode), Ok);
         let position = self.checked(position)?;

@@ -109,7 +109,13 @@ impl Reductions {
         Ok(&mut self.class_rules[position])
     }
 
-    fn pickle_constant(&self, object: &Bound<'_, PyAny>) -> PyResult<Box<[u8]>> {
+    /// Returns whether the rules have called the class of an object immutable.
+    pub(super) fn is_immutable(&mut self, object: &Bound<'_, PyAny>) -> bool {
+        let position = self.classes.find(object.get_type().as_any());
+        position.is_some_and(|position| !self.class_rules[position].is_mutable)
+    }
+
+    pub(super) fn pickle_constant(&self, object: &Bound<'_, PyAny>) -> PyResult<Box<[u8]>> {
         let py = object.py();
         let pickled =
             count_as_fixed(|| self.rules.bind(py).call_method1(intern!(py, "constant"), (object,)))?;
