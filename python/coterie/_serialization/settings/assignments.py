@@ -11,7 +11,7 @@ from importlib.util import resolve_name
 from types import ModuleType
 
 from coterie._serialization.fingerprints import is_own
-from coterie._serialization.script import is_guard, parse_source, read_source
+from coterie._serialization.script import is_guard, list_nodes, parse_source, read_source
 
 #: The parts of a dotted name, such as ``config.options``.
 Dotted = tuple[str, ...]
@@ -61,7 +61,7 @@ class Assignments:
             return False
         seen.add((self.module, name))
         origins = [ast.Name(name)] if name in self.imports else self._origins.get(name, [])
-        nodes = (node for origin in origins for node in ast.walk(origin))
+        nodes = (node for origin in origins for node in list_nodes(origin))
         return any(self._is_varying_node(node, seen) for node in nodes)
 
     def _is_varying_node(self, node: ast.AST, seen: set[Dotted]) -> bool:
@@ -113,11 +113,11 @@ class Assignments:
 
     def _find_on_demand(self, function: ast.AST) -> set[str]:
         tested: set[Dotted] = set()
-        for node in ast.walk(function):
+        for node in list_nodes(function):
             if isinstance(node, (ast.If, ast.IfExp, ast.BoolOp)):
                 test = node.values[0] if isinstance(node, ast.BoolOp) else node.test
-                tested.update(map(self.resolve, ast.walk(test)))
-        targets = {self.resolve(target) for node in ast.walk(function) for target, _ in find_bindings(node)}
+                tested.update(map(self.resolve, list_nodes(test)))
+        targets = {self.resolve(target) for node in list_nodes(function) for target, _ in find_bindings(node)}
         return {dotted[-1] for dotted in tested & targets if dotted}
 
     def resolve(self, node: ast.AST) -> Dotted:
@@ -134,7 +134,7 @@ class Assignments:
 
     def _find_imports(self, tree: ast.AST) -> Iterator[tuple[str, str]]:
         package = getattr(sys.modules.get(self.module), "__package__", None) or ""
-        for node in ast.walk(tree):
+        for node in list_nodes(tree):
             if isinstance(node, ast.Import):
                 for alias in node.names:
                     root = alias.name.partition(".")[0]

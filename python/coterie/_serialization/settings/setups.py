@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Set as AbstractSet
 from typing import NamedTuple
 
-from coterie._serialization.script import is_guard, parse_source, read_source
+from coterie._serialization.script import is_guard, list_nodes, parse_source, read_source
 from coterie._serialization.settings.assignments import (
     FUNCTIONS,
     GUARD,
@@ -65,7 +65,7 @@ class _Code:
         self.commands: set[tuple[Dotted, Dotted]] = set()
         self._resolve = function.resolve
         owners: set[ast.AST] = set()
-        for node in (each for root in nodes for each in ast.walk(root)):
+        for node in (each for root in nodes for each in list_nodes(root)):
             if isinstance(node, (ast.Attribute, ast.Subscript)):
                 owners.add(node.value)
             if node not in owners:
@@ -119,7 +119,7 @@ class _Function:
         self.name = name
         self.has_parameters = bool(parameters - {"self", "cls"})
         self._source = source
-        nodes = [each for statement in body for each in ast.walk(statement)]
+        nodes = [each for statement in body for each in list_nodes(statement)]
         self._statements = [each for each in nodes if isinstance(each, ast.stmt)]
         self._nonlocals = {name for each in nodes if isinstance(each, ast.Nonlocal) for name in each.names}
         declared = {name for each in nodes if isinstance(each, ast.Global) for name in each.names}
@@ -152,7 +152,7 @@ class _Function:
         """Yield each condition, with the code that depends on it."""
         for node in self._statements:
             if isinstance(node, ast.If):
-                names = {each.id for each in ast.walk(node.test) if isinstance(each, ast.Name)}
+                names = {each.id for each in list_nodes(node.test) if isinstance(each, ast.Name)}
                 inputs = [
                     value
                     for name, value in self._bindings
@@ -294,7 +294,7 @@ def _read_functions(module: str) -> Iterator[_Function]:
     tree = parse_source(read_source(module))
     if module == "__main__":
         yield _Function(source, GUARD, [each for each in tree.body if is_guard(each)], set())
-    for node in ast.walk(tree):
+    for node in list_nodes(tree):
         if isinstance(node, FUNCTIONS):
-            parameters = {each.arg for each in ast.walk(node.args) if isinstance(each, ast.arg)}
+            parameters = {each.arg for each in list_nodes(node.args) if isinstance(each, ast.arg)}
             yield _Function(source, node.name, node.body, parameters)
