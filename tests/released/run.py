@@ -77,7 +77,9 @@ def main() -> int:
     if sys.platform == "linux":
         command = ISOLATED + command
     path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"], "/usr/sbin"])
-    return subprocess.call([*command, *arguments], cwd=tree, env=os.environ | {"PATH": path})
+    # Once a test has used scipy.fft, its threads start again in each fork, and a later test counts a worker's threads.
+    variables = {"PATH": path, "DUCC0_NUM_THREADS": "1"}
+    return subprocess.call([*command, *arguments], cwd=tree, env=os.environ | variables)
 
 
 if __name__ == "__main__":
