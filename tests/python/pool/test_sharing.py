@@ -96,6 +96,13 @@ def test_a_pool_warns_once_that_it_copies_a_mutable_object_for_each_result(name,
     assert "whole_chunks=True" in message
 
 
+def test_a_pool_also_warns_of_a_modest_object_that_many_results_repeat(caplog):
+    table = [0.5] * 250
+    with Pool(1) as pool:
+        pool.map(lambda number: (number, table), range(2000), 2000)
+    assert "whole_chunks=True" in caplog.text
+
+
 def make_table_twice(_):
     table = [0.5] * 5000
     return table, table

@@ -27,6 +27,8 @@ const SHORT_TEXT: usize = 64;
 const SMALL_MESSAGE: usize = 1 << 12;
 /// Results share tuples that are nested up to this deep.
 const FROZEN_DEPTH_MAX: u32 = 4;
+/// A part of a result counts as large from this many encoded bytes on. Its objects may take ten times as many.
+const LARGE_PART: usize = 1 << 10;
 /// How many large parts of a result are watched for repeats.
 const LARGE_PARTS_MAX: usize = 64;
 /// The memory that is kept for the next message, in bytes.
@@ -212,7 +214,7 @@ impl Encoder {
         let size = self.bytes.len() + self.buffer_bytes - start;
         if is_container && is_frozen(object, FROZEN_DEPTH_MAX, self.reductions.as_mut()?) {
             self.constants.mark_seen(object, size);
-        } else if size >= LONG && self.large_parts.len() < LARGE_PARTS_MAX {
+        } else if size >= LARGE_PART && self.large_parts.len() < LARGE_PARTS_MAX {
             self.large_parts.push((object.clone().unbind(), size));
         }
         Some(())
