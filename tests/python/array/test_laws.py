@@ -52,7 +52,6 @@ ELSEWHERE = """
 """
 
 
-@pytest.mark.ci
 @pytest.mark.slow
 @pytest.mark.timeout(0 if PROGRAMS else 900)  # each program has a limit of its own
 @pytest.mark.unix("tools")
