@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import functools
 import re
 import sys
 from collections import defaultdict
@@ -148,8 +149,12 @@ class _Function:
             case _:
                 return ()
 
-    def find_branches(self) -> Iterator[tuple[_Code, _Code]]:
-        """Yield each condition, with the code that depends on it."""
+    @functools.cached_property
+    def branches(self) -> list[tuple[_Code, _Code]]:
+        """Each condition, with the code that depends on it."""
+        return list(self._find_branches())
+
+    def _find_branches(self) -> Iterator[tuple[_Code, _Code]]:
         for node in self._statements:
             if isinstance(node, ast.If):
                 names = {each.id for each in list_nodes(node.test) if isinstance(each, ast.Name)}
@@ -183,7 +188,7 @@ class Program:
         for module in modules - self._modules:
             self._modules.add(module)
             self._setups.clear()
-            for function in _read_functions(module):
+            for function in _list_functions(module, read_source(module)):
                 self._add_function(function)
 
     def _add_function(self, function: _Function) -> None:
@@ -215,7 +220,7 @@ class Program:
         return self._setups[running]
 
     def _find_in(self, function: _Function, chosen: set[Dotted], *, is_repeated: bool) -> Iterator[Setup]:
-        for test, guarded in function.find_branches():
+        for test, guarded in function.branches:
             tested = test.reads.union(*(each.code.reads for each in self._find_callees(function, test)))
             if tested.isdisjoint(self._written):
                 continue
@@ -289,9 +294,15 @@ def _is_container(dotted: Dotted) -> bool:
     return not dotted or type(value) in (dict, list, set)
 
 
-def _read_functions(module: str) -> Iterator[_Function]:
+@functools.lru_cache(4096)
+def _list_functions(module: str, text: str) -> list[_Function]:
+    """Return a module's functions. All pools and workers of a program share them."""
+    return list(_read_functions(module, text))
+
+
+def _read_functions(module: str, text: str) -> Iterator[_Function]:
     source = read_assignments(module)
-    tree = parse_source(read_source(module))
+    tree = parse_source(text)
     if module == "__main__":
         yield _Function(source, GUARD, [each for each in tree.body if is_guard(each)], set())
     for node in list_nodes(tree):
