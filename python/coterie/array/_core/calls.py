@@ -10,12 +10,12 @@ from itertools import chain, pairwise
 import numpy as np
 
 from coterie._coterie import ArrayBlock, ArrayNode
-from coterie.array._core import chunking, stored
+from coterie.array._core import chunking
 from coterie.array._core.base import Array, from_node, known_shape, state_of, with_chunks
 from coterie.array._core.expressions import Block, BlockFunction, Call, Region, View, last_operation
 from coterie.array._core.masks import is_masked, refuse_mask
-from coterie.array._core.sources import Reader, check_plain, check_unmasked, declared
-from coterie.array._core.threads import inside, this_thread
+from coterie.array._core.sources import check_plain, check_unmasked, declared
+from coterie.array._core.threads import this_thread
 from coterie.array._core.types import Chunks, DType, DTypeLike, Function, NDArray, Span
 from coterie.exceptions import InternalError
 
@@ -93,25 +93,6 @@ def wrap(function: OnBlocks, name: str, inputs: Sequence[DType], dtype: DType) -
         return result.astype(dtype, copy=False)
 
     return BlockFunction(call)
-
-
-def reading(reader: Reader, chunks: Chunks) -> ArrayNode:
-    """Return the expression that reads an array with these chunks from a file or another object."""
-
-    def read(_block: Block, region: Region, _blocks: list[NDArray]) -> NDArray:
-        with inside(deep=True):  # the source may itself compute chunked arrays
-            return reader(region)
-
-    name = stored.name_of(reader.source)
-    dtype = reader.dtype
-    function = wrap(read, name, [], dtype)
-    if stored.is_remote(reader.source):
-        function.is_remote = True
-    function.reader = reader
-    function.stays_here = stored.is_in_this_process(reader.source)
-    shape = list(map(sum, chunks))
-    cuts = stored.read_cuts(reader.source, chunks, dtype.itemsize)
-    return ArrayNode.call(function, name, [], shape, dtype.str, cuts, elastic=True, borrows=True)
 
 
 def on_blocks(

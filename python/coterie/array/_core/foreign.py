@@ -38,6 +38,7 @@ from coterie.array._core.expressions import (
 )
 from coterie.array._core.masks import Masked
 from coterie.array._core.memory import from_numpy
+from coterie.array._core.reading import reading
 from coterie.array._core.resolver import Resolver, Unresolved, unresolved_of
 from coterie.array._core.sources import MisdeclaredError, Reader, check_plain, declared, dtype_of, fitting
 from coterie.array._core.types import Chunks, ChunksLike, DType, NDArray, Shape
@@ -159,7 +160,7 @@ def from_source(
     if dtype.hasobject:
         everything = tuple((0, length) for length in shape)
         return promise(AwaitsElements(lambda: read(everything), (), {}), chunks, dtype)
-    return from_node(calls.reading(read, chunks), chunks, dtype)
+    return from_node(reading(read, chunks), chunks, dtype)
 
 
 # ── Dask ─────────────────────────────────────────────────────────────────────────────────────────────────────────────

@@ -1,0 +1,30 @@
+"""The expression that reads an array from a file or another object."""
+
+from __future__ import annotations
+
+from coterie._coterie import ArrayNode
+from coterie.array._core import stored
+from coterie.array._core.calls import wrap
+from coterie.array._core.expressions import Block, Region
+from coterie.array._core.sources import Reader
+from coterie.array._core.threads import inside
+from coterie.array._core.types import Chunks, NDArray
+
+
+def reading(reader: Reader, chunks: Chunks) -> ArrayNode:
+    """Return the expression that reads an array with these chunks from a file or another object."""
+
+    def read(_block: Block, region: Region, _blocks: list[NDArray]) -> NDArray:
+        with inside(deep=True):  # the source may itself compute chunked arrays
+            return reader(region)
+
+    name = stored.name_of(reader.source)
+    dtype = reader.dtype
+    function = wrap(read, name, [], dtype)
+    if stored.is_remote(reader.source):
+        function.is_remote = True
+    function.reader = reader
+    function.stays_here = stored.is_in_this_process(reader.source)
+    shape = list(map(sum, chunks))
+    cuts = stored.read_cuts(reader.source, chunks, dtype.itemsize)
+    return ArrayNode.call(function, name, [], shape, dtype.str, cuts, elastic=True, borrows=True)
