@@ -10,13 +10,14 @@ use super::system;
 #[derive(Debug, Default)]
 pub(super) struct ComputeBudget {
     limit: usize,
+    may_exceed_limit: bool,
     used: AtomicUsize,
     pub(super) peak: AtomicUsize,
 }
 
 impl ComputeBudget {
-    pub(super) fn new(limit: Option<usize>) -> Arc<Self> {
-        Arc::new(Self { limit: limit.unwrap_or(usize::MAX), ..Self::default() })
+    pub(super) fn new(limit: Option<usize>, may_exceed_limit: bool) -> Arc<Self> {
+        Arc::new(Self { limit: limit.unwrap_or(usize::MAX), may_exceed_limit, ..Self::default() })
     }
 
     pub(super) fn left(&self) -> usize {
@@ -42,7 +43,7 @@ impl ComputeBudget {
     pub(super) fn reserve(self: &Arc<Self>, bytes: usize, what: &str) -> Result<Reserved> {
         // The limit check and the `fetch_add` need not be atomic together, because only the thread that runs
         // the `Solver` reserves memory.
-        if bytes > self.left() {
+        if bytes > self.left() && !self.may_exceed_limit {
             let [needed, left, limit] = [bytes, self.left(), self.limit].map(with_unit);
             return Err(ComputeError::OutOfMemory(format!(
                 "{what} needs {needed}, but only {left} of the memory limit of {limit} are left"

@@ -51,6 +51,7 @@
 //!   cache  spill keep each chunk in memory or in a file until its last read
 //!   run  frame   threads take tasks, and compute them tile by tile
 //!   sink  budget where the results of tiles go, and how much memory they may take
+//!   merge        combines the cells of a reduction's tasks, in task order
 //!   kernel fold  the loops: one operation over a tile, compiled for old and for modern CPUs
 //!   workers      the threads for functions, which cannot be interrupted
 //!   memory       blocks and buffers; `strided` copies between them
@@ -94,6 +95,7 @@ pub mod kernel;
 mod loops;
 mod math;
 mod memory;
+mod merge;
 mod need;
 mod plan;
 mod program;
@@ -123,9 +125,9 @@ pub use fold::Fold;
 pub use grid::grid;
 pub use memory::{Block, ElementMemory, strides};
 pub use random::Distribution;
-pub use settings::{ComputeObserver, SolveSettings};
+pub use settings::{ComputeObserver, SolveSettings, ThreadWrapper};
 pub use solve::{compute, compute_block, explain};
 pub use sort::sort_lines;
 pub use split::cuts;
 pub use view::Axis;
-pub use workers::{ThreadWrapper, any_function_running, wrap_threads};
+pub use workers::any_function_running;

@@ -171,13 +171,6 @@ impl Buffer {
         Self { start: mapping.start(), bytes, storage: Storage::File { _mapping: mapping, _owner: owner } }
     }
 
-    /// Returns the first `count` words. The buffer must be mapped from a file, so that all bytes are initialized.
-    pub(super) fn words(&mut self, count: usize) -> &mut [u64] {
-        assert!(matches!(self.storage, Storage::File { .. }) && count * 8 <= self.bytes);
-        // SAFETY: a mapping is aligned to a page, its length was checked above, and `self` is borrowed exclusively.
-        unsafe { std::slice::from_raw_parts_mut(self.start.cast(), count) }
-    }
-
     /// Returns the address of the first byte.
     pub(super) fn start(&self) -> *mut u8 {
         self.start

@@ -19,6 +19,7 @@ use super::cache::ChunkCache;
 use super::error::{ComputeError, Result};
 use super::frame::{TileProgram, each_tile};
 use super::grid::{ends, largest, refined};
+use super::merge::Backlog;
 use super::program::{ChunkedArrays, Program, ProgramPiece, SiteResults, TILE};
 use super::schedule::{BatchOrder, Pass};
 use super::settings::{ComputeObserver, SolveSettings};
@@ -38,6 +39,9 @@ pub(super) const ROW: usize = 4096;
 /// The maximum number of elements in a chunk-aligned task, unless the chunks themselves are larger. The limit
 /// is needed because a broadcast or a shuffle may leave the grid's boundaries far apart.
 const GRID_TASK: usize = 1 << 21;
+
+/// The bytes of a reduction's cells that may always wait for an earlier task, if the budget has room.
+const BACKLOG: usize = 16 << 20;
 
 /// Returns the task boundaries for programs that read chunks. `grid` holds the chunk boundaries.
 pub(super) fn cuts_on_grid(piece: &ProgramPiece, grid: &Cuts) -> Cuts {
@@ -106,8 +110,13 @@ impl Runner<'_> {
         let steps = pass.piece.programs.iter().map(steps).max().unwrap_or(0);
         let size: usize = pass.piece.shape.iter().product();
         let work = size.saturating_mul(steps).max(size / 4);
-        let threads = if work < 1 << 19 { 1 } else { self.settings.threads.min(tasks) };
-        let mut batch = Batch::new(vec![pass], (0..tasks).map(|task| (0, task)).collect(), &self.cache);
+        let cell_bytes = pass.cell_bytes();
+        let fitting = self.budget.left() / cell_bytes.max(1);
+        let threads = if work < 1 << 19 { 1 } else { self.settings.threads.min(tasks).min(fitting) };
+        let backlog =
+            self.backlog(threads * cell_bytes, self.budget.left().saturating_sub(threads * cell_bytes));
+        let mut batch =
+            Batch::new(vec![pass], (0..tasks).map(|task| (0, task)).collect(), &self.cache, backlog);
         thread::scope(|scope| {
             for _ in 1..threads {
                 scope.spawn(|| batch.work(None));
@@ -125,34 +134,45 @@ impl Runner<'_> {
         order: BatchOrder,
         arrays: ChunkedArrays,
     ) -> Result<()> {
-        let (threads, _working) = self.reserve_threads(&order)?;
+        let cell_bytes = passes.iter().map(Pass::cell_bytes).max().unwrap_or(0);
+        let (threads, _working) = self.reserve_threads(&order, cell_bytes)?;
         self.trim_cache()?;
         let ahead = (self.budget.left() / 2 / order.task_bytes.max(1)).min(threads);
         self.cache.expect(order.chunks, arrays, ahead);
-        let batch = Arc::new(Batch::new(passes, order.tasks, &self.cache));
+        let backlog = self.backlog(threads * cell_bytes, self.budget.left());
+        let batch = Arc::new(Batch::new(passes, order.tasks, &self.cache, backlog));
         if self.settings.threads == 0 {
             batch.work(Some(self.settings.watch));
         } else {
             let jobs = iter::repeat_n(Arc::clone(&batch), threads).map(|batch| move || batch.work(None));
             let share = || batch.begun() as f64 / batch.tasks.len() as f64;
             // After an error, the caller does not wait for the threads. Each one stops before its next tile or call.
-            watched(jobs, self.settings.watch, share).inspect_err(|_| batch.stop())?;
+            watched(jobs, self.settings.wrapper, self.settings.watch, share).inspect_err(|_| batch.stop())?;
         }
         // Clear the cache's schedule. Its compiled programs would prevent earlier results from being freed.
         self.cache.expect(VecDeque::new(), BTreeMap::new(), 0);
         batch.outcome()
     }
 
-    /// Returns the number of threads for a batch, and reserves the memory of their tasks.
-    pub(super) fn reserve_threads(&self, order: &BatchOrder) -> Result<(usize, Reserved)> {
+    /// Returns the number of threads for a batch, and reserves the memory of their tasks. Each task of a reduction also
+    /// needs `cell_bytes`.
+    pub(super) fn reserve_threads(&self, order: &BatchOrder, cell_bytes: usize) -> Result<(usize, Reserved)> {
         let SolveSettings { threads, remote_threads, .. } = self.settings;
-        // Fail if there is not even memory for one task.
+        // Fail if there is not even memory for one task's blocks. A single thread runs even if its cells do not fit.
         drop(self.budget.reserve(order.task_bytes, "a block with its inputs")?);
+        let task_bytes = (order.task_bytes + cell_bytes).max(1);
         // Limit the number of threads that wait for the network, so that the chunks they fetch do not fill the memory.
-        let waiting = remote_threads.min(self.budget.room_for_chunks() / order.task_bytes.max(1));
+        let waiting = remote_threads.min(self.budget.room_for_chunks() / task_bytes);
         let wanted = if order.is_remote { threads.max(waiting) } else { threads };
-        let threads = wanted.min(order.tasks.len()).min(self.budget.left() / order.task_bytes.max(1)).max(1);
-        Ok((threads, self.budget.reserve(order.task_bytes * threads, "blocks")?))
+        let threads = wanted.min(order.tasks.len()).min(self.budget.left() / task_bytes).max(1);
+        let bytes = ((order.task_bytes + cell_bytes) * threads).min(self.budget.left());
+        Ok((threads, self.budget.reserve(bytes, "blocks")?))
+    }
+
+    /// Returns the backlog for threads whose tasks have `running` bytes of cells in all. Each thread may get two tasks
+    /// ahead, within a quarter of the `free` bytes. The rest of these is for chunks.
+    fn backlog(&self, running: usize, free: usize) -> Arc<Backlog> {
+        Backlog::new((2 * running).max(BACKLOG).min(free.min(self.budget.left_in_machine()) / 4))
     }
 }
 
@@ -161,6 +181,7 @@ struct Batch {
     passes: Vec<Pass>,
     tasks: Vec<(usize, usize)>,
     cache: Arc<ChunkCache>,
+    backlog: Arc<Backlog>,
     /// The index of the next task. `next` and `stopped` need only relaxed ordering: the batch waits for all
     /// threads before it ends, and that wait makes their results visible.
     next: AtomicUsize,
@@ -177,9 +198,14 @@ struct ThreadBuffers<'a> {
 }
 
 impl Batch {
-    fn new(passes: Vec<Pass>, tasks: Vec<(usize, usize)>, cache: &Arc<ChunkCache>) -> Self {
+    fn new(
+        passes: Vec<Pass>,
+        tasks: Vec<(usize, usize)>,
+        cache: &Arc<ChunkCache>,
+        backlog: Arc<Backlog>,
+    ) -> Self {
         let (next, stopped, failed) = Default::default();
-        Self { passes, tasks, cache: Arc::clone(cache), next, stopped, failed }
+        Self { passes, tasks, cache: Arc::clone(cache), backlog, next, stopped, failed }
     }
 
     /// Returns the number of tasks that threads have taken.
@@ -224,10 +250,14 @@ impl Batch {
             }
             Ok(())
         };
-        while let Some((pass, task)) = self.tasks.get(self.next.fetch_add(1, Ordering::Relaxed)) {
+        loop {
+            while !self.backlog.wait_for_room(PROGRESS_INTERVAL) {
+                pause()?;
+            }
+            let next = self.tasks.get(self.next.fetch_add(1, Ordering::Relaxed));
+            let Some((pass, task)) = next else { return Ok(()) };
             self.run_task(*pass, *task, &mut buffers, &mut pause)?;
         }
-        Ok(())
     }
 
     fn run_task<'a>(
@@ -278,7 +308,7 @@ impl Batch {
         }
         for (sink, state) in sinks.iter().zip(states) {
             if let Sink::Fold(folding) = sink {
-                folding.end_task(cuts, task, state);
+                folding.end_task(cuts, task, state, &self.backlog);
             }
         }
         Ok(())

@@ -22,6 +22,15 @@ pub(super) struct Pass {
     pub(super) sinks: Vec<Sink>,
 }
 
+impl Pass {
+    /// Returns the size in bytes of the largest task's cells, for all reductions of the pass.
+    pub(super) fn cell_bytes(&self) -> usize {
+        let bytes =
+            |sink: &Sink| if let Sink::Fold(folding) = sink { folding.task_bytes(&self.cuts) } else { 0 };
+        self.sinks.iter().map(bytes).sum()
+    }
+}
+
 /// How a batch of passes runs.
 #[derive(Default)]
 pub(super) struct BatchOrder {

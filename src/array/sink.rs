@@ -6,13 +6,13 @@ use std::{iter, slice};
 
 use smallvec::{SmallVec, smallvec};
 
-use super::boxes::{Bounds, Cuts, Region, box_count, coordinates, count, lengths, region, whole};
-use super::budget::Reserved;
+use super::boxes::{Bounds, Cuts, Region, box_count, coordinates, lengths, region, whole};
 use super::dtype::DType;
 use super::fold::{Fold, ReductionLoops};
 use super::frame::{Tile, each_index};
 use super::kernel::Operand;
 use super::memory::{Block, Buffer, ElementMemory, copy_box, strides};
+use super::merge::{Backlog, Merger};
 
 /// The destination of one of the program's results.
 pub(super) enum Sink {
@@ -31,21 +31,10 @@ pub(super) struct Folding {
     reduced: Vec<bool>,
     /// The result's memory. It is `None` in the first pass of a cumulative sum, which keeps each task's cells separate.
     output: Option<Arc<Buffer>>,
-    pub(super) cells: Mutex<TaskCells>,
-}
-
-/// The cells (accumulators) of a reduction's tasks.
-#[derive(Default)]
-pub(super) struct TaskCells {
-    /// The cells of each finished task, until they are merged.
-    of_tasks: BTreeMap<usize, Vec<u64>>,
-    /// The accumulators for the whole result. So far, they include the contributions of the first `next` tasks.
-    merged: Vec<u64>,
-    /// Used instead of `merged` if the cells are stored in a file.
-    pub(super) in_file: Option<Buffer>,
-    /// The memory reservation for `merged`.
-    pub(super) reserved: Option<Reserved>,
-    next: usize,
+    /// The cells of each task, if there is no `output`.
+    of_tasks: Mutex<BTreeMap<usize, Vec<u64>>>,
+    /// Needed if several tasks contribute to the same cells of `output`.
+    pub(super) merger: Option<Merger>,
 }
 
 /// Returns the address of a tile in the output if the tile is contiguous there.
@@ -159,7 +148,7 @@ impl Folding {
     /// Creates the state for a reduction whose input elements have the type `input`.
     pub(super) fn new(fold: Fold, input: DType, reduced: Vec<bool>, output: Option<Arc<Buffer>>) -> Self {
         let loops = fold.loops(input).expect("expressions are built only for reductions that have loops");
-        Self { fold, loops, reduced, output, cells: Mutex::default() }
+        Self { fold, loops, reduced, output, of_tasks: Mutex::default(), merger: None }
     }
 
     /// Returns `count` cells with their initial values, laid out plane by plane.
@@ -262,28 +251,29 @@ impl Folding {
         cuts.iter().zip(&self.reduced).any(|(cuts, reduced)| *reduced && cuts.len() > 2)
     }
 
-    /// Collects the cells of a finished task. If tasks share cells, the last task to finish writes the result.
-    pub(super) fn end_task(&self, cuts: &[Vec<usize>], task: usize, state: SinkState<'_>) {
-        let lock = || self.cells.lock().unwrap_or_else(PoisonError::into_inner);
+    /// Returns the size in bytes of the largest task's cells.
+    pub(super) fn task_bytes(&self, cuts: &Cuts) -> usize {
+        let longest = |cuts: &Vec<usize>| cuts.windows(2).map(|ends| ends[1] - ends[0]).max().unwrap_or(0);
+        let kept = cuts.iter().zip(&self.reduced).filter(|(_, reduced)| !**reduced);
+        kept.map(|(cuts, _)| longest(cuts)).product::<usize>() * self.loops.planes * 8
+    }
+
+    /// Collects the cells of a finished task, and writes the results that are now complete.
+    pub(super) fn end_task(&self, cuts: &Cuts, task: usize, state: SinkState<'_>, backlog: &Arc<Backlog>) {
         let Some(output) = &self.output else {
-            lock().of_tasks.insert(task, state.cells);
+            self.of_tasks.lock().unwrap_or_else(PoisonError::into_inner).insert(task, state.cells);
             return;
         };
-        let all = self.cell_box(whole(state.shape));
-        let write = |cells: &[u64], part: &Bounds| {
-            let shape = lengths(part);
-            let memory = ElementMemory::of_words(self.words(cells), &shape);
-            copy_box(part, &Block { memory, shape, dtype: DType::U64 }, part, output, &all);
+        let finished = if let Some(merger) = &self.merger {
+            merger.add(cuts, task, state.cells, backlog)
+        } else {
+            let part = self.cell_box(region(cuts, task));
+            let shape = lengths(&part);
+            let memory = ElementMemory::of_words(self.words(&state.cells), &shape);
+            Some((part, Block { memory, shape, dtype: DType::U64 }))
         };
-        if !self.merges(cuts) {
-            return write(&state.cells, &self.cell_box(region(cuts, task)));
-        }
-        let mut cells = lock();
-        cells.of_tasks.insert(task, state.cells);
-        self.merge(&lengths(&all), cuts, &mut cells);
-        if cells.next == box_count(cuts) {
-            let TaskCells { merged, in_file, .. } = &mut std::mem::take(&mut *cells);
-            write(in_file.as_mut().map_or(merged, |file| file.words(count(&all) * self.loops.planes)), &all);
+        if let Some((part, results)) = finished {
+            copy_box(&part, &results, &part, output, &self.cell_box(whole(state.shape)));
         }
     }
 
@@ -293,46 +283,13 @@ impl Folding {
         axes.map(|(range, is_reduced)| if *is_reduced { 0..1 } else { range }).collect()
     }
 
-    /// Merges the cells of finished tasks in task order, and stops at the first unfinished task. `shape` is
-    /// the shape of the full array of cells.
-    fn merge(&self, shape: &[usize], cuts: &[Vec<usize>], all: &mut TaskCells) {
-        let size = shape.iter().product::<usize>();
-        let planes = self.loops.planes;
-        let outer = strides(shape, 1);
-        if all.in_file.is_none() {
-            all.merged.resize(size * planes, 0);
-        }
-        let merged = all.in_file.as_mut().map_or(&mut all.merged[..], |file| file.words(size * planes));
-        if all.next == 0 {
-            merged.chunks_mut(size.max(1)).zip(self.loops.initial).for_each(|(plane, word)| plane.fill(word));
-        }
-        // Merge in task order. Floating-point addition is not associative, so another order could change the last bits.
-        while let Some(mut cells) = all.of_tasks.remove(&all.next) {
-            let mut rows = self.cell_box(region(cuts, all.next));
-            all.next += 1;
-            // A task's cells are a box of the result, which is contiguous only along its last axis.
-            let Some(row) = rows.pop() else { unreachable!("tasks share cells only along an axis") };
-            let operand = |start: *mut u8| Operand { start, is_scalar: false };
-            let plane = cells.len() / planes;
-            let mut done = 0;
-            each_index(&rows, |index| {
-                let offset: usize = index.iter().zip(&outer).map(|(at, stride)| at * *stride as usize).sum();
-                let from = self.planes(&mut cells, plane, done);
-                let into = self.planes(merged, size, offset + row.start);
-                // SAFETY: `from` and `into` both point to a row of `row.len()` cells.
-                unsafe { (self.loops.merge)(&from.map(operand), &into, row.len()) }
-                done += row.len();
-            });
-        }
-    }
-
     /// Returns the sink for running sums or products along `axis`. If a first pass has already run this reduction
     /// with the same `cuts`, each task starts from the combined total of the tasks that precede it along `axis`.
     pub(super) fn to_scan(&self, cuts: &Cuts, axis: usize, dtype: DType, output: Arc<Buffer>) -> Sink {
         let fold = self.fold;
         let start = self.loops.initial[0];
-        let cells = self.cells.lock().unwrap_or_else(PoisonError::into_inner);
-        let totals: Vec<Vec<u64>> = cells.of_tasks.values().map(|cells| self.words(cells)).collect();
+        let cells = self.of_tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        let totals: Vec<Vec<u64>> = cells.values().map(|cells| self.words(cells)).collect();
         let mut carries: Vec<Vec<u64>> = Vec::new();
         for task in 0..totals.len() {
             carries.push(if coordinates(cuts, task)[axis] == 0 {

@@ -8,8 +8,8 @@
 #![forbid(unsafe_code)]
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::{mem, slice};
 
 use super::boxes::{Cuts, Region, box_count, whole};
@@ -22,6 +22,7 @@ use super::fold::Fold;
 use super::grid::Grids;
 use super::loops::with_loops;
 use super::memory::{Block, Buffer, ElementMemory, new_block, strides};
+use super::merge::Merger;
 use super::need::{clipped, read_of_input};
 use super::plan::{Plan, ends_a_pass};
 use super::program::{ChunkedArray, ChunkedArrays, LeafSource, ProgramPiece, Step};
@@ -120,7 +121,11 @@ impl<'a> Solver<'a> {
         };
         Self {
             plan,
-            runner: Runner { settings, budget: ComputeBudget::new(settings.limit), cache },
+            runner: Runner {
+                settings,
+                budget: ComputeBudget::new(settings.limit, settings.may_exceed_limit),
+                cache,
+            },
             done: FinishedResults::new(),
             reserved: BTreeMap::new(),
             is_rehearsal,
@@ -248,7 +253,8 @@ impl<'a> Solver<'a> {
                 Op::Fold(fold, reduced) => {
                     let mut folding = Folding::new(*fold, job.inputs[0].dtype, reduced.clone(), Some(output));
                     if folding.merges(&cuts) {
-                        self.place_cells(&mut folding, job)?;
+                        let (cells, reserved) = self.merged_cells(job.size() * folding.loops.planes * 8)?;
+                        folding.merger = Some(Merger::new(folding.loops, &cuts, reduced, cells, reserved));
                     }
                     Sink::Fold(folding)
                 }
@@ -285,7 +291,7 @@ impl<'a> Solver<'a> {
             return Ok(());
         }
         if self.is_rehearsal {
-            self.runner.reserve_threads(self.schedule.rehearse(&passes))?;
+            self.runner.reserve_threads(self.schedule.rehearse(&passes), 0)?;
         } else {
             let tasks: usize = passes.iter().map(|pass| box_count(&pass.cuts)).sum();
             let order = self.schedule.batches.pop_front().filter(|order| order.tasks.len() == tasks);
@@ -305,17 +311,20 @@ impl<'a> Solver<'a> {
         bytes > left / 2 || bytes >= 1 << 16 && left - bytes < budget.total() / 4
     }
 
-    /// Counts a reduction's merged cells (its accumulators) against the memory budget, or stores them in a file.
-    fn place_cells(&self, folding: &mut Folding, node: &Expression) -> Result<()> {
-        let bytes = node.size() * folding.loops.planes * 8;
-        let cells = folding.cells.get_mut().unwrap_or_else(PoisonError::into_inner);
+    /// Allocates a reduction's merged cells (its accumulators): within the memory budget, or else in a file.
+    fn merged_cells(&self, bytes: usize) -> Result<(Buffer, Option<Reserved>)> {
+        let what = "a reduction";
+        let mut reserved = None;
         if !self.belongs_in_file(bytes) {
-            cells.reserved = Some(self.runner.budget.reserve(bytes, "a reduction")?);
+            reserved = Some(self.runner.budget.reserve(bytes, what)?);
         } else if !self.is_rehearsal && bytes >= 1 << 16 {
             // If no file can be created, keep the cells in memory, even though that exceeds the limit.
-            cells.in_file = buffer_in_file(bytes).ok();
+            if let Ok(cells) = buffer_in_file(bytes) {
+                return Ok((cells, None));
+            }
         }
-        Ok(())
+        let cells = Buffer::new(if self.is_rehearsal { 0 } else { bytes });
+        Ok((cells.ok_or_else(|| ComputeError::no_memory(bytes, what))?, reserved))
     }
 
     /// Allocates the memory of a result, and counts it against the budget. An intermediate result is stored
@@ -411,13 +420,13 @@ impl<'a> Solver<'a> {
         let function = Arc::clone(&call.function);
         let region = whole(&node.shape);
         let work = move || function.call(&vec![0; region.len()], &region, inputs);
-        let SolveSettings { threads, watch, .. } = self.runner.settings;
+        let SolveSettings { threads, watch, wrapper, .. } = self.runner.settings;
         let block = if threads == 0 {
             watch(0.0)?;
             work()?
         } else {
             let (sender, receiver) = crossbeam_channel::bounded(1);
-            watched([move || drop(sender.send(work()))], watch, || 0.0)?;
+            watched([move || drop(sender.send(work()))], wrapper, watch, || 0.0)?;
             receiver.try_recv().map_err(|_| ComputeError::Internal("a function ended without a result"))??
         };
         // Check the block, because later passes read it through raw pointers and assume the node's shape.

@@ -10,14 +10,14 @@
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
 use crossbeam_channel::RecvTimeoutError;
 
 use super::error::{ComputeError, FunctionFailure, Result};
-use super::settings::ComputeObserver;
+use super::settings::{ComputeObserver, ThreadWrapper};
 
 /// The interval between calls of the observer.
 pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
@@ -29,16 +29,6 @@ const STACK: usize = 16 << 20;
 /// The number of threads that are running functions (lower 32 bits), and their process id (upper 32 bits). A
 /// forked child inherits the count but not the threads, so it ignores the count unless the id is its own.
 static RUNNING: AtomicU64 = AtomicU64::new(0);
-
-/// Calls the work of a thread, with any set-up and clean-up around it.
-pub type ThreadWrapper = fn(Box<dyn FnOnce() + '_>);
-
-static WRAPPER: OnceLock<ThreadWrapper> = OnceLock::new();
-
-/// Makes each thread that runs functions do its work inside `wrapper`. The first wrapper stays.
-pub fn wrap_threads(wrapper: ThreadWrapper) {
-    WRAPPER.get_or_init(|| wrapper);
-}
 
 /// A guard that counts a thread as running. Dropping it decrements the count, even after a panic.
 struct Running;
@@ -69,6 +59,7 @@ impl Drop for Running {
 /// fails. `share` returns the fraction of the work that is finished.
 pub(super) fn watched(
     jobs: impl IntoIterator<Item = impl FnOnce() + Send + 'static>,
+    wrapper: Option<&ThreadWrapper>,
     watch: &ComputeObserver<'_>,
     share: impl Fn() -> f64,
 ) -> Result<()> {
@@ -77,6 +68,7 @@ pub(super) fn watched(
         // A thread is counted before it starts, so that `any_function_running` cannot miss it.
         let ended = ended.clone();
         let running = Running::new();
+        let wrapper = wrapper.cloned();
         let thread = thread::Builder::new().name("coterie-array".into()).stack_size(STACK);
         let started = thread.spawn(move || {
             let _running = running;
@@ -86,7 +78,7 @@ pub(super) fn watched(
                     let _ = ended.send(message(&*panic).into());
                 }
             };
-            match WRAPPER.get() {
+            match wrapper {
                 Some(wrapper) => wrapper(Box::new(work)),
                 None => work(),
             }
@@ -173,7 +165,7 @@ mod tests {
 
     #[test]
     fn a_panic_on_a_thread_reaches_the_caller() {
-        let outcome = watched([|| panic!("provoked"); 2], &|_| Ok(()), || 0.0);
+        let outcome = watched([|| panic!("provoked"); 2], None, &|_| Ok(()), || 0.0);
         assert!(matches!(outcome, Err(ComputeError::Failed(failure)) if failure.to_string() == "provoked"));
     }
 }

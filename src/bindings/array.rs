@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 
 use coterie_array::{
     Axis, AxisSpan, Block, BlockFunction, Bounds, Call, ComputeError, DType, Distribution, ElementMemory,
-    Expression, ExpressionNode, Fold, FunctionFailure, Op, Region, SolveSettings, TracedBlock, rewrite,
+    Expression, ExpressionNode, Fold, FunctionFailure, Op, Region, SolveSettings, ThreadWrapper, TracedBlock,
+    rewrite,
 };
 use coterie_core::base::random::Random;
 use coterie_macros::shielded;
@@ -369,10 +370,31 @@ fn raised(error: ComputeError) -> PyErr {
     }
 }
 
-/// Computes expressions together.
+/// Returns the wrapper that keeps a thread's Python state between its calls, and first calls `initializer` there.
+fn thread_wrapper(initializer: Option<Bound<'_, PyAny>>) -> ThreadWrapper {
+    let initializer = initializer.map(Owner::new);
+    Arc::new(move |work| {
+        interpreter::with_thread_state(|| {
+            if let Some(initializer) = &initializer {
+                interpreter::try_attach(|py| {
+                    if let Err(error) = initializer.bind(py).call0() {
+                        error.write_unraisable(py, None);
+                    }
+                });
+            }
+            work();
+        });
+    })
+}
+
+/// Computes expressions together. Each thread that runs functions first calls `initializer`.
 #[shielded]
 #[pyfunction]
-#[pyo3(signature = (nodes, threads, limit = None, progress = None, spills_results = false, remote_threads = 0))]
+#[pyo3(signature = (
+    nodes, threads, limit = None, progress = None, spills_results = false, remote_threads = 0, may_exceed_limit = false,
+    initializer = None,
+))]
+#[expect(clippy::too_many_arguments, reason = "they are the fields of `SolveSettings`")]
 pub(super) fn array_compute(
     py: Python<'_>,
     nodes: Vec<ArrayNode>,
@@ -381,10 +403,21 @@ pub(super) fn array_compute(
     progress: Option<Py<PyAny>>,
     spills_results: bool,
     remote_threads: usize,
+    may_exceed_limit: bool,
+    initializer: Option<Bound<'_, PyAny>>,
 ) -> PyResult<Vec<ArrayBlock>> {
     let roots = expressions(nodes);
     let watch = observer(progress);
-    let settings = SolveSettings { threads, remote_threads, limit, spills_results, watch: &watch };
+    let wrapper = thread_wrapper(initializer);
+    let settings = SolveSettings {
+        threads,
+        remote_threads,
+        limit,
+        may_exceed_limit,
+        spills_results,
+        watch: &watch,
+        wrapper: Some(&wrapper),
+    };
     let blocks = py.detach(|| {
         coterie_array::compute(&roots, settings).inspect_err(|_| interpreter::park_if_left_behind())
     });

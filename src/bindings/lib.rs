@@ -94,7 +94,6 @@ mod _coterie {
     fn init(py: pyo3::Python<'_>) -> pyo3::PyResult<()> {
         super::errors::import_classes(py)?;
         super::logger::install(py);
-        coterie_array::wrap_threads(|work| super::interpreter::with_thread_state(work));
         super::interpreter::install(py)
     }
 }
