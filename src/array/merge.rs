@@ -16,7 +16,6 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
 use super::boxes::{Cuts, Region, box_count, coordinates, count, lengths, region};
-use super::budget::Reserved;
 use super::dtype::DType;
 use super::fold::ReductionLoops;
 use super::kernel::Operand;
@@ -33,13 +32,13 @@ pub(super) struct Merger {
     /// The number of tasks in each group.
     group_size: usize,
     groups: Vec<Group>,
-    /// The cells of all groups, one group after the other. The cells of a group are laid out as those of a task.
-    cells: Arc<Buffer>,
-    _reserved: Option<Reserved>,
 }
 
 struct Group {
-    /// The index of the group's first word in [`Merger::cells`].
+    /// The cells of all groups, one group after the other, each laid out as a task's cells. A complete group lets go
+    /// of them, so that the last one frees them.
+    cells: Mutex<Option<Arc<Buffer>>>,
+    /// The index of the group's first word in `cells`.
     offset: usize,
     stripes: Vec<Mutex<Stripe>>,
     /// The number of stripes that still lack a task.
@@ -68,26 +67,22 @@ impl Drop for PartialResult {
 
 impl Merger {
     /// Creates the merger for tasks with these boundaries. `cells` must have a word in each plane for each result.
-    pub(super) fn new(
-        loops: ReductionLoops,
-        cuts: &Cuts,
-        reduced: &[bool],
-        cells: Buffer,
-        reserved: Option<Reserved>,
-    ) -> Self {
+    pub(super) fn new(loops: ReductionLoops, cuts: &Cuts, reduced: &[bool], cells: Buffer) -> Self {
         let axes = cuts.iter().zip(reduced);
         let group_cuts: Cuts =
             axes.map(|(cuts, reduced)| if *reduced { vec![0, 1] } else { cuts.clone() }).collect();
+        let cells = Arc::new(cells);
         let mut groups = Vec::new();
         let mut offset = 0;
         for group in 0..box_count(&group_cuts) {
             let plane = count(&region(&group_cuts, group));
             let stripes: Vec<_> = (0..plane.div_ceil(STRIPE)).map(|_| Mutex::default()).collect();
-            groups.push(Group { offset, unfinished: AtomicUsize::new(stripes.len()), stripes });
+            let cells = Mutex::new(Some(Arc::clone(&cells)));
+            groups.push(Group { cells, offset, unfinished: AtomicUsize::new(stripes.len()), stripes });
             offset += plane * loops.planes;
         }
         let group_size = box_count(cuts) / groups.len().max(1);
-        Self { loops, group_cuts, group_size, groups, cells: Arc::new(cells), _reserved: reserved }
+        Self { loops, group_cuts, group_size, groups }
     }
 
     /// Merges the cells of a finished task, or leaves them to the thread that finishes the missing earlier task. Returns
@@ -104,6 +99,8 @@ impl Merger {
         let region = region(&self.group_cuts, number);
         let plane = count(&region);
         assert_eq!(cells.len(), plane * self.loops.planes);
+        let buffer = group.cells.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+        let merged = buffer.start().cast::<u64>().wrapping_add(group.offset);
         backlog.add(cells.len() * 8);
         let partial = Arc::new(PartialResult { cells, backlog: Arc::clone(backlog) });
         let mut is_complete = false;
@@ -117,7 +114,7 @@ impl Merger {
                 let Some(partial) = guard.waiting.remove(&next) else { break };
                 drop(guard);
                 // SAFETY: this thread has taken the stripe's next task, so it alone uses the stripe.
-                unsafe { self.merge(group, &range, next, &partial.cells) };
+                unsafe { self.merge(merged, &range, next, &partial.cells) };
                 drop(partial);
                 // `AcqRel` makes the results of all stripes visible to the thread that finishes the last one.
                 is_complete |=
@@ -127,9 +124,10 @@ impl Merger {
             }
         }
         is_complete.then(|| {
+            group.cells.lock().unwrap_or_else(PoisonError::into_inner).take();
             let shape = lengths(&region);
-            let all = ElementMemory::dense(Arc::clone(&self.cells), &[group.offset + plane], DType::U64);
-            let memory = all.with(all.start.wrapping_add(group.offset * 8), strides(&shape, 8));
+            let all = ElementMemory::dense(buffer, &[group.offset + plane], DType::U64);
+            let memory = all.with(merged.cast(), strides(&shape, 8));
             (region, Block { memory, shape, dtype: DType::U64 })
         })
     }
@@ -154,13 +152,14 @@ impl Merger {
     /// Merges a range of a task's cells. After the group's last task, puts their results into the first plane.
     ///
     /// # Safety
-    /// No other thread may use this range of the group's cells. The tasks before `position` must have been merged.
-    unsafe fn merge(&self, group: &Group, range: &Range<usize>, position: usize, cells: &[u64]) {
+    /// `merged` must point to as many words as `cells` has, and no other thread may use this range of them. The tasks
+    /// before `position` must have been merged.
+    unsafe fn merge(&self, merged: *mut u64, range: &Range<usize>, position: usize, cells: &[u64]) {
         let ReductionLoops { planes, initial, merge, result, .. } = self.loops;
         let plane = cells.len() / planes;
         // If a cell has fewer than three words, its last plane is repeated. The kernels ignore the repetitions.
         let starts = [0, 1, 2].map(|at| at.min(planes - 1) * plane + range.start);
-        let into = starts.map(|start| self.cells.start().cast::<u64>().wrapping_add(group.offset + start));
+        let into = starts.map(|start| merged.wrapping_add(start));
         let from = starts.map(|start| Operand { start: cells[start..].as_ptr().cast(), is_scalar: false });
         // SAFETY: `into` and `from` each point to `range.len()` words in each plane, and this thread owns `into`.
         unsafe {

@@ -7,6 +7,7 @@ use std::{iter, slice};
 use smallvec::{SmallVec, smallvec};
 
 use super::boxes::{Bounds, Cuts, Region, box_count, coordinates, lengths, region, whole};
+use super::budget::Reserved;
 use super::dtype::DType;
 use super::fold::{Fold, ReductionLoops};
 use super::frame::{Tile, each_index};
@@ -35,6 +36,8 @@ pub(super) struct Folding {
     of_tasks: Mutex<BTreeMap<usize, Vec<u64>>>,
     /// Needed if several tasks contribute to the same cells of `output`.
     pub(super) merger: Option<Merger>,
+    /// The memory reservation for the merger's cells.
+    pub(super) reserved: Option<Reserved>,
 }
 
 /// Returns the address of a tile in the output if the tile is contiguous there.
@@ -148,7 +151,7 @@ impl Folding {
     /// Creates the state for a reduction whose input elements have the type `input`.
     pub(super) fn new(fold: Fold, input: DType, reduced: Vec<bool>, output: Option<Arc<Buffer>>) -> Self {
         let loops = fold.loops(input).expect("expressions are built only for reductions that have loops");
-        Self { fold, loops, reduced, output, of_tasks: Mutex::default(), merger: None }
+        Self { fold, loops, reduced, output, of_tasks: Mutex::default(), merger: None, reserved: None }
     }
 
     /// Returns `count` cells with their initial values, laid out plane by plane.

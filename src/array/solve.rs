@@ -254,7 +254,8 @@ impl<'a> Solver<'a> {
                     let mut folding = Folding::new(*fold, job.inputs[0].dtype, reduced.clone(), Some(output));
                     if folding.merges(&cuts) {
                         let (cells, reserved) = self.merged_cells(job.size() * folding.loops.planes * 8)?;
-                        folding.merger = Some(Merger::new(folding.loops, &cuts, reduced, cells, reserved));
+                        folding.reserved = reserved;
+                        folding.merger = cells.map(|cells| Merger::new(folding.loops, &cuts, reduced, cells));
                     }
                     Sink::Fold(folding)
                 }
@@ -311,8 +312,9 @@ impl<'a> Solver<'a> {
         bytes > left / 2 || bytes >= 1 << 16 && left - bytes < budget.total() / 4
     }
 
-    /// Allocates a reduction's merged cells (its accumulators): within the memory budget, or else in a file.
-    fn merged_cells(&self, bytes: usize) -> Result<(Buffer, Option<Reserved>)> {
+    /// Allocates a reduction's merged cells (its accumulators): within the memory budget, or else in a file. A dry
+    /// run only counts them.
+    fn merged_cells(&self, bytes: usize) -> Result<(Option<Buffer>, Option<Reserved>)> {
         let what = "a reduction";
         let mut reserved = None;
         if !self.belongs_in_file(bytes) {
@@ -320,11 +322,11 @@ impl<'a> Solver<'a> {
         } else if !self.is_rehearsal && bytes >= 1 << 16 {
             // If no file can be created, keep the cells in memory, even though that exceeds the limit.
             if let Ok(cells) = buffer_in_file(bytes) {
-                return Ok((cells, None));
+                return Ok((Some(cells), None));
             }
         }
-        let cells = Buffer::new(if self.is_rehearsal { 0 } else { bytes });
-        Ok((cells.ok_or_else(|| ComputeError::no_memory(bytes, what))?, reserved))
+        let allocate = || Buffer::new(bytes).ok_or_else(|| ComputeError::no_memory(bytes, what));
+        Ok(((!self.is_rehearsal).then(allocate).transpose()?, reserved))
     }
 
     /// Allocates the memory of a result, and counts it against the budget. An intermediate result is stored

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import os
+import weakref
 from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from coterie._base.contexts import contextmanager
-from coterie._engine.scope import chosen, default_client, is_client, task_options
+from coterie._base.warning import warn_caller
+from coterie._engine.scope import chosen, default_client, is_client, is_dask_worker, task_options
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
@@ -21,6 +23,7 @@ ALONE = ("sync", "synchronous", "single-threaded")
 LOCAL = (*ALONE, "threads", "threading", "processes", "multiprocessing")
 
 _T = TypeVar("_T")
+_unused_clients: weakref.WeakSet[object] = weakref.WeakSet()
 
 
 class Chosen(NamedTuple):
@@ -47,6 +50,20 @@ def choose(engine: object, scheduler: object, home: Callable[[], object]) -> Any
             raise ConfigError("scheduler= and engine= both say where to compute; give only one")
         return client
     return engine if engine is not None or scheduler in LOCAL else home() or default_engine()
+
+
+def warn_of_unused_client() -> None:
+    """Tell the program, once for each client, that a computation leaves Dask's default client unused."""
+    client = default_client()
+    if client is None or client in _unused_clients or chosen.get() is not None or is_dask_worker():
+        return
+    if import_module("dask.config").get("scheduler", None) in LOCAL:
+        return
+    _unused_clients.add(client)
+    warn_caller(
+        "a distributed.Client is active, but this is computed on this machine. To use its cluster, pass engine=client, "
+        'or enter `with coterie.use_engine(client):`. To stay here without this warning, pass scheduler="threads"'
+    )
 
 
 def opened(engine: object, processes: int | None = None) -> Engine:

@@ -55,18 +55,22 @@ class Layer(Mapping[Hashable, object]):
         return len(self._tasks)
 
     def __reduce__(self) -> tuple[object, ...]:
+        return dict, (self.sent(),)
+
+    def sent(self) -> dict[Hashable, object]:
+        """Return the tasks that a pickle of this layer holds."""
         try:
             tasks = self.remote() if "distributed" in sys.modules else ""
         # Let the tasks raise the error. If it were raised here, Dask would only say that it cannot pickle the graph.
         except ConfigError as error:
             own = (key for key, task in self._tasks.items() if not is_future(task))
-            return dict, (dict.fromkeys(own, (functools.partial(refuse, str(error)),)),)
+            return dict.fromkeys(own, (functools.partial(refuse, str(error)),))
         if not isinstance(tasks, str):
-            return dict, (import_module("coterie._engine.dask").standalone(tasks),)
+            return dict(import_module("coterie._engine.dask").standalone(tasks))
         if tasks:
             message = f"{tasks}. To use all workers, pass the client as engine= instead"
             warnings.warn(message, RuntimeWarning, stacklevel=1)
-        return dict, (self._tasks,)
+        return self._tasks
 
 
 def threaded_scheduler(_: object) -> object:

@@ -40,6 +40,13 @@ def default_client() -> Client | None:
     return None
 
 
+def is_dask_worker() -> bool:
+    """Whether this thread runs a task of a Dask worker."""
+    with contextlib.suppress(KeyError, ValueError):
+        return sys.modules["distributed"].get_worker() is not None
+    return False
+
+
 def has_default_client(address: str | None) -> bool:
     """Whether Dask computes on the cluster at this address by default."""
     return (client := default_client()) is not None and address == client.scheduler.address

@@ -19,7 +19,7 @@ import numpy as np
 from coterie._base.borrowed import dask as borrowed_dask
 from coterie._engine import layers
 from coterie.array import standard
-from coterie.array._core import base, chunking, earlier, foreign, interface, replay, running
+from coterie.array._core import base, chunking, earlier, explaining, foreign, interface, replay, running
 from coterie.array._core.earlier import also_accepts
 from coterie.array._core.masks import has_mask, is_masked
 from coterie.array._core.resolver import boxed
@@ -274,7 +274,7 @@ class Array(interface.Array):
         1. reads constants of shape [1000, 1000] in 15 tasks, applies 0 operations, computes the sum
         memory: at most 24 B, with the results
         """
-        return running.explain(self)
+        return explaining.explain(self)
 
     def compute_chunk_sizes(self) -> interface.Array:
         """Determine the lengths that are not known yet, as after a boolean mask, and store them here."""
@@ -534,7 +534,7 @@ class Array(interface.Array):
             return stand_in.__reduce__()
         if (expression := pickling.expression(self)) is not None:
             return _unpickled, (expression,)
-        running.warn_of_pull([self], "a pickle of an array has its elements", {})
+        running.warn_of_pull([self], "a pickle of an array has its elements")
         return _rebuilt, (self.compute(), self.chunks if self._state.node is not None else -1)
 
     def view(self, dtype: DTypeLike | None = None, order: str = "C") -> interface.Array:

@@ -29,7 +29,7 @@ from coterie.array._core import replay
 from coterie.array._core.base import Array, assign
 from coterie.array._core.foreign import may_have_mask
 from coterie.array._core.interface import SplitEvery
-from coterie.array._core.masks import is_masked
+from coterie.array._core.masks import is_masked, known_fill_value
 from coterie.array._core.memory import needs_copy
 from coterie.array._core.types import ArrayLike, Axes, ChunksLike, DType, DTypeLike, NDArray
 from coterie.array._routines import creation, elementwise, indexing, mask_rules, masking, reductions, shapes
@@ -230,7 +230,7 @@ def fix_invalid(a: ArrayLike, fill_value: object = None) -> Array:
 
 def _value_for(a: Array, value: object = None) -> NDArray:
     """Return the fill value to use: the given one, that of the array, or the default for its dtype."""
-    value = masking.fill_of(a, a.dtype) if value is None else value
+    value = known_fill_value(masking.fill_of(a, a.dtype)) if value is None else value
     if value is None:
         # As in NumPy, the default fill value wraps around if an integer dtype is too small for it.
         return np.asarray(np.ma.default_fill_value(a.dtype)).astype(a.dtype)
@@ -264,7 +264,7 @@ def getmaskarray(a: ArrayLike) -> Array:
     """
     if may_have_mask(a):
         return elementwise.asarray(import_module("dask.array.ma").getmaskarray(a))
-    return masking.mask_of(elementwise.asarray(a))
+    return masking.checked_mask_of(elementwise.asarray(a))
 
 
 def set_fill_value(a: Array, fill_value: object) -> None:

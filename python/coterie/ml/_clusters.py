@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import copy
+import functools
 from typing import Any, NamedTuple, Self
 
 import numpy as np
@@ -65,7 +66,7 @@ class KMeans(OnChunks, cluster.KMeans, blockwise=("predict", "transform")):  # t
         share = max(_SAMPLE // (X.shape[1] * X.itemsize), 100 * self.n_clusters) / max(len(X), 1)
         # A row's random number depends only on its index, so neither the chunking nor the engine affects the sample.
         chance = random.default_rng(check_random_state(self.random_state).randint(1 << 31)).random(len(X))
-        with self._rows(X, sample_weight, chance, keeps=True) as rows:
+        with self._rows(X, sample_weight, chance, keeps=True, compares=True) as rows:
             sampled, moments = rows.total(_sample, share)
             self._check_finite(moments.squares, rows, "X", "sample_weight")
             check_weight(moments.weight.max())
@@ -82,7 +83,7 @@ class KMeans(OnChunks, cluster.KMeans, blockwise=("predict", "transform")):  # t
             centers = self.cluster_centers_.astype(float) - (0 if middle is None else middle)
             self.inertia_ = rows.total(_distance, middle, centers).inertia
             # The labels are computed now, so that the model can be used and saved after the training file is closed.
-            labels = rows.each(lambda x: KMeans.predict(self, x))
+            labels = rows.each(functools.partial(KMeans.predict, self._frozen()))
         self.labels_ = labels.rechunk((X.chunks[0],)) if isinstance(X, Array) else labels.compute()
         return self
 

@@ -89,7 +89,7 @@ class PCA(OnChunks, decomposition.PCA, blockwise=("transform", "inverse_transfor
         """Like `_of_tall`, but in two passes over the columns, which avoids a matrix of width × width."""
         # Size the blocks by element count. Ignore the existing chunks, since a file's chunks often span all columns.
         columns = X.T.rechunk({0: max(PIECE // len(X), 1)}) if isinstance(X, Array) else X.T
-        with self._rows(columns, keeps=True) as rows:
+        with self._rows(columns, keeps=True, compares=True) as rows:
             factor = rows.total(_centred_factor, merge=joined_factors, least=4 * len(X))
             self._check_finite(factor, rows, "X")
             _, values, left = np.linalg.svd(factor)

@@ -162,7 +162,9 @@ class OnChunks:
         `settings` are those of :func:`sklearn.utils.validation.validate_data`.
         """
         self._validate_params()  # type: ignore[attr-defined]
-        X, y, sample_weight = with_known_rows(X, y, sample_weight)
+        X, y, sample_weight = with_known_rows(
+            X, y, sample_weight, engine=self.engine, memory_limit=self.memory_limit
+        )
         for_y = {name: settings.pop(name) for name in ("multi_output", "y_numeric") if name in settings}
         # `validate_data` refuses None if the estimator needs labels.
         labels = None if y is None else "no_validation"
@@ -206,8 +208,10 @@ class OnChunks:
             delattr(frozen, name)
         return frozen
 
-    def _rows(self, *arrays: Array | NDArray | None, keeps: bool = False) -> Rows:
-        return Rows(*arrays, engine=self.engine, memory_limit=self.memory_limit, keeps=keeps)
+    def _rows(self, *arrays: Array | NDArray | None, keeps: bool = False, compares: bool = False) -> Rows:
+        return Rows(
+            *arrays, engine=self.engine, memory_limit=self.memory_limit, keeps=keeps, compares=compares
+        )
 
     def _check_finite(self, sums: NDArray, rows: Rows, *names: str, allow_nan: bool = False) -> None:
         """If `sums` are not finite, raise scikit-learn's error for the element at fault. `names` names the arrays."""

@@ -107,9 +107,12 @@ class LogisticRegression(
         if has_lazy_labels:
             # Create `rows` before counting the labels. If the rows are cached in memory and the labels come
             # from the same file, the labels are then read only once, together with the rows.
-            rows = self._rows(X, y, sample_weight, keeps=True)
-            with self._rows(*rows.arrays[1:]) as labels:
-                classes, counts = labels.total(_counted, merge=_joined)
+            rows = self._rows(X, y, sample_weight, keeps=True, compares=True)
+            if rows.is_on_workers:
+                classes, counts = rows.total(_counted_beside_samples, merge=_joined)
+            else:
+                with self._rows(*rows.arrays[1:]) as labels:
+                    classes, counts = labels.total(_counted, merge=_joined)
             assert_all_finite(classes, input_name="y")
             # Repeat the classes, because scikit-learn warns if most labels occur only once.
             check_classification_targets(np.repeat(classes, 2))
@@ -117,7 +120,7 @@ class LogisticRegression(
             check_classification_targets(y)
             classes, codes = np.unique(y, return_inverse=True)
             counts = np.bincount(codes, None if sample_weight is None else np.asarray(sample_weight))
-            rows = self._rows(X, codes, sample_weight, keeps=True)
+            rows = self._rows(X, codes, sample_weight, keeps=True, compares=True)
         check_weight(counts.sum())
         if len(classes) < 2:
             raise ValueError(
@@ -271,6 +274,10 @@ def _definite(hessian: NDArray, outputs: int) -> NDArray:
         scales = np.diag(hessian).reshape(outputs, -1).mean(axis=0)
         hessian = hessian + np.kron(np.ones((outputs, outputs)), np.diag(scales / outputs))
     return hessian
+
+
+def _counted_beside_samples(_x: NDArray, y: NDArray, weight: NDArray | None) -> tuple[NDArray, NDArray]:
+    return _counted(y, weight)
 
 
 def _counted(labels: NDArray, weight: NDArray | None) -> tuple[NDArray, NDArray]:

@@ -6,6 +6,7 @@ import copy
 import functools
 import math
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
@@ -15,14 +16,14 @@ from coterie._base.sizes import parse_bytes
 from coterie._base.system.free_memory import free_memory
 from coterie._engine.cancellation import checked
 from coterie.array import Array, compute, from_array, ma, persist
-from coterie.array._core import calls, chunking, dask_graphs, running
+from coterie.array._core import calls, chunking, dask_graphs, running, sharing
 from coterie.array._core.base import is_same, is_unresolved
 from coterie.array._core.calls import node
 from coterie.array._core.expressions import Call, Map, View, operations_of
 from coterie.array._core.masks import is_masked
 from coterie.array._core.selection import selection_of
-from coterie.array._core.threads import inside
-from coterie.array._core.types import DType, NDArray
+from coterie.array._core.types import DType, NDArray, Shape
+from coterie.array._core.unresolved import AwaitsLengths, Part, promise
 from coterie.array._routines.products import one_thread
 from coterie.exceptions import ConfigError
 
@@ -38,29 +39,48 @@ _IN_CACHE = 1 << 21
 _BLOCK = 1 << 23
 
 
-def with_known_rows(*arrays: object) -> list[Any]:
-    """Return arrays whose number of rows is known. Object arrays become NumPy arrays, as only NumPy handles them."""
-    masks: list[tuple[Array, NDArray]] = []  # samples and targets usually share a mask
+def with_known_rows(*data: object, **settings: Any) -> list[Any]:
+    """Return arrays whose number of rows is known. Object arrays become NumPy arrays, as only NumPy handles them.
 
-    def resolved(array: object) -> object:
-        if not isinstance(array, Array):
-            return array
-        if array.dtype.hasobject:
-            return np.asarray(array)
-        array = with_nan(array)
-        # Convert a boolean mask to row indices, so that the selected rows do not have to be loaded into memory.
-        selection = selection_of(array)
-        if selection is None or is_unresolved([selection.values, selection.mask]):
-            return array.copy().compute_chunk_sizes() if math.isnan(array.size) else array
-        indices = next((rows for mask, rows in masks if is_same(mask, selection.mask)), None)
-        if indices is None:
-            indices = np.flatnonzero(selection.mask.compute())
-            masks.append((selection.mask, indices))
-        counts = np.diff(np.searchsorted(indices, chunking.cuts(selection.mask.chunks[0])))
-        # The selected rows keep the chunk boundaries of their source. Chunks that become empty are dropped.
-        return selection.values[indices].rechunk({0: tuple(counts[counts > 0].tolist()) or (0,)})
+    The rows of all arrays are found in one request, with these settings of `compute`.
+    """
+    known = [with_nan(one) if isinstance(one, Array) else one for one in data]
+    arrays = {at: one for at, one in enumerate(known) if isinstance(one, Array)}
+    if not any(one.dtype.hasobject or math.isnan(one.size) for one in arrays.values()):
+        return known
+    with running.request(list(arrays.values()), **settings) as context:
+        # The limit is for the passes of an estimator. Here it only moves large results to files.
+        step = replace(context.for_step(), may_exceed_limit=True)
+        resolved = running.resolve_all(step, _with_rows_by_index(list(arrays.values())))
+    for at, array in zip(arrays, resolved, strict=True):
+        known[at] = np.asarray(array) if array.dtype.hasobject else array
+    return known
 
-    return [resolved(array) for array in arrays]
+
+def _with_rows_by_index(arrays: list[Array]) -> list[Array]:
+    """Let selections by a boolean mask take their rows by index, so that these need not be loaded into memory."""
+    selections = {
+        at: selection
+        for at, selection in enumerate(map(selection_of, arrays))
+        if selection is not None and not is_unresolved([selection.values, selection.mask])
+    }
+    changed = list(arrays)
+    while selections:
+        mask = next(iter(selections.values())).mask
+        # Samples and targets usually share a mask.
+        positions = [at for at, one in selections.items() if is_same(one.mask, mask)]
+        values = [selections.pop(at).values for at in positions]
+        call = AwaitsLengths(functools.partial(_selected_rows, mask.chunks[0]), [values], {}, values=mask)
+        for number, at in enumerate(positions):
+            changed[at] = promise(Part(call, number), arrays[at].chunks, arrays[at].dtype)
+    return changed
+
+
+def _selected_rows(chunks: Shape, arrays: list[Array], mask: NDArray) -> list[Array]:
+    indices = np.flatnonzero(mask)
+    counts = np.diff(np.searchsorted(indices, chunking.cuts(chunks)))
+    # The selected rows keep the chunk boundaries of their source. Chunks that become empty are dropped.
+    return [array[indices].rechunk({0: tuple(counts[counts > 0].tolist()) or (0,)}) for array in arrays]
 
 
 def with_nan(array: Array) -> Array:
@@ -107,7 +127,8 @@ class Rows:
 
     Where an array is None, functions get None instead of a block. `engine` and `memory_limit` are as for
     :func:`coterie.array.compute`. `keeps` says that there may be several passes. Rows from files or functions then stay
-    in memory, if they fit. On a cluster, all rows stay on the workers.
+    in memory, if they fit. On a cluster, all rows stay on the workers. `compares` says that the passes rely on seeing
+    the same rows. If those do not fit, the blocks of a user's function then go to a temporary file.
     """
 
     def __init__(
@@ -116,6 +137,7 @@ class Rows:
         engine: Any = None,
         memory_limit: float | str | None = None,
         keeps: bool = False,
+        compares: bool = False,
     ) -> None:
         engine = running.engine_for(arrays, engine)
         if engine is not None and memory_limit is not None:
@@ -153,6 +175,14 @@ class Rows:
             # persist() keeps the block ranges, so it does not change the order in which sums are merged.
             self._arrays = list(persist(*self._arrays, memory_limit=memory_limit))
             self._limit = None if memory_limit is None else limit - size
+        elif compares and not is_small and (engine is None or (engine.is_local and size <= room / 2)):
+            self._keep_users_blocks()
+
+    def _keep_users_blocks(self) -> None:
+        with running.request(self._arrays, engine=self._engine, memory_limit=self._limit) as context:
+            keep = functools.partial(running.keep, replace(context, may_exceed_limit=True))
+            pairs = sharing.replacements([self._arrays, self._arrays], keep)
+        self._arrays = [kept for _, kept in pairs[: len(self._arrays)]] or self._arrays
 
     def __enter__(self) -> Self:
         # Blocks already run on all CPUs, so each matrix product must use only one thread.
@@ -169,10 +199,19 @@ class Rows:
         arrays = iter(self._arrays if self._held is None else map(_chunked, self._held))
         return [next(arrays) if is_given else None for is_given in self._is_given]
 
-    def each(self, function: Callable[[Array], Array]) -> Array:
+    @property
+    def is_on_workers(self) -> bool:
+        """Whether the first pass leaves the rows on a cluster. `arrays` would compute them again."""
+        return self._keeps and self._engine is not None and not self._engine.is_local
+
+    def each(self, function: Callable[[Any], Any]) -> Array:
         """Compute a value for each row of the first array now. Large results are stored in a temporary file."""
-        with inside(spills=True):
-            values = function(self.arrays[0]).compute(engine=self._engine, memory_limit=self._limit)
+        if self.is_on_workers:
+            values = np.concatenate(self.total(functools.partial(_of_first, function)))
+        else:
+            lazy = function(self.arrays[0])
+            with running.request([lazy], engine=self._engine, memory_limit=self._limit) as context:
+                (values,) = running.run(context.for_step(), [lazy])
         return from_array(values) if self.order is None else from_array(values)[np.argsort(self.order)]
 
     def total(
@@ -235,6 +274,10 @@ class Rows:
             engine.wait([*handles, *kept])
         tree: _MergeTree[_T] = _merged_trees(engine.fetch(handles))
         return tree.total()
+
+
+def _of_first(function: Callable[[NDArray], NDArray], first: NDArray, *_: object) -> list[NDArray]:
+    return [function(first)]
 
 
 def _chunked(array: Array | NDArray) -> Array:

@@ -13,7 +13,7 @@ import pytest
 import scipy.fft
 
 import coterie.array as da
-from coterie.array._core import calls, running
+from coterie.array._core import calls, context
 from coterie.array._routines import ranking
 
 theirs: Any = dask.array
@@ -127,7 +127,7 @@ def test_a_stored_array_has_the_chunks_of_its_source() -> None:
 
 
 def test_one_cpu_sorts_a_large_array(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(running, "_cpu_count", lambda _: 1)
+    monkeypatch.setattr(context, "_cpu_count", lambda _: 1)
     values = np.random.default_rng(0).random(calls.PIECE + 1)
     np.testing.assert_array_equal(da.sort(values), np.sort(values))
 

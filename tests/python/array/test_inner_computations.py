@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import coterie.array as da
-from coterie.array._core import calls, running
+from coterie.array._core import calls, context
 
 
 class Source:
@@ -45,8 +45,8 @@ def test_one_thread_reads_at_a_time(function, settings, method):
 
 
 def test_the_choice_ends_with_a_failed_computation():
-    before = running.thread_count()
+    before = context.current_context().threads
     x = da.arange(4).map_blocks(lambda block: block[[9]], dtype="i8", chunks=((np.nan,),))
     with pytest.raises(IndexError):
         x.compute(threads=before + 1)
-    assert running.thread_count() == before
+    assert context.current_context().threads == before

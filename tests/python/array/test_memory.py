@@ -12,6 +12,7 @@ from programs import output_of
 
 import coterie.array as da
 from coterie.array._core import calls
+from coterie.array._core.context import ComputeContext
 from coterie.array._routines import ranking
 
 # Each with data that are not in memory. The results are small, or are summed up. These need a temporary file or are
@@ -71,7 +72,7 @@ def test_no_operation_needs_much_more_than_its_memory_limit() -> None:
 
 def test_few_results_pile_up_behind_a_slow_piece(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(calls, "PIECE", 1)
-    monkeypatch.setattr(ranking, "thread_count", lambda: 2)
+    monkeypatch.setattr(ranking, "current_context", lambda: ComputeContext(threads=2))
     finished = []
 
     def find(piece, start):

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import functools
 import sys
+import threading
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from importlib import import_module
 from types import FrameType
@@ -48,6 +49,62 @@ def graph_of(name: str, mapping: Mapping[Hashable, object]) -> Any:
 def mapping_of(layer: object) -> object:
     """Return the mapping that `graph_of` has put into a layer, or None for other kinds of layers."""
     return getattr(layer, "mapping", None)
+
+
+def wrap_functions(gathering: Callable[..., Any], scheduling: Callable[..., Any]) -> None:
+    """Wrap the function that gathers the graphs of a request, and the one that runs all local schedulers."""
+    check_release()
+    borrowed.wrap("dask.base:collections_to_expr", gathering)
+    borrowed.wrap("dask.local:get_async", scheduling)
+
+
+def is_synchronous(executor: object) -> bool:
+    """Whether an executor is that of the single-threaded scheduler."""
+    return isinstance(executor, import_module("dask.local").SynchronousExecutor)
+
+
+def is_default_pool(executor: object) -> bool:
+    """Whether the threaded scheduler uses an executor if the program has chosen no number of threads."""
+    threaded = import_module("dask.threaded")
+    return executor is threaded.default_pool or executor is threaded.pools.get(
+        threading.current_thread(), {}
+    ).get(None)
+
+
+def graphs_in(expression: Any) -> list[tuple[Any, list[Hashable]]]:
+    """Return the graph and the wanted keys of each collection in a result of `collections_to_expr`, except data frames."""
+    flatten = import_module("dask.core").flatten
+    return [(one.hlg, list(flatten(one.__dask_keys__()))) for one in _operands(expression) if _has_graph(one)]
+
+
+def with_layers_joined(expression: Any, joints: Mapping[str, tuple[str, Mapping[Hashable, object]]]) -> Any:
+    """Change a result of `collections_to_expr`. For some layers, `joints` has the new layer that takes over their keys."""
+    graphs = import_module("dask.highlevelgraph")
+    made = {name: graphs.MaterializedLayer(mapping) for name, mapping in joints.values()}
+
+    def replaced(one: Any) -> object:
+        if not _has_graph(one):
+            return one
+        layers = dict(one.hlg.layers)
+        dependencies = dict(one.hlg.dependencies)
+        for name in layers.keys() & joints.keys():
+            joint, _ = joints[name]
+            # The old layer stays, but empty, because Dask's optimizer looks up the names that other layers refer to.
+            layers |= {name: graphs.MaterializedLayer({}), joint: made[joint]}
+            dependencies |= {name: {joint}, joint: set()}
+        return one.substitute_parameters({"dsk": graphs.HighLevelGraph(layers, dependencies)})
+
+    operands = list(map(replaced, _operands(expression)))
+    return operands[0] if _has_graph(expression) else type(expression)(*operands)
+
+
+def _operands(expression: Any) -> list[Any]:
+    is_sequence = isinstance(expression, import_module("dask._expr")._ExprSequence)
+    return list(expression.operands) if is_sequence else [expression]
+
+
+def _has_graph(expression: object) -> bool:
+    return type(expression) is import_module("dask._expr").HLGExpr
 
 
 def meta_of(collection: Any) -> Any:

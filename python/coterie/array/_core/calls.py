@@ -14,6 +14,7 @@ from coterie.array._core import chunking
 from coterie.array._core.base import Array, from_node, known_shape, state_of, with_chunks
 from coterie.array._core.expressions import Block, BlockFunction, Call, Region, View, last_operation
 from coterie.array._core.masks import is_masked, refuse_mask
+from coterie.array._core.nested import Nested
 from coterie.array._core.sources import check_plain, check_unmasked, declared
 from coterie.array._core.threads import this_thread
 from coterie.array._core.types import Chunks, DType, DTypeLike, Function, NDArray, Span
@@ -347,7 +348,10 @@ def node(array: Array) -> ArrayNode:
     known_shape(array, may_count=False)  # the caller may have used the unknown lengths already
     if array.dtype.hasobject:
         raise ValueError("this operation does not support arrays of objects; convert them by astype()")
-    # The array's own shape is known, but an input's shape is not. Compute the array in a separate, nested computation.
-    nested = whole(array.copy().compute, "compute", [], array.chunks, array.dtype)
-    function_of(nested).is_nested = True
-    return node(nested)
+    # The array's own shape is known, but an input's shape is not.
+    shape = list(array.shape)
+    cuts = [[0, length] for length in shape]
+    check_width(array.dtype, "compute")
+    return ArrayNode.call(
+        Nested(array), "compute", [], shape, array.dtype.str, cuts, elastic=False, borrows=True
+    )

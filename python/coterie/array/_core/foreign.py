@@ -26,7 +26,7 @@ import numpy as np
 from coterie._base.borrowed import dask as borrowed_dask, dask_dataframe
 from coterie._coterie import ArrayNode
 from coterie._engine import layers
-from coterie._engine.scope import default_client, is_future, is_instance
+from coterie._engine.scope import default_client, is_dask_worker, is_future, is_instance
 from coterie.array._core import backups, calls, chunking, dask_graphs, stored
 from coterie.array._core.base import Array, from_node, map_arrays
 from coterie.array._core.expressions import (
@@ -36,7 +36,7 @@ from coterie.array._core.expressions import (
     last_operation,
     operations_of,
 )
-from coterie.array._core.masks import Masked
+from coterie.array._core.masks import LazyFillValue, Masked, fill_value_of
 from coterie.array._core.memory import from_numpy
 from coterie.array._core.reading import reading
 from coterie.array._core.resolver import Resolver, Unresolved, unresolved_of
@@ -183,7 +183,9 @@ def from_dask(
         ma = import_module("dask.array.ma")
         data = from_dask(ma.getdata(x), is_implicit=is_implicit, backs_up=backs_up)
         mask = from_dask(ma.getmaskarray(x), is_implicit=is_implicit, backs_up=backs_up)
-        return promise(Masked(data, mask, fill_value), x.chunks, x.dtype)
+        return promise(
+            Masked(data, mask, LazyFillValue(x) if fill_value is None else fill_value), x.chunks, x.dtype
+        )
     client = _scheduling_client() if backs_up else None
     if x.size > 0 and default_client() is not None and layers.needs_futures(x):
         graph = x.persist().dask
@@ -239,8 +241,7 @@ def _admit_masked(x: Any) -> Array:
     first = (x.blocks[(0,) * x.ndim] if x.ndim else x).compute()
     mask = import_module("dask.array.ma").getmaskarray(x)
     if np.ma.is_masked(first) or (x.npartitions > 1 and mask.any().compute()):
-        fill_value = None if first is np.ma.masked else getattr(first, "fill_value", None)
-        return from_dask(x, is_implicit=True, fill_value=fill_value)
+        return from_dask(x, is_implicit=True, fill_value=fill_value_of(first))
     plain = x.map_blocks(_still_unmasked, meta=np.empty((0,) * x.ndim, x.dtype))
     return from_dask(plain, is_implicit=True)
 
@@ -278,11 +279,9 @@ def from_graph(
 def _scheduling_client() -> Client | None:
     """Return the client through which Dask would compute an array now, if there is one."""
     client = default_client()
-    if client is None or client.asynchronous:
+    # A task that waits for others may occupy the only thread that could run them.
+    if client is None or client.asynchronous or is_dask_worker():
         return None
-    with contextlib.suppress(ValueError):
-        import_module("distributed").get_worker()
-        return None  # a task that waits for others may occupy the only thread that could run them
     return client if import_module("dask.base").get_scheduler() == client.get else None
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from typing import Any
 
 import numpy as np
@@ -13,6 +14,28 @@ from coterie.array._core.unresolved import promise
 
 # A function that is called on chunks returns masked elements as records with these two fields.
 MASKED = ("_data", "_mask")
+
+
+class LazyFillValue:
+    """The fill value of a Dask array. Only its chunks know it, so the first one is computed if the value is needed."""
+
+    def __init__(self, array: Any) -> None:
+        self._first = array.blocks[(0,) * array.ndim] if array.ndim else array
+
+    @functools.cached_property
+    def value(self) -> object:
+        """The fill value, or None for the default."""
+        return fill_value_of(self._first.compute())
+
+
+def fill_value_of(chunk: object) -> object:
+    """Return the fill value of a computed chunk, or None for the default."""
+    return None if chunk is np.ma.masked else getattr(chunk, "fill_value", None)
+
+
+def known_fill_value(fill_value: object) -> Any:
+    """Return a fill value, which is computed if it is lazy."""
+    return fill_value.value if isinstance(fill_value, LazyFillValue) else fill_value
 
 
 class Masked(Unresolved):
@@ -35,7 +58,9 @@ class Masked(Unresolved):
 
     def joined(self, data: Any, mask: NDArray) -> object:
         """Return NumPy's masked array for computed elements and their mask; without axes, a scalar or `masked`."""
-        return np.ma.MaskedArray(data, mask, fill_value=self.fill_value)[() if np.ndim(data) == 0 else ...]
+        if np.ndim(data) == 0:
+            return np.ma.MaskedArray(data, mask)[()]
+        return np.ma.MaskedArray(data, mask, fill_value=known_fill_value(self.fill_value))[...]
 
 
 def is_masked(thing: object) -> bool:

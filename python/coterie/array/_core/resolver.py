@@ -9,8 +9,8 @@ from typing import Any
 
 import numpy as np
 
-from coterie._base.sizes import parse_bytes
 from coterie.array._core.base import Array, arrays_in, map_arrays, state_of
+from coterie.array._core.context import ComputeContext
 from coterie.array._core.types import ChunksLike, NDArray
 
 
@@ -55,12 +55,14 @@ class Resolver:
 
     def __init__(
         self,
-        compute: Callable[..., Sequence[object]],
+        context: ComputeContext,
+        compute: Callable[[list[Array]], Sequence[object]],
         from_numpy: Callable[[NDArray, ChunksLike], Array],
-        memory_limit: float | str | None,
         keep_remotely: Callable[[Array], Array | None],
         share: Callable[[list[list[Array]]], list[tuple[Array, Array]]],
     ) -> None:
+        #: The context in which the steps compute.
+        self.context = context
         self._compute = compute
         self._from_numpy = from_numpy
         #: Persists an array on the cluster that runs the computation, or returns None if there is no cluster.
@@ -72,15 +74,23 @@ class Resolver:
         self._memory: dict[int, tuple[Array, NDArray]] = {}
         self._uses: collections.Counter[Unresolved] = collections.Counter()
         self._largest = 0
-        self.limit: float = math.inf if memory_limit is None else parse_bytes(memory_limit)
 
-    def resolve_all(self, arrays: Sequence[Array]) -> list[Array | NDArray]:
-        """Replace unresolved arrays by their elements, or by arrays that the engine can compute."""
-        steps = list(map(unresolved_of, arrays))
-        # Count all uses before resolving the first array. Otherwise a shared input would be dropped too soon.
-        self._expect(filter(None, steps), arrays)
-        pairs = zip(arrays, steps, strict=True)
-        resolved = [self.resolve(step) if step else self._known(one) for one, step in pairs]
+    def expect(self, arrays: Sequence[Array]) -> None:
+        """Announce all arrays that are wanted, before the first is resolved. Otherwise a shared input is dropped too soon."""
+        self._expect(filter(None, map(unresolved_of, arrays)), arrays)
+
+    def resolved(self, array: Array) -> Array:
+        """Return an array that was announced, with all lengths known."""
+        if (step := unresolved_of(array)) is None:
+            return self._known(array)
+        result = self.resolve(step)
+        return result if isinstance(result, Array) else self.keep_result(result)
+
+    def results(self, arrays: Sequence[Array]) -> list[Array | NDArray]:
+        """Replace the arrays that were announced by their elements, or by arrays that the engine can compute."""
+        resolved = [
+            self.resolve(step) if (step := unresolved_of(one)) else self._known(one) for one in arrays
+        ]
         return [self._take(one) if isinstance(one, Array) else one for one in resolved]
 
     def _expect(self, wanted: Iterable[Unresolved], others: Sequence[Array] = ()) -> None:
@@ -180,7 +190,7 @@ class Resolver:
         With a memory limit, the array itself is returned even if it is computed, so that the engine checks the limit
         when it copies the elements.
         """
-        if id(array) not in self._memory or (self.limit < math.inf and not array.dtype.hasobject):
+        if id(array) not in self._memory or (self.context.limit is not None and not array.dtype.hasobject):
             return array
         elements = self._memory[id(array)][1]
         # Keep a copy, because the caller may request this array again, and two results must not share memory.
@@ -192,7 +202,7 @@ class Resolver:
         arrays = {id(one): one for one in arrays_in(things)}
         # Compute the arrays together, so that shared inputs are read only once.
         missing = {key: one for key, one in arrays.items() if key not in self._memory}
-        computed = dict(zip(missing, self._compute(*missing.values()), strict=True))
+        computed = dict(zip(missing, self._compute(list(missing.values())) if missing else (), strict=True))
         computed |= {key: self._memory[key][1] for key in arrays.keys() - missing.keys()}
         return map_arrays(lambda one: computed[id(one)], things)
 

@@ -1,45 +1,50 @@
-"""Computing arrays."""
+"""Computing arrays. A public function makes one request, all of whose steps run in the same `ComputeContext`."""
 
 from __future__ import annotations
 
-import collections
 import contextlib
 import functools
 import itertools
 import math
-import re
-import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from importlib import import_module
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from coterie._base.borrowed import dask as borrowed_dask
+from coterie._base.contexts import contextmanager
 from coterie._base.sizes import parse_bytes
-from coterie._base.system import at_fork
-from coterie._coterie import ArrayBlock, ArrayNode, array_compute, array_explain
+from coterie._base.warning import warn_caller
+from coterie._coterie import ArrayBlock, ArrayNode, array_compute
 from coterie._engine import choice
-from coterie._pool import cpus, progress as bars
+from coterie._pool import progress as bars
 from coterie._pool.progress import Watcher
-from coterie.array._core import calls, dask_graphs, dask_settings, foreign, homes, misfits, sharing, spilling
+from coterie.array._core import (
+    calls,
+    containers,
+    dask_graphs,
+    dask_settings,
+    homes,
+    misfits,
+    sharing,
+    spilling,
+)
 from coterie.array._core.base import (
     Array,
     arrays_in,
     assign,
     from_node,
     is_unresolved,
-    map_arrays,
     state_of,
     with_chunks,
 )
 from coterie.array._core.calls import node
+from coterie.array._core.context import ComputeContext, Progress, active_context, local_context
 from coterie.array._core.expressions import functions_in, operations_of
 from coterie.array._core.masks import Masked, parts_of
 from coterie.array._core.memory import from_numpy
-from coterie.array._core.resolver import Resolver, Unresolved, unresolved_of
-from coterie.array._core.selection import Filtered
-from coterie.array._core.stored import REMOTE_THREADS
+from coterie.array._core.nested import nested_in
+from coterie.array._core.resolver import Resolver, Unresolved
 from coterie.array._core.threads import inside, refuse_in_trace, this_thread
 from coterie.array._core.types import NDArray
 from coterie.array._core.unresolved import AwaitsBlocks, promise, resolved_inputs
@@ -50,49 +55,10 @@ if TYPE_CHECKING:
 
 __all__ = ["compute", "persist"]
 
-
 # Keyword arguments of `compute`.
 _Settings = Mapping[str, Any]
-_Run = Callable[[list[ArrayNode]], Sequence[ArrayBlock | NDArray]]
-_SCHEDULERS = (*choice.LOCAL, "distributed")
 # Settings of dask's schedulers that cannot change a result.
-_SCHEDULING = frozenset({"chunksize", "pool", "rerun_exceptions_locally"})
-
-
-@functools.cache
-def _cpu_count(_sharers: int) -> int:
-    """Return the number of CPUs. The result is cached until the process forks or `cpus.sharers` changes."""
-    return cpus.available()
-
-
-at_fork(after_in_child=_cpu_count.cache_clear)
-
-
-def replaced(change: Callable[[list[Array]], Sequence[object]], args: tuple[object, ...]) -> tuple[Any, ...]:
-    """Replace the arrays in nested lists, tuples and dicts by the results of a single call of `change`."""
-    # Arrays cannot be hashed, so they are keyed by id. An array that occurs twice is changed once.
-    distinct: dict[int, Array] = {}
-    map_arrays(lambda array: distinct.setdefault(id(array), array), args)
-    known = dict(zip(distinct, change(list(distinct.values())), strict=True))
-    return map_arrays(lambda array: known[id(array)], args)
-
-
-def thread_count(scheduler: object = None, threads: int | None = None, num_workers: int | None = None) -> int:
-    """Return the number of threads to use; 0 stands for the calling thread alone."""
-    if isinstance(scheduler, str) and scheduler not in _SCHEDULERS:
-        raise ValueError(f"scheduler={scheduler!r} is not one of {', '.join(_SCHEDULERS)}")
-    for name, count in (("threads", threads), ("num_workers", num_workers)):
-        if count is not None and count < 1:
-            raise ValueError(f"{name}= must be at least 1, not {count}")
-    if scheduler is None:
-        scheduler = dask_settings.get("scheduler")
-    name = scheduler.lower() if isinstance(scheduler, str) else getattr(scheduler, "__name__", "")
-    alone = name in (*choice.ALONE, "get_sync") or this_thread.deep
-    if alone:
-        return 0
-    if chosen := threads or num_workers:
-        return chosen
-    return _cpu_count(cpus.sharers) if this_thread.workers is None else this_thread.workers
+_SCHEDULING = frozenset({"chunksize", "optimize_graph", "pool", "rerun_exceptions_locally"})
 
 
 def compute(
@@ -114,7 +80,8 @@ def compute(
     Parameters
     ----------
     *args : Array or object
-        The arrays. They may be in lists, tuples and dicts. Other objects are returned unchanged.
+        The arrays. They may be in lists, tuples, dicts and xarray's objects. Bags and Dask's collections are computed
+        afterwards, and other objects are returned unchanged.
     scheduler : str or distributed.Client, optional
         As in dask: ``"synchronous"``, ``"sync"`` and ``"single-threaded"`` compute on the calling thread
         alone. Dask's other local schedulers stand for this machine, and a `distributed.Client` is taken as
@@ -160,8 +127,7 @@ def compute(
     - Your own arrays, the system's file cache, and freed blocks that the allocator keeps.
     - The working memory of NumPy functions, such as about 25 MiB per thread for `fft`.
     - Arrays of Python objects, and `unique` along an axis or of elements that are not real numbers.
-    - An array that derives from one of unknown length and is passed to a function that needs a known shape, such as
-      `map_blocks` or `sort`.
+    - The blocks of unknown length that your function returns. It runs on one thread even if its inputs do not fit.
 
     Chunks that wait for a later step take at most half of the limit and an eighth of the machine's memory, and at
     most 128 MiB if the computation reads files. The others go to a temporary file. A source is read again instead if
@@ -189,146 +155,140 @@ def compute(
     >>> da.compute({"least": x.min(), "all": [x]})
     ({'least': np.int64(0), 'all': [array([0, 1, 2, 3, 4])]},)
     """
-    if dask.keys() - _SCHEDULING:
-        raise TypeError(f"compute() got an unexpected keyword argument {min(dask.keys() - _SCHEDULING)!r}")
+    settings: _Settings = {
+        "scheduler": scheduler,
+        "num_workers": num_workers,
+        "threads": threads,
+        "memory_limit": memory_limit,
+        "progress": progress,
+        "engine": engine,
+        "retries": retries,
+        "resources": resources,
+        **dask,
+    }
+
+    def computed(arrays: Sequence[object]) -> tuple[object, ...]:
+        with request(arrays, **settings) as context:
+            return run(context, arrays)
+
+    if not traverse or all(isinstance(one, Array) for one in args):
+        return computed(args)
+    if arrays_in(args):
+        args = containers.admit_dask_arrays(args)
+    results = containers.replace_all_arrays(computed, args)
+    return containers.compute_others(context_for([], **settings), results)
+
+
+def persist(*args: object, **settings: Any) -> tuple[Any, ...]:
+    """Compute arrays now and keep them in memory; return them as arrays with the same chunks.
+
+    With an `engine` they stay on its workers, and arrays that derive from them are computed there.
+
+    >>> (x,) = da.persist(da.ones(4, chunks=2) + 1)
+    >>> x
+    coterie.array<shape=(4,), dtype=float64, chunksize=(2,)>
+    """
+    settings.pop("traverse", None)
+
+    def kept(arrays: list[Array]) -> list[Array]:
+        with request(arrays, **settings) as context:
+            # Do not persist on a local pool. It has no memory of its own, and may be closed before the arrays are used.
+            if (cluster := context.cluster) is not None:
+                return _persist_remotely(context, arrays, cluster)
+            return _in_memory(context, arrays)
+
+    return containers.replace_all_arrays(kept, containers.admit_dask_arrays(args))
+
+
+# ── Contexts ─────────────────────────────────────────────────────────────────────────────────────────────────────────
+
+
+@contextmanager
+def request(arrays: Sequence[object], **settings: Any) -> Iterator[ComputeContext]:
+    """Provide the context for computing arrays with these settings of `compute`, and show its progress."""
     refuse_in_trace()
-    local: _Settings = {"scheduler": scheduler, "threads": threads, "num_workers": num_workers}
-    options: _Settings = {"retries": retries, "resources": resources}
-    if traverse and not all(isinstance(one, Array) for one in args):
-        # This recurses only once, because the inner call passes nothing but arrays.
-        again = functools.partial(compute, memory_limit=memory_limit, progress=progress, engine=engine)
-        if arrays_in(args):
-            args = _admit_dask_arrays(args)
-        results = replaced(lambda arrays: again(*arrays, **local, **options), args)
-        # Like `dask.compute`, also compute Dask collections and xarray objects.
-        return _with_others_computed(results)
-    workers = thread_count(**local)
-    remote = engine_for(args, engine, scheduler)
-    scheduling = choice.scheduling(remote, options)
-    if remote is not None:
-        if memory_limit is not None:
-            raise ConfigError("memory_limit applies only to this machine; it cannot be combined with engine=")
-        if threads or num_workers:
-            message = "threads= and num_workers= apply only to this machine; an engine uses all its workers"
-            warnings.warn(message, RuntimeWarning, stacklevel=3)
-        from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - only clusters need it
-
-        # Nested computations, such as finding an unknown length, use the same engine.
-        with scheduling, choice.use_engine(remote):
-            return _results(args, lambda nodes: cluster.compute(nodes, remote, progress), {"engine": remote})
-    is_chosen = bool(threads or num_workers) or not workers or this_thread.workers is not None
-    if not is_chosen and (num_workers := dask_settings.num_workers()):
-        workers = thread_count(scheduler, None, num_workers)
-        is_chosen = True
-    waiting = 0 if is_chosen else REMOTE_THREADS
-    limit = None if memory_limit is None else parse_bytes(memory_limit)
-
-    def run(nodes: list[ArrayNode]) -> Sequence[ArrayBlock]:
-        with contextlib.nullcontext(progress) if progress else dask_settings.progress_bars() as setting:
-            bar = bars.bar(setting or False, 100, "array")
-            spills = this_thread.spills
-            report = None if bar is None else lambda share: bar.to(int(share * 100))
-            with contextlib.nullcontext() if bar is None else contextlib.closing(bar):
-                blocks = array_compute(nodes, workers, limit, report, spills, waiting) if nodes else []
-                if bar is not None:
-                    bar.to(100)
-        return blocks
-
-    with inside(workers=workers if is_chosen else None):
-        return _results(args, run, _with_limit(local, memory_limit))
+    context = context_for(arrays, **settings)
+    if context.engine is not None and (settings.get("threads") or settings.get("num_workers")):
+        warn_caller("threads= and num_workers= apply only to this machine; an engine uses all its workers")
+    if context.engine is not None or context.is_step or not arrays:
+        yield context
+        return
+    if context.remote_threads and not context.is_pinned:  # no setting has asked for this machine
+        choice.warn_of_unused_client()
+    progress = settings.get("progress")
+    with contextlib.nullcontext(progress) if progress else dask_settings.progress_bars() as setting:
+        if (bar := bars.bar(setting or False, 100, "array")) is None:
+            yield context
+            return
+        with contextlib.closing(bar):
+            yield replace(context, progress=Progress(bar))
+            bar.to(100)
 
 
-def _with_limit(local: _Settings, memory_limit: float | str | None) -> _Settings:
-    """Add a memory limit to the settings for a computation's steps."""
-    if memory_limit is None:
-        return local
-    # The limit applies only to this machine, so no step may choose a cluster.
-    scheduler = "threads" if thread_count(**local) else "sync"
-    return {**local, "scheduler": scheduler, "memory_limit": memory_limit}
+def context_for(arrays: Sequence[object], **settings: Any) -> ComputeContext:
+    """Return the context for computing arrays with these settings of `compute`.
 
-
-def _admit_dask_arrays(args: tuple[object, ...]) -> tuple[Any, ...]:
-    return map_arrays(functools.partial(foreign.admit, backs_up=False), args, _has_numpy_chunks)
-
-
-def _has_numpy_chunks(thing: Any) -> bool:
-    return foreign.is_dask_array(thing) and type(borrowed_dask.meta_of(thing)) is np.ndarray
-
-
-def _with_others_computed(args: tuple[Any, ...]) -> tuple[Any, ...]:
-    """Let Dask compute its delayed objects together, and let other lazy objects compute themselves."""
-    delayed = [one for one in args if foreign.is_delayed(one) or foreign.is_dask_array(one)]
-    # Dask returns results in the wrong order if collections of several kinds alternate.
-    delayed.sort(key=foreign.is_delayed)
-    values = (
-        dict(zip(map(id, delayed), import_module("dask").compute(*delayed), strict=True)) if delayed else {}
+    Without settings, a call in the course of a request, as by ``np.asarray(x)``, is a step of that request.
+    """
+    is_given = (
+        value is not None and value is not False for name, value in settings.items() if name != "retries"
     )
-    args = tuple(values.get(id(one), one) for one in args)
-    return tuple(one.compute() if hasattr(type(one), "__dask_graph__") else one for one in args)
+    if (context := active_context()) is None or any(is_given) or settings.get("retries"):
+        return _new_context(arrays, **settings)
+    # Released programs did not give such calls the limit, so they must not fail because of it.
+    return _following(replace(context.for_step(), may_exceed_limit=True), arrays)
 
 
-def _results(args: Sequence[object], run: _Run, settings: _Settings) -> tuple[Any, ...]:
-    """Replace the arrays among the arguments by their elements; `run` computes expressions."""
-    # Compute elements and masks together, because a mask is usually derived from the elements.
-    arrays = _without_masks([one for one in args if isinstance(one, Array)])
-    # Resolve the arrays first, because the engine has to know all shapes before it plans the computation.
-    resolved = _resolver(settings).resolve_all(arrays) if is_unresolved(arrays) else arrays
-    lazy = [one for one in resolved if isinstance(one, Array)]
-    nodes = dask_graphs.connected(list(map(node, lazy)), settings.get("engine"))
-    dtypes = [one.dtype for one in lazy]
-    if "engine" not in settings and any(state_of(one).is_mapped for one in lazy):
-        blocks: Iterator[NDArray] = iter(misfits.compute(nodes, dtypes, run))
-    else:
-        blocks = map(calls.as_numpy, run(nodes), dtypes)
-    elements = (next(blocks) if isinstance(x, Array) else x for x in resolved)
-    # Return a 0-dimensional result as a scalar, as NumPy's reductions do.
-    values = (one if one.ndim else one[()] for one in elements)
-
-    def result(arg: object) -> object:
-        if (masked := parts_of(arg)) is not None:
-            return masked.joined(next(values), next(values))
-        return next(values) if isinstance(arg, Array) else arg
-
-    return tuple(map(result, args))
-
-
-def _resolver(settings: _Settings) -> Resolver:
-    """Return a resolver that computes with these settings of `compute`."""
-
-    def compute_inputs(*arrays: Array) -> tuple[object, ...]:
-        reason = "NumPy needs whole arrays for an operation with objects or with a result of unknown length"
-        warn_of_pull(arrays, reason, settings)
-        with inside(spills=True):
-            return compute(*arrays, **settings)
-
-    def keep_remotely(array: Array) -> Array | None:
-        engine = cluster_for([array], settings)
-        return None if engine is None else _persist_remotely([array], engine, progress=False)[0]
-
-    share = functools.partial(sharing.replacements, keep=functools.partial(_kept, settings))
-    return Resolver(compute_inputs, from_numpy, settings.get("memory_limit"), keep_remotely, share)
+def _new_context(
+    arrays: Sequence[object],
+    *,
+    scheduler: object = None,
+    num_workers: int | None = None,
+    threads: int | None = None,
+    memory_limit: float | str | None = None,
+    progress: bool | Watcher = False,
+    engine: object = None,
+    retries: int = 0,
+    resources: Mapping[str, float] | None = None,
+    **dask: object,
+) -> ComputeContext:
+    if unknown := dask.keys() - _SCHEDULING:
+        raise TypeError(f"compute() got an unexpected keyword argument {min(unknown)!r}")
+    local = local_context(scheduler, threads, num_workers)
+    # A computation inside a user's function uses a cluster only if its own arguments name one.
+    if this_thread.deep and scheduler is None:
+        scheduler = "sync"
+    chosen = choice.choose(engine, scheduler, lambda: _home_of(arrays))
+    opened = None if chosen is None else choice.opened(chosen)
+    options = {"retries": retries, "resources": resources}
+    choice.scheduling(opened, options)  # validates them
+    if opened is not None and memory_limit is not None:
+        raise ConfigError("memory_limit applies only to this machine; it cannot be combined with engine=")
+    return replace(
+        local,
+        engine=opened,
+        is_pinned=memory_limit is not None or scheduler in choice.LOCAL,
+        limit=None if memory_limit is None else parse_bytes(memory_limit),
+        cluster_progress=progress,
+        task_options=options,
+    )
 
 
-def _kept(settings: _Settings, arrays: list[Array]) -> list[Array]:
-    """Compute arrays for the later steps of a computation, and return arrays that read the results."""
-    engine = engine_for(arrays, settings.get("engine"), settings.get("scheduler"))
-    if engine is not None and not engine.is_local:
-        return _persist_remotely(arrays, engine, progress=False)
-    # A local pool gets its inputs from this process's memory.
-    room = spilling.ROOM if engine is None else math.inf
-    if (limit := settings.get("memory_limit")) is not None:
-        room = min(room, parse_bytes(limit) / 8)
-    return spilling.keep(arrays, room, functools.partial(compute, **settings))
+def _following(context: ComputeContext, arrays: Sequence[object]) -> ComputeContext:
+    """Return the context for a step. If the request has left the engine open, it is that of the step's inputs."""
+    if context.engine is not None or context.is_pinned or (home := _home_of(arrays)) is None:
+        return context
+    return replace(context, engine=choice.opened(home))
 
 
-def keep(arrays: list[Array]) -> list[Array]:
-    """Compute resolved arrays now, and return arrays that read the results from a cluster, memory or a temporary file."""
-    return _kept({}, arrays)
+def engine_for(arrays: Sequence[object], engine: object = None) -> Engine | None:
+    """Return the engine on which arrays are computed with this setting; None stands for this process."""
+    return context_for(arrays, engine=engine).engine
 
 
-def resolve(unresolved: Unresolved) -> Any:
-    """Return an unresolved array, or several, with all lengths known. This computes the inputs that determine them."""
-    return _resolver({}).resolve(unresolved)
+def cluster_for(arrays: Sequence[object], settings: _Settings) -> Engine | None:
+    """Return the cluster on which arrays are computed with these settings; None for this process or a local pool."""
+    return context_for(arrays, engine=settings.get("engine"), scheduler=settings.get("scheduler")).cluster
 
 
 def homes_of(arrays: Iterable[object]) -> list[homes.Home]:
@@ -341,29 +301,179 @@ def homes_of(arrays: Iterable[object]) -> list[homes.Home]:
     return [one.home for one in functions_in(operations_of(*nodes)) if one.home is not None]
 
 
-def engine_for(arrays: Sequence[object], engine: object = None, scheduler: object = None) -> Engine | None:
-    """Return the engine on which arrays are computed with these settings; None stands for this process."""
-    # A computation inside a user's function uses a cluster only if its own arguments name one.
-    if this_thread.deep and scheduler is None:
-        scheduler = "sync"
-    engine = choice.choose(engine, scheduler, lambda: next((home.engine for home in homes_of(arrays)), None))
-    return None if engine is None else choice.opened(engine)
+def _home_of(arrays: Sequence[object]) -> object:
+    return next((home.engine for home in homes_of(arrays)), None)
 
 
-def cluster_for(arrays: Sequence[object], settings: _Settings) -> Engine | None:
-    """Return the cluster on which arrays are computed with these settings; None for this process or a local pool."""
-    engine = engine_for(arrays, settings.get("engine"), settings.get("scheduler"))
-    return None if engine is None or engine.is_local else engine
+@contextmanager
+def _activated(context: ComputeContext) -> Iterator[None]:
+    """Make a context the active one of this thread."""
+    with (
+        inside(context=context, deep=False, is_computing=False),
+        choice.scheduling(context.engine, context.task_options),
+    ):
+        yield
 
 
-def _persist_remotely(arrays: list[Array], engine: Engine, progress: bool | Watcher) -> list[Array]:
+# ── Runs ─────────────────────────────────────────────────────────────────────────────────────────────────────────────
+
+
+def run(context: ComputeContext, args: Sequence[object]) -> tuple[Any, ...]:
+    """Replace the arrays among the arguments by their elements."""
+    # Compute elements and masks together, because a mask is usually derived from the elements.
+    arrays = _without_masks([one for one in args if isinstance(one, Array)])
+    with _activated(context):
+        # Resolve the arrays first, because the engine has to know all shapes before it plans the computation.
+        resolver = _resolver_for(context, arrays)
+        resolved = arrays if resolver is None else resolver.results(arrays)
+        blocks = iter(_run_expressions(context, [one for one in resolved if isinstance(one, Array)]))
+    elements = (next(blocks) if isinstance(x, Array) else x for x in resolved)
+    # Return a 0-dimensional result as a scalar, as NumPy's reductions do.
+    values = (one if one.ndim else one[()] for one in elements)
+
+    def result(arg: object) -> object:
+        if (masked := parts_of(arg)) is not None:
+            return masked.joined(next(values), next(values))
+        return next(values) if isinstance(arg, Array) else arg
+
+    return tuple(map(result, args))
+
+
+def _run_expressions(context: ComputeContext, arrays: list[Array]) -> list[NDArray]:
+    """Compute resolved arrays in one run."""
+    nodes = dask_graphs.connected(list(map(node, arrays)), context.engine)
+    dtypes = [one.dtype for one in arrays]
+    if context.engine is not None:
+        from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - only clusters need it
+
+        blocks = cluster.compute(nodes, context.engine, context.cluster_progress)
+    elif any(state_of(one).is_mapped for one in arrays):
+        return misfits.compute(nodes, dtypes, functools.partial(_run_here, context))
+    else:
+        blocks = _run_here(context, nodes)
+    return list(map(calls.as_numpy, blocks, dtypes))
+
+
+def _run_here(context: ComputeContext, nodes: list[ArrayNode]) -> Sequence[ArrayBlock]:
+    if not nodes:
+        return []
+    report = None if context.progress is None else context.progress.begin_run(not context.is_step)
+    # The functions that the engine calls work for this request, on whichever thread they run.
+    inner = replace(context, progress=None)
+    join = functools.partial(setattr, this_thread, "context", inner)
+    with inside(context=inner):
+        return array_compute(
+            nodes,
+            context.threads,
+            context.limit,
+            report,
+            context.is_step,
+            context.remote_threads,
+            context.may_exceed_limit,
+            join,
+        )
+
+
+def _resolver_for(context: ComputeContext, arrays: Sequence[Array]) -> Resolver | None:
+    """Return a resolver that expects these arrays, and has computed those nested in them. None if they need none."""
+    nested = [one for one in nested_in(arrays) if one not in context.nested]
+    if not nested and not is_unresolved(list(arrays)):
+        return None
+    resolver = _resolver(context)
+    resolver.expect([*(one.array for one in nested), *arrays])
+    for one in nested:
+        # The run that keeps shared blocks may have needed the array already.
+        if one not in context.nested:
+            context.nested[one] = resolver.compute(resolver.resolved(one.array))
+    return resolver
+
+
+def _resolver(context: ComputeContext) -> Resolver:
+    context = context.for_step()
+
+    def compute_inputs(arrays: list[Array]) -> tuple[object, ...]:
+        own = _following(context, arrays)
+        reason = "NumPy needs whole arrays for an operation with objects or with a result of unknown length"
+        _warn_of_pull(own, arrays, reason)
+        return run(own, arrays)
+
+    def keep_remotely(array: Array) -> Array | None:
+        own = _following(context, [array])
+        return None if own.cluster is None else _persist_remotely(own, [array], own.cluster)[0]
+
+    share = functools.partial(sharing.replacements, keep=functools.partial(keep, context))
+    return Resolver(context, compute_inputs, from_numpy, keep_remotely, share)
+
+
+def resolve(unresolved: Unresolved) -> Any:
+    """Return an unresolved array, or several, with all lengths known. This computes the inputs that determine them."""
+    with request(arrays_in(unresolved.inputs)) as context, _activated(context):
+        return _resolver(context).resolve(unresolved)
+
+
+def resolve_all(context: ComputeContext, arrays: Sequence[Array]) -> list[Array]:
+    """Return arrays with all lengths known. What they share with each other has been computed only once."""
+    with _activated(context):
+        resolver = _resolver_for(context, arrays)
+        return list(arrays if resolver is None else map(resolver.resolved, arrays))
+
+
+def count(array: Array) -> None:
+    """Determine the lengths of an array that are not known yet, and store them in the array."""
+    if is_unresolved(array):
+        with request([array]) as context:
+            (resolved,) = resolve_all(context, [array])
+        assign(array, resolved)
+        array.chunks = resolved.chunks
+
+
+def _without_masks(arrays: list[Array]) -> list[Array]:
+    """Replace each masked array by its elements and its mask."""
+    parts: list[Array] = []
+    for one in arrays:
+        parts += [one] if (masked := parts_of(one)) is None else [masked.data, masked.mask]
+    return parts
+
+
+# ── Keeping results ──────────────────────────────────────────────────────────────────────────────────────────────────
+
+
+def keep(context: ComputeContext, arrays: list[Array]) -> list[Array]:
+    """Compute resolved arrays now, and return arrays that read the results from a cluster, memory or a temporary file."""
+    context = _following(context.for_step(), arrays)
+    if context.cluster is not None:
+        return _persist_remotely(context, arrays, context.cluster)
+    # A local pool gets its inputs from this process's memory.
+    room = min(spilling.ROOM, context.room / 8) if context.engine is None else math.inf
+    return spilling.keep(arrays, room, functools.partial(run, context))
+
+
+def load(arrays: list[Array], reason: str, **settings: Any) -> list[Array]:
+    """Compute arrays into this process's memory or temporary files. `reason` is shown if a cluster sends much data."""
+    with request(arrays, **settings) as context:
+        _warn_of_pull(context, arrays, reason)
+        return _in_memory(context.for_step(), arrays)
+
+
+def _in_memory(context: ComputeContext, arrays: list[Array]) -> list[Array]:
+    return [
+        from_numpy(
+            np.asanyarray(elements), array.chunks if getattr(elements, "shape", ()) == array.shape else -1
+        )
+        for array, elements in zip(arrays, run(context, arrays), strict=True)
+    ]
+
+
+def _persist_remotely(context: ComputeContext, arrays: list[Array], engine: Engine) -> list[Array]:
     from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - only clusters need it
 
-    with choice.use_engine(engine):
-        resolved = _resolver({"engine": engine}).resolve_all(_without_masks(arrays))
+    unmasked = _without_masks(arrays)
+    with _activated(context):
+        resolver = _resolver_for(context, unmasked)
+        resolved = unmasked if resolver is None else resolver.results(unmasked)
         plain = [one if isinstance(one, Array) else from_numpy(one, -1) for one in resolved]
-        expressions = [node(one) for one in plain if not is_unresolved(one)]
-        nodes = iter(cluster.persist(dask_graphs.connected(expressions, engine), engine, progress))
+        expressions = dask_graphs.connected([node(one) for one in plain if not is_unresolved(one)], engine)
+        nodes = iter(cluster.persist(expressions, engine, context.cluster_progress))
     parts = (one if is_unresolved(one) else from_node(next(nodes), one.chunks, one.dtype) for one in plain)
 
     def rebuilt(array: Array) -> Array:
@@ -375,93 +485,13 @@ def _persist_remotely(arrays: list[Array], engine: Engine, progress: bool | Watc
     return list(map(rebuilt, arrays))
 
 
-def _without_masks(arrays: list[Array]) -> list[Array]:
-    """Replace each masked array by its elements and its mask."""
-    parts: list[Array] = []
-    for one in arrays:
-        parts += [one] if (masked := parts_of(one)) is None else [masked.data, masked.mask]
-    return parts
-
-
-def persist(*args: object, **settings: Any) -> tuple[Any, ...]:
-    """Compute arrays now and keep them in memory; return them as arrays with the same chunks.
-
-    With an `engine` they stay on its workers, and arrays that derive from them are computed there.
-
-    >>> (x,) = da.persist(da.ones(4, chunks=2) + 1)
-    >>> x
-    coterie.array<shape=(4,), dtype=float64, chunksize=(2,)>
-    """
-
-    def kept(arrays: list[Array]) -> list[Array]:
-        # Do not persist on a local pool. It has no memory of its own, and may be closed before the arrays are used.
-        if (engine := cluster_for(arrays, settings)) is not None:
-            resolved: _Settings = settings | {"engine": engine, "scheduler": None}
-            compute(**resolved)  # with no arrays, this only validates the other settings
-            with choice.scheduling(engine, settings):
-                return _persist_remotely(arrays, engine, settings.get("progress", False))
-        return _in_memory(arrays, settings)
-
-    return replaced(kept, _admit_dask_arrays(args))
-
-
-def load(arrays: list[Array], reason: str, **settings: Any) -> list[Array]:
-    """Compute arrays into this process's memory or temporary files. `reason` is shown if a cluster sends much data."""
-    warn_of_pull(arrays, reason, settings)
-    with inside(spills=True):
-        return _in_memory(arrays, settings)
-
-
-def _in_memory(arrays: list[Array], settings: _Settings) -> list[Array]:
-    return [
-        from_numpy(
-            np.asanyarray(elements), array.chunks if getattr(elements, "shape", ()) == array.shape else -1
-        )
-        for array, elements in zip(arrays, compute(*arrays, **settings), strict=True)
-    ]
-
-
-def warn_of_pull(arrays: Sequence[Array], reason: str, settings: _Settings) -> None:
+def warn_of_pull(arrays: Sequence[Array], reason: str) -> None:
     """Warn if large arrays are about to come from a cluster to this process."""
-    if (engine := cluster_for(arrays, settings)) is not None:
+    _warn_of_pull(context_for(arrays), arrays, reason)
+
+
+def _warn_of_pull(context: ComputeContext, arrays: Sequence[Array], reason: str) -> None:
+    if context.cluster is not None:
         from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - only clusters need it
 
-        cluster.warn_of_pull(sum(array.nbytes for array in arrays), reason, engine)
-
-
-def explain(array: Array) -> str:
-    """Describe how an array would be computed."""
-    unresolved = unresolved_of(array)
-    if unresolved is None:
-        return _folded(array_explain([node(array)]))
-    if isinstance(unresolved, Masked):
-        return _folded(array_explain([node(unresolved.data), node(unresolved.mask)]))
-    if isinstance(unresolved, Filtered):
-        return f"{explain(unresolved.mask)}\nthen what the mask leaves is picked from\n{explain(unresolved.values)}"
-    return (
-        "NumPy works on whole arrays here, as the number of elements is not known before or they are objects"
-    )
-
-
-def _folded(text: str) -> str:
-    """Shorten the text of `explain` by counting repeated results and repeated passes, as in ``2-13. 12 times: …``."""
-
-    def results(match: re.Match[str]) -> str:
-        counts = collections.Counter(match[0].split(", "))
-        return ", ".join(name if times == 1 else f"{name} {times} times" for name, times in counts.items())
-
-    text = re.sub(r"(?m)(?<=computes )(the|an) [a-z ]+(, (the|an) [a-z ]+){2,}(?=$|[,;])", results, text)
-    lines = []
-    for (*_, what), group in itertools.groupby(text.split("\n"), lambda line: line.partition(". ")[1:]):
-        same = list(group)
-        first, last = (line.partition(". ")[0] for line in (same[0], same[-1]))
-        lines += [f"{first}-{last}. {len(same)} times: {what}"] if same[1:] and first.isdigit() else same
-    return "\n".join(lines)
-
-
-def count(array: Array) -> None:
-    """Determine the lengths of an array that are not known yet, and store them in the array."""
-    if (unresolved := unresolved_of(array)) is not None:
-        resolved = resolve(unresolved)
-        assign(array, resolved)
-        array.chunks = resolved.chunks
+        cluster.warn_of_pull(sum(array.nbytes for array in arrays), reason, context.cluster)

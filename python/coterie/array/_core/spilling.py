@@ -21,7 +21,7 @@ from coterie.array._core.types import NDArray
 #: The most bytes that stay in memory.
 ROOM = 128 << 20
 
-_Compute = Callable[..., Sequence[object]]
+_Compute = Callable[[list[Array]], Sequence[object]]
 
 
 class _SpillError(Exception):
@@ -57,7 +57,7 @@ def _kept(arrays: list[Array], room: float, compute: _Compute) -> list[Array]:
         spilled = {position: _Spilled(arrays[position], file) for position in large}
     wanted = [spilled[at].writing() if at in spilled else array for at, array in enumerate(arrays)]
     kept = []
-    for position, result in enumerate(compute(*wanted)):
+    for position, result in enumerate(compute(wanted)):
         elements = np.asarray(result, wanted[position].dtype)
         kept.append(spilled[position].reading(elements) if position in spilled else from_numpy(elements, -1))
     return kept

@@ -1,4 +1,4 @@
-"""The context in which the current thread runs code for a computation."""
+"""What the current thread is doing for a computation."""
 
 from __future__ import annotations
 
@@ -8,19 +8,18 @@ from collections.abc import Iterator
 from coterie._base.contexts import contextmanager
 
 
-class _Context(threading.local):
+class _ThreadState(threading.local):
     is_computing = False  # the engine has called a Python function on this thread
     deep = False  # a user's function is running: arrays that it computes use only this thread
     traces = False  # a user's function is being traced: arrays cannot be computed or changed
-    spills = False  # results go to a function that needs whole arrays: large ones may be stored in files
-    workers: int | None = None  # the number of threads that the user chose; inner computations inherit it
+    context: object = None  # the `ComputeContext` of the request for which this thread works
 
 
-this_thread = _Context()
+this_thread = _ThreadState()
 
 
 @contextmanager
-def inside(**changes: int | None) -> Iterator[None]:
+def inside(**changes: object) -> Iterator[None]:
     """Set attributes of `this_thread` inside a ``with`` block."""
     before = {name: getattr(this_thread, name) for name in changes}
     vars(this_thread).update(changes)

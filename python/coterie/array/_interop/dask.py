@@ -6,52 +6,34 @@ of those libraries build Dask graphs on these tasks, whereas the array's own met
 
 from __future__ import annotations
 
-import collections
 import functools
 import math
-import operator
-import pickle
 import sys
-import threading
 import types
-import uuid
-import weakref
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from importlib import import_module
-from itertools import pairwise
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import numpy as np
 
 from coterie._base.borrowed import dask as borrowed_dask, dask_dataframe
 from coterie._engine import layers
-from coterie._engine.scope import default_client, has_default_client, is_future, is_instance
-from coterie.array._core import calls, chunking, dask_graphs, foreign, running
-from coterie.array._core.base import Array, is_same, is_unresolved, state_of
-from coterie.array._core.expressions import Block, Call, Fold, Operation, Scan, flattened, operations_of
-from coterie.array._core.homes import Persisted
-from coterie.array._core.masks import is_masked, parts_of
-from coterie.array._core.resolver import boxed
-from coterie.array._core.sources import MisdeclaredError
-from coterie.array._core.threads import inside, this_thread
+from coterie._engine.scope import is_future
+from coterie.array._core import foreign, running
+from coterie.array._core.base import Array
+from coterie.array._core.expressions import Block
+from coterie.array._core.masks import is_masked
 from coterie.array._core.types import DTypeLike, NDArray
+from coterie.array._interop import dask_requests, dask_tasks
+from coterie.array._interop.dask_tasks import token
 from coterie.array._routines import creation
 from coterie.array._routines.blocks import blockwise, call_blocks, promised
-from coterie.exceptions import ConfigError
-
-if TYPE_CHECKING:
-    from distributed import Future
-
-    from coterie._engine.graph import Task
 
 __all__ = ["PerformanceWarning", "array_expr_enabled", "atop", "from_dask", "from_delayed"]
 
 atop = blockwise  # its old name
-
-# The name prefix of a task that computes a whole array. Other tasks then slice that array into chunks.
-_WHOLE = "coterie-whole-"
-# The arrays that `token` has named most recently. An equal array reuses the name of one of these.
-_named: collections.deque[weakref.ref[Array]] = collections.deque(maxlen=64)
+# Dask arrays that earlier releases have pickled expect this name in this module.
+_cut = dask_tasks.cut_chunk
 
 
 class PerformanceWarning(Warning):
@@ -143,26 +125,6 @@ def to_delayed(x: Array, optimize_graph: bool = True) -> NDArray:  # noqa: ARG00
     return objects
 
 
-def _shares_work(x: Array) -> bool:
-    """Whether several chunks need one reduction, one cumulative sum, or one call on whole arrays."""
-    if (node := state_of(x).node) is None:
-        masked = parts_of(x)
-        return masked is None or _shares_work(masked.data) or _shares_work(masked.mask)
-    operations, results = flattened([node])
-    graph = dask_graphs.graph_of(operations, results)
-    return bool(graph and graph.has_shared_tasks) or any(_is_shared(one, x.ndim) for one in operations)
-
-
-def _is_shared(operation: Operation, ndim: int) -> bool:
-    if isinstance(operation, Fold):
-        # A result with fewer axes than the final array is broadcast, so several chunks depend on it.
-        return operation.reduced.count(False) < ndim
-    if isinstance(operation, Call) and not operation.is_elastic:
-        is_large = any(spans for _, spans in operation.inputs)
-        return is_large and all(len(cuts) == 2 for cuts in operation.cuts)
-    return isinstance(operation, Scan)
-
-
 def to_dask_array(x: Array) -> Any:
     """Return an array of Dask with the same chunks, each of which is a task.
 
@@ -171,9 +133,9 @@ def to_dask_array(x: Array) -> Any:
     `map_overlap`. An array of unknown length becomes one chunk. With shifted views, each task reads the stored chunks
     that it needs.
     """
-    if math.isnan(x.size) or not _is_with_default_client(x):
+    if math.isnan(x.size) or not dask_tasks.is_with_default_client(x):
         reason = "Dask takes over this operation, as for flox and xarray.map_blocks, and reads its input here"
-        running.warn_of_pull([x], reason, {})
+        running.warn_of_pull([x], reason)
     if math.isnan(x.size):
         value = import_module("dask").delayed(x.copy().compute)()
         return import_module("dask.array").from_delayed(value, x.shape, meta=_meta(x))
@@ -229,180 +191,23 @@ sys.meta_path.insert(0, _data_frames := _DataFrames())
 _data_frames.find_spec()
 
 
-class _Tasks(layers.Layer):
-    """A task for each chunk of an array."""
-
-    def __init__(self, x: Array) -> None:
-        # Copy `x`, so that a later assignment to it does not change the tasks.
-        self._name = token(x)
-        self.array = x.copy()
-        state_of(self.array).token = self._name
-        state_of(self.array).origin = state_of(x).origin
-
-    @functools.cached_property
-    def is_shared(self) -> bool:
-        """Whether the chunks are cut from the result of one task, because each would repeat the work of others."""
-        x = self.array
-        return x.npartitions > 1 and (x.dtype.hasobject or _shares_work(x) or _shares_reads(x))
-
-    def local(self) -> dict[Hashable, object]:
-        x = self.array
-        whole = _WHOLE + self._name
-        tasks: dict[Hashable, object] = {one.key: one for home in _persisted([x]) for one in _futures(home)}
-        if _is_with_default_client(x) and (planned := _chunk_tasks([x])) is not None:
-            return tasks | dict(import_module("coterie._engine.dask").standalone(planned))
-        if x.npartitions == 1:
-            return tasks | {(self._name, *(0,) * x.ndim): (_Task(x),)}
-        cuts = [chunking.cuts(parts) for parts in x.chunks]
-        blocks = np.ndindex(x.numblocks)
-        if not self.is_shared:
-            return tasks | {(self._name, *block): (_Task(x, _part(cuts, block)),) for block in blocks}
-        tasks[whole] = (_Task(x),)
-        return tasks | {(self._name, *block): (functools.partial(_cut, block), whole) for block in blocks}
-
-    def remote(self) -> Mapping[Hashable, Task] | str:
-        node = state_of(self.array).node
-        return "" if node is not None and node.is_memory else planned([self.array])
-
-
-def planned(arrays: Sequence[Array], *, may_write: bool = False) -> Mapping[Hashable, Task] | str:
-    """Return the tasks of arrays for Dask's workers, or the reason why this process has to compute them."""
-    is_on_dask = [is_instance(home.engine, "coterie._engine.dask.DaskCluster") for home in _persisted(arrays)]
-    if all(is_on_dask) and (tasks := _chunk_tasks(arrays, may_write=may_write)) is not None:
-        return tasks
-    reason = "Dask's client cannot send this array to its workers"
-    if any(is_on_dask):  # this process cannot fetch the elements while the client sends a graph
-        raise ConfigError(f"{reason}: compute it with its own method, which runs on their cluster")
-    return f"{reason}, so this process computes it"
-
-
-def _chunk_tasks(arrays: Sequence[Array], *, may_write: bool = False) -> dict[Hashable, Task] | None:
-    from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - it loads the pool
-
-    if is_unresolved(list(arrays)):
-        return None
-    layouts = [(token(array), array.chunks, array.dtype) for array in arrays]
-    return cluster.chunk_tasks(list(map(calls.node, arrays)), layouts, may_write=may_write)
-
-
-def _persisted(arrays: Sequence[Array]) -> list[Persisted]:
-    """Return the inputs of arrays that are persisted on a cluster."""
-    return [home for home in running.homes_of(arrays) if isinstance(home, Persisted)]
-
-
-def _futures(home: Persisted) -> Sequence[Future]:
-    """Return the futures that hold a persisted input. Dask's client waits for them, and keeps them when publishing."""
-    references: list[Any] = [getattr(piece, "reference", None) for piece in home.pieces.values()]
-    return home.futures or [one for one in references if is_future(one) and one.client is default_client()]
-
-
 def stand_in(x: Array) -> object:
     """Return a Dask array to pickle in place of `x`, or None if no stand-in is needed.
 
     xarray puts its arrays into Dask's graph beside their tasks, so Dask's client pickles `x` when it sends the graph.
     If that cluster holds inputs of `x`, pickling `x` itself would fetch them, which is not possible at that moment.
     """
-    return _of_tasks(x) if any(home.engine.is_submitting() for home in _persisted([x])) else None
-
-
-def _is_with_default_client(x: Array) -> bool:
-    """Whether an array has persisted inputs, all of which are on the cluster of Dask's default client."""
-    addresses = {home.engine.address for home in _persisted([x])}
-    return len(addresses) == 1 and has_default_client(*addresses)
-
-
-class _Task:
-    """A Dask task that computes either a part of an array or the whole array.
-
-    For a whole array of several chunks, the task also returns the chunk boundaries.
-    """
-
-    def __init__(self, x: Array, part: tuple[slice, ...] | None = None) -> None:
-        self._x = x
-        self._part = part
-
-    def __call__(self) -> object:
-        # When computing one part, use no extra threads, because Dask's other threads compute the other parts. Use
-        # none on the main thread either: Dask runs a task there only if the user chose a single-threaded scheduler.
-        is_alone = self._part is not None or threading.current_thread() is threading.main_thread()
-        with inside(deep=is_alone or this_thread.deep):
-            try:
-                return self._computed()
-            except MisdeclaredError as error:
-                origin = state_of(self._x).origin
-                if origin is None or not error.is_masked:
-                    raise
-                return _Task(origin.masked.rechunk(self._x.chunks), self._part)()
-
-    def _computed(self) -> object:
-        x = self._x if self._part is None else self._x[self._part]
-        if self._part is None and x.npartitions > 1:
-            with inside(spills=True):
-                known = x.copy().compute_chunk_sizes() if math.isnan(x.size) else x
-                return known.compute(), [*map(chunking.cuts, chunking.with_counts(known.chunks, x.numblocks))]
-        elements = x.compute()
-        if elements is np.ma.masked:  # this constant does not carry the dtype
-            return np.ma.masked_all((), x.dtype)
-        return np.asanyarray(elements) if x.ndim or not x.dtype.hasobject else boxed(elements)
-
-    def __dask_tokenize__(self) -> object:
-        return token(self._x), self._part
-
-    def __reduce__(self) -> tuple[object, ...]:
-        from coterie.array._io import pickling  # noqa: PLC0415 - it loads the pool
-
-        # Send the expression if a worker can compute it. Otherwise compute the elements here, and send those.
-        x = self._x if self._part is None else self._x[self._part]
-        if default_client() is not None and (expression := pickling.expression(x)) is not None:
-            return functools.partial, (_computed_there, expression, self._part is not None)
-        return functools.partial, (operator.getitem, [self._computed()], 0)
-
-
-def _computed_there(expression: bytes, is_part: bool) -> object:
-    x = pickle.loads(expression)  # noqa: S301 - from the worker's client
-    return _Task(x, () if is_part else None)()
-
-
-def _part(cuts: list[list[int]], block: tuple[int, ...]) -> tuple[slice, ...]:
-    return tuple(slice(*cut[at : at + 2]) for cut, at in zip(cuts, block, strict=True))
-
-
-def _cut(block: tuple[int, ...], whole: tuple[NDArray, list[list[int]]]) -> NDArray:
-    elements, cuts = whole
-    return elements[_part(cuts, block)].copy()  # a copy, because a later task may modify its chunk
-
-
-def _shares_reads(x: Array) -> bool:
-    """Whether an array's chunks overlap or split its input chunks, so that those would be read more than twice."""
-    if (node := state_of(x).node) is None or (grid := node.grid()) is None:
-        return False
-    inputs = (pair for one in operations_of(node) if isinstance(one, Call) for pair in one.inputs)
-    spans = (span for _, own in inputs for span in own)
-    neighbors = (pair for span in spans if isinstance(span, tuple) for pair in pairwise(span[1]))
-    if any(start < start2 < end or start2 < end < end2 for (start, end), (start2, end2) in neighbors):
-        return True
-    pieces = [len({*cuts, *chunking.cuts(parts)}) - 1 for cuts, parts in zip(grid, x.chunks, strict=True)]
-    return math.prod(pieces) > 2 * math.prod(len(cuts) - 1 for cuts in grid)
+    return (
+        _of_tasks(x)
+        if any(home.engine.is_submitting() for home in dask_tasks.persisted_inputs([x]))
+        else None
+    )
 
 
 def tasks(x: Array) -> Any:
     """Return the graph of the tasks that compute the chunks."""
-    return _Tasks(x).graph(token(x))
-
-
-def token(x: Array) -> str:
-    """Return a name for an array. An array that was built in the same way as a recently named one gets the same name.
-
-    xarray compares the names of lazy coordinates in each operation, and computes their elements if these differ.
-    """
-    state = state_of(x)
-    if state.token is None:
-        recent = [other for reference in _named.copy() if (other := reference()) is not None]
-        same = (one for one in recent if is_same(one, x) and (one.chunks, one.dtype) == (x.chunks, x.dtype))
-        tokens = filter(None, (state_of(one).token for one in same))
-        state.token = next(tokens, None) or f"coterie-{uuid.uuid4()}"
-        _named.append(weakref.ref(x))
-    return state.token
+    dask_requests.install()
+    return dask_tasks.ChunkTasks(x).graph(token(x))
 
 
 def keys(x: Array, *block: int) -> list[Any]:
@@ -449,7 +254,7 @@ def _rebuilt(
     first = results[name, *(0,) * x.ndim]
     if isinstance(first, np.ndarray):
         elements = first if x.npartitions == 1 else _joined(each(results.__getitem__))
-        return creation.from_array(elements, -1 if math.isnan(x.size) else x.chunks)
+        return creation.from_array(elements, x.chunks if elements.shape == x.shape else -1)
     value: object
     if is_future(first):
         futures = [results[name, *block] for block in np.ndindex(x.numblocks)]

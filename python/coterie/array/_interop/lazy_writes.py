@@ -11,10 +11,9 @@ from typing import TYPE_CHECKING, Any
 from dask.delayed import Delayed
 
 from coterie._base.borrowed import xarray as borrowed_xarray
-from coterie._engine.layers import Layer
 from coterie.array._core import running
 from coterie.array._core.base import Array
-from coterie.array._interop.dask import planned
+from coterie.array._interop import dask_requests, dask_tasks
 
 if TYPE_CHECKING:
     from coterie._engine.graph import Task
@@ -24,25 +23,35 @@ if TYPE_CHECKING:
 _tasks: weakref.WeakValueDictionary[str, functools.partial[Any]] = weakref.WeakValueDictionary()
 
 
-class _Writes(Layer):
+class _Writes(dask_tasks.ArrayLayer):
     """One task that computes the results of a lazy `store`."""
 
     def __init__(self, arrays: Sequence[Array], targets: Sequence[object]) -> None:
         self.name = f"store-{uuid.uuid4()}"
         self.arrays = arrays
-        self._task = functools.partial(running.compute, *arrays)
+        self._task = functools.partial(_write, *arrays)
         _tasks[self.name] = self._task
         # Whether workers can write to all targets, as they can if xarray has found a distributed client.
-        self._is_shared = all(map(borrowed_xarray.closes_after_writes, targets))
+        self.may_write = all(map(borrowed_xarray.closes_after_writes, targets))
+
+    def own_keys(self) -> list[Hashable]:
+        return [self.name]
 
     def local(self) -> dict[Hashable, object]:
         return {self.name: (self._task,)}
 
-    def remote(self) -> Mapping[Hashable, Task] | str:
+    def from_wholes(self, key: str, first: int) -> dict[Hashable, object]:  # noqa: ARG002 - a write has no result
+        return {self.name: (len, key)}
+
+    def from_planned(self, tasks: Mapping[Hashable, Task]) -> Mapping[Hashable, Task]:
         from coterie._engine.graph import Task  # noqa: PLC0415 - it loads the pool
 
-        tasks = planned(self.arrays, may_write=self._is_shared)
-        return tasks if isinstance(tasks, str) else {self.name: Task("store", len, list(tasks.values()))}
+        own = [tasks[key] for array in self.arrays for key in dask_tasks.chunk_keys(array)]
+        return {self.name: Task("store", len, own)}
+
+
+def _write(*arrays: Array) -> tuple[object, ...]:
+    return running.run(dask_tasks.context_of_task(arrays), arrays)
 
 
 class LazyWrite(Delayed):
@@ -60,6 +69,7 @@ class LazyWrite(Delayed):
 
 def delayed(written: Array | Sequence[Array], targets: Sequence[object]) -> Delayed:
     """Return the results of a lazy `store` as one object."""
+    dask_requests.install()
     writes = _Writes([written] if isinstance(written, Array) else written, targets)
     return Delayed(writes.name, writes.graph(writes.name))  # type: ignore[no-untyped-call]
 

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from coterie.array import linalg
-from coterie.array._core import calls, foreign, running, stored
+from coterie.array._core import calls, containers, foreign, running, stored
 from coterie.array._core.base import Array, assign, is_unresolved, map_arrays, try_counting
 from coterie.array._core.dispatch import IMPLEMENTATIONS, dispatch
 from coterie.array._core.sources import check_plain
@@ -369,7 +369,7 @@ def _computed(function: Function, args: Sequence[object], kwargs: Mapping[str, o
                 one.setflags(write=False)
         return results
 
-    args, kwargs = running.replaced(compute, (args, kwargs))
+    args, kwargs = containers.replaced(compute, (args, kwargs))
     try:
         return _writeable(function(*args, **kwargs))
     except ValueError as error:

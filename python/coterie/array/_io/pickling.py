@@ -31,21 +31,32 @@ class _ResultOf:
 
 
 def expression(x: Array) -> bytes | None:
-    """Return a pickle of an array's expression; None if its elements have to be pickled instead.
+    """Return a pickle of an array's expression; None if its elements have to be pickled instead."""
+    return _dumps(x, [x])
+
+
+def expressions(arrays: list[Array]) -> bytes | None:
+    """Like `expression`, for a list of arrays. They still share their operations when they are loaded."""
+    return _dumps(arrays, arrays)
+
+
+def _dumps(whole: object, arrays: list[Array]) -> bytes | None:
+    """Pickle an object that holds these arrays, or return None.
 
     The elements have to be pickled if only this process can compute the array, or if the array reads NumPy arrays that
     are much larger than itself.
     """
-    if _is_computed(x):
+    if all(map(_is_computed, arrays)):
         return None  # pickle the elements instead, which later releases can load too
-    room = max(1 << 20, 4 * x.nbytes) if x.nbytes >= 0 else np.inf  # the size may be nan
+    size = sum(x.nbytes for x in arrays)
+    room = max(1 << 20, 4 * size) if size >= 0 else np.inf  # the size may be nan
     # Pickle the inputs first and as one program, so that they still share their operations when they are loaded.
-    inputs = list(map(calls.node, resolved_inputs(x)))
+    inputs = [calls.node(one) for x in arrays for one in resolved_inputs(x)]
     positions: dict[int, int] = {}
 
     def reduced(thing: object) -> tuple[object, ...] | None:
         nonlocal room
-        if thing is x:  # the program is complete, so its results can be referred to
+        if thing is whole:  # the program is complete, so its results can be referred to
             positions.update({id(node): position for position, node in enumerate(inputs)})
         if id(thing) in positions:
             return operator.getitem, (loaded, positions[id(thing)])
@@ -65,7 +76,7 @@ def expression(x: Array) -> bytes | None:
 
     try:
         loaded = _ResultOf(_nodes, _program(*inputs))
-        return portable.dumps(_ResultOf(operator.getitem, (loaded, x), 1), reduced)
+        return portable.dumps(_ResultOf(operator.getitem, (loaded, whole), 1), reduced)
     except Exception:  # noqa: BLE001 - each object refuses in its own way
         return None
 

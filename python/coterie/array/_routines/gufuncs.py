@@ -13,12 +13,12 @@ import numpy as np
 
 from coterie.array._core import calls, chunking
 from coterie.array._core.base import Array, known_shape
-from coterie.array._core.expressions import Block
 from coterie.array._core.sources import fitting
 from coterie.array._core.types import ArrayLike, DType, NDArray, Shape
 from coterie.array._routines import elementwise, shapes
-from coterie.array._routines.arguments import as_shape, of_block
-from coterie.array._routines.blocks import aligned, call_blocks, lengths_of, name_of
+from coterie.array._routines.arguments import as_shape
+from coterie.array._routines.blocks import aligned, lengths_of, name_of
+from coterie.array._routines.outputs import Output, call_once
 
 __all__ = ["apply_gufunc", "as_gufunc", "gufunc"]
 
@@ -234,18 +234,27 @@ def apply_gufunc(
     out_inds = [(*range(loops)[::-1], *names) for names in outputs]
     chunks = [[lengths[letter] for letter in out_ind] for out_ind in out_inds]
 
-    def call(number: int, block: Block, blocks: list[NDArray], /, **named: object) -> object:
+    def call(blocks: list[NDArray], /, **named: object) -> object:
         # Bind the keyword arguments first, or np.vectorize() would loop over them, too.
         called: Callable[..., Any] = functools.partial(func, **named)
-        result = (_vectorized(called, signature, dtypes) if vectorize else called)(*blocks)
-        return fitting(result[number] if several else result, of_block(chunks[number], block), label, _REMEDY)
+        return (_vectorized(called, signature, dtypes) if vectorize else called)(*blocks)
 
+    def select(number: int, result: Any, shape: tuple[int, ...]) -> NDArray:
+        return fitting(result[number] if several else result, shape, label, _REMEDY)
+
+    wanted = [
+        Output(out_ind, chunks[number], dtypes[number], functools.partial(select, number))
+        for number, out_ind in enumerate(out_inds)
+    ]
     results = []
-    # The engine supports only one result per call, so the function runs once for each output.
-    for number, (out_ind, core_axes, dtype) in enumerate(zip(out_inds, output_axes, dtypes, strict=True)):
-        function = functools.partial(call, number)
-        one = call_blocks(function, label, inputs, out_ind, chunks[number], dtype, kwargs=kwargs)
-        one = one.rechunk({loops - 1 - loop: parts for loop, parts in loop_chunks.items()}) if is_cut else one
+    for computed, core_axes in zip(
+        call_once(call, label, inputs, loops, wanted, kwargs), output_axes, strict=True
+    ):
+        one = (
+            computed.rechunk({loops - 1 - loop: parts for loop, parts in loop_chunks.items()})
+            if is_cut
+            else computed
+        )
         if keepdims:
             one = one[(..., *(None,) * len(core_axes))]
         results.append(shapes.moveaxis(one, range(-len(core_axes), 0), core_axes))

@@ -12,13 +12,14 @@ from typing import Any
 import numpy as np
 
 from coterie._coterie import array_bins
-from coterie.array._core import calls, foreign
+from coterie.array._core import calls, foreign, running
 from coterie.array._core.base import Array, arrays_in, is_unresolved
+from coterie.array._core.containers import replaced
 from coterie.array._core.dispatch import ignores_dask_masks, like
 from coterie.array._core.interface import SplitEvery
 from coterie.array._core.memory import from_numpy
-from coterie.array._core.resolver import Unresolved
-from coterie.array._core.running import compute, keep, replaced
+from coterie.array._core.resolver import Resolver, Unresolved
+from coterie.array._core.running import compute
 from coterie.array._core.types import ArrayLike, DType, NDArray, Shape
 from coterie.array._core.unresolved import AwaitsElements, AwaitsLengths, Part, promise
 from coterie.array._routines import ranking
@@ -52,15 +53,51 @@ def bincount(
         raise ValueError(f"weights has the shape {arrays[-1].shape}, but x has {x.shape}")
     unresolved: Unresolved = AwaitsElements(np.bincount, arrays, {"minlength": minlength})
     if ranking.is_large(x):
-        # Counts from different pieces can be added only if they have the same number of bins. The first pass uses
-        # `minlength` bins and finds the maximum. A second pass is needed if the maximum is beyond the last bin.
-        def count(arrays: list[Array], first: list[NDArray]) -> Array:
-            greatest, counts = first
-            return asarray(counts) if int(greatest) < minlength else _counts(arrays, int(greatest) + 1, dtype)
-
-        first = [x.max(), _counts(arrays, minlength, dtype) if minlength else None]
-        unresolved = AwaitsLengths(count, [arrays], {}, first)
+        unresolved = _Counts(arrays, minlength, dtype)
     return promise(unresolved, [(minlength or np.nan,)], dtype)
+
+
+class _Counts(Unresolved):
+    """The result of `bincount` for large arrays. Counts of pieces can be added only if they have the same bins."""
+
+    def __init__(self, arrays: list[Array], minlength: int, dtype: DType) -> None:
+        super().__init__(*arrays)
+        self._minlength = minlength
+        self._dtype = dtype
+
+    def step(self, resolver: Resolver) -> Array:
+        arrays = list(resolver.known(self.inputs))
+        if self._minlength and running.engine_for(arrays) is None:
+            return resolver.keep_result(self._in_one_pass(resolver, arrays))
+        first = [arrays[0].max(), _counts(arrays, self._minlength, self._dtype) if self._minlength else None]
+        return promise(AwaitsLengths(self._second_pass, [arrays], {}, first), [(np.nan,)], self._dtype)
+
+    def _in_one_pass(self, resolver: Resolver, arrays: list[Array]) -> NDArray:
+        """Let the engine add the first `minlength` bins, and collect the few others here."""
+        size = self._minlength
+        beyond: list[tuple[NDArray, NDArray]] = []
+
+        def count(integers: NDArray, *weights: NDArray) -> NDArray:
+            counts = np.bincount(integers, *weights, minlength=size)
+            if len(counts) > size:
+                bins = np.union1d(size + np.flatnonzero(counts[size:]), len(counts) - 1)
+                beyond.append((bins, counts[bins]))
+            return counts[:size]
+
+        first: NDArray = resolver.compute(_summed(count, "bincount", arrays, (size,), self._dtype))
+        if not beyond:
+            return first
+        bins, counts = map(np.concatenate, zip(*beyond, strict=True))
+        total = np.pad(first, (0, bins.max() + 1 - size))
+        # The pieces have finished in any order. Sort their counts, so that sums of weights are the same in each run.
+        order = np.argsort(counts)
+        np.add.at(total, bins[order], counts[order])
+        return total
+
+    def _second_pass(self, arrays: list[Array], first: list[NDArray]) -> Array:
+        greatest, counts = first
+        fits = int(greatest) < self._minlength
+        return asarray(counts) if fits else _counts(arrays, int(greatest) + 1, self._dtype)
 
 
 def _counts(arrays: list[Array], size: int, dtype: DType) -> Array:
@@ -126,7 +163,10 @@ def _computed_once(*inputs: object) -> tuple[Any, ...]:
     """Compute the arrays among the inputs together, so that the edges and the counts come from the same elements."""
 
     def computed(arrays: list[Array]) -> list[Array]:
-        return list(map(from_numpy, compute(*arrays))) if is_unresolved(arrays) else keep(arrays)
+        if is_unresolved(arrays):
+            return list(map(from_numpy, compute(*arrays)))
+        with running.request(arrays) as context:
+            return running.keep(context, arrays)
 
     return replaced(computed, inputs)
 

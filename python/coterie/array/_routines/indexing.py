@@ -648,7 +648,7 @@ class _NonzeroIndices(AwaitsElements):
 
     def step(self, resolver: Resolver) -> Any:
         (a,), _, _ = resolver.known(self.inputs)
-        fits = 32 * a.size * a.ndim <= resolver.limit and running.engine_for([a]) is None
+        fits = 32 * a.size * a.ndim <= resolver.context.room and running.engine_for([a]) is None
         if a.size <= calls.PIECE or fits or a.dtype.kind not in "biufc":
             return super().step(resolver)
         # Store only the flat indices, in a file if necessary, and derive the indices along each axis from them.

@@ -8,8 +8,11 @@ from typing import Any
 import numpy as np
 
 from coterie.array._core.base import Array, new_array, with_chunks
+from coterie.array._core.calls import node
+from coterie.array._core.expressions import Opaque, functions_in, operations_of
 from coterie.array._core.masks import Masked, is_masked, parts_of
-from coterie.array._core.types import DType
+from coterie.array._core.types import DType, NDArray
+from coterie.array._core.unresolved import resolved_inputs
 from coterie.array._routines import creation, elementwise
 
 
@@ -31,6 +34,18 @@ def mask_of(x: Array) -> Array:
     """Return whether each element is masked."""
     parts = parts_of(x)
     return creation.zeros_like(x, bool) if parts is None else with_chunks(parts.mask, x.chunks)
+
+
+def checked_mask_of(x: Array) -> Array:
+    """Like `mask_of`, but compute the blocks of a user's function, which are refused if they have an undeclared mask."""
+    nodes = [node(one) for one in resolved_inputs(x)] if Opaque.alive and not is_masked(x) else []
+    if not any(isinstance(one, Opaque) for one in functions_in(operations_of(*nodes))):
+        return mask_of(x)
+    return x.map_blocks(_no_mask, dtype=bool, meta=np.empty(0, bool))
+
+
+def _no_mask(block: NDArray) -> NDArray:
+    return np.zeros(np.shape(np.asarray(block)), bool)
 
 
 def fill_of(x: Array, dtype: DType) -> Any:

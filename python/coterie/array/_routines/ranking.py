@@ -10,10 +10,7 @@ import contextlib
 import functools
 import math
 import time
-from collections import deque
-from collections.abc import Callable, Generator, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
-from itertools import pairwise
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
@@ -22,10 +19,11 @@ from coterie._coterie import array_sort
 from coterie.array._core import calls
 from coterie.array._core.base import Array, is_unresolved
 from coterie.array._core.calls import node
+from coterie.array._core.context import current_context
 from coterie.array._core.expressions import Ranks
 from coterie.array._core.ranks import in_two_passes
-from coterie.array._core.running import thread_count
 from coterie.array._core.types import Chunks, DType, NDArray
+from coterie.array._routines.partitioning import partition
 
 _T = TypeVar("_T")
 # How each method rounds a position in the sorted array. None means interpolating between the two neighbours.
@@ -56,23 +54,6 @@ def _pieces(array: NDArray, size: int, start: int = 0) -> Iterator[tuple[int, ND
         yield from _pieces(array[first : first + step] if step else array[first], size, start + first * row)
 
 
-def _map_pieces(function: Callable[[NDArray, int], _T], array: NDArray, size: int) -> Generator[_T]:
-    """Yield a function's result for each piece, in order. At most two results per thread wait in memory."""
-    count = max(thread_count(), 1)
-    pending: deque[Future[_T]] = deque()
-
-    def call(start: int, piece: NDArray) -> _T:
-        return function(piece.ravel(), start)
-
-    with ThreadPoolExecutor(count) as threads:
-        for start, piece in _pieces(array, size):
-            pending.append(threads.submit(call, start, piece))
-            if len(pending) == 2 * count:
-                yield pending.popleft().result()
-        while pending:
-            yield pending.popleft().result()
-
-
 def _fold(
     function: Callable[[NDArray, int], _T],
     merge: Callable[[_T, _T], _T],
@@ -84,7 +65,8 @@ def _fold(
     # tree, so no result is copied many times.
     joined: list[tuple[int, _T]] = []
     size = int(min(calls.PIECE, piece_max))
-    with contextlib.closing(_map_pieces(function, array, size)) as results:
+    results = current_context().map(lambda piece: function(piece[1].ravel(), piece[0]), _pieces(array, size))
+    with contextlib.closing(results):
         for result in results:
             joined.append((1, result))
             while len(joined) > 1 and joined[-2][0] == joined[-1][0]:
@@ -316,15 +298,10 @@ def _look(array: NDArray, spans: Sequence[tuple[Any, Any]], shares: Sequence[flo
 
 
 def sort(array: NDArray) -> NDArray:
-    """Sort all elements in place, with all CPUs."""
-    count = max(thread_count(), 1)
-    cuts = [len(array) * part // count for part in range(count + 1)]
-    if count > 1:
-        # Partition first, so that the parts hold consecutive ranges of values and need no merge after sorting.
-        array.partition(cuts[1:-1])
-    with ThreadPoolExecutor(count) as threads:
-        # The threads run in parallel, because sorting releases the GIL.
-        list(threads.map(lambda part: _sort_lines(array[part[0] : part[1]]), pairwise(cuts)))
+    """Sort a vector in place, on the request's threads. They run in parallel, because sorting releases the GIL."""
+    context = current_context()
+    # Partition first, so that the parts hold consecutive ranges of values and need no merge after sorting.
+    list(context.map(_sort_lines, partition(context, array, context.threads)))
     return array
 
 

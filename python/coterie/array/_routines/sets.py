@@ -112,7 +112,7 @@ class _Distinct(Unresolved):
         (ar,) = resolver.known(self.inputs)
         # Limit the number of distinct values, because merging needs several arrays, each with eight bytes per value.
         # `ranking.sorts` is false for booleans and float16, which have too few possible values to need a limit.
-        most = resolver.limit / 128 if ranking.sorts(ar.dtype) else math.inf
+        most = resolver.context.room / 128 if ranking.sorts(ar.dtype) else math.inf
         with contextlib.suppress(ranking.TooManyError):
             if ranking.is_large(ar) and not (self._index or self._counts):
                 return [np.unique(_distinct_of_pieces(ar, most).compute())]

@@ -1,0 +1,227 @@
+"""One call of `dask.compute`, `dask.persist` or a client's method is one request for the arrays in its graph.
+
+Dask asks each collection for its graph separately, and has no hook that sees them all. So two of its functions are
+wrapped: the one that gathers the graphs, and the one that runs the tasks of its local schedulers.
+"""
+
+from __future__ import annotations
+
+import collections
+import functools
+import math
+import uuid
+import warnings
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+from coterie._base.borrowed import dask as borrowed_dask
+from coterie._base.sizes import parse_bytes
+from coterie._engine import layers
+from coterie.array._core import dask_graphs
+from coterie.array._core.calls import node
+from coterie.array._core.expressions import BlockFunction, Opaque, functions_in, operations_of
+from coterie.array._core.nested import nested_in
+from coterie.array._core.unresolved import resolved_inputs
+from coterie.array._interop import dask_tasks
+from coterie.array._interop.dask_tasks import ArrayLayer, SchedulerSettings, WholeTask
+
+if TYPE_CHECKING:
+    from coterie._engine.graph import Task
+
+#: Arrays that Dask's own tasks process further are computed whole only up to this many bytes. Larger ones must stream.
+WHOLE_MAX = 1 << 30
+
+
+def install() -> None:
+    """Wrap Dask's functions, unless that is done."""
+    borrowed_dask.wrap_functions(gathering=_gather, scheduling=_schedule)
+
+
+def _schedule(
+    original: Callable[..., object], submit: Any, num_workers: int, *args: object, **settings: Any
+) -> object:
+    """Run a local scheduler, whose tasks can see its settings."""
+    executor = getattr(submit, "__self__", None)
+    if borrowed_dask.is_synchronous(executor):
+        threads: int | None = 0
+    elif isinstance(executor, ThreadPoolExecutor):
+        threads = settings.get("threads") or (
+            None if borrowed_dask.is_default_pool(executor) else num_workers
+        )
+    else:
+        return original(submit, num_workers, *args, **settings)
+    limit = settings.get("memory_limit")
+    chosen = SchedulerSettings(threads, None if limit is None else parse_bytes(limit))
+
+    def submit_with_settings(function: Callable[..., object], /, *args: object, **kwargs: object) -> object:
+        return submit(_call_with, chosen, function, *args, **kwargs)
+
+    return original(submit_with_settings, num_workers, *args, **settings)
+
+
+def _call_with(
+    chosen: SchedulerSettings, function: Callable[..., object], /, *args: object, **kwargs: object
+) -> object:
+    token = dask_tasks.scheduler_settings.set(chosen)
+    try:
+        return function(*args, **kwargs)
+    finally:
+        dask_tasks.scheduler_settings.reset(token)
+
+
+def _gather(original: Callable[..., object], *args: object, **settings: object) -> object:
+    """Gather the graphs of a request, and join the layers of the arrays that share work."""
+    expression = original(*args, **settings)
+    graphs = borrowed_dask.graphs_in(expression)
+    ours = {
+        name: mapping
+        for graph, _ in graphs
+        for name, layer in graph.layers.items()
+        if isinstance(mapping := borrowed_dask.mapping_of(layer), ArrayLayer)
+    }
+    if len(ours) < 2:
+        return expression
+    needs = _Needs(graphs)
+    joined: dict[str, _JointTasks] = {}
+    for names in _groups(
+        {name: _work_of(layer, is_result=needs.is_result(layer)) for name, layer in ours.items()}
+    ):
+        joined |= dict.fromkeys(names, _JointTasks([ours[name] for name in names], needs))
+    if not joined:
+        return expression
+    return borrowed_dask.with_layers_joined(
+        expression, {name: (one.name, one) for name, one in joined.items()}
+    )
+
+
+class _Needs:
+    """Tells which keys a request needs."""
+
+    def __init__(self, graphs: Sequence[tuple[Any, list[Hashable]]]) -> None:
+        self._graphs = graphs
+        self._results = {key for _, keys in graphs for key in keys}
+
+    def is_result(self, layer: ArrayLayer) -> bool:
+        """Whether the request returns all that a layer computes."""
+        return self._results.issuperset(layer.own_keys())
+
+    def is_needed(self, layer: ArrayLayer) -> bool:
+        """Whether the request needs all that a layer computes."""
+        return self.is_result(layer) or self._needed.issuperset(layer.own_keys())
+
+    @functools.cached_property
+    def _needed(self) -> set[Hashable]:
+        return {key for graph, keys in self._graphs for key in graph.cull(set(keys))}
+
+
+def _functions_of(layer: ArrayLayer) -> list[BlockFunction]:
+    arrays = [*layer.arrays, *(one.array for one in nested_in(layer.arrays))]
+    nodes = [node(one) for array in arrays for one in resolved_inputs(array)]
+    return functions_in(operations_of(*nodes))
+
+
+def _work_of(layer: ArrayLayer, *, is_result: bool) -> set[Hashable]:
+    """Return names for the work of a layer that others should not repeat. A file may be read twice, if that lets it stream."""
+    work: set[Hashable] = set()
+    for function in _functions_of(layer):
+        if isinstance(function, Opaque):
+            work.update([function, *dask_graphs.layers_of(function)])
+        elif is_result and function.reader is not None:
+            work.add(function)
+    return work
+
+
+def _groups(work: Mapping[str, Iterable[Hashable]]) -> list[list[str]]:
+    """Return the groups of several names that are connected by common work."""
+    users = collections.defaultdict(list)
+    for name, items in work.items():
+        for item in items:
+            users[item].append(name)
+    groups = []
+    seen = set()
+    for first in work:
+        group = [] if first in seen else [first]
+        seen.add(first)
+        for name in group:
+            others = dict.fromkeys(
+                one for item in work[name] for one in users.pop(item, ()) if one not in seen
+            )
+            seen.update(others)
+            group += others
+        groups.append(group)
+    return [group for group in groups if len(group) > 1]
+
+
+class _JointTasks(layers.Layer):
+    """The tasks of several layers, which compute what they share only once."""
+
+    def __init__(self, members: Sequence[ArrayLayer], needs: _Needs) -> None:
+        self.name = f"coterie-request-{uuid.uuid4()}"
+        self._members = members
+        self._needs = needs
+        self._arrays = [array for member in members for array in member.arrays]
+
+    def local(self) -> dict[Hashable, object]:
+        if dask_tasks.persisted_inputs(self._arrays):
+            tasks = self._planned if all(map(dask_tasks.is_with_default_client, self._arrays)) else None
+            if tasks is not None:
+                standalone = import_module("coterie._engine.dask").standalone(tasks)
+                return dask_tasks.futures_in(self._arrays) | dict(standalone)
+        if not self._can_be_whole():
+            self._warn_of_repeats()
+            return {key: task for member in self._members for key, task in member.items()}
+        joint: dict[Hashable, object] = {self.name: (WholeTask(self._arrays),)}
+        first = 0
+        for member in self._members:
+            joint |= member.from_wholes(self.name, first)
+            first += len(member.arrays)
+        return joint
+
+    def remote(self) -> Mapping[Hashable, Task] | str:
+        tasks = self._planned
+        return (
+            "Dask's client cannot send these arrays to its workers, so this process computes them"
+            if tasks is None
+            else tasks
+        )
+
+    def sent(self) -> dict[Hashable, object]:
+        if self._planned is not None or (self._shares_function and self._can_be_whole()):
+            return super().sent()
+        # Let each layer find its own way to the workers.
+        self._warn_of_repeats()
+        return {key: task for member in self._members for key, task in member.sent().items()}
+
+    @functools.cached_property
+    def _planned(self) -> Mapping[Hashable, Task] | None:
+        may_write = all(member.may_write for member in self._members)
+        tasks = dask_tasks.plan(self._arrays, may_write=may_write)
+        if tasks is None:
+            return None
+        return {key: task for member in self._members for key, task in member.from_planned(tasks).items()}
+
+    def _can_be_whole(self) -> bool:
+        """Whether one task may compute all arrays here, without work or memory that the request does not need."""
+        if dask_tasks.persisted_inputs(self._arrays):
+            return False
+        inner = [member for member in self._members if not self._needs.is_result(member)]
+        sizes = (array.nbytes for member in inner for array in member.arrays)
+        # An array of unknown length is computed whole in any case.
+        size = sum(size for size in sizes if not math.isnan(size))
+        return size <= WHOLE_MAX and all(map(self._needs.is_needed, inner))
+
+    @functools.cached_property
+    def _shares_function(self) -> bool:
+        return bool(
+            _groups({str(at): _work_of(one, is_result=False) for at, one in enumerate(self._members)})
+        )
+
+    def _warn_of_repeats(self) -> None:
+        if self._shares_function:
+            message = (
+                "Dask computes several arrays separately that come from one function, so they do not belong together "
+                "if its results vary. Call persist() on the function's result first"
+            )
+            warnings.warn(message, RuntimeWarning, stacklevel=1)

@@ -1,0 +1,342 @@
+"""The Dask tasks that compute the chunks of an array."""
+
+from __future__ import annotations
+
+import collections
+import functools
+import math
+import operator
+import pickle
+import threading
+import uuid
+import weakref
+from abc import abstractmethod
+from collections.abc import Hashable, Mapping, Sequence
+from contextvars import ContextVar
+from dataclasses import replace
+from importlib import import_module
+from itertools import pairwise
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+
+from coterie._engine import layers
+from coterie._engine.scope import default_client, has_default_client, is_future, is_instance
+from coterie.array._core import calls, chunking, dask_graphs, running
+from coterie.array._core.base import Array, is_same, is_unresolved, state_of
+from coterie.array._core.context import ComputeContext
+from coterie.array._core.expressions import Block, Call, Fold, Operation, Scan, flattened, operations_of
+from coterie.array._core.homes import Persisted
+from coterie.array._core.masks import parts_of
+from coterie.array._core.resolver import boxed
+from coterie.array._core.sources import MisdeclaredError
+from coterie.array._core.types import NDArray
+from coterie.exceptions import ConfigError
+
+if TYPE_CHECKING:
+    from distributed import Future
+
+    from coterie._engine.graph import Task
+
+#: The elements of an array, and the bounds of its chunks along each axis.
+Whole = tuple[NDArray, list[list[int]]]
+
+# The name prefix of a task that computes a whole array. Other tasks then slice that array into chunks.
+_WHOLE = "coterie-whole-"
+# The arrays that `token` has named most recently. An equal array reuses the name of one of these.
+_named: collections.deque[weakref.ref[Array]] = collections.deque(maxlen=64)
+
+
+class SchedulerSettings(NamedTuple):
+    """What the program has asked of one of Dask's local schedulers."""
+
+    #: The number of threads: 0 for the calling thread alone, and None for the default.
+    threads: int | None
+    #: The memory limit in bytes.
+    limit: int | None
+
+
+#: The settings of the scheduler that runs this task; None on a worker of a cluster.
+scheduler_settings: ContextVar[SchedulerSettings | None] = ContextVar("scheduler_settings", default=None)
+
+
+class ArrayLayer(layers.Layer):
+    """A layer whose tasks compute arrays. `dask_requests` joins such layers."""
+
+    arrays: Sequence[Array]
+    #: Whether the workers of a cluster can write to all targets of the arrays.
+    may_write = False
+
+    @abstractmethod
+    def own_keys(self) -> list[Hashable]:
+        """Return the keys that other layers may use."""
+
+    @abstractmethod
+    def from_wholes(self, key: str, first: int) -> dict[Hashable, object]:
+        """Return the local tasks if the task `key` gives a `Whole` for each array, from position `first` on."""
+
+    @abstractmethod
+    def from_planned(self, tasks: Mapping[Hashable, Task]) -> Mapping[Hashable, Task]:
+        """Return the tasks for a cluster, given those of the arrays' chunks."""
+
+    def remote(self) -> Mapping[Hashable, Task] | str:
+        if (tasks := plan(self.arrays, may_write=self.may_write)) is not None:
+            return self.from_planned(tasks)
+        reason = "Dask's client cannot send this array to its workers"
+        # This process cannot fetch the elements while the client sends a graph.
+        if any(map(_is_on_dask, persisted_inputs(self.arrays))):
+            raise ConfigError(f"{reason}: compute it with its own method, which runs on their cluster")
+        return f"{reason}, so this process computes it"
+
+
+class ChunkTasks(ArrayLayer):
+    """A task for each chunk of an array."""
+
+    def __init__(self, x: Array) -> None:
+        # Copy `x`, so that a later assignment to it does not change the tasks.
+        self._name = token(x)
+        self.array = x.copy()
+        state_of(self.array).token = self._name
+        state_of(self.array).origin = state_of(x).origin
+        self.arrays = [self.array]
+
+    @functools.cached_property
+    def is_shared(self) -> bool:
+        """Whether the chunks are cut from the result of one task, because each would repeat the work of others."""
+        x = self.array
+        return x.npartitions > 1 and (x.dtype.hasobject or _shares_work(x) or _shares_reads(x))
+
+    def own_keys(self) -> list[Hashable]:
+        return chunk_keys(self.array)
+
+    def local(self) -> dict[Hashable, object]:
+        x = self.array
+        tasks = futures_in([x])
+        if is_with_default_client(x) and (planned := plan([x])) is not None:
+            return tasks | dict(import_module("coterie._engine.dask").standalone(planned))
+        if x.npartitions == 1:
+            return tasks | {(self._name, *(0,) * x.ndim): (_ChunkTask([x]),)}
+        if self.is_shared:
+            whole = _WHOLE + self._name
+            return tasks | {whole: (WholeTask([x]),)} | self.from_wholes(whole, 0)
+        cuts = [chunking.cuts(parts) for parts in x.chunks]
+        blocks = np.ndindex(x.numblocks)
+        return tasks | {(self._name, *block): (_ChunkTask([x], _part(cuts, block)),) for block in blocks}
+
+    def from_wholes(self, key: str, first: int) -> dict[Hashable, object]:
+        blocks = np.ndindex(self.array.numblocks)
+        return {(self._name, *block): (functools.partial(_chunk_of, first, block), key) for block in blocks}
+
+    def from_planned(self, tasks: Mapping[Hashable, Task]) -> Mapping[Hashable, Task]:
+        return {key: tasks[key] for key in self.own_keys()}
+
+    def remote(self) -> Mapping[Hashable, Task] | str:
+        node = state_of(self.array).node
+        return "" if node is not None and node.is_memory else super().remote()
+
+
+def chunk_keys(x: Array) -> list[Hashable]:
+    """Return the key of each chunk, in C order."""
+    name = token(x)
+    return [(name, *block) for block in np.ndindex(x.numblocks)]
+
+
+def token(x: Array) -> str:
+    """Return a name for an array. An array that was built in the same way as a recently named one gets the same name.
+
+    xarray compares the names of lazy coordinates in each operation, and computes their elements if these differ.
+    """
+    state = state_of(x)
+    if state.token is None:
+        recent = [other for reference in _named.copy() if (other := reference()) is not None]
+        same = (one for one in recent if is_same(one, x) and (one.chunks, one.dtype) == (x.chunks, x.dtype))
+        tokens = filter(None, (state_of(one).token for one in same))
+        state.token = next(tokens, None) or f"coterie-{uuid.uuid4()}"
+        _named.append(weakref.ref(x))
+    return state.token
+
+
+def _shares_work(x: Array) -> bool:
+    """Whether several chunks need one reduction, one cumulative sum, or one call on whole arrays."""
+    if (node := state_of(x).node) is None:
+        masked = parts_of(x)
+        return masked is None or _shares_work(masked.data) or _shares_work(masked.mask)
+    operations, results = flattened([node])
+    graph = dask_graphs.graph_of(operations, results)
+    return bool(graph and graph.has_shared_tasks) or any(_is_shared(one, x.ndim) for one in operations)
+
+
+def _is_shared(operation: Operation, ndim: int) -> bool:
+    if isinstance(operation, Fold):
+        # A result with fewer axes than the final array is broadcast, so several chunks depend on it.
+        return operation.reduced.count(False) < ndim
+    if isinstance(operation, Call) and not operation.is_elastic:
+        is_large = any(spans for _, spans in operation.inputs)
+        return is_large and all(len(cuts) == 2 for cuts in operation.cuts)
+    return isinstance(operation, Scan)
+
+
+def _shares_reads(x: Array) -> bool:
+    """Whether an array's chunks overlap or split its input chunks, so that those would be read more than twice."""
+    if (node := state_of(x).node) is None or (grid := node.grid()) is None:
+        return False
+    inputs = (pair for one in operations_of(node) if isinstance(one, Call) for pair in one.inputs)
+    spans = (span for _, own in inputs for span in own)
+    neighbors = (pair for span in spans if isinstance(span, tuple) for pair in pairwise(span[1]))
+    if any(start < start2 < end or start2 < end < end2 for (start, end), (start2, end2) in neighbors):
+        return True
+    pieces = [len({*cuts, *chunking.cuts(parts)}) - 1 for cuts, parts in zip(grid, x.chunks, strict=True)]
+    return math.prod(pieces) > 2 * math.prod(len(cuts) - 1 for cuts in grid)
+
+
+# ── Clusters ─────────────────────────────────────────────────────────────────────────────────────────────────────────
+
+
+def plan(arrays: Sequence[Array], *, may_write: bool = False) -> dict[Hashable, Task] | None:
+    """Return the task of each chunk for Dask's workers; None if this process has to compute the arrays."""
+    from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - it loads the pool
+
+    if is_unresolved(list(arrays)) or not all(map(_is_on_dask, persisted_inputs(arrays))):
+        return None
+    layouts = [(token(array), array.chunks, array.dtype) for array in arrays]
+    return cluster.chunk_tasks(list(map(calls.node, arrays)), layouts, may_write=may_write)
+
+
+def _is_on_dask(home: Persisted) -> bool:
+    return is_instance(home.engine, "coterie._engine.dask.DaskCluster")
+
+
+def persisted_inputs(arrays: Sequence[Array]) -> list[Persisted]:
+    """Return the inputs of arrays that are persisted on a cluster."""
+    return [home for home in running.homes_of(arrays) if isinstance(home, Persisted)]
+
+
+def _futures(home: Persisted) -> Sequence[Future]:
+    """Return the futures that hold a persisted input. Dask's client waits for them, and keeps them when publishing."""
+    references: list[Any] = [getattr(piece, "reference", None) for piece in home.pieces.values()]
+    return home.futures or [one for one in references if is_future(one) and one.client is default_client()]
+
+
+def futures_in(arrays: Sequence[Array]) -> dict[Hashable, object]:
+    """Return the futures that hold the persisted inputs of arrays, by their keys."""
+    return {one.key: one for home in persisted_inputs(arrays) for one in _futures(home)}
+
+
+def is_with_default_client(x: Array) -> bool:
+    """Whether an array has persisted inputs, all of which are on the cluster of Dask's default client."""
+    addresses = {home.engine.address for home in persisted_inputs([x])}
+    return len(addresses) == 1 and has_default_client(*addresses)
+
+
+# ── Tasks for this machine ───────────────────────────────────────────────────────────────────────────────────────────
+
+
+def context_of_task(arrays: Sequence[Array], *, is_part: bool = False) -> ComputeContext:
+    """Return the context in which a task computes arrays."""
+    # An unknown scheduler that runs a task on the main thread is a single-threaded one.
+    is_main = threading.current_thread() is threading.main_thread()
+    threads, limit = scheduler_settings.get() or SchedulerSettings(0 if is_main else None, None)
+    # The scheduler's other threads compute the other parts.
+    is_alone = is_part or threads == 0
+    context = running.context_for(arrays, scheduler="sync") if is_alone else running.context_for(arrays)
+    if threads and not is_alone:
+        context = replace(context, threads=threads, remote_threads=0)
+    # Dask does not know `memory_limit`, so programs may rely on its having no effect.
+    return replace(context.for_step(), limit=limit, may_exceed_limit=True)
+
+
+class _LocalTask:
+    """A Dask task that computes arrays."""
+
+    def __init__(self, arrays: Sequence[Array], part: tuple[slice, ...] | None = None) -> None:
+        self._arrays = arrays
+        self._part = part
+
+    def __call__(self) -> object:
+        try:
+            return self._computed(self._arrays)
+        except MisdeclaredError as error:
+            origins = [state_of(x).origin for x in self._arrays]
+            if not error.is_masked or not any(origins):
+                raise
+        pairs = zip(self._arrays, origins, strict=True)
+        return self._computed(
+            [x if origin is None else origin.masked.rechunk(x.chunks) for x, origin in pairs]
+        )
+
+    def _computed(self, arrays: Sequence[Array]) -> object:
+        raise NotImplementedError
+
+    def _selected(self, arrays: Sequence[Array]) -> list[Array]:
+        return [x if self._part is None else x[self._part] for x in arrays]
+
+    def __dask_tokenize__(self) -> object:
+        return list(map(token, self._arrays)), self._part
+
+    def __reduce__(self) -> tuple[object, ...]:
+        from coterie.array._io import pickling  # noqa: PLC0415 - it loads the pool
+
+        # Send the expressions if a worker can compute them. Otherwise compute the elements here, and send those.
+        if (
+            default_client() is not None
+            and (pickled := pickling.expressions(self._selected(self._arrays))) is not None
+        ):
+            return functools.partial, (_compute_there, type(self), pickled, self._part is not None)
+        return functools.partial, (operator.getitem, [self()], 0)
+
+
+class _ChunkTask(_LocalTask):
+    """Returns the elements of a part of an array, or of an array with a single chunk."""
+
+    def _computed(self, arrays: Sequence[Array]) -> object:
+        (x,) = self._selected(arrays)
+        (elements,) = running.run(context_of_task([x], is_part=self._part is not None), [x])
+        return _as_chunk(elements, x)
+
+
+class WholeTask(_LocalTask):
+    """Computes arrays in one request, and returns a `Whole` for each."""
+
+    def _computed(self, arrays: Sequence[Array]) -> list[Whole]:
+        context = context_of_task(arrays)
+        is_unknown = any(math.isnan(x.size) and x.npartitions > 1 for x in arrays)
+        known = running.resolve_all(context, arrays) if is_unknown else arrays
+        return [
+            (_as_chunk(elements, x), _cuts(x, resolved, np.shape(elements)))
+            for x, resolved, elements in zip(arrays, known, running.run(context, known), strict=True)
+        ]
+
+
+def _cuts(x: Array, resolved: Array, shape: tuple[int, ...]) -> list[list[int]]:
+    """Return the bounds of as many chunks as `x` has declared."""
+    if x.npartitions == 1:
+        return [[0, length] for length in shape]
+    chunks = chunking.with_counts(resolved.chunks, x.numblocks) if math.isnan(x.size) else x.chunks
+    return list(map(chunking.cuts, chunks))
+
+
+def _as_chunk(elements: Any, x: Array) -> NDArray:
+    if elements is np.ma.masked:  # this constant does not carry the dtype
+        return np.ma.masked_all((), x.dtype)
+    return np.asanyarray(elements) if x.ndim or not x.dtype.hasobject else boxed(elements)
+
+
+def _compute_there(kind: type[_LocalTask], pickled: bytes, is_part: bool) -> object:
+    arrays = pickle.loads(pickled)  # noqa: S301 - from the worker's client
+    return kind(arrays, () if is_part else None)()
+
+
+def _part(cuts: list[list[int]], block: Block) -> tuple[slice, ...]:
+    return tuple(slice(*cut[at : at + 2]) for cut, at in zip(cuts, block, strict=True))
+
+
+def _chunk_of(position: int, block: Block, wholes: list[Whole]) -> NDArray:
+    return cut_chunk(block, wholes[position])
+
+
+def cut_chunk(block: Block, whole: Whole) -> NDArray:
+    """Return a chunk of a computed array."""
+    elements, cuts = whole
+    if all(len(bounds) == 2 for bounds in cuts):
+        return elements
+    return elements[_part(cuts, block)].copy()  # a copy, so that a chunk does not keep all others alive

@@ -1,0 +1,461 @@
+"""One request is one computation: its outputs belong together, and all its steps keep to its settings."""
+
+from __future__ import annotations
+
+import collections
+import ctypes
+import itertools
+import math
+import threading
+import time
+
+import dask
+import dask.array
+import numpy as np
+import pytest
+import xarray as xr
+from array_routines import STREAMING, WAITING, WHOLE, apply, cases, shapes_for
+from in_process import InProcess
+
+import coterie.array as da
+from coterie.array._core import calls, stored
+from coterie.array._interop import dask_requests
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*(encountered in|degrees of freedom|Casting complex)")
+
+
+class Varying:
+    """A function that returns other numbers for each call, and remembers them."""
+
+    def __init__(self, shape, rows, is_definite=False):
+        self.elements = np.zeros(shape, "f4")
+        self.calls = collections.Counter()
+        self.threads = set()
+        self._rows = rows
+        self._is_definite = is_definite
+        self._seeds = itertools.count()
+
+    def __call__(self, block, block_id):
+        self.calls[block_id] += 1
+        self.threads.add(threading.get_ident())
+        start = block_id[0] * self._rows
+        drawn = np.random.default_rng(next(self._seeds)).uniform(0.1, 0.9, block.shape).astype("f4")
+        if self._is_definite:
+            drawn += len(self.elements) * np.eye(*block.shape, start, "f4")
+        self.elements[start : start + len(block)] = drawn
+        return drawn
+
+    @property
+    def chunks(self):
+        return (self._rows, *self.elements.shape[1:])
+
+    def array(self):
+        return da.zeros(self.elements.shape, "f4", self.chunks).map_blocks(self, dtype="f4")
+
+    def replay(self):
+        """Return an array of the numbers that the calls have returned."""
+        return da.from_array(self.elements, self.chunks).map_blocks(np.copy, dtype="f4")
+
+
+def varying(shape=(40, 3), rows=10):
+    function = Varying(shape, rows)
+    return function, function.array()
+
+
+def persisted_by(persist):
+    return lambda *arrays: [one.compute() for one in persist(*arrays)]
+
+
+def in_containers(*arrays):
+    (results,) = da.compute({"first": arrays[0], "others": [(one,) for one in arrays[1:]]})
+    return [results["first"], *(one for (one,) in results["others"])]
+
+
+REQUESTS = {
+    "compute": lambda *arrays: da.compute(*arrays, threads=1, memory_limit="64 MiB"),
+    "persist": persisted_by(da.persist),
+    "containers": in_containers,
+    "dask.compute": lambda *arrays: dask.compute(*arrays, num_workers=1),
+    "dask.persist": persisted_by(dask.persist),
+}
+
+# ── Every routine ────────────────────────────────────────────────────────────────────────────────────────────────────
+
+# Calls that the tables of `array_routines` lack: with several outputs, or with lengths that depend on the data.
+MORE = """
+apply_gufunc: lambda a: (a.min(-1), a[..., :2]), "(i)->(),(j)", x, output_dtypes=("f4", "f4"), output_sizes={"j": 2}
+sort: x - da.unique(k).mean() + da.unique(x).mean()
+map_blocks: np.sort, x[x[:, 0] > 0.5], dtype="f4"
+histogram: x, 4, (x.min(), x.max())
+bincount: k
+bincount: k, v, minlength=3
+"""
+# These compute their argument, or a part of it, as soon as they are called. That is a request of its own.
+AT_ONCE = """
+histogram: x
+histogram: x, "auto"
+histogram2d: v, v
+histogram2d: v, v, 3, [(v.min(), v.max())] * 2
+histogramdd: (v,)
+percentile quantile nanpercentile nanquantile: x, v[0]
+repeat: x[:2], k[:2], 0
+delete: v, k[:2]
+"""
+LAZY = [*cases(STREAMING), *cases(WAITING), *cases(WHOLE), *cases(MORE), ("ufuncs", "")]
+
+
+def each_case(table):
+    has_fills = pytest.mark.requires(package="bottleneck")
+    each = [pytest.param(*one, marks=[has_fills] if "fill(" in one[1] else []) for one in table]
+    return pytest.mark.parametrize(("name", "arguments"), each)
+
+
+@pytest.fixture
+def functions(monkeypatch):
+    """A function for each source of the tables. With small pieces, the routines treat these sources as large."""
+    monkeypatch.setattr(calls, "PIECE", 1 << 10)
+    shapes = shapes_for(1 << 14, row=128)
+    with xr.set_options(chunk_manager="coterie", use_flox=False):
+        yield {key: Varying(shape, shape[0] // 4, is_definite=key == "s") for key, shape in shapes.items()}
+
+
+def check_routine(name, arguments, request, functions):
+    sources = {key: function.array() for key, function in functions.items()}
+    results = apply(name, arguments, sources)
+    assert not any(function.calls for function in functions.values()), "it is not lazy"
+    computed = REQUESTS[request](*results, *sources.values())
+    assert {count for function in functions.values() for count in function.calls.values()} == {1}
+    replayed = {key: function.replay() for key, function in functions.items()}
+    wanted = da.compute(*apply(name, arguments, replayed), *replayed.values())
+    for actual, expected in zip(computed, wanted, strict=True):
+        if "empty" not in name and "compressed" not in name:
+            np.testing.assert_allclose(actual, expected, rtol=1e-3, atol=1e-4)
+
+
+@pytest.mark.slow
+@each_case(LAZY)
+@pytest.mark.parametrize("request_", REQUESTS)
+def test_the_outputs_of_every_routine_belong_together(name, arguments, request_, functions):
+    check_routine(name, arguments, request_, functions)
+
+
+@each_case(cases(MORE))
+@pytest.mark.parametrize("request_", ["compute", "dask.persist"])
+def test_the_outputs_of_routines_with_several_runs_belong_together(name, arguments, request_, functions):
+    check_routine(name, arguments, request_, functions)
+
+
+@each_case(cases(AT_ONCE))
+def test_the_listed_routines_compute_at_once(name, arguments, functions):
+    apply(name, arguments, {key: function.array() for key, function in functions.items()})
+    assert any(function.calls for function in functions.values())
+
+
+@pytest.mark.slow
+@each_case(LAZY)
+@pytest.mark.parametrize("compute", [da.compute, dask.compute], ids=["coterie", "dask"])
+def test_no_routine_starts_a_thread_for_a_request_without_threads(
+    name, arguments, compute, functions, monkeypatch
+):
+    results = apply(name, arguments, {key: function.array() for key, function in functions.items()})
+    monkeypatch.setattr(threading.Thread, "start", lambda _: pytest.fail("a thread was started"))
+    compute(*results, scheduler="sync")
+    assert {one for function in functions.values() for one in function.threads} <= {threading.get_ident()}
+
+
+@pytest.mark.parametrize("function", [da.sort, da.median, lambda x: da.unique(x, return_counts=True)])
+@pytest.mark.parametrize("threads", [1, 3])
+@pytest.mark.parametrize("compute", [da.compute, dask.compute], ids=["coterie", "dask"])
+def test_functions_of_whole_arrays_take_the_threads_of_the_request(function, threads, compute, monkeypatch):
+    monkeypatch.setattr(calls, "PIECE", 1 << 10)
+    counts = []
+    in_threads = type(da._core.context.current_context()).map
+
+    def noting(context, *args):
+        counts.append(context.threads)
+        return in_threads(context, *args)
+
+    monkeypatch.setattr(da._core.context.ComputeContext, "map", noting)
+    compute(function(da.from_array(np.arange(1e4) % 97, 1000)), num_workers=threads)
+    assert set(counts) == {threads}
+
+
+# ── Memory ───────────────────────────────────────────────────────────────────────────────────────────────────────────
+
+
+class Allocations(ctypes.Structure):
+    """glibc's `mallinfo2`."""
+
+    _fields_ = tuple((f"field{number}", ctypes.c_size_t) for number in range(10))
+
+
+def allocated():
+    """Return the bytes that NumPy and the engine hold: in mappings of their own, and in the heaps."""
+    mallinfo = ctypes.CDLL(None).mallinfo2
+    mallinfo.restype = Allocations
+    counts = mallinfo()
+    return counts.field4 + counts.field7
+
+
+def has_mallinfo():
+    try:
+        return allocated() > 0
+    except (AttributeError, OSError, TypeError):
+        return False
+
+
+class Stalling:
+    """A source whose first read lasts until no other read has come for a while. It then notes the memory in use."""
+
+    dtype = np.dtype("f4")
+    elements = np.random.default_rng(0).uniform(0.1, 0.9, 1 << 16).astype("f4")
+
+    def __init__(self, shape, stall):
+        self.shape = shape
+        self.ndim = len(shape)
+        self.chunks = (max(len(self.elements) // math.prod(shape[1:]), 1), *shape[1:])
+        self._stall = stall
+
+    def __getitem__(self, part):
+        self._stall.read()
+        rows = len(range(self.shape[0])[part[0]])
+        return np.resize(self.elements, (rows, *self.shape[1:]))[(slice(None), *part[1:])]
+
+
+class Stall:
+    def __init__(self):
+        self.used = 0
+        self._before = allocated()
+        self._first = threading.Lock()
+        self._another = threading.Event()
+
+    def read(self):
+        if not self._first.acquire(blocking=False):
+            self._another.set()
+            return
+        while self._another.wait(0.05):
+            self._another.clear()
+        self.used = allocated() - self._before
+
+
+needs_mallinfo = pytest.mark.skipif(
+    not has_mallinfo(), reason="only glibc tells how much memory is allocated"
+)
+
+
+@pytest.mark.slow
+@needs_mallinfo
+@each_case([*cases(STREAMING), *cases(WAITING)])
+def test_the_memory_limit_holds_for_every_routine_while_a_read_stalls(name, arguments, monkeypatch):
+    monkeypatch.setattr(calls, "PIECE", 1 << 16)
+    monkeypatch.setattr(stored, "_SHORT_READ", 1)
+    stall = Stall()
+    sources = {key: Stalling(shape, stall) for key, shape in shapes_for(100 << 16).items()}
+    with xr.set_options(chunk_manager="coterie", use_flox=False):
+        arrays = {key: da.from_array(one, one.chunks, lock=False) for key, one in sources.items()}
+        sums = [one.real.sum() for one in apply(name, arguments, arrays)]
+    stall.__init__()
+    da.compute(*sums, threads=2, memory_limit="24 MiB")
+    assert stall.used < 24 << 20
+
+
+@needs_mallinfo
+@pytest.mark.parametrize("function", [da.sum, da.std, da.argmax])
+def test_partial_results_do_not_pile_up_behind_a_stalled_read(function, monkeypatch):
+    monkeypatch.setattr(stored, "_SHORT_READ", 1)
+    stall = Stall()
+    source = Stalling((40, 1 << 16), stall)
+    result = function(da.from_array(source, source.chunks, lock=False), axis=0)
+    limited = result.compute(threads=2, memory_limit="12 MiB")
+    assert 0 < stall.used < 12 << 20
+    np.testing.assert_array_equal(limited, result.compute(threads=1))
+
+
+@pytest.mark.parametrize("length", [1, np.nan])
+def test_the_limit_decides_how_many_blocks_are_in_use(length):
+    running = threading.Semaphore(2)
+
+    def first(block):
+        assert running.acquire(blocking=False)
+        time.sleep(0.005)
+        running.release()
+        return block[:1].copy()
+
+    x = da.ones(1 << 20, chunks=1 << 17).map_blocks(first, chunks=((length,) * 8,), meta=np.empty(0))
+    assert x.compute(threads=8, memory_limit="2.5 MiB").tolist() == [1] * 8
+
+
+def test_a_block_of_unknown_length_that_exceeds_the_limit_still_runs():
+    x = da.ones(1 << 18, chunks=1 << 17).map_blocks(np.unique, chunks=((np.nan,) * 2,), meta=np.empty(0))
+    assert x.compute(memory_limit="64 KiB").tolist() == [1, 1]
+
+
+@pytest.mark.parametrize("minlength", [3, 10])
+@pytest.mark.parametrize("is_weighted", [False, True])
+def test_counts_with_minlength_keep_no_blocks(minlength, is_weighted, monkeypatch):
+    monkeypatch.setattr(calls, "PIECE", 8)
+    monkeypatch.setattr(da._core.spilling, "keep", lambda *_: pytest.fail("blocks were kept"))
+    function, x = varying((40,))
+    counts = da.bincount((x * 10).astype(int), x if is_weighted else None, minlength).compute()
+    weights = function.elements if is_weighted else None
+    np.testing.assert_allclose(counts, np.bincount((function.elements * 10).astype(int), weights, minlength))
+
+
+# ── Functions with several outputs ───────────────────────────────────────────────────────────────────────────────────
+
+
+@pytest.mark.parametrize("engine", [None, InProcess()], ids=["here", "cluster"])
+@pytest.mark.parametrize("dtype", ["f4", "i1", "c16", "U3", "M8[s]", ">i4", object, str])
+@pytest.mark.parametrize("chunks", [(3, 4, -1), -1])
+def test_a_generalized_ufunc_runs_once_for_all_outputs(dtype, chunks, engine, tmp_path):
+    elements = np.arange(7 * 5 * 3).reshape(7, 5, 3)
+
+    def several(a):
+        (tmp_path / str(a.flat[0])).touch(exist_ok=False)
+        return a.sum(-1) > 99, a[..., ::-1].astype(dtype), a[..., :, None] * a[..., None, :]
+
+    x = da.from_array(elements, chunks)
+    outputs = da.apply_gufunc(several, "(i)->(),(i),(i,i)", x, output_dtypes=(bool, dtype, int))
+    computed = da.compute(*outputs, engine=engine)
+    (tmp_path / "0").unlink()
+    for actual, wanted in zip(computed, several(elements), strict=True):
+        assert actual.tolist() == wanted.tolist()
+
+
+def test_a_wrong_output_raises_only_if_it_is_used():
+    def several(a):
+        return a.sum(-1), a.mean(-1), a
+
+    x = da.arange(6, chunks=2).reshape(3, 2)
+    total, mean, flat = da.apply_gufunc(several, "(i)->(),(),()", x, output_dtypes=(int, int, int))
+    assert total.compute().tolist() == [1, 5, 9]
+    with pytest.raises(TypeError, match="several gave elements of dtype float64"):
+        mean.compute()
+    with pytest.raises(ValueError, match="several gave an array of shape"):
+        flat.compute()
+
+
+# ── Dask's functions ─────────────────────────────────────────────────────────────────────────────────────────────────
+
+THROUGH_DASK = {
+    "xarray": lambda x, y: [one.values for one in dask.compute(xr.DataArray(x), xr.DataArray(y))],
+    "a Dask array": lambda x, y: dask.compute(x, dask.array.map_blocks(np.copy, y, dtype=bool)),
+    "one Dask array": lambda x, y: dask.array.stack([x, da.tile(y[:, None], 3)]).compute(),
+    "delayed chunks": lambda x, y: map(
+        np.concatenate, dask.compute([*x.to_delayed().flat], [*y.to_delayed()])
+    ),
+    "processes": lambda x, y: dask.compute(x, y, scheduler="processes", num_workers=1),
+    "no optimization": lambda x, y: dask.compute(x, y, optimize_graph=False),
+    "among others": lambda x, y: dask.compute(x, dask.array.ones(2), y)[::2],
+}
+
+
+@pytest.mark.parametrize(
+    "way", [pytest.param(one, marks=[pytest.mark.slow] * (one == "processes")) for one in THROUGH_DASK]
+)
+def test_arrays_in_one_graph_of_dask_share_a_function(way):
+    function, x = varying()
+    rows, labels = THROUGH_DASK[way](x, x[:, 0] > 0.5)
+    np.testing.assert_array_equal(rows[:, 0] > 0.5, labels.reshape(40, -1)[:, 0])
+    assert set(function.calls.values()) == {1}
+
+
+def test_lazy_writes_that_dask_computes_together_share_a_function(tmp_path):
+    function, x = varying()
+    writes = [
+        xr.Dataset({"a": (("row", "column"), one)}).to_zarr(
+            tmp_path / name, compute=False, consolidated=False
+        )
+        for name, one in (("x", x), ("y", -x))
+    ]
+    dask.compute(*writes)
+    assert set(function.calls.values()) == {1}
+    np.testing.assert_array_equal(da.from_zarr(tmp_path / "y", "a").compute(), -function.elements)
+
+
+def test_dask_reads_a_source_once_for_several_results():
+    reads = []
+
+    class Source:
+        shape = (4,)
+        dtype = np.dtype(float)
+
+        def __getitem__(self, part):
+            reads.append(part)
+            return np.arange(4.0)[part]
+
+    x = da.from_array(Source(), 4)
+    assert dask.compute(x.min(), x.max()) == (0, 3)
+    assert len(reads) == 1
+
+
+def test_dask_computes_no_chunks_that_its_request_does_not_need():
+    function, x = varying()
+    with pytest.warns(RuntimeWarning, match="separately.*persist"):
+        dask.array.stack([x, -x])[:, 0].compute()
+    assert list(function.calls) == [(0, 0)]
+
+
+def test_large_arrays_that_dask_processes_further_still_stream(monkeypatch):
+    monkeypatch.setattr(dask_requests, "WHOLE_MAX", 100)
+    function, x = varying()
+    with pytest.warns(RuntimeWarning, match="separately.*persist"):
+        dask.array.stack([x, -x]).compute()
+    assert set(function.calls.values()) == {2}
+
+
+# ── Other objects among the arguments ────────────────────────────────────────────────────────────────────────────────
+
+
+@pytest.mark.parametrize("request_", [da.compute, da.persist])
+def test_the_arrays_of_xarray_objects_join_the_request(request_):
+    function, x = varying()
+    labeled = xr.DataArray(x, dims=("row", "column")).assign_coords(first=("row", x[:, 0]))
+    given = [labeled, {"set": labeled.to_dataset(name="a") * 2}, labeled.variable, x]
+    ((array, others, variable, plain),) = request_(given, threads=1)
+    for actual in (array, others["set"].a / 2, variable, plain):
+        np.testing.assert_array_equal(actual, function.elements)
+    np.testing.assert_array_equal(array["first"], function.elements[:, 0])
+    assert set(function.calls.values()) == {1}
+    assert isinstance(labeled.data, da.Array)
+
+
+def test_delayed_objects_in_containers_are_computed_together():
+    threads = []
+    shared = dask.delayed(lambda: threads.append(threading.get_ident()) or 5)()
+    assert da.compute([shared + 1, {"a": shared + 2}], shared, scheduler="sync") == ([6, {"a": 7}], 5)
+    assert threads == [threading.get_ident()]
+
+
+def test_bags_in_containers_are_computed():
+    bag = pytest.importorskip("coterie.bag").range(3, npartitions=1)
+    assert da.compute([bag.sum(), da.ones(2).sum()], bag) == ([3, 2], [0, 1, 2])
+
+
+def test_one_progress_bar_serves_all_runs():
+    reports = []
+    _, x = varying()
+    da.unique(x[x > 0.5]).compute(progress=lambda done, _: reports.append(done))
+    assert reports == sorted(set(reports))
+    assert reports[-1] == 100
+
+
+# ── Masks ────────────────────────────────────────────────────────────────────────────────────────────────────────────
+
+RAIN = np.ma.masked_equal([1.0, 2.0, -999.0, 4.0], -999.0)
+
+
+@pytest.mark.parametrize("function", [da.ma.count, da.ma.getmaskarray])
+def test_an_undeclared_mask_is_refused_and_not_miscounted(function):
+    read = da.from_delayed(dask.delayed(RAIN.copy)(), (4,), float)
+    mapped = da.from_array(RAIN.data, 2).map_blocks(np.ma.masked_less, 0, dtype=float)
+    for x in (read, mapped + 1):
+        with pytest.raises(TypeError, match="masked elements"):
+            function(x).compute()
+    plain = da.from_array(RAIN.data, 2).map_blocks(np.copy, dtype=float)
+    np.testing.assert_array_equal(function(plain).compute(), getattr(np.ma, function.__name__)(RAIN.data))
+
+
+def test_a_masked_array_of_dask_keeps_its_fill_value():
+    x = da.from_dask(dask.array.from_array(RAIN, 2))
+    assert da.ma.filled(x[1:]).compute()[1] == (x + 1).compute().fill_value == -999
