@@ -10,6 +10,7 @@ import os
 import random
 import signal
 import time
+import warnings
 from pathlib import Path
 
 import dask
@@ -89,6 +90,41 @@ def test_a_client_computes_and_persists_arrays(client, program) -> None:
         assert result.size == 0 or np.all(
             abs(result - expected) <= abs(expected - expected) + (expected.dtype.kind == "f" and 1e-9)
         )
+
+
+@pytest.mark.filterwarnings("ignore:Dask's client cannot send")
+@pytest.mark.parametrize("is_selected", [False, True])
+@pytest.mark.parametrize("way", ["compute", "persist", "dask.compute", "dask.persist"])
+def test_arrays_that_a_client_computes_together_share_a_function(client, way, is_selected, tmp_path) -> None:
+    def draw(block, block_id):
+        (tmp_path / str(block_id[0])).touch(exist_ok=False)
+        return np.random.default_rng().normal(size=block.shape)
+
+    x = da.zeros((400, 3), chunks=(100, 3)).map_blocks(draw, dtype=float)
+    arrays = [x, x[x > 0] if is_selected else x * 2]
+    rows, derived = {
+        "compute": lambda: client.gather(client.compute(arrays)),
+        "persist": lambda: map(np.asarray, client.persist(arrays)),
+        "dask.compute": lambda: dask.compute(*arrays),
+        "dask.persist": lambda: map(np.asarray, dask.persist(*arrays)),
+    }[way]()
+    np.testing.assert_array_equal(derived, rows[rows > 0] if is_selected else rows * 2)
+
+
+@pytest.mark.parametrize("lazy", [da.ones(2).sum(), bag.range(3, npartitions=1).sum()], ids=["array", "bag"])
+def test_an_unused_client_is_mentioned_once(lazy) -> None:
+    with new_client() as unused, warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        lazy.compute(scheduler="threads")
+        lazy.compute(engine=unused)
+        with coterie.use_engine(None):
+            lazy.compute()
+        assert not [one for one in caught if "Client is active" in str(one.message)]
+        lazy.compute()
+        lazy.compute()
+    (warning,) = (one for one in caught if "Client is active" in str(one.message))
+    assert "engine=client" in str(warning.message)
+    assert warning.filename == __file__
 
 
 def test_a_persisted_dataset_stays_on_the_workers(client) -> None:

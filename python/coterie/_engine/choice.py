@@ -11,6 +11,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from coterie._base.contexts import contextmanager
+from coterie._base.system import at_fork
 from coterie._base.warning import warn_caller
 from coterie._engine.scope import chosen, default_client, is_client, is_dask_worker, task_options
 from coterie.exceptions import ConfigError
@@ -23,7 +24,7 @@ ALONE = ("sync", "synchronous", "single-threaded")
 LOCAL = (*ALONE, "threads", "threading", "processes", "multiprocessing")
 
 _T = TypeVar("_T")
-_unused_clients: weakref.WeakSet[object] = weakref.WeakSet()
+_mentioned_clients: weakref.WeakSet[object] = weakref.WeakSet()
 
 
 class Chosen(NamedTuple):
@@ -52,18 +53,27 @@ def choose(engine: object, scheduler: object, home: Callable[[], object]) -> Any
     return engine if engine is not None or scheduler in LOCAL else home() or default_engine()
 
 
-def warn_of_unused_client() -> None:
-    """Tell the program, once for each client, that a computation leaves Dask's default client unused."""
+def warn_of_unused_client(is_used: Callable[[], bool] = lambda: False) -> None:
+    """Tell the program, once for each client, that a computation in this process leaves Dask's default client unused."""
     client = default_client()
-    if client is None or client in _unused_clients or chosen.get() is not None or is_dask_worker():
+    if client is None or client in _mentioned_clients or chosen.get() is not None or is_dask_worker():
         return
-    if import_module("dask.config").get("scheduler", None) in LOCAL:
+    if import_module("dask.config").get("scheduler", None) in LOCAL or is_used():
         return
-    _unused_clients.add(client)
+    _mentioned_clients.add(client)
     warn_caller(
         "a distributed.Client is active, but this is computed on this machine. To use its cluster, pass engine=client, "
         'or enter `with coterie.use_engine(client):`. To stay here without this warning, pass scheduler="threads"'
     )
+
+
+def _forget_client() -> None:
+    if (client := default_client()) is not None:
+        _mentioned_clients.add(client)
+
+
+# A forked child cannot use its parent's client.
+at_fork(after_in_child=_forget_client)
 
 
 def opened(engine: object, processes: int | None = None) -> Engine:

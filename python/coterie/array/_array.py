@@ -24,7 +24,7 @@ from coterie.array._core.earlier import also_accepts
 from coterie.array._core.masks import has_mask, is_masked
 from coterie.array._core.resolver import boxed
 from coterie.array._core.types import ArrayLike, ChunksLike, DTypeLike, Function, NDArray, Shape
-from coterie.array._interop import dask, picture, protocols, xarray_hooks
+from coterie.array._interop import dask, dask_tasks, picture, protocols, xarray_hooks
 from coterie.array._interop.dask import from_dask
 from coterie.array._io import files, storing
 from coterie.array._routines import (
@@ -712,12 +712,12 @@ class Array(interface.Array):
     to_delayed = dask.to_delayed
     to_dask_array = dask.to_dask_array
     to_dask_dataframe = dask.to_dask_dataframe
-    name = _name = property(dask.token)
+    name = _name = property(dask_tasks.token)
     __class__ = property(dask.apparent_class)
     __dask_graph__ = dask.tasks
     __dask_keys__ = dask.keys
     __dask_layers__ = dask.layer_names
-    __dask_tokenize__ = dask.token
+    __dask_tokenize__ = dask_tasks.token
     __dask_postcompute__ = dask.postcompute
     __dask_postpersist__ = dask.postpersist
     __dask_scheduler__ = property(layers.threaded_scheduler)

@@ -57,6 +57,6 @@ def cumreduction(
     if dtype is None:
         dtype = func(np.ones((1,) * x.ndim, x.dtype), **settings).dtype
     result = calls.along(
-        lambda lines: func(lines, **settings), "scan", x, [one], [known_shape(x)[one]], dtype
+        lambda lines: func(lines, **settings), "scan", x, [one], [known_shape(x)[one]], dtype, is_opaque=True
     )
     return result.rechunk(x.chunks) if out is None else write(out, result, "unsafe")

@@ -103,6 +103,34 @@ def test_a_materialized_layer_keeps_its_mapping_and_pickles_it() -> None:
     assert dict(pickle.loads(pickle.dumps(graph))) == {"key": "pickled"}
 
 
+def test_a_request_gathers_graphs_whose_layers_can_be_joined() -> None:
+    first = dask.delayed(1, name="first")
+    expression = dask.base.collections_to_expr([first, first + 1])
+    assert borrowed_dask.graphs_in(expression)[0][1] == ["first"]
+    joined = borrowed_dask.with_layers_joined(expression, {"first": ("joint", {"first": 5})})
+    assert dask.get(joined.optimize(), joined.__dask_keys__()) == ((5,), (6,))
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_synchronous", "is_default"),
+    [({}, False, True), ({"num_workers": 3}, False, False), ({"scheduler": "sync"}, True, False)],
+)
+def test_local_schedulers_pass_their_executor_to_get_async(
+    settings, is_synchronous, is_default, monkeypatch
+) -> None:
+    executors = []
+
+    def get_async(submit, *_, **__):
+        executors.append(submit.__self__)
+        return [None]
+
+    for module in (dask.local, dask.threaded):
+        monkeypatch.setattr(module, "get_async", get_async)
+    dask.compute(dask.delayed(1), **settings)
+    assert borrowed_dask.is_synchronous(*executors) == is_synchronous
+    assert borrowed_dask.is_default_pool(*executors) == is_default
+
+
 def test_an_array_has_its_meta_and_chunks_in_private_attributes() -> None:
     x = dask.array.ones(4, chunks=2, dtype="f4")
     assert borrowed_dask.meta_of(x).dtype == "f4"

@@ -241,7 +241,8 @@ class TestDasksDefaultClient:
         total = da.sum(x)
         assert total.compute() == 6
         assert total.compute(scheduler="sync") == 6
-        assert da.from_dask(x).sum().compute() == 0
+        with pytest.warns(RuntimeWarning, match="Client is active"):
+            assert da.from_dask(x).sum().compute() == 0
         assert pickle.loads(pickle.dumps(total)).compute() == 0
         with dask.config.set(scheduler="sync"):
             assert da.sum(x).compute() == 0

@@ -115,3 +115,18 @@ def test_the_extremes_of_selected_dates_and_complex_numbers(dtype: str) -> None:
     assert (x[mask].min().compute(), x[mask].max().compute()) == (values[4], values[3])
     with pytest.raises(ValueError, match="no identity"):
         x[mask & ~mask].max().compute()
+
+
+@pytest.mark.parametrize("threads", [1, 2, 5, 32])
+@pytest.mark.parametrize("kind", ["random", "ordered", "few", "equal", "nan"])
+def test_a_vector_is_sorted_with_any_number_of_threads(kind, threads, monkeypatch):
+    monkeypatch.setattr(calls, "PIECE", 200)
+    drawn = np.random.default_rng(0).normal(size=5003)
+    elements = {
+        "random": drawn,
+        "ordered": np.arange(5003)[::-1],
+        "few": drawn.astype("i1"),
+        "equal": np.ones(5003, "f4"),
+        "nan": np.where(drawn > -0.5, np.nan, drawn),
+    }[kind]
+    np.testing.assert_array_equal(da.sort(da.asarray(elements)).compute(threads=threads), np.sort(elements))

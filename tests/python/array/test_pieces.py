@@ -81,7 +81,7 @@ def test_only_the_delayed_objects_that_are_needed_are_computed() -> None:
     assert sorted(read) == list(range(20))
 
 
-@pytest.mark.parametrize(("minlength", "passes"), [(7, 1), (9, 1), (6, 2), (0, 2)])
+@pytest.mark.parametrize(("minlength", "passes"), [(7, 1), (9, 1), (6, 1), (0, 2)])
 def test_counts_within_minlength_take_one_pass(minlength: int, passes: int) -> None:
     data = np.arange(200) % 7
     source = Counted(data)

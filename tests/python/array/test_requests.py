@@ -301,6 +301,29 @@ def test_counts_with_minlength_keep_no_blocks(minlength, is_weighted, monkeypatc
     np.testing.assert_allclose(counts, np.bincount((function.elements * 10).astype(int), weights, minlength))
 
 
+def noise(shape):
+    return np.random.default_rng().random(shape)
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda x: da.reduction(x, lambda a, **rest: noise(a.sum(**rest).shape), np.mean, axis=1),
+        lambda x: da.reduction(x, np.sum, lambda a, **rest: noise(a.sum(**rest).shape), axis=1),
+        lambda x: da.reductions.cumreduction(lambda a, axis: noise(a.shape), None, 0, x, 0),
+        lambda x: da.pad(x, 2, lambda line, *_: np.copyto(line, noise(line.shape))),
+        lambda x: da.apply_along_axis(lambda line: noise(line.shape), 0, x),
+        lambda x: da.frompyfunc(lambda _: noise(1)[0], 1, 1)(x).astype(float),
+        lambda x: x.map_overlap(lambda a: noise(a.shape), 1, "none"),
+    ],
+)
+@pytest.mark.parametrize("compute", [da.compute, dask.compute], ids=["coterie", "dask"])
+def test_the_function_that_a_routine_takes_runs_once(call, compute):
+    result = call(da.ones((20, 6), chunks=(5, 3)))
+    selected, everything = compute(result[result > 0.5], result)
+    np.testing.assert_array_equal(selected, everything[everything > 0.5])
+
+
 # ── Functions with several outputs ───────────────────────────────────────────────────────────────────────────────────
 
 

@@ -51,4 +51,4 @@ def test_a_mask_of_samples_and_targets_is_computed_once() -> None:
     table = da.from_array(data, (25, 3)).map_blocks(noted, meta=data[:0])
     x, y = table[:, :2], table[:, 2]
     ml.LinearRegression().fit(x[y > 0], y[y > 0])
-    assert len(read) == 8  # one pass counts the rows, and one reads them
+    assert len(read) == 4

@@ -12,7 +12,7 @@ import numpy as np
 from coterie._coterie import ArrayBlock, ArrayNode
 from coterie.array._core import chunking
 from coterie.array._core.base import Array, from_node, known_shape, state_of, with_chunks
-from coterie.array._core.expressions import Block, BlockFunction, Call, Region, View, last_operation
+from coterie.array._core.expressions import Block, BlockFunction, Call, Opaque, Region, View, last_operation
 from coterie.array._core.masks import is_masked, refuse_mask
 from coterie.array._core.nested import Nested
 from coterie.array._core.sources import check_plain, check_unmasked, declared
@@ -104,15 +104,19 @@ def on_blocks(
     dtype: DTypeLike | None,
     chunks: Sequence[tuple[int, ...]] | None = None,
     borrows: bool = True,
+    *,
+    is_opaque: bool = False,
 ) -> Array:
     """Return an array that a function computes block by block; `cuts` are the blocks' bounds along each axis.
 
     `borrows` promises that the function neither changes nor keeps its inputs. The result has one chunk by default.
+    `is_opaque` says that the function runs a user's code: see `Opaque`.
     """
     shape = [cut[-1] for cut in cuts]
     dtype = np.dtype(dtype)
     nodes = [(node(array), spans) for array, spans in inputs]
     call = wrap(function, name, [array.dtype for array, _ in inputs], dtype)
+    call = Opaque(call.call) if is_opaque else call
     expression = ArrayNode.call(call, name, nodes, shape, dtype.str, cuts, elastic=False, borrows=borrows)
     return from_node(expression, chunks or [(length,) for length in shape], dtype)
 
@@ -149,6 +153,8 @@ def whole(
     chunks: Chunks,
     dtype: DTypeLike | None,
     overwrites: bool = False,
+    *,
+    is_opaque: bool = False,
 ) -> Array:
     """Return an array that is computed by a single call of a function on whole arrays.
 
@@ -163,7 +169,7 @@ def whole(
 
     inputs = [(array, [None] * array.ndim) for array in arrays]
     cuts = [[0, sum(parts)] for parts in chunks]
-    return on_blocks(apply, name, inputs, cuts, dtype, chunks, borrows=not overwrites)
+    return on_blocks(apply, name, inputs, cuts, dtype, chunks, borrows=not overwrites, is_opaque=is_opaque)
 
 
 PIECE = 1 << 19  # about how many elements one call of a function gets, in all of its inputs together
@@ -319,6 +325,8 @@ def along(
     axes: Sequence[int],
     lengths: Sequence[int],
     dtype: DTypeLike | None,
+    *,
+    is_opaque: bool = False,
 ) -> Array:
     """Return an array that a function computes on blocks, each of which spans `axes` entirely.
 
@@ -336,7 +344,7 @@ def along(
             return function(blocks[0])
 
     chunks = [(new[axis],) if axis in axes else parts for axis, parts in enumerate(array.chunks)]
-    return on_blocks(apply, name, [(array, spans)], cuts, dtype, chunks)
+    return on_blocks(apply, name, [(array, spans)], cuts, dtype, chunks, is_opaque=is_opaque)
 
 
 def node(array: Array) -> ArrayNode:

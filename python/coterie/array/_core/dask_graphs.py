@@ -259,7 +259,8 @@ def _arguments(operations: Sequence[Operation]) -> list[Argument]:
     ]
 
 
-def _client_of(operations: Sequence[Operation]) -> Any:
+def client_of(operations: Sequence[Operation]) -> Any:
+    """Return the open client that computes the inputs from Dask, if there is one."""
     clients = (one.client for one in functions_in(operations) if isinstance(one, Chunks))
     return next((client for client in clients if client is not None and client.status == "running"), None)
 
@@ -269,7 +270,7 @@ def connected(nodes: Sequence[ArrayNode], engine: Any = None) -> list[ArrayNode]
     operations, results = flattened(nodes) if _alive else ([], [])
     if (graph := graph_of(operations, results)) is None:
         return list(nodes)
-    if engine is None and (client := _client_of(operations)) is not None:
+    if engine is None and (client := client_of(operations)) is not None:
         graph.run_on(client)
     run = _Run(graph)
     for argument in _arguments(operations):

@@ -42,7 +42,7 @@ from coterie.array._core.reading import reading
 from coterie.array._core.resolver import Resolver, Unresolved, unresolved_of
 from coterie.array._core.sources import MisdeclaredError, Reader, check_plain, declared, dtype_of, fitting
 from coterie.array._core.types import Chunks, ChunksLike, DType, NDArray, Shape
-from coterie.array._core.unresolved import AwaitsElements, promise, resolved_inputs
+from coterie.array._core.unresolved import AwaitsElements, promise, resolved_inputs, steps_of
 
 if TYPE_CHECKING:
     from distributed import Client, Future
@@ -221,6 +221,14 @@ def reads_dask_array(array: Array) -> bool:
     """Whether computing an array computes the chunks of a Dask array."""
     functions = functions_in(operations_of(*map(calls.node, resolved_inputs(array))))
     return any(isinstance(one, dask_graphs.Chunks) and is_dask_array(one.collection) for one in functions)
+
+
+def uses_client(array: Array) -> bool:
+    """Whether Dask's default client computes an input of an array."""
+    operations = operations_of(*map(calls.node, resolved_inputs(array)))
+    return dask_graphs.client_of(operations) is not None or any(
+        isinstance(one, _Blocks) for one in steps_of(array)
+    )
 
 
 def has_masked_chunks(thing: Any) -> bool:

@@ -24,6 +24,7 @@ from coterie.array._core import (
     containers,
     dask_graphs,
     dask_settings,
+    foreign,
     homes,
     misfits,
     sharing,
@@ -214,7 +215,7 @@ def request(arrays: Sequence[object], **settings: Any) -> Iterator[ComputeContex
         yield context
         return
     if context.remote_threads and not context.is_pinned:  # no setting has asked for this machine
-        choice.warn_of_unused_client()
+        choice.warn_of_unused_client(lambda: any(map(foreign.uses_client, arrays_in(list(arrays)))))
     progress = settings.get("progress")
     with contextlib.nullcontext(progress) if progress else dask_settings.progress_bars() as setting:
         if (bar := bars.bar(setting or False, 100, "array")) is None:

@@ -89,16 +89,21 @@ def resolved_inputs(source: Array, ignored: tuple[type[Unresolved], ...] = ()) -
 
     The search stops at steps of the `ignored` classes.
     """
-    if (last := unresolved_of(source)) is None:
+    if unresolved_of(source) is None:
         return [source]
-    inputs = []
-    seen = {last}
-    stack = [last]
+    inputs = (one for step in steps_of(source, ignored) for one in arrays_in(step.inputs))
+    return [one for one in inputs if unresolved_of(one) is None]
+
+
+def steps_of(source: Array, ignored: tuple[type[Unresolved], ...] = ()) -> list[Unresolved]:
+    """Return the steps that resolve an array, without those of the `ignored` classes and what only they need."""
+    stack = [] if (last := unresolved_of(source)) is None else [last]
+    seen = set(stack)
+    steps = []
     while stack:
-        unresolved = stack.pop()
-        if isinstance(unresolved, ignored):
-            continue
-        inputs += [one for one in arrays_in(unresolved.inputs) if unresolved_of(one) is None]
-        stack += set(unresolved.needs) - seen
-        seen.update(unresolved.needs)
-    return inputs
+        step = stack.pop()
+        if not isinstance(step, ignored):
+            steps.append(step)
+            stack += set(step.needs) - seen
+            seen.update(step.needs)
+    return steps

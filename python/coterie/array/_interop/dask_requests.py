@@ -23,7 +23,7 @@ from coterie.array._core import dask_graphs
 from coterie.array._core.calls import node
 from coterie.array._core.expressions import BlockFunction, Opaque, functions_in, operations_of
 from coterie.array._core.nested import nested_in
-from coterie.array._core.unresolved import resolved_inputs
+from coterie.array._core.unresolved import resolved_inputs, steps_of
 from coterie.array._interop import dask_tasks
 from coterie.array._interop.dask_tasks import ArrayLayer, SchedulerSettings, WholeTask
 
@@ -122,9 +122,15 @@ def _functions_of(layer: ArrayLayer) -> list[BlockFunction]:
     return functions_in(operations_of(*nodes))
 
 
+def _bytes_of(members: Iterable[ArrayLayer]) -> float:
+    """Return the size of the arrays whose lengths are known. The others are computed whole in any case."""
+    sizes = (array.nbytes for member in members for array in member.arrays)
+    return sum(size for size in sizes if not math.isnan(size))
+
+
 def _work_of(layer: ArrayLayer, *, is_result: bool) -> set[Hashable]:
     """Return names for the work of a layer that others should not repeat. A file may be read twice, if that lets it stream."""
-    work: set[Hashable] = set()
+    work: set[Hashable] = {step for array in layer.arrays for step in steps_of(array) if is_result}
     for function in _functions_of(layer):
         if isinstance(function, Opaque):
             work.update([function, *dask_graphs.layers_of(function)])
@@ -188,7 +194,9 @@ class _JointTasks(layers.Layer):
         )
 
     def sent(self) -> dict[Hashable, object]:
-        if self._planned is not None or (self._shares_function and self._can_be_whole()):
+        # Without a plan, one worker gets all arrays.
+        fits = _bytes_of(self._members) <= WHOLE_MAX
+        if self._planned is not None or (fits and self._shares_function and self._can_be_whole()):
             return super().sent()
         # Let each layer find its own way to the workers.
         self._warn_of_repeats()
@@ -196,7 +204,8 @@ class _JointTasks(layers.Layer):
 
     @functools.cached_property
     def _planned(self) -> Mapping[Hashable, Task] | None:
-        may_write = all(member.may_write for member in self._members)
+        local = (member for member in self._members if not member.may_write)
+        may_write = not any(function.stays_here for member in local for function in _functions_of(member))
         tasks = dask_tasks.plan(self._arrays, may_write=may_write)
         if tasks is None:
             return None
@@ -207,10 +216,7 @@ class _JointTasks(layers.Layer):
         if dask_tasks.persisted_inputs(self._arrays):
             return False
         inner = [member for member in self._members if not self._needs.is_result(member)]
-        sizes = (array.nbytes for member in inner for array in member.arrays)
-        # An array of unknown length is computed whole in any case.
-        size = sum(size for size in sizes if not math.isnan(size))
-        return size <= WHOLE_MAX and all(map(self._needs.is_needed, inner))
+        return _bytes_of(inner) <= WHOLE_MAX and all(map(self._needs.is_needed, inner))
 
     @functools.cached_property
     def _shares_function(self) -> bool:

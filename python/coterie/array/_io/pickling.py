@@ -37,7 +37,7 @@ def expression(x: Array) -> bytes | None:
 
 def expressions(arrays: list[Array]) -> bytes | None:
     """Like `expression`, for a list of arrays. They still share their operations when they are loaded."""
-    return _dumps(arrays, arrays)
+    return _dumps(_ResultOf(list, arrays), arrays)  # pickle would not show a plain list to `reduced`
 
 
 def _dumps(whole: object, arrays: list[Array]) -> bytes | None:

@@ -77,8 +77,8 @@ class _Counts(Unresolved):
         size = self._minlength
         beyond: list[tuple[NDArray, NDArray]] = []
 
-        def count(integers: NDArray, *weights: NDArray) -> NDArray:
-            counts = np.bincount(integers, *weights, minlength=size)
+        def count(integers: NDArray, weights: NDArray | None = None) -> NDArray:
+            counts = np.bincount(integers, weights, minlength=size)
             if len(counts) > size:
                 bins = np.union1d(size + np.flatnonzero(counts[size:]), len(counts) - 1)
                 beyond.append((bins, counts[bins]))

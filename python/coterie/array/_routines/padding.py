@@ -48,7 +48,12 @@ def pad(array: ArrayLike, pad_width: Any, mode: Any = "constant", **kwargs: Any)
     # Other modes and arguments need NumPy, which gets the whole array.
     if mode not in modes or kwargs.keys() - {"constant_values", "stat_length"}:
         return calls.whole(
-            lambda x: np.pad(x, widths, mode, **kwargs), "pad", [array], padded_chunks, array.dtype
+            lambda x: np.pad(x, widths, mode, **kwargs),
+            "pad",
+            [array],
+            padded_chunks,
+            array.dtype,
+            is_opaque=callable(mode),
         )
     constants = np.broadcast_to(kwargs.get("constant_values", 0), (array.ndim, 2))
     padded = array.copy()

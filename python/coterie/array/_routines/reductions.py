@@ -1123,8 +1123,8 @@ def reduction(
     arrays = [x] if weights is None else [x, shapes.broadcast_to(weights, x.shape, x.chunks)]
     # If each chunk reduces to one element, the results fit in an ordinary array. Otherwise, box them as objects.
     if concatenate and output_size == 1 and not is_unresolved(arrays):
-        partial = _each_reduced(first, label, arrays, axes)
-        result = calls.whole(last, label, [partial], reduced_chunks(x, axes, keepdims), dtype)
+        partial = _each_reduced(first, label, arrays, axes, is_opaque=True)
+        result = calls.whole(last, label, [partial], reduced_chunks(x, axes, keepdims), dtype, is_opaque=True)
     else:
         join = (np.ma if is_masked(x) else np).concatenate if concatenate else None
 
@@ -1139,7 +1139,9 @@ def reduction(
     return result if out is None else write(out, result, "unsafe")
 
 
-def _each_reduced(function: Callable[..., object], name: str, arrays: list[Array], axes: _Axes) -> Array:
+def _each_reduced(
+    function: Callable[..., object], name: str, arrays: list[Array], axes: _Axes, *, is_opaque: bool = False
+) -> Array:
     """Apply a function to each chunk and return the results, each of which has length one along `axes`."""
     x = arrays[0]
     # Call the function on one element to find the dtype of its results.
@@ -1149,7 +1151,13 @@ def _each_reduced(function: Callable[..., object], name: str, arrays: list[Array
     result_cuts = [list(range(len(cut))) if axis in axes else cut for axis, cut in enumerate(cuts)]
     inputs = [(one, spans) for one in arrays]
     return calls.on_blocks(
-        lambda _block, _region, blocks: function(*blocks), name, inputs, result_cuts, dtype, borrows=False
+        lambda _block, _region, blocks: function(*blocks),
+        name,
+        inputs,
+        result_cuts,
+        dtype,
+        borrows=False,
+        is_opaque=is_opaque,
     )
 
 
