@@ -35,7 +35,7 @@ pub(super) struct Folding {
     /// The cells of each task, if there is no `output`.
     of_tasks: Mutex<BTreeMap<usize, Vec<u64>>>,
     /// Needed if several tasks contribute to the same cells of `output`.
-    pub(super) merger: Option<Merger>,
+    pub(super) merger: Option<Box<Merger>>,
     /// The memory reservation for the merger's cells.
     pub(super) reserved: Option<Reserved>,
 }

@@ -255,7 +255,8 @@ impl<'a> Solver<'a> {
                     if folding.merges(&cuts) {
                         let (cells, reserved) = self.merged_cells(job.size() * folding.loops.planes * 8)?;
                         folding.reserved = reserved;
-                        folding.merger = cells.map(|cells| Merger::new(folding.loops, &cuts, reduced, cells));
+                        folding.merger =
+                            cells.map(|cells| Box::new(Merger::new(folding.loops, &cuts, reduced, cells)));
                     }
                     Sink::Fold(folding)
                 }

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import functools
 import itertools
 from collections.abc import Iterator
+from typing import NamedTuple
 
 import numpy as np
 
@@ -16,32 +16,60 @@ from coterie.array._core.types import NDArray
 _SAMPLE = 1 << 12
 
 
-def partition(context: ComputeContext, array: NDArray, count: int) -> list[NDArray]:
-    """Reorder a vector, and return at most `count` views of it. No element of one view sorts after one of the next."""
-    if count < 2 or len(array) <= calls.PIECE:
-        return [array]
-    sample = np.sort(array[np.random.default_rng(0).integers(len(array), size=_SAMPLE)])
-    lower = count // 2
-    end = _split(context, array, sample[_SAMPLE * lower // count])
-    return partition(context, array[:end], lower) + partition(context, array[end:], count - lower)
+class _Part(NamedTuple):
+    """A view of the vector, and the number of threads that it is meant for."""
+
+    elements: NDArray
+    threads: int
 
 
-def _split(context: ComputeContext, array: NDArray, pivot: object) -> int:
-    """Move the elements that are less than `pivot` to the front, and return their number."""
-    # Short enough for each thread to get a piece, and for a piece to stay in the CPU's cache.
-    length = max(min(calls.PIECE // 4, len(array) // max(context.threads, 1)), 1)
-    starts = range(0, len(array), length)
-    pieces = (array[start : start + length] for start in starts)
-    counts = list(context.map(functools.partial(_split_piece, pivot), pieces))
-    end = sum(counts)
-    # Each piece now has its low elements first. As many high elements are before `end` as low ones are after it.
-    high = [array[start + low : min(start + length, end)] for start, low in zip(starts, counts, strict=True)]
-    low = [array[max(start, end) : start + low] for start, low in zip(starts, counts, strict=True)]
-    list(context.map(_swap, _pairs(high, low)))
-    return end
+def partition(context: ComputeContext, array: NDArray) -> list[NDArray]:
+    """Reorder a vector, and return a view of it for each thread. Sorting each view then sorts the vector."""
+    parts = [_Part(array, context.threads)]
+    finished = []
+    while parts:
+        finished += [part.elements for part in parts if not _is_divisible(part)]
+        parts = _halves(context, list(filter(_is_divisible, parts)))
+    return finished
 
 
-def _split_piece(pivot: object, piece: NDArray) -> int:
+def _is_divisible(part: _Part) -> bool:
+    return part.threads > 1 and len(part.elements) > calls.PIECE
+
+
+def _halves(context: ComputeContext, parts: list[_Part]) -> list[_Part]:
+    """Divide each part at a pivot. All threads work on pieces of all parts, so no step is left to one thread."""
+    size = calls.PIECE
+    pieces = (
+        (part.elements[start : start + size], pivot)
+        for part, pivot in zip(parts, map(_pivot, parts), strict=True)
+        for start in range(0, len(part.elements), size)
+    )
+    counts = iter(list(context.map(_split_piece, pieces)))
+    halves = []
+    swaps: list[tuple[NDArray, NDArray]] = []
+    for elements, threads in parts:
+        lows = {start: next(counts) for start in range(0, len(elements), size)}
+        end = sum(lows.values())
+        # Each piece now has its low elements first. As many high elements are before `end` as low ones are after it.
+        early = [elements[start + low : min(start + size, end)] for start, low in lows.items()]
+        late = [elements[max(start, end) : start + low] for start, low in lows.items()]
+        swaps += _pairs(early, late)
+        halves += [_Part(elements[:end], threads // 2), _Part(elements[end:], threads - threads // 2)]
+    list(context.map(_swap, swaps))
+    return halves
+
+
+def _pivot(part: _Part) -> object:
+    """Return a value that gives the lower half of a part its share of the threads."""
+    elements, threads = part
+    sample = np.sort(elements[np.random.default_rng(0).integers(len(elements), size=_SAMPLE)])
+    return sample[_SAMPLE * (threads // 2) // threads]
+
+
+def _split_piece(job: tuple[NDArray, object]) -> int:
+    """Move the elements of a piece that are less than a pivot to its front, and return their number."""
+    piece, pivot = job
     low = int(np.count_nonzero(piece < pivot))
     if 0 < low < len(piece):
         piece.partition(low)

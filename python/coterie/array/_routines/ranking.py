@@ -301,7 +301,7 @@ def sort(array: NDArray) -> NDArray:
     """Sort a vector in place, on the request's threads. They run in parallel, because sorting releases the GIL."""
     context = current_context()
     # Partition first, so that the parts hold consecutive ranges of values and need no merge after sorting.
-    list(context.map(_sort_lines, partition(context, array, context.threads)))
+    list(context.map(_sort_lines, partition(context, array)))
     return array
 
 
