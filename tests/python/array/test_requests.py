@@ -6,8 +6,10 @@ import collections
 import ctypes
 import itertools
 import math
+import os
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import dask
 import dask.array
@@ -18,7 +20,9 @@ from array_routines import STREAMING, WAITING, WHOLE, apply, cases, shapes_for
 from in_process import InProcess
 
 import coterie.array as da
-from coterie.array._core import calls, stored
+from coterie.array._core import calls, spilling, stored
+from coterie.array._core.context import ComputeContext, active_context
+from coterie.array._core.threads import inside
 from coterie.array._interop import dask_requests
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*(encountered in|degrees of freedom|Casting complex)")
@@ -169,13 +173,13 @@ def test_no_routine_starts_a_thread_for_a_request_without_threads(
 def test_functions_of_whole_arrays_take_the_threads_of_the_request(function, threads, compute, monkeypatch):
     monkeypatch.setattr(calls, "PIECE", 1 << 10)
     counts = []
-    in_threads = type(da._core.context.current_context()).map
+    in_threads = ComputeContext.map
 
     def noting(context, *args):
         counts.append(context.threads)
         return in_threads(context, *args)
 
-    monkeypatch.setattr(da._core.context.ComputeContext, "map", noting)
+    monkeypatch.setattr(ComputeContext, "map", noting)
     compute(function(da.from_array(np.arange(1e4) % 97, 1000)), num_workers=threads)
     assert set(counts) == {threads}
 
@@ -225,7 +229,7 @@ class Stalling:
 class Stall:
     def __init__(self):
         self.used = 0
-        self._before = allocated()
+        self.before = allocated()
         self._first = threading.Lock()
         self._another = threading.Event()
 
@@ -235,7 +239,7 @@ class Stall:
             return
         while self._another.wait(0.05):
             self._another.clear()
-        self.used = allocated() - self._before
+        self.used = allocated() - self.before
 
 
 needs_mallinfo = pytest.mark.skipif(
@@ -254,7 +258,7 @@ def test_the_memory_limit_holds_for_every_routine_while_a_read_stalls(name, argu
     with xr.set_options(chunk_manager="coterie", use_flox=False):
         arrays = {key: da.from_array(one, one.chunks, lock=False) for key, one in sources.items()}
         sums = [one.real.sum() for one in apply(name, arguments, arrays)]
-    stall.__init__()
+    stall.before = allocated()
     da.compute(*sums, threads=2, memory_limit="24 MiB")
     assert stall.used < 24 << 20
 
@@ -294,7 +298,7 @@ def test_a_block_of_unknown_length_that_exceeds_the_limit_still_runs():
 @pytest.mark.parametrize("is_weighted", [False, True])
 def test_counts_with_minlength_keep_no_blocks(minlength, is_weighted, monkeypatch):
     monkeypatch.setattr(calls, "PIECE", 8)
-    monkeypatch.setattr(da._core.spilling, "keep", lambda *_: pytest.fail("blocks were kept"))
+    monkeypatch.setattr(spilling, "keep", lambda *_: pytest.fail("blocks were kept"))
     function, x = varying((40,))
     counts = da.bincount((x * 10).astype(int), x if is_weighted else None, minlength).compute()
     weights = function.elements if is_weighted else None
@@ -381,6 +385,58 @@ def test_arrays_in_one_graph_of_dask_share_a_function(way):
     rows, labels = THROUGH_DASK[way](x, x[:, 0] > 0.5)
     np.testing.assert_array_equal(rows[:, 0] > 0.5, labels.reshape(40, -1)[:, 0])
     assert set(function.calls.values()) == {1}
+
+
+@pytest.mark.parametrize("program", [lambda x: x + x.T, lambda x: x[1:] - x[:-1], lambda x: x.rechunk(5)])
+def test_the_chunks_of_one_array_share_a_block_in_dask(program):
+    function, x = varying((20, 20))
+    (result,) = dask.compute(program(x))
+    assert set(function.calls.values()) == {1}
+    np.testing.assert_array_equal(result, program(function.replay()))
+
+
+def test_dask_refuses_blocks_of_another_shape_than_declared():
+    x = da.arange(4, chunks=2).map_blocks(np.repeat, 2, dtype=int)
+    with pytest.raises(ValueError, match="shape"):
+        dask.compute(x, x.rechunk(1))
+
+
+def test_a_joint_task_stops_when_dask_abandons_it():
+    has_started = threading.Event()
+    threads = []
+
+    def slow(block):
+        threads.append(threading.get_native_id())
+        has_started.set()
+        time.sleep(0.01)
+        return block
+
+    def fail():
+        has_started.wait(20)
+        raise LookupError
+
+    x = da.ones(2000, chunks=1).map_blocks(slow, meta=np.empty(0))
+    with ThreadPoolExecutor(2) as executor, pytest.raises(LookupError):
+        dask.compute(x, x.sum(), dask.delayed(fail)(), scheduler=executor)
+    assert 0 < len(threads) < 2000
+
+
+def test_inputs_of_unknown_length_from_dask_keep_to_the_threads():
+    threads = set()
+    theirs = dask.array.arange(8, chunks=2).map_blocks(
+        lambda a: threads.add(threading.get_ident()) or a, meta=np.empty(0, int)
+    )
+    assert da.from_dask(theirs[theirs > 5]).compute(scheduler="sync").tolist() == [6, 7]
+    assert threads == {threading.get_ident()}
+
+
+@pytest.mark.unix("fork")
+@pytest.mark.filterwarnings("ignore:.*multi-threaded")
+def test_a_forked_child_does_not_work_for_the_request_of_its_parent():
+    with inside(context=ComputeContext(threads=7)):
+        if not (child := os.fork()):
+            os._exit(active_context() is not None)
+    assert os.waitpid(child, 0)[1] == 0
 
 
 def test_lazy_writes_that_dask_computes_together_share_a_function(tmp_path):

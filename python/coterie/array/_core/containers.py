@@ -93,7 +93,7 @@ def _computer_of(collection: object) -> Callable[[ComputeContext, list[Any]], Se
 def _compute_on_dask(context: ComputeContext, group: list[Any]) -> Sequence[object]:
     # Dask returns results in the wrong order if collections of several kinds alternate.
     ordered = sorted(group, key=foreign.is_delayed)
-    results = import_module("dask").compute(*ordered, **_dask_settings(context))
+    results = import_module("dask").compute(*ordered, **context.settings_for_dask)
     values = dict(zip(map(id, ordered), results, strict=True))
     return [values[id(one)] for one in group]
 
@@ -109,10 +109,3 @@ def _compute_bags(_context: ComputeContext, group: list[Any]) -> Sequence[object
 
 def _compute_each(_context: ComputeContext, group: list[Any]) -> Sequence[object]:
     return [one.compute() for one in group]
-
-
-def _dask_settings(context: ComputeContext) -> dict[str, object]:
-    """Return the request's choice of threads, as Dask takes it."""
-    if context.engine is not None or context.remote_threads:
-        return {}
-    return {"num_workers": context.threads} if context.threads else {"scheduler": "sync"}

@@ -84,6 +84,13 @@ class ComputeContext:
         """The engine, unless it is a pool on this machine."""
         return None if self.engine is None or self.engine.is_local else self.engine
 
+    @property
+    def settings_for_dask(self) -> dict[str, object]:
+        """The request's choice of threads, as Dask's local schedulers take it."""
+        if self.engine is not None or self.remote_threads:
+            return {}
+        return {"num_workers": self.threads} if self.threads else {"scheduler": "sync"}
+
     def for_step(self) -> ComputeContext:
         """Return the context for computing the inputs of a later step."""
         return replace(self, is_step=True, cluster_progress=False)
@@ -141,4 +148,10 @@ def _cpu_count(_sharers: int) -> int:
     return cpus.available()
 
 
-at_fork(after_in_child=_cpu_count.cache_clear)
+def _leave_request() -> None:
+    """Forget the parent's request in a forked child, such as a pool's worker that starts in the course of it."""
+    this_thread.context = None
+    _cpu_count.cache_clear()
+
+
+at_fork(after_in_child=_leave_request)

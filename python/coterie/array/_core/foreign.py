@@ -29,6 +29,7 @@ from coterie._engine import layers
 from coterie._engine.scope import default_client, is_dask_worker, is_future, is_instance
 from coterie.array._core import backups, calls, chunking, dask_graphs, stored
 from coterie.array._core.base import Array, from_node, map_arrays
+from coterie.array._core.context import ComputeContext
 from coterie.array._core.expressions import (
     Block,
     Region,
@@ -346,7 +347,7 @@ class _Blocks(Unresolved):
             steps = {self, *(one for one in resolver.waiting() if isinstance(one, _Blocks))} - computed.keys()
             inputs = [one.collection for one in steps]
             keys = [dask_graphs.keys_of(one) for one in inputs]
-            get: Any = import_module("dask.base").get_scheduler() or layers.threaded_scheduler(None)
+            get = _scheduler_for(resolver.context)
             graph = dask_graphs.merged(inputs, [key for own in keys for key in own])
             if needed := [one.backup for one in steps if one.backup and one.backup.is_needed]:
                 graph = backups.restore_futures(graph, needed)
@@ -357,6 +358,13 @@ class _Blocks(Unresolved):
         with _checking_declaration(blocks.flat):
             elements, chunks = calls.joined(blocks, self._dtype, self._name)
         return resolver.keep_result(elements, chunks)
+
+
+def _scheduler_for(context: ComputeContext) -> Any:
+    """Return Dask's default scheduler. Unless that is a client, it keeps to the request's threads."""
+    settings = {} if _scheduling_client() else context.settings_for_dask
+    get = import_module("dask.base").get_scheduler(scheduler=settings.pop("scheduler", None))
+    return functools.partial(get or layers.threaded_scheduler(None), **settings)
 
 
 # For each running computation, the chunks that Dask has computed for steps that are still to come.

@@ -9,6 +9,7 @@ from __future__ import annotations
 import collections
 import functools
 import math
+import threading
 import uuid
 import warnings
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
@@ -53,12 +54,15 @@ def _schedule(
     else:
         return original(submit, num_workers, *args, **settings)
     limit = settings.get("memory_limit")
-    chosen = SchedulerSettings(threads, None if limit is None else parse_bytes(limit))
+    chosen = SchedulerSettings(threads, None if limit is None else parse_bytes(limit), threading.Event())
 
     def submit_with_settings(function: Callable[..., object], /, *args: object, **kwargs: object) -> object:
         return submit(_call_with, chosen, function, *args, **kwargs)
 
-    return original(submit_with_settings, num_workers, *args, **settings)
+    try:
+        return original(submit_with_settings, num_workers, *args, **settings)
+    finally:
+        chosen.ended.set()
 
 
 def _call_with(
@@ -81,14 +85,15 @@ def _gather(original: Callable[..., object], *args: object, **settings: object) 
         for name, layer in graph.layers.items()
         if isinstance(mapping := borrowed_dask.mapping_of(layer), ArrayLayer)
     }
-    if len(ours) < 2:
+    if not ours:
         return expression
     needs = _Needs(graphs)
+    work = {name: _work_of(layer, is_result=needs.is_result(layer)) for name, layer in ours.items()}
     joined: dict[str, _JointTasks] = {}
-    for names in _groups(
-        {name: _work_of(layer, is_result=needs.is_result(layer)) for name, layer in ours.items()}
-    ):
-        joined |= dict.fromkeys(names, _JointTasks([ours[name] for name in names], needs))
+    for names in _groups(work):
+        members = [ours[name] for name in names]
+        if len(members) > 1 or (needs.is_result(members[0]) and members[0].splits_blocks):
+            joined |= dict.fromkeys(names, _JointTasks(members, needs))
     if not joined:
         return expression
     return borrowed_dask.with_layers_joined(
@@ -140,7 +145,7 @@ def _work_of(layer: ArrayLayer, *, is_result: bool) -> set[Hashable]:
 
 
 def _groups(work: Mapping[str, Iterable[Hashable]]) -> list[list[str]]:
-    """Return the groups of several names that are connected by common work."""
+    """Return the groups of names that are connected by common work."""
     users = collections.defaultdict(list)
     for name, items in work.items():
         for item in items:
@@ -157,7 +162,7 @@ def _groups(work: Mapping[str, Iterable[Hashable]]) -> list[list[str]]:
             seen.update(others)
             group += others
         groups.append(group)
-    return [group for group in groups if len(group) > 1]
+    return list(filter(None, groups))
 
 
 class _JointTasks(layers.Layer):
@@ -220,9 +225,8 @@ class _JointTasks(layers.Layer):
 
     @functools.cached_property
     def _shares_function(self) -> bool:
-        return bool(
-            _groups({str(at): _work_of(one, is_result=False) for at, one in enumerate(self._members)})
-        )
+        work = {str(at): _work_of(one, is_result=False) for at, one in enumerate(self._members)}
+        return len(_groups(work)) < len(work)
 
     def _warn_of_repeats(self) -> None:
         if self._shares_function:

@@ -22,16 +22,29 @@ import numpy as np
 
 from coterie._engine import layers
 from coterie._engine.scope import default_client, has_default_client, is_future, is_instance
+from coterie._pool.progress import Bar
 from coterie.array._core import calls, chunking, dask_graphs, running
 from coterie.array._core.base import Array, is_same, is_unresolved, state_of
-from coterie.array._core.context import ComputeContext
-from coterie.array._core.expressions import Block, Call, Fold, Operation, Scan, flattened, operations_of
+from coterie.array._core.context import ComputeContext, Progress
+from coterie.array._core.expressions import (
+    Block,
+    Call,
+    Fold,
+    Map,
+    Opaque,
+    Operation,
+    Scan,
+    flattened,
+    inputs_of,
+    operations_of,
+)
 from coterie.array._core.homes import Persisted
 from coterie.array._core.masks import parts_of
 from coterie.array._core.resolver import boxed
-from coterie.array._core.sources import MisdeclaredError
+from coterie.array._core.sources import REMEDY, MisdeclaredError
 from coterie.array._core.types import NDArray
-from coterie.exceptions import ConfigError
+from coterie.array._core.unresolved import resolved_inputs
+from coterie.exceptions import ConfigError, StoppedError
 
 if TYPE_CHECKING:
     from distributed import Future
@@ -54,6 +67,8 @@ class SchedulerSettings(NamedTuple):
     threads: int | None
     #: The memory limit in bytes.
     limit: int | None
+    #: Set when the scheduler has returned or raised, as after Ctrl-C.
+    ended: threading.Event
 
 
 #: The settings of the scheduler that runs this task; None on a worker of a cluster.
@@ -66,6 +81,11 @@ class ArrayLayer(layers.Layer):
     arrays: Sequence[Array]
     #: Whether the workers of a cluster can write to all targets of the arrays.
     may_write = False
+
+    @property
+    def splits_blocks(self) -> bool:
+        """Whether several of the local tasks may need the same block of a user's function."""
+        return False
 
     @abstractmethod
     def own_keys(self) -> list[Hashable]:
@@ -105,6 +125,11 @@ class ChunkTasks(ArrayLayer):
         """Whether the chunks are cut from the result of one task, because each would repeat the work of others."""
         x = self.array
         return x.npartitions > 1 and (x.dtype.hasobject or _shares_work(x) or _shares_reads(x))
+
+    @property
+    def splits_blocks(self) -> bool:
+        x = self.array
+        return x.npartitions > 1 and not self.is_shared and _splits_blocks(x)
 
     def own_keys(self) -> list[Hashable]:
         return chunk_keys(self.array)
@@ -176,6 +201,22 @@ def _is_shared(operation: Operation, ndim: int) -> bool:
     return isinstance(operation, Scan)
 
 
+def _splits_blocks(x: Array) -> bool:
+    """Whether the blocks of a user's function are moved or cut on their way to the chunks of an array."""
+    cuts = list(map(chunking.cuts, x.chunks))
+    for array in resolved_inputs(x) if Opaque.alive else ():
+        derived: set[int] = set()
+        for slot, one in enumerate(operations_of(calls.node(array))):
+            is_opaque = isinstance(one, Call) and isinstance(one.function, Opaque)
+            if is_opaque or derived.intersection(inputs_of(one)):
+                derived.add(slot)
+                if not (
+                    isinstance(one, Map) or (isinstance(one, Call) and (one.is_elastic or one.cuts == cuts))
+                ):
+                    return True
+    return False
+
+
 def _shares_reads(x: Array) -> bool:
     """Whether an array's chunks overlap or split its input chunks, so that those would be read more than twice."""
     if (node := state_of(x).node) is None or (grid := node.grid()) is None:
@@ -235,14 +276,26 @@ def context_of_task(arrays: Sequence[Array], *, is_part: bool = False) -> Comput
     """Return the context in which a task computes arrays."""
     # An unknown scheduler that runs a task on the main thread is a single-threaded one.
     is_main = threading.current_thread() is threading.main_thread()
-    threads, limit = scheduler_settings.get() or SchedulerSettings(0 if is_main else None, None)
+    default = SchedulerSettings(0 if is_main else None, None, threading.Event())
+    threads, limit, ended = scheduler_settings.get() or default
     # The scheduler's other threads compute the other parts.
     is_alone = is_part or threads == 0
     context = running.context_for(arrays, scheduler="sync") if is_alone else running.context_for(arrays)
     if threads and not is_alone:
         context = replace(context, threads=threads, remote_threads=0)
     # Dask does not know `memory_limit`, so programs may rely on its having no effect.
-    return replace(context.for_step(), limit=limit, may_exceed_limit=True)
+    return replace(context.for_step(), limit=limit, may_exceed_limit=True, progress=Progress(_Stopper(ended)))
+
+
+class _Stopper(Bar):
+    """Stops a long task once nobody waits for it. Dask would let it run on in the background."""
+
+    def __init__(self, ended: threading.Event) -> None:
+        self._ended = ended
+
+    def to(self, done: int) -> None:  # noqa: ARG002 - nothing is drawn
+        if self._ended.is_set():
+            raise StoppedError("Dask has abandoned the computation")
 
 
 class _LocalTask:
@@ -311,6 +364,8 @@ def _cuts(x: Array, resolved: Array, shape: tuple[int, ...]) -> list[list[int]]:
     """Return the bounds of as many chunks as `x` has declared."""
     if x.npartitions == 1:
         return [[0, length] for length in shape]
+    if shape != x.shape and not math.isnan(x.size):
+        raise ValueError(f"an array has the shape {shape}, although {x.shape} was declared; {REMEDY}")
     chunks = chunking.with_counts(resolved.chunks, x.numblocks) if math.isnan(x.size) else x.chunks
     return list(map(chunking.cuts, chunks))
 
