@@ -66,6 +66,14 @@ def test_odd_keys_and_markers_of_directories_hide_no_data(store: Any, options: d
         assert (texts.npartitions, texts.compute(scheduler="sync")) == (1, ["x"])
 
 
+def test_a_key_that_looks_like_a_pattern_names_only_itself(store: Any, options: dict[str, Any]) -> None:
+    names = ["a*", "a?", "a[b]", "ab", "d*/x", "de/x"]
+    store.pipe({f"data/stars/{name}": name.encode() for name in names})
+    for name in names:
+        texts = bag.read_text(f"s3://data/stars/{name.removesuffix('/x')}", storage_options=options)
+        assert texts.compute(scheduler="sync") == [name]
+
+
 def test_a_failed_write_leaves_no_draft(store: Any, options: dict[str, Any]) -> None:
     texts = bag.from_sequence([1, 0]).map(lambda n: str(1 / n))
     with pytest.raises(ZeroDivisionError):
@@ -127,7 +135,9 @@ def test_files_of_web_servers_are_read(kind: str, sends: str) -> None:
             server.shutdown()
 
 
-def test_failures_of_a_web_server_are_errors_with_their_cause() -> None:
+def test_failures_of_a_web_server_are_errors_with_their_cause(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coterie._base.remote.PAUSES", (0,))
+
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             self.send_response(503 if self.path == "/busy" else 200)

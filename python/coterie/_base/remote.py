@@ -6,7 +6,7 @@ import errno
 import logging
 import random
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import TypeVar
 
 _T = TypeVar("_T")
@@ -14,63 +14,96 @@ _log = logging.getLogger("coterie.remote")
 
 #: The longest pause before each retry, in seconds. A read thus fails for good after at most 7.75 s of pauses.
 PAUSES = (0.25, 0.5, 1.0, 2.0, 4.0)
+# The retries if no connection is made. They are few, because the usual cause is a wrong address.
+_CONNECT_RETRIES = 2
 # A timeout, throttling, and the failures of a server or its gateway.
 _TEMPORARY_STATUSES = frozenset({408, 429, 500, 502, 503, 504})
-# s3fs reports throttling as EBUSY.
-_TEMPORARY_ERRNOS = frozenset({errno.EBUSY, errno.ENETUNREACH, errno.EHOSTUNREACH})
-# The classes of a lost connection or a truncated response that do not derive from `ConnectionError`.
-_BROKEN_TRANSFERS = frozenset({
-    "aiohttp.ServerDisconnectedError", "aiohttp.ClientPayloadError", "botocore.HTTPClientError",
-    "botocore.IncompleteReadError",
+# aiohttp copies the number of an error into its own subclass of `OSError`.
+_TEMPORARY_ERRNOS = frozenset({
+    errno.ECONNABORTED, errno.ECONNREFUSED, errno.ECONNRESET, errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EPIPE,
+    errno.ETIMEDOUT,
 })  # fmt: skip
+# Classes are named, because their packages are optional.
+_TEMPORARY_CLASSES = frozenset({
+    "builtins.ConnectionError", "builtins.TimeoutError", "aiohttp.ServerDisconnectedError",
+    "aiohttp.ClientPayloadError", "botocore.IncompleteReadError",
+})  # fmt: skip
+_CONNECT_CLASSES = frozenset({
+    "builtins.ConnectionRefusedError", "aiohttp.ClientConnectorError", "aiohttp.ConnectionTimeoutError",
+})  # fmt: skip
+# botocore or s3fs raises these only after its own retries.
+_RETRIED_CLASSES = frozenset({"botocore.ConnectionError", "botocore.HTTPClientError"})
 # Separate from the module's own generator, whose sequence a program may have seeded.
 _jitter = random.SystemRandom()
 
 
 def with_retries(read: Callable[[], _T], name: str) -> _T:
     """Call `read`, and call it again after a temporary failure. `name` says what it reads, for the log and the error."""
-    for pause in PAUSES:
+    failures = 0
+    while True:
         try:
             return read()
         except Exception as error:
-            if not is_temporary(error):
+            failures += 1
+            if failures > len(_pauses_after(error)):
+                if failures > 1:
+                    error.add_note(f"Reading {name} failed {failures} times.")
                 raise
             _log.info("reading %s again after %r", name, error)
-        time.sleep(pause * _jitter.uniform(0.5, 1))
-    try:
-        return read()
-    except Exception as error:
-        error.add_note(f"Reading {name} failed {len(PAUSES) + 1} times.")
-        raise
+        time.sleep(PAUSES[failures - 1] * _jitter.uniform(0.5, 1))
 
 
 def is_temporary(error: BaseException) -> bool:
-    """Whether a read that raised this error may succeed later."""
+    """Whether to retry a read that raised this error: it may succeed later, and S3's client has not retried it already."""
+    if any(map(_was_retried, _causes(error))):
+        return False
+    if (status := status_of(error)) is not None:
+        return status in _TEMPORARY_STATUSES
+    return any(
+        _is_among(cause, _TEMPORARY_CLASSES)
+        or (isinstance(cause, OSError) and cause.errno in _TEMPORARY_ERRNOS)
+        for cause in _causes(error)
+    )
+
+
+def status_of(error: BaseException) -> int | None:
+    """Return the HTTP status behind an error of aiohttp, botocore or fsspec, if there is one."""
     for cause in _causes(error):
-        if (status := _status_of(cause)) is not None:
-            return status in _TEMPORARY_STATUSES
-        if isinstance(cause, (ConnectionError, TimeoutError)):
-            return True
-        if isinstance(cause, OSError) and cause.errno in _TEMPORARY_ERRNOS:
-            return True
-        names = (f"{kind.__module__.partition('.')[0]}.{kind.__name__}" for kind in type(cause).__mro__)
-        if not _BROKEN_TRANSFERS.isdisjoint(names):
-            return True
-    return False
+        status = _metadata_of(cause).get("HTTPStatusCode", getattr(cause, "status", None))
+        if isinstance(status, int):
+            return status
+    return None
+
+
+def _pauses_after(error: BaseException) -> Sequence[float]:
+    if not is_temporary(error):
+        return ()
+    is_unconnected = any(_is_among(cause, _CONNECT_CLASSES) for cause in _causes(error))
+    return PAUSES[:_CONNECT_RETRIES] if is_unconnected else PAUSES
+
+
+def _was_retried(error: BaseException) -> bool:
+    return _is_among(error, _RETRIED_CLASSES) or bool(_metadata_of(error).get("RetryAttempts"))
 
 
 def _causes(error: BaseException | None) -> Iterator[BaseException]:
     """Yield an error and those that it was raised from. fsspec wraps the errors of its clients."""
-    while error is not None:
+    seen = set()
+    # `raise error from error` makes a cycle.
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
         yield error
         error = error.__cause__
 
 
-def _status_of(error: BaseException) -> int | None:
-    """Return the HTTP status of an error of aiohttp or botocore."""
+def _is_among(error: BaseException, classes: frozenset[str]) -> bool:
+    """Whether an error is an instance of one of the classes, each of which is given as ``package.Class``."""
+    return any(
+        f"{kind.__module__.partition('.')[0]}.{kind.__name__}" in classes for kind in type(error).__mro__
+    )
+
+
+def _metadata_of(error: BaseException) -> dict[str, object]:
+    """Return what botocore has recorded about the response that caused an error."""
     response = getattr(error, "response", None)
-    if isinstance(response, dict):
-        status = response.get("ResponseMetadata", {}).get("HTTPStatusCode")
-    else:
-        status = getattr(error, "status", None)
-    return status if isinstance(status, int) else None
+    return response.get("ResponseMetadata", {}) if isinstance(response, dict) else {}

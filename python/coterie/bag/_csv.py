@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from coterie.bag._files import Text, counted_back, cut, lines
+from coterie.bag._files import Text, counted_back, cut_with_head, lines
 from coterie.bag._tasks import here, warn
 
 if TYPE_CHECKING:
@@ -45,10 +45,10 @@ class _Layout(NamedTuple):
 
 def blocks(text: Text, given: Format, length: int | None, size: int) -> list[tuple[Text, _Layout | None]]:
     """Cut a file into blocks, and return each with its layout. A single block finds its layout when it is read."""
-    parts = cut(text, length, size)
+    parts, head = cut_with_head(text, length, size, given.skiprows + _SAMPLE)
     if len(parts) == 1:
         return [(parts[0], None)]
-    layout = _layout(list(itertools.islice(lines(text), given.skiprows + _SAMPLE)), given, text)
+    layout = _layout(head, given, text)
     # The first block must contain the whole header, plus up to 3 bytes for a byte-order mark.
     end = len("".join(layout.header).encode(text.encoding or "utf-8", "replace")) + 3
     later = [part for part in parts if part.start > end]

@@ -15,7 +15,8 @@ from typing import IO, Any, NamedTuple
 from coterie._base.contexts import contextmanager
 from coterie._base.exports import import_on_use
 from coterie.bag._compression import decompressed, peeked
-from coterie.bag._storage import READ_AHEAD, Options, opened
+from coterie.bag._downloads import FROM_START
+from coterie.bag._storage import Options, opened
 from coterie.bag._tasks import here
 
 # Pickles written by release 0.3.0 expect `write` in this module.
@@ -71,10 +72,15 @@ class Text(NamedTuple):
     @contextmanager
     def open(self) -> Iterator[IO[bytes]]:
         """Open the whole file as decompressed bytes."""
-        # When reading part of a file, keep the read-ahead small, because one request fetches the whole part anyway.
-        read_ahead = READ_AHEAD if self.end is None else _STEP
-        with opened(self.path, self.options, read_ahead) as file:
-            yield decompressed(file, self.compression, self.shown)
+        # A part also needs the line ends around it: see `_next_line`.
+        first = (
+            FROM_START
+            if self.end is None
+            else range(max(0, self.start - len(self.line_end)), self.end + _STEP)
+        )
+        with opened(self.path, self.options, first) as file:
+            # A compressed file is never cut, so a later part does not request the first bytes.
+            yield file if self.start else decompressed(file, self.compression, self.shown)
 
 
 def cut(text: Text, length: int | None, size: int) -> list[Text]:
@@ -82,8 +88,24 @@ def cut(text: Text, length: int | None, size: int) -> list[Text]:
 
     A file that cannot be cut stays whole.
     """
-    if length is None or length <= size or not _is_cuttable(text._replace(end=length)):
-        return [text]
+    return cut_with_head(text, length, size, 0)[0]
+
+
+def cut_with_head(text: Text, length: int | None, size: int, count: int) -> tuple[list[Text], list[Any]]:
+    """Return the parts that `cut` gives and, if there are several, the first `count` lines of the file."""
+    # Seeking in an archive decompresses everything before the offset.
+    if length is None or length <= size or text.path.startswith(("zip://", "tar://")):
+        return [text], []
+    # Ask for less than the whole file, which a server without ranges could send as well.
+    with opened(text.path, text.options, range(min(_STEP, length - 1))) as raw:
+        file = decompressed(raw, text.compression, text.shown)
+        if not _is_cuttable(text, file):
+            return [text], []
+        file.seek(0)
+        return _parts(text, length, size), list(itertools.islice(_lines(text, file), count))
+
+
+def _parts(text: Text, length: int, size: int) -> list[Text]:
     delimiter = text.delimiter or "\n"
     # Do not cut if the delimiter can overlap itself: a search that starts inside "$$$$" would find the wrong "$$".
     if any(delimiter.startswith(delimiter[at:]) for at in range(1, len(delimiter))):
@@ -94,15 +116,11 @@ def cut(text: Text, length: int | None, size: int) -> list[Text]:
     return [text._replace(start=at, end=min(at + size, length), is_last=at == starts[-1]) for at in starts]
 
 
-def _is_cuttable(text: Text) -> bool:
+def _is_cuttable(text: Text, file: IO[bytes]) -> bool:
     """Return whether a part of a file can be read alone: the file must be seekable, with one-byte newlines."""
-    # Seeking in an archive decompresses everything before the offset.
-    if text.path.startswith(("zip://", "tar://")):
+    if not file.seekable():
         return False
-    with text.open() as file:
-        if not file.seekable():
-            return False
-        encoding = _encoding(text, file.read(_HEAD))
+    encoding = _encoding(text, file.read(_HEAD))
     # A newline must be encoded as the single byte 10. Subtracting the two lengths cancels out any byte-order mark.
     one = "\n".encode(encoding)
     two = "\n\n".encode(encoding)
@@ -135,8 +153,8 @@ def lines(*texts: Text) -> Iterator[Any]:
     return itertools.chain.from_iterable(map(_lines, texts))
 
 
-def _lines(text: Text) -> Iterator[str | tuple[str, str]]:
-    with text.open() as whole:
+def _lines(text: Text, open_file: IO[bytes] | None = None) -> Iterator[str | tuple[str, str]]:
+    with text.open() if open_file is None else contextlib.nullcontext(open_file) as whole:
         file, encoding = _part(text, whole)
         delimiter = text.delimiter
         # `TextIOWrapper` can split lines only at these delimiters.

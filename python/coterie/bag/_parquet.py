@@ -6,13 +6,14 @@ import datetime as dt
 import io
 import itertools
 import math
+import os
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import IO, TYPE_CHECKING, Any
 from urllib.parse import unquote
 
 from coterie._base.contexts import contextmanager
-from coterie.bag._compression import decompressed
+from coterie.bag._compression import decompressed, without_ending
 from coterie.bag._storage import Options, opened
 from coterie.bag._writing import draft_of
 
@@ -24,6 +25,9 @@ Row = dict[str, object]
 
 # The number of rows in a row group.
 _ROWS = 1 << 16
+# How many bytes are requested first from the end of a remote file, where its metadata is. That may be the whole file.
+_TAIL = 1 << 18
+_MAGIC = b"PAR1"
 _FLOAT32_MAX = 3.4028235677973366e38
 _NULL = "__HIVE_DEFAULT_PARTITION__"
 
@@ -57,8 +61,23 @@ def partition_columns(paths: Sequence[str]) -> list[Row]:
     ]
 
 
+def _tail(length: int | None) -> range:
+    """Return the offsets to read first in a file that had this length when it was listed."""
+    return range(_TAIL) if length is None else range(max(0, length - _TAIL), length + 1)
+
+
+def _is_plain(file: IO[bytes], path: str) -> bool:
+    """Return whether the name and the end of a file show that it is not compressed. Its start would cost a request."""
+    if not file.seekable() or without_ending(path) != path:
+        return False
+    file.seek(max(0, file.seek(0, os.SEEK_END) - len(_MAGIC)))
+    ending = file.read(len(_MAGIC))
+    file.seek(0)
+    return ending == _MAGIC
+
+
 def _parquet_file(file: IO[bytes], path: str) -> ParquetFile:
-    file = decompressed(file, "infer", path)
+    file = file if _is_plain(file, path) else decompressed(file, "infer", path)
     try:
         # Parquet metadata is at the end of the file, so a file that is not seekable is read into memory.
         return arrow().parquet.ParquetFile(file if file.seekable() else io.BytesIO(file.read()))
@@ -66,9 +85,9 @@ def _parquet_file(file: IO[bytes], path: str) -> ParquetFile:
         raise type(error)(f"{path} is truncated, or is not a Parquet file: {error}") from None
 
 
-def blocks(path: str, options: Options, size: int) -> list[slice]:
-    """Divide the row groups of a file into blocks of about `size` uncompressed bytes."""
-    with opened(path, options, 1 << 16) as file:
+def blocks(path: str, options: Options, length: int | None, size: int) -> list[slice]:
+    """Divide the row groups of a file of `length` bytes into blocks of about `size` uncompressed bytes."""
+    with opened(path, options, _tail(length)) as file:
         metadata = _parquet_file(file, path).metadata
     starts = [0]
     room = size
@@ -87,9 +106,10 @@ def records(
     options: Options = None,
     constants: Mapping[str, object] | None = None,
     groups: slice | None = None,
+    length: int | None = None,
 ) -> Iterator[Row]:
     """Yield the rows of a file, or of some of its row groups. `constants` are extra columns to add to each row."""
-    with opened(path, options, 1 << 16) as file:
+    with opened(path, options, _tail(length)) as file:
         table = _parquet_file(file, path)
         counted = _range_indices(table.schema_arrow)
         names = [*table.schema_arrow.names, *counted]

@@ -250,10 +250,11 @@ def read_parquet(
     >>> rows = bag.read_parquet("measured/*.parquet", columns=["city"])  # doctest: +SKIP
     """
     _parquet.arrow()
-    paths = [file.path for file in find(urlpath, storage_options, hidden=(".", "_"))]
+    files = find(urlpath, storage_options, hidden=(".", "_"))
+    partition_columns = _parquet.partition_columns([file.path for file in files])
     size = None if blocksize is None else _block_bytes(blocksize)
     return Bag(
-        call(_parquet.records, path, columns, storage_options, constants, groups)
-        for path, constants in zip(paths, _parquet.partition_columns(paths), strict=True)
-        for groups in ([None] if size is None else _parquet.blocks(path, storage_options, size))
+        call(_parquet.records, path, columns, storage_options, constants, groups, length)
+        for (path, _, length), constants in zip(files, partition_columns, strict=True)
+        for groups in ([None] if size is None else _parquet.blocks(path, storage_options, length, size))
     )

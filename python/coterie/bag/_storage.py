@@ -14,14 +14,16 @@ import posixpath
 import re
 import shutil
 import stat
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import unquote
 
 from coterie._base.contexts import contextmanager
+from coterie._base.remote import is_temporary, with_retries
 from coterie._base.system import files as local_files, paths as local_paths
-from coterie.bag._compression import chunks_of, decompressed, stream_of, without_ending
+from coterie.bag._compression import without_ending
+from coterie.bag._downloads import FROM_START, open_object, open_url
 from coterie.bag._tasks import here
 from coterie.exceptions import ConfigError
 
@@ -39,8 +41,8 @@ DRAFTS = re.compile(r"\.(.+)\.unfinished|(.+)\.\d+\.unfinished")
 #: Matches the URL of an object store. Object stores do not require creating directories, and a `::` in such a
 #: URL is part of the object's key.
 OBJECT_STORE = re.compile(r"(s3a?|gcs|gs|abfss?|az)://")
-#: How many bytes are requested at a time from a remote file that is read whole.
-READ_AHEAD = 1 << 23
+# How many bytes fsspec reads ahead in a file of which only parts are needed.
+_SMALL_BLOCK = 1 << 16
 # Matches the marker and metadata files that Hadoop and Spark write into an output directory.
 _MARKER = re.compile(r"_(SUCCESS|(common_)?metadata|(started|committed)_\d+)")
 
@@ -162,54 +164,24 @@ def locate(path: str, options: Options) -> Location:
 
 
 @contextmanager
-def opened(path: str, options: Options, read_ahead: int = READ_AHEAD) -> Iterator[IO[bytes]]:
-    """Open a file for reading bytes. It is not seekable if it is on a web server without range requests."""
-    system, inner, *_ = locate(path, options)
-    is_web = "http" in system.protocol
+def opened(path: str, options: Options, first: range = FROM_START) -> Iterator[IO[bytes]]:
+    """Open a file for reading bytes. It is not seekable if it is on a web server without range requests.
+
+    `first` has the offsets of the bytes that are needed first, which a server then sends in one response.
+    """
+    system, inner, *_ = with_retries(functools.partial(locate, path, options), path)
     with contextlib.ExitStack() as stack:
         # Register the file, so that a failing task can close it even if a suspended generator still holds it.
         if here.files is not None:
             here.files.append(stack)
-        if is_web and not _has_ranges(system, inner):
-            yield stream_of(stack.enter_context(contextlib.closing(_download(system, inner))))
-            return
-        file = stack.enter_context(system.open(inner, "rb", block_size=read_ahead))
-        if is_web:
-            file.cache.fetcher = functools.partial(_whole_range, file.cache.fetcher, file.size, path)
-        yield file
-
-
-def _download(system: AbstractFileSystem, url: str) -> Generator[bytes]:
-    # Decompress here instead of in aiohttp, which does not notice that a gzip stream is truncated.
-    with system.open(url, "rb", block_size=0, auto_decompress=False) as file:
-        encoding = file.r.headers.get("Content-Encoding", "").lower()
-        if encoding in ("", "identity", "gzip", "zstd"):
-            kind = None if encoding in ("", "identity") else encoding
-            yield from chunks_of(decompressed(stream_of(chunks_of(file.read)), kind, url).read)
-            return
-    with system.open(url, "rb", block_size=0) as file:
-        yield from chunks_of(file.read)
-
-
-def _whole_range(fetch: Callable[[int, int], bytes], size: int, url: str, start: int, end: int) -> bytes:
-    """Request a range until it is complete. A server may send less, which fsspec would not notice."""
-    pieces = []
-    while start < min(end, size):
-        if not (piece := fetch(start, min(end, size))):
-            raise OSError(f"{url} has {size} bytes, but its server sends none from byte {start} on")
-        pieces.append(piece)
-        start += len(piece)
-    return b"".join(pieces)
-
-
-def _has_ranges(system: AbstractFileSystem, url: str) -> bool:
-    # Many servers support range requests without announcing it, so try one.
-    try:
-        with system.open(url, "rb", block_size=1) as file:
-            file.seek(1)
-            return bool(file.read(1))
-    except ValueError:
-        return False
+        if "http" in system.protocol:
+            file = open_url(system, inner, first, stack)
+        elif path.startswith(("s3://", "s3a://")) and hasattr(system, "call_s3"):
+            file = open_object(system, inner, first)
+        else:
+            block_size = len(FROM_START) if first == FROM_START else _SMALL_BLOCK
+            file = with_retries(functools.partial(system.open, inner, "rb", block_size=block_size), path)
+        yield stack.enter_context(file)
 
 
 def find(paths: Paths, options: Options = None, hidden: tuple[str, ...] = (".", "_temporary/")) -> list[File]:
@@ -218,10 +190,14 @@ def find(paths: Paths, options: Options = None, hidden: tuple[str, ...] = (".", 
     `hidden` lists prefixes. A name with such a prefix matches a pattern only if the pattern spells out that prefix.
     """
     names = [os.fspath(path) for path in ([paths] if isinstance(paths, (str, os.PathLike)) else paths)]
-    files = [file for name in names for file in _files(name, options, hidden)]
+    files = [file for name in names for file in _listed(name, options, hidden)]
     if not files:
         raise ConfigError(f"no file matches {', '.join(map(repr, names))}")
     return files
+
+
+def _listed(name: str, options: Options, hidden: tuple[str, ...]) -> list[File]:
+    return with_retries(lambda: list(_files(name, options, hidden)), name)
 
 
 def _files(name: str, options: Options, hidden: tuple[str, ...]) -> Iterator[File]:
@@ -239,11 +215,11 @@ def _files(name: str, options: Options, hidden: tuple[str, ...]) -> Iterator[Fil
     # `?` starts the query string and is not a wildcard.
     is_web = "http" in system.protocol
     is_pattern = "*" in own.partition("?")[0] if is_web else glob.has_magic(own)
-    # A name that looks like a pattern, such as `[1].txt`, may be a real file.
-    if is_pattern and (is_web or not system.exists(inner)):
+    matches = _matches(system, glob.escape(base) + own, inner) if is_pattern else None
+    if matches is not None:
         fixed = base + posixpath.dirname(re.split(r"[*?[]", own)[0])
         hidden = tuple(start for start in hidden if f"/{start}" not in f"/{own}"[len(fixed) - len(base) :])
-        matches = _visible(system.glob(glob.escape(base) + own, detail=True), fixed, hidden)
+        matches = _visible(matches, fixed, hidden)
         directories = {each for each, info in matches.items() if _is_directory(system, each, info)}
         entries = {each: info for each, info in matches.items() if each not in directories}
         if directories and all(_MARKER.fullmatch(posixpath.basename(each)) for each in entries):
@@ -268,6 +244,25 @@ def _files(name: str, options: Options, hidden: tuple[str, ...]) -> Iterator[Fil
         if (info["type"] == "file" or info.get("islink")) and not each.endswith("/"):
             url = before + each + after
             yield File(url, url.removeprefix(base), info["size"])
+
+
+def _matches(system: AbstractFileSystem, pattern: str, path: str) -> dict[str, Info] | None:
+    """Return what a pattern matches, or None if its path, such as `[1].txt`, is the name of a real file or directory."""
+    if "http" in system.protocol:
+        # By default, fsspec takes a web page for empty if the connection breaks.
+        return dict(system.glob(pattern, detail=True, on_error=_raise_if_temporary))
+    # Without brackets, a pattern matches its own name, so the listing saves the requests of `exists`.
+    if "s3" in system.protocol and "[" not in pattern and "?versionId=" not in pattern:
+        with contextlib.suppress(PermissionError):  # reading an object may be allowed even if listing is not
+            # An empty result decides nothing, because fsspec also gives it if the listing fails.
+            if matches := dict(system.glob(pattern, detail=True)):
+                return None if path in matches else matches
+    return None if system.exists(path) else dict(system.glob(pattern, detail=True))
+
+
+def _raise_if_temporary(error: OSError) -> None:
+    if is_temporary(error):
+        raise error
 
 
 def _is_directory(system: AbstractFileSystem, path: str, info: Info) -> bool:
