@@ -35,7 +35,7 @@ _RESTARTS = 2
 #: share of the total budget would be too small.
 TASK_MEMORY = 1 << 28
 # A task with one of these functions needs no shuffle. All other tasks do.
-_UNSHUFFLED = tasks.alone, each.accumulated
+_UNSHUFFLED = tasks.alone, tasks.repeatable, each.accumulated
 
 # The elements that a task has skipped, and its warnings.
 Report = tuple[tasks.Skipped, list[str]]
@@ -289,7 +289,7 @@ class ClusterRun(Run):
 
         def slotted(leaf: Expression) -> Expression:
             if type(leaf) is Stored:  # persisted on this machine, in a file that the workers cannot open
-                return Stored(None, list(leaf.pickles()))
+                return tasks.inlined(leaf)
             source = leaf.source if type(leaf) is Held else leaf
             is_input = isinstance(source, (graph.Source, graph.Shared))
             return tasks.Slot(slots.setdefault(source, len(slots))) if is_input else leaf

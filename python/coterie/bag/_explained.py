@@ -3,12 +3,24 @@
 from __future__ import annotations
 
 import functools
+import operator
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
 from coterie.bag._keys import combined
 from coterie.bag._sharing import shared
-from coterie.bag._tasks import Call, Expression, Piece, Task, alone, needs_workers, senders, steps
+from coterie.bag._tasks import (
+    Call,
+    Expression,
+    Piece,
+    Task,
+    alone,
+    call,
+    needs_workers,
+    repeatable,
+    senders,
+    steps,
+)
 
 # Maps each function in an expression to the name of the bag operation that it implements.
 _OPERATIONS = {
@@ -73,8 +85,10 @@ def _text(expression: Expression) -> str:
     if type(expression) is not Call:
         return "results" if isinstance(expression, Piece) else "elements"
     function, args, kwds, _ = expression
-    if function is alone:
+    if function in (alone, repeatable):
         return _text(args[0])
+    if function is operator.call:
+        return _text(call(*args))
     inputs = list(filter(needs_workers, args))
     own = ", ".join(filter(None, map(_name, [arg for arg in (*args, *kwds.values()) if callable(arg)])))
     # Inputs with the same description, such as the results of many partitions, are named once.

@@ -5,14 +5,17 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
+import operator
 import os
 import sys
+import threading
 import weakref
 import zlib
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Unpack, cast
 
+from coterie._base.borrowed import dask as borrowed_dask
 from coterie._engine import choice, layers
 from coterie._engine.scope import has_default_client, is_future, is_instance
 from coterie.bag import _elements as each, _tasks
@@ -20,7 +23,7 @@ from coterie.bag._bundles import ChangedError
 from coterie.bag._delayed import computed as _computed  # pickles of earlier releases expect this name
 from coterie.bag._explained import explained
 from coterie.bag._running import WORKER_SETTINGS, Settings, handles, home, running
-from coterie.bag._sharing import in_order, shared
+from coterie.bag._sharing import Planner, connected, in_order
 from coterie.bag._tasks import (
     Call,
     Expression,
@@ -32,6 +35,7 @@ from coterie.bag._tasks import (
     concrete,
     leaves,
     once,
+    once_if_picklable,
 )
 from coterie.exceptions import ConfigError
 
@@ -85,7 +89,7 @@ class Lazy:
         return (self._name,)
 
     def __dask_graph__(self) -> Any:
-        return _Partitions(self).graph(self._name)
+        return borrowed_dask.graph_of(self._name, _Partitions(self))
 
     def __dask_postcompute__(self) -> tuple[each.Function, tuple[bool]]:
         return _joined, (isinstance(self, Item),)
@@ -123,7 +127,7 @@ class Item(Lazy):
 
     def apply(self, func: each.Function) -> Item:
         """Apply a function to the value."""
-        return Item(call(func, *self._expressions))
+        return Item(call(operator.call, func, *self._expressions))
 
     def to_delayed(self) -> Any:
         """Return a `dask.delayed` object that computes the value."""
@@ -288,6 +292,23 @@ def delayed_parts(parts: Sequence[Expression], settings: Settings) -> list[Any]:
     return results
 
 
+def delayed_items(items: Sequence[Item]) -> list[Any]:
+    """Return a `dask.delayed` object for each item. Unlike those of `delayed_parts`, they may use a client's futures."""
+    delayed_class = import_module("dask.delayed").Delayed
+    (layer,) = items[0].__dask_layers__()
+    graph = _Request(items).graph(layer)
+    keys = [key for item in items for key in item.__dask_keys__()]
+    return [delayed_class(key, graph, layer=layer)[0] for key in keys]
+
+
+def _delayed_in_parallel(planned: Sequence[Expression]) -> list[Any]:
+    """Like `delayed_parts`, but with separate shared work for each set of partitions that share a task."""
+    results: dict[int, Any] = {}
+    for indices in connected([[part] for part in planned]):
+        results |= zip(indices, delayed_parts([planned[index] for index in indices], {}), strict=True)
+    return [results[index] for index in range(len(planned))]
+
+
 class _Prepared:
     """Partitions whose shared tasks, such as shuffles, have already run."""
 
@@ -301,7 +322,7 @@ class _Prepared:
         # Inline the stored data, because the temporary file disappears with this process, and another machine cannot
         # open it.
         streams = {leaf for leaf in leaves(self._parts) if type(leaf) is Stored}
-        copies = {id(stream): Stored(None, list(stream.pickles())) for stream in streams}
+        copies = {id(stream): _tasks.inlined(stream) for stream in streams}
         return _Prepared, (_tasks.replaced(self._parts, copies),)
 
 
@@ -318,14 +339,66 @@ def _prepare(items: list[Item], settings: Settings, name: str) -> _Prepared:
     return _Prepared(prepared)
 
 
-class _Partitions(layers.Layer):
-    """A bag or an item as a layer of a Dask graph. Each task returns a list of elements."""
+class _Unread(threading.local):
+    """The layers that this thread has given to Dask, and that Dask holds but has not read."""
+
+    def __init__(self) -> None:
+        self.layers: weakref.WeakValueDictionary[int, _Partitions] = weakref.WeakValueDictionary()
+
+
+_UNREAD = _Unread()
+
+
+class _Partitions(Mapping[Hashable, object]):
+    """A bag or an item as a layer of a Dask graph.
+
+    Dask does not tell a collection what else a call computes. But it gets the graphs of all collections before it reads
+    or pickles the first. At that moment, the unread layers that share steps become one `_Request`.
+    """
 
     def __init__(self, lazy: Lazy) -> None:
-        self._keys = lazy.__dask_keys__()
-        self._parts = expressions_of(lazy)
-        if isinstance(lazy, Item):
-            self._parts = (call(as_tuple, *self._parts),)
+        self.lazy = lazy
+        self.request: _Request | None = None
+        self._unread = _UNREAD.layers
+        self._unread[id(self)] = self
+
+    def _tasks(self) -> _Request:
+        if self.request is None:
+            unread = list(self._unread.values())
+            for indices in connected([expressions_of(layer.lazy) for layer in unread]):
+                request = _Request([unread[index].lazy for index in indices])
+                for index in indices:
+                    unread[index].request = request
+                    self._unread.pop(id(unread[index]), None)
+        return cast("_Request", self.request)
+
+    def __getitem__(self, key: Hashable) -> object:
+        return self._tasks()[key]
+
+    def __iter__(self) -> Iterator[Hashable]:
+        return iter(self._tasks())
+
+    def __len__(self) -> int:
+        return len(self._tasks())
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return dict, (self._tasks(),)
+
+
+class _Request(layers.Layer):
+    """The tasks of bags and items that Dask computes together. The task for each of their keys returns a list."""
+
+    def __init__(self, lazies: Sequence[Lazy]) -> None:
+        parts = {
+            key: call(as_tuple, part) if isinstance(lazy, Item) else part
+            for lazy in lazies
+            for key, part in zip(lazy.__dask_keys__(), expressions_of(lazy), strict=True)
+        }
+        self._keys = list(parts)
+        self._parts = list(parts.values())
+
+    def _planned(self) -> list[Expression]:
+        return Planner(self._parts, share=once_if_picklable).shared(self._parts)
 
     def local(self) -> dict[Hashable, object]:
         # Include the futures, so that `distributed.wait` can wait for a bag that Dask's client has persisted.
@@ -333,16 +406,17 @@ class _Partitions(layers.Layer):
         if tasks and has_default_client(getattr(home(self._parts), "address", None)):
             with contextlib.suppress(ConfigError):
                 return tasks | import_module("coterie._engine.dask").standalone(self.remote())  # type: ignore[no-any-return]
-        parts = delayed_parts(self._parts, {})
-        tasks |= {key: task for part in parts for key, task in part.dask.items()}
-        return tasks | {key: (concrete, part.key) for key, part in zip(self._keys, parts, strict=True)}
+        for key, part in zip(self._keys, _delayed_in_parallel(self._planned()), strict=True):
+            tasks |= part.dask
+            tasks[key] = concrete, part.key
+        return tasks
 
     def remote(self) -> Mapping[Hashable, GraphTask] | str:
         from coterie.bag._cluster import ClusterRun  # noqa: PLC0415 - seldom needed
 
         engine = home(self._parts)
         is_reachable = engine is None or is_instance(engine, "coterie._engine.dask.DaskCluster")
-        if is_reachable and (tasks := ClusterRun.fixed_graph(shared(self._parts))) is not None:
+        if is_reachable and (tasks := ClusterRun.fixed_graph(self._planned())) is not None:
             return dict(zip(self._keys, tasks, strict=True))
         if engine is not None:
             raise ConfigError("Dask's client cannot compute this persisted bag: use its own method compute")

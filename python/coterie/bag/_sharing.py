@@ -3,14 +3,27 @@
 from __future__ import annotations
 
 import functools
-from collections import Counter
-from collections.abc import Container, Iterable, Sequence
+import itertools
+import operator
+from collections import Counter, defaultdict
+from collections.abc import Callable, Container, Iterable, Sequence
 from typing import Any
 
 from coterie.bag import _delayed as delayed, _joins as joins
-from coterie.bag._elements import filtered, flattened, mapped
+from coterie.bag._elements import filtered, flattened, frame, mapped, only
 from coterie.bag._known import Lines
-from coterie.bag._tasks import Call, Expression, Piece, Task, evaluate, once, pieces
+from coterie.bag._tasks import (
+    Call,
+    Expression,
+    Piece,
+    Task,
+    as_tuple,
+    call,
+    evaluate,
+    once,
+    once_if_picklable,
+    pieces,
+)
 
 # The maximum depth of nested calls that one task evaluates. Each level uses some of the interpreter's stack.
 _DEPTH = 100
@@ -19,17 +32,24 @@ _DEPTH = 100
 class Planner:
     """Rewrites the expressions of one computation, all at once or a few at a time, so that nothing runs twice.
 
-    `measure` runs tasks whose sizes decide the plan of a join. Without it, joins are left unplanned.
+    `measure` runs tasks whose sizes decide the plan of a join. Without it, joins are left unplanned. `share` turns a
+    partition that is needed several times into a task.
     """
 
-    def __init__(self, expressions: Sequence[Expression], measure: joins.Measure | None = None) -> None:
+    def __init__(
+        self,
+        expressions: Sequence[Expression],
+        measure: joins.Measure | None = None,
+        share: Callable[[Expression], Piece] = once,
+    ) -> None:
+        self._share = share
         self._expressions = expressions
         self._measure = measure
         # For each task, the expressions that replace its streams.
         self._streams: dict[Task, Sequence[Expression]] = {}
 
     def shared(self, expressions: Iterable[Expression]) -> list[Expression]:
-        """Turn partitions that occur several times in the expressions into tasks.
+        """Turn partitions and items that occur several times in the expressions into tasks.
 
         Otherwise their functions would run once per occurrence, and could give different elements if they draw random
         numbers.
@@ -69,8 +89,11 @@ class Planner:
             depth += 1
             if node.is_partition and (depth > _DEPTH or (uses[id(node)] > 1 and not _is_known(rebuilt))):
                 # A stored partition is a leaf, so the depth of the call chain resets to 0.
-                rebuilt = once(rebuilt)
+                rebuilt = self._share(rebuilt)
                 depth = 0
+            elif uses[id(node)] > 1 and _is_item(node):
+                rebuilt = call(only, once_if_picklable(call(as_tuple, rebuilt)))
+                depth = 1
             made[id(node)] = rebuilt
             depths[id(node)] = depth
         return list(map(new, expressions))
@@ -92,6 +115,40 @@ class Planner:
 def shared(expressions: Sequence[Expression]) -> list[Expression]:
     """Return what `Planner.shared` gives for expressions that are not going to be computed here."""
     return Planner(expressions).shared(expressions)
+
+
+def connected(groups: Sequence[Sequence[Expression]]) -> list[list[int]]:
+    """Divide the indices of groups of expressions into sets, so that groups that share a step are in the same set."""
+    # A union-find structure over the ids of steps.
+    parents: dict[int, int] = {}
+    # For the id of each node, one of the steps in it, if it has any.
+    steps: dict[int, list[int]] = {}
+
+    def root(step: int) -> int:
+        while (parent := parents.get(step, step)) != step:
+            parents[step] = parents.get(parent, parent)
+            step = parent
+        return step
+
+    def unite(expressions: Iterable[Expression], *own: int) -> list[int]:
+        nodes = (one.task if type(one) is Piece else one for one in expressions)
+        roots = [root(step) for step in itertools.chain(*(steps.get(id(node), ()) for node in nodes), own)]
+        parents.update((other, roots[0]) for other in roots)
+        return roots[:1]
+
+    for node in in_order(itertools.chain.from_iterable(groups))[0]:
+        if isinstance(node, Task) or node.is_partition or _is_item(node):
+            steps[id(node)] = unite(inputs(node), id(node))
+        elif node.function is delayed.computed:
+            # Any two of Dask's objects may share a task.
+            steps[id(node)] = [id(delayed.computed)]
+        else:
+            steps[id(node)] = unite(inputs(node))
+    united = [unite(group) for group in groups]
+    sets = defaultdict[object, list[int]](list)
+    for index, own in enumerate(united):
+        sets[root(own[0]) if own else ("alone", index)].append(index)
+    return list(sets.values())
 
 
 def inputs(node: Call | Task) -> list[Expression]:
@@ -123,6 +180,13 @@ def in_order(
             waiting.append(None)
             waiting += [one for one in inputs(node) if type(one) in (Call, Piece)]
     return nodes, uses
+
+
+def _is_item(node: Call) -> bool:
+    """Return whether a call computes an item: by `Item.apply`, as a data frame, or as the last step of a reduction."""
+    if node.function is only:
+        return type(node.args[0]) is Call
+    return node.function is operator.call or node.function is frame
 
 
 def _is_known(expression: Expression) -> bool:

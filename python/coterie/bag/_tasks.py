@@ -120,6 +120,11 @@ def once(expression: Expression) -> Piece:
     return _new(Piece, (Task(_new(Call, (alone, (expression,), _NO_KEYWORDS, False)), 1), 0))
 
 
+def once_if_picklable(expression: Expression) -> Piece:
+    """Like `once`, but if the elements cannot be pickled, each reader evaluates the expression itself."""
+    return Piece(Task(call(repeatable, expression), 1))
+
+
 class Slot(NamedTuple):
     """An argument that reaches the worker separately from the expression, such as one that several tasks share."""
 
@@ -137,6 +142,11 @@ def exchanged(*_senders: Call, **_second_round: object) -> NoReturn:
     This function is never called, because `Run` and `ClusterRun` each plan the shuffle themselves. A sender is a call
     that divides its last argument, a partition, into streams. The keywords go to the senders of a second round.
     """
+    raise NotImplementedError
+
+
+def repeatable(_part: Part) -> NoReturn:
+    """Mark the expression of a task from `once_if_picklable`. `evaluate` never calls this function."""
     raise NotImplementedError
 
 
@@ -177,6 +187,8 @@ def evaluate(expression: Expression) -> Any:
     # Evaluate the arguments of `joined` lazily, so that only one of them is in memory at a time.
     if function is joined:
         return itertools.chain.from_iterable(evaluate(arg) for arg in args)
+    if function is repeatable:
+        return (_Repeatable(map_leaves(evaluate, args[0])),)
     # Avoid `map`, which would mistake a `StopIteration` from a user's function for the end of the arguments.
     return function(
         *[evaluate(arg) for arg in args], **{name: evaluate(value) for name, value in kwds.items()}
@@ -343,7 +355,46 @@ def as_returned(part: Part) -> object:
     return part.value if type(part) is Whole else concrete(part)
 
 
-def _stored(stream: Part) -> Iterator[Extent]:
+@dataclass(slots=True, eq=False, repr=False)
+class _Repeatable:
+    """A stream that is still an expression. Loading its pickle evaluates it."""
+
+    expression: Expression
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return evaluate, (map_leaves(inlined, self.expression),)
+
+    def stored(self) -> list[Extent]:
+        """Store the elements, or else the expression."""
+        try:
+            return list(_stored(evaluate(self.expression), _dump_elements))
+        except _UnpicklableError as error:
+            warn(f"the result of a shared step cannot be pickled, so each use computes it again: {error}")
+            return keep(here.path, [dump(self)])
+
+
+class _UnpicklableError(Exception):
+    """Pickling has failed, as opposed to the function that returns the elements."""
+
+
+def _dump_elements(elements: object) -> bytes | memoryview:
+    try:
+        return dump(elements)
+    except Exception as error:
+        raise _UnpicklableError(error) from error
+
+
+def inlined(leaf: Expression) -> Expression:
+    """Return a stored stream with its data in memory, for a process that cannot open its file. Leave others unchanged."""
+    return Stored(None, list(leaf.pickles())) if type(leaf) is Stored else leaf
+
+
+def _stored(
+    stream: Part | _Repeatable, dump: Callable[[object], bytes | memoryview] = dump
+) -> Iterator[Extent]:
+    if isinstance(stream, _Repeatable):
+        yield from stream.stored()
+        return
     stream = unstored(stream)
     if type(stream) is Whole:
         try:

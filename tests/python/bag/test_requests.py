@@ -1,0 +1,118 @@
+"""Bags and items that are computed in one call run their shared steps once. `tests/engines/test_bags_client.py` has a client."""
+
+from __future__ import annotations
+
+import itertools
+import operator
+import re
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import dask
+import pytest
+
+from coterie import bag
+from coterie.bag._tasks import here
+
+CALLS = itertools.count()
+
+
+def draw(_: object) -> int:
+    """Return another number in each call."""
+    return next(CALLS)
+
+
+def persisted(*lazies: Any) -> tuple[Any, ...]:
+    return tuple(lazy.compute(scheduler="sync") for lazy in dask.persist(*lazies))
+
+
+def nested(first: Any, *others: Any) -> tuple[Any, ...]:
+    in_list, in_dict = dask.compute([first], {"others": others})
+    return (*in_list, *in_dict["others"])
+
+
+WAYS: dict[str, Callable[..., Any]] = {
+    "dask.compute": dask.compute,
+    "without optimization": lambda *lazies: dask.compute(*lazies, optimize_graph=False),
+    "nested": nested,
+    "dask.persist": persisted,
+    "delayed list": lambda *lazies: dask.delayed(list(lazies)).compute(),
+    "bag.compute": lambda *lazies: bag.compute(*lazies, scheduler="sync"),
+}
+each_way = pytest.mark.parametrize("together", WAYS.values(), ids=WAYS)
+
+
+@each_way
+def test_a_shared_step_runs_once_for_each_element(together: Any) -> None:
+    drawn = bag.range(12, npartitions=3).map(draw)
+    first = next(CALLS)
+    numbers, negatives, total, ordered, twice, matches = together(
+        drawn,
+        drawn.map(operator.neg),
+        drawn.sum(),
+        drawn.sort(),
+        bag.concat([drawn, drawn]),
+        drawn.join(drawn, abs),
+    )
+    assert next(CALLS) == first + 13
+    assert negatives == [-number for number in numbers]
+    assert (total, ordered, twice, len(matches)) == (sum(numbers), sorted(numbers), numbers * 2, 12)
+
+
+@each_way
+def test_a_shared_item_is_computed_once(together: Any) -> None:
+    reduced = bag.range(4, npartitions=2).reduction(len, draw)
+    for item in (reduced, reduced.apply(draw)):
+        text, negative = together(item.apply(str), item.apply(operator.neg))
+        assert int(text) == -negative
+
+
+@each_way
+def test_a_delayed_input_of_two_bags_is_computed_once(together: Any) -> None:
+    number = dask.delayed(draw)(None)
+    ones, twos = together(*(bag.from_delayed([dask.delayed(list)([number] * count)]) for count in (1, 2)))
+    assert twos == ones * 2
+
+
+def test_each_call_computes_again() -> None:
+    drawn = bag.range(2, npartitions=2).map(draw)
+    assert dask.compute(drawn, drawn.sum()) != dask.compute(drawn, drawn.sum())
+
+
+def test_shared_partitions_are_computed_in_parallel() -> None:
+    barrier = threading.Barrier(2, timeout=30)
+    met = bag.range(2, npartitions=2).map(lambda _: barrier.wait())
+    numbers, _ = dask.compute(met, met.map(str), num_workers=2)
+    assert sorted(numbers) == [0, 1]
+
+
+def test_a_function_that_changes_shared_elements_does_not_change_other_results() -> None:
+    lists = bag.range(2, npartitions=2).map(lambda n: [n])
+    assert dask.compute(lists.map(list.pop), lists) == ([0, 1], [[0], [1]])
+
+
+def test_shared_elements_that_cannot_be_pickled_are_computed_for_each_use() -> None:
+    matches = bag.from_sequence(["a1", "b2"]).sort().map(re.compile(r"(.)(.)").match)
+    with pytest.warns(UserWarning, match="cannot be pickled, so each use computes it again"):
+        assert dask.compute(matches.pluck(1), matches.pluck(2)) == (["a", "b"], ["1", "2"])
+
+
+def test_an_error_in_a_shared_step_is_raised() -> None:
+    inverses = bag.range(2, npartitions=2).map(lambda n: 1 / n)
+    with pytest.raises(ZeroDivisionError):
+        dask.compute(inverses, inverses.sum())
+
+
+def test_inner_steps_keep_to_the_settings_of_the_request() -> None:
+    seen = set()
+
+    def note(value: Any) -> Any:
+        seen.add((threading.get_ident(), here.budget))
+        return value
+
+    numbers = bag.range(8, npartitions=2).map(note)
+    shifted = numbers.map(operator.add, numbers.sum().apply(note)).map(max, dask.delayed(note)(0))
+    joined = bag.from_delayed(shifted.sort(note).to_delayed()).join(numbers, note)
+    bag.compute([joined], {"frame": numbers.to_dataframe()}, scheduler="sync", memory_limit="3 MiB")
+    assert seen == {(threading.get_ident(), 3 << 20)}
