@@ -19,6 +19,7 @@ from coterie._engine.scope import is_instance
 from coterie.bag import _elements as each, _joins as joins, _keys as keys, _parquet, _plans as plans, _writing
 from coterie.bag._compression import check_compression
 from coterie.bag._elements import Function
+from coterie.bag._frames import LazyFrame
 from coterie.bag._lazy import Item, Lazy, as_expression, compute, delayed_parts, expressions_of
 from coterie.bag._plans import SplitEvery, positive, tree
 from coterie.bag._running import Settings, home, running
@@ -665,15 +666,18 @@ class Bag(Lazy):
         drafts = [call(_parquet.draft, *file, schema, compression, storage_options) for file in files]
         return output.save(drafts, settings)
 
-    def to_dataframe(self, meta: object = None, columns: Sequence[String] | None = None) -> Item:
+    def to_dataframe(self, meta: object = None, columns: Sequence[String] | None = None) -> LazyFrame:
         """Return a lazy `Item` whose `compute` returns a pandas DataFrame.
 
         The elements can be tuples, dicts or single values. `meta` gives the names and types of the columns as
         a dict, a list of pairs, or an empty DataFrame.
+
+        With ``dask[dataframe]`` installed, the result also has the columns and methods of a Dask data frame, such as
+        `head` and `groupby`. They work partition by partition. "Data frames" in the manual's page on bags has the rules.
         """
         if meta is not None and columns is not None:
             raise ValueError("`meta` names the columns already: leave out `columns`")
-        return Item(call(each.frame, call(joined, *self._expressions), meta, columns))
+        return LazyFrame(call(each.frame, call(joined, *self._expressions), meta, columns))
 
     def to_delayed(self) -> list[Any]:
         """Return a `dask.delayed` object for each partition."""

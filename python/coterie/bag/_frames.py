@@ -1,0 +1,148 @@
+"""The result of `Bag.to_dataframe`: an item that can go on as a Dask data frame."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+from collections.abc import Sequence
+from importlib import import_module
+from typing import Any, cast
+
+from coterie._engine.scope import is_instance
+from coterie.bag import _elements as each
+from coterie.bag._delayed import computed
+from coterie.bag._lazy import Item, delayed_items
+from coterie.bag._running import home
+from coterie.bag._tasks import Call, Part, call
+
+# The number of elements from which the columns and their types are inferred.
+_SAMPLE = 100
+# Dask would take an object with one of these attributes for its own, and `dask.compute` would give another index.
+_RESERVED = frozenset({"dask", "expr", "key"})
+
+
+class LazyFrame(Item):
+    """An item whose value is a pandas DataFrame. What an item lacks comes from a Dask data frame with the same rows."""
+
+    # Without this, Python would iterate by calling `__getitem__` with numbers.
+    __iter__ = None
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_") or name in _RESERVED:
+            raise AttributeError(
+                f"the result of to_dataframe() has no attribute {name!r}: its copy() is a Dask data frame, and its "
+                "compute() is a pandas DataFrame"
+            )
+        frame = self._dask_frame(AttributeError)
+        attribute = getattr(frame, name)
+        if getattr(attribute, "__self__", None) is not frame:
+            return attribute
+        return functools.wraps(attribute)(functools.partial(self._call, name))
+
+    def __setattr__(self, name: str, value: object) -> None:
+        if name == "columns" or (
+            not name.startswith("_") and is_instance(value, "dask.base.DaskMethodsMixin")
+        ):
+            self._call("__setattr__", name, value)
+        else:
+            super().__setattr__(name, value)
+
+    def __getitem__(self, key: object) -> Any:
+        return self._call("__getitem__", key)
+
+    def __setitem__(self, key: object, value: object) -> None:
+        self._call("__setitem__", key, value)
+
+    def __delitem__(self, key: object) -> None:
+        self._call("__delitem__", key)
+
+    def __len__(self) -> int:
+        return len(self._dask_frame(TypeError))
+
+    def __contains__(self, column: object) -> bool:
+        return column in self._dask_frame(TypeError).columns
+
+    def __getstate__(self) -> dict[str, object]:
+        return {name: value for name, value in vars(self).items() if name != "_frame"}
+
+    def _call(self, method: str, /, *args: object, **kwargs: object) -> Any:
+        """Call a method of the Dask data frame. If it changes the frame, `compute` returns the changed one."""
+        original = self._dask_frame(TypeError)
+        frame = original.copy()
+        keywords = {name: _for_dask(value) for name, value in kwargs.items()}
+        result = getattr(frame, method)(*map(_for_dask, args), **keywords)
+        if frame.expr is not original.expr:
+            self._expressions = (call(computed, frame),)
+            # Dask's keys for the old value must not be used again.
+            vars(self).pop("_name", None)
+        return result
+
+    def _dask_frame(self, error_class: type[Exception]) -> Any:
+        """Return the Dask data frame. Without Dask, raise the class that Python expects for a missing operation."""
+        expression = cast("Call", self._expressions[0])
+        if expression.function is computed:
+            return expression.args[0]
+        if "_frame" not in vars(self):
+            try:
+                import_module("dask.dataframe")
+            except ImportError as error:
+                raise error_class(
+                    "the result of to_dataframe() is lazy: call its compute() to get a pandas DataFrame, or go on "
+                    "lazily after: pip install 'dask[dataframe]'"
+                ) from error
+            self._frame = _partitioned(*expression.args)
+        return self._frame
+
+
+def _for_dask(value: object) -> object:
+    return value.copy() if isinstance(value, LazyFrame) else value
+
+
+def _partitioned(elements: Call, meta: object, columns: Sequence[str] | None) -> Any:
+    """Return a Dask data frame with a partition for each argument of the call that joins the elements."""
+    parts = elements.args
+    if meta is None:
+        sample = Item(call(each.frame, call(itertools.islice, elements, _SAMPLE), None, columns))
+        empty = sample.compute(scheduler=None if home(parts) else "sync").iloc[:0].copy()
+        frames = [call(_frame_like, part, empty, columns) for part in parts]
+    else:
+        empty = each.frame([], meta, None)
+        frames = [call(each.frame, part, meta, None) for part in parts]
+    partitions = delayed_items(list(map(Item, frames)))
+    # Dask would turn all objects into strings, also lists and dicts.
+    with import_module("dask").config.set({"dataframe.convert-string": False}):
+        return import_module("dask.dataframe").from_delayed(partitions, empty, verify_meta=False)
+
+
+def _frame_like(part: Part, empty: Any, columns: Sequence[str] | None) -> Any:
+    """Return the elements of a partition with the columns and types of `empty`, or raise if that would lose data."""
+    frame: Any = each.frame(part, None, columns)
+    if not len(frame):
+        return empty.copy()
+    remedy = "pass meta= to to_dataframe, with the names and types of all columns"
+    if extra := [name for name in frame.columns if name not in empty.columns]:
+        raise ValueError(
+            f"the first {_SAMPLE} elements have no column {extra[0]!r}, but later ones do: {remedy}"
+        )
+    if not frame.columns.equals(empty.columns):
+        frame = frame.reindex(columns=empty.columns)
+    for position, (name, dtype) in enumerate(empty.dtypes.items()):
+        values = frame.iloc[:, position]
+        if values.dtype == dtype:
+            continue
+        if (converted := _converted(values, dtype)) is None:
+            raise ValueError(
+                f"the column {name!r} is {dtype} in the first {_SAMPLE} elements, but {values.dtype} later: {remedy}"
+            )
+        frame.isetitem(position, converted)
+    return frame
+
+
+def _converted(values: Any, dtype: object) -> Any:
+    """Return a column with another type, or None if that would change a value."""
+    with contextlib.suppress(TypeError, ValueError, OverflowError):
+        converted = values.astype(dtype)
+        if ((converted == values) | (converted.isna() & values.isna())).all():
+            return converted
+    return None

@@ -1,0 +1,117 @@
+"""The result of `to_dataframe` is an item, and goes on as a Dask data frame."""
+
+from __future__ import annotations
+
+import pickle
+import sys
+from pathlib import Path
+from typing import Any
+
+import dask
+import dask.bag
+import dask.dataframe as dd
+import pandas as pd
+import pytest
+
+from coterie import bag
+
+PEOPLE = [{"age": age, "job": "abc"[age % 3]} for age in range(60)]
+SYNC: Any = {"scheduler": "sync"}
+
+PROGRAMS = {
+    "head": lambda frame: frame.head(),
+    "filter": lambda frame: frame[frame.age >= 30].job.value_counts().compute().sort_index(),
+    "groupby": lambda frame: frame.groupby("job").age.mean().compute().sort_index(),
+    "merge": lambda frame: frame.merge(frame, on="age").compute().sort_values("age", ignore_index=True),
+    "concat": lambda frame: dd.concat([frame.copy(), frame.copy()]).compute(),
+    "loc": lambda frame: frame.loc[:, ["job"]].compute(),
+    "facts": lambda frame: pd.Series([len(frame), frame.npartitions, "age" in frame, *frame.dtypes]),
+}
+
+
+@pytest.mark.parametrize("program", PROGRAMS.values(), ids=PROGRAMS)
+def test_a_program_gives_what_it_gives_in_dask(program: Any) -> None:
+    ours, theirs = (
+        program(m.from_sequence(PEOPLE, npartitions=4).to_dataframe(meta={"age": int, "job": "str"}))
+        for m in (bag, dask.bag)
+    )
+    assert ours.to_dict() == theirs.to_dict()
+
+
+def test_a_frame_is_written_to_a_parquet_file_for_each_partition(tmp_path: Path) -> None:
+    bag.from_sequence(PEOPLE, npartitions=4).to_dataframe().to_parquet(tmp_path)
+    rows = bag.read_parquet(tmp_path, columns=["age", "job"])
+    assert (rows.npartitions, rows.compute(**SYNC)) == (4, PEOPLE)
+
+
+def test_head_reads_only_the_first_partition() -> None:
+    seen = []
+    frame = bag.range(800, npartitions=4).map(lambda n: seen.append(n) or (n,)).to_dataframe(columns=["n"])
+    assert not seen
+    assert frame.head().n.tolist() == [0, 1, 2, 3, 4]
+    assert seen == [*range(100), *range(200)]
+
+
+def test_a_frame_is_still_an_item_with_one_index() -> None:
+    frame = bag.from_sequence(PEOPLE, npartitions=4).to_dataframe()
+    pickled = pickle.dumps(frame)
+    frame.head()
+    assert pickle.dumps(frame) == pickled
+    assert isinstance(frame, bag.Item)
+    assert frame.apply(len).compute(**SYNC) == 60
+    copy = pickle.loads(pickled)
+    for result in (copy.compute(**SYNC), *bag.compute(frame, **SYNC), *dask.compute(frame)):
+        pd.testing.assert_frame_equal(result, pd.DataFrame(PEOPLE))
+    with pytest.raises(TypeError, match="not iterable"):
+        iter(frame)
+
+
+def test_functions_of_dask_and_of_bags_do_not_infer_the_columns() -> None:
+    seen = []
+    frame = bag.range(2, npartitions=2).map(lambda n: seen.append(n) or n).to_dataframe()
+    ways = [
+        lambda: dask.compute([frame]),
+        lambda: dask.persist(frame),
+        lambda: dask.delayed(len)(frame).compute(),
+        lambda: bag.range(1, npartitions=1).map(lambda _, table: len(table), frame).compute(**SYNC),
+    ]
+    for compute in ways:
+        seen.clear()
+        compute()
+        assert seen == [0, 1]
+
+
+def test_changed_columns_are_in_all_later_results() -> None:
+    frame = bag.from_sequence(PEOPLE, npartitions=4).to_dataframe()
+    frame["months"] = frame.age * 12
+    months = [age * 12 for age in range(60)]
+    assert frame.months.compute().tolist() == frame.compute(**SYNC).months.tolist() == months
+    del frame["job"]
+    frame.columns = ["years", "months"]
+    frame.years = frame.pop("months")
+    assert frame.compute(**SYNC).to_dict("list") == {"years": months}
+
+
+def test_later_partitions_get_the_columns_and_types_of_the_first_elements() -> None:
+    rows = [{"ms": 0.5, "tags": ["a"]}] * 100 + [{"ms": 2}]
+    frame = bag.concat([bag.from_sequence([]), bag.from_sequence(rows, partition_size=100)]).to_dataframe()
+    result = frame.copy().compute()
+    pd.testing.assert_frame_equal(result.reset_index(drop=True), pd.DataFrame(rows))
+    assert frame.partitions[2].compute().dtypes.equals(frame.dtypes)
+
+
+@pytest.mark.parametrize("late", [{"n": 1.5}, {"n": None}, {"n": "1"}, {}, {"n": 1, "extra": 1}])
+def test_a_later_element_that_does_not_fit_raises_and_names_meta(late: dict[str, object]) -> None:
+    frame = bag.from_sequence([{"n": 1}] * 100 + [late], partition_size=100).to_dataframe()
+    with pytest.raises(ValueError, match="pass meta="):
+        frame.copy().compute()
+
+
+def test_without_dask_the_error_names_compute(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "dask.dataframe", None)
+    frame = bag.from_sequence(PEOPLE).to_dataframe()
+    with pytest.raises(AttributeError, match=r"compute\(\).*dask\[dataframe\]"):
+        frame.head()
+    with pytest.raises(TypeError, match=r"compute\(\)"):
+        frame["age"]
+    assert len(frame.compute(**SYNC)) == 60
