@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import posixpath
 import sys
 from collections.abc import Callable, Iterator, Mapping
@@ -117,6 +118,29 @@ def library_array(array: object) -> Any:
     """Return the array of Zarr or of a netCDF library that a backend's array wraps, or else `array` itself."""
     unwrap = getattr(array, "get_array", None) or getattr(array, "get_variable", None)
     return array if unwrap is None else unwrap()
+
+
+def is_zarr_backend(thing: object) -> bool:
+    """Whether an object is the array of xarray's own backend for Zarr."""
+    return type(thing) is getattr(sys.modules.get(ZARR_BACKEND), "ZarrArrayWrapper", None)
+
+
+def with_zarr_array(backend: Any, array: object) -> object:
+    """Return a copy of the Zarr backend's array that indexes another object."""
+    backend = copy.copy(backend)
+    backend._array = array
+    return backend
+
+
+def passes_through(layer: Any) -> bool:
+    """Whether a layer has the same elements, in the same positions, as the array that it wraps."""
+    kind = type(layer)
+    if kind.__module__ != LAYERS:
+        return False
+    if kind.__name__ == "LazilyIndexedArray":
+        are_slices = all(isinstance(one, slice) and one.step in (None, 1) for one in layer.key.tuple)
+        return are_slices and layer.shape == layer.array.shape
+    return kind.__name__ in ("ImplicitToExplicitIndexingAdapter", "CopyOnWriteArray", "MemoryCachedArray")
 
 
 @contextlib.contextmanager

@@ -5,7 +5,7 @@ from __future__ import annotations
 from coterie._coterie import ArrayNode
 from coterie.array._core import stored
 from coterie.array._core.calls import wrap
-from coterie.array._core.expressions import Block, Region
+from coterie.array._core.expressions import Block, BlockFunction, Region
 from coterie.array._core.sources import Reader
 from coterie.array._core.threads import inside
 from coterie.array._core.types import Chunks, NDArray
@@ -18,9 +18,13 @@ def reading(reader: Reader, chunks: Chunks) -> ArrayNode:
         with inside(deep=True):  # the source may itself compute chunked arrays
             return reader(region)
 
+    def read_directly(_block: Block, region: Region, _blocks: object) -> NDArray:
+        return reader(region)
+
     name = stored.name_of(reader.source)
     dtype = reader.dtype
-    function = wrap(read, name, [], dtype)
+    # A direct read needs none of the wrappers, which would hold the GIL for longer than the read does.
+    function = BlockFunction(read_directly) if reader.is_direct else wrap(read, name, [], dtype)
     if stored.is_remote(reader.source):
         function.is_remote = True
     function.reader = reader

@@ -6,6 +6,7 @@ dtype of the packed ones. A `Reader` returns NumPy arrays of one known dtype, or
 
 from __future__ import annotations
 
+import functools
 import inspect
 import warnings
 from collections.abc import Callable, Iterator
@@ -17,10 +18,12 @@ import numpy as np
 
 from coterie._base.borrowed import xarray as borrowed_xarray
 from coterie._base.contexts import contextmanager
+from coterie._base.remote import with_retries
 from coterie.array._core.base import Array
 from coterie.array._core.portable import Portable
-from coterie.array._core.stored import is_from, library_lock, lock_of, with_lock
+from coterie.array._core.stored import is_from, is_retried, library_lock, lock_of, name_of, with_lock
 from coterie.array._core.types import DType, NDArray
+from coterie.array._core.zarr_sources import ZarrSource, zarr_source
 
 # The value for a missing element, for each kind of dtype that has one.
 _MISSING = {"f": np.nan, "c": np.nan, "M": "NaT", "m": "NaT", "S": b"", "U": ""}
@@ -241,20 +244,49 @@ class Reader:
     #: If False, a part that is not a NumPy array is refused. Otherwise it is converted.
     asarray: bool | None
 
+    def __post_init__(self) -> None:
+        self._is_retried = is_retried(self.source)
+        self._zarr: ZarrSource | None = zarr_source(self.source) if self.getitem is None else None
+        has_settings = self.lock or self.asarray is False
+        #: Whether a read is only a read of a Zarr array, without a lock, a conversion or a user's function.
+        self.is_direct = bool(
+            self._zarr and self._zarr.is_plain and self._zarr.access.dtype == self.dtype and not has_settings
+        )
+
     def __reduce__(self) -> tuple[object, ...]:
         return Reader, (Portable(self.source), self.dtype, Portable(self.lock), self.getitem, self.asarray)
 
     def __call__(self, region: tuple[tuple[int, int], ...]) -> NDArray:
         """Read a region, which has a start and an end along each axis."""
+        if self._is_retried:
+            return with_retries(functools.partial(self._read, region), self._variable_name)
+        return self._read(region)
+
+    def _read(self, region: tuple[tuple[int, int], ...]) -> NDArray:
+        zarr = self._zarr if self._zarr is not None and self._zarr.is_current() else None
+        block = zarr.access.read(region) if zarr and self.is_direct else self._index(zarr, region)
+        shape = tuple([end - start for start, end in region])
+        if block.shape != shape:
+            raise ValueError(
+                f"reading {self._name} gave an array of shape {block.shape} for a part of shape {shape}"
+            )
+        if type(block) is np.ndarray and block.dtype == self.dtype:
+            return block
+        if np.any(missing := np.ma.getmask(block)):
+            return self._filled(np.asarray(block), missing)
+        return exact(np.asarray(block), self.dtype, f"reading {self._name}")
+
+    def _index(self, zarr: ZarrSource | None, region: tuple[tuple[int, int], ...]) -> NDArray:
+        """Index the source, while holding the locks."""
         part = tuple(slice(start, end) for start, end in region)
         lock = library_lock if self.lock is True else self.lock
         more = {}
-        if takes(self.getitem, "asarray") and takes(self.getitem, "lock"):
+        if self.getitem is not None and takes(self.getitem, "asarray") and takes(self.getitem, "lock"):
             # `getitem` acquires the lock itself, and could wait forever if this thread held it already.
             more = {"asarray": self.asarray is not False, "lock": lock}
             lock = None
         if self.getitem is None:
-            source, own = with_lock(self.source)
+            source, own = with_lock(self.source) if zarr is None else (zarr.stand_in, nullcontext())
         else:
             source = self.source
             own = lock_of(source)
@@ -267,15 +299,11 @@ class Reader:
                 )
             check_plain(block, f"a part of {self._name}", may_drop_unit=True)
             # Hold the locks during the conversion, because a lazy object does not read its file until now.
-            block = block if isinstance(block, np.ndarray) else np.asarray(block)
-        shape = tuple(end - start for start, end in region)
-        if block.shape != shape:
-            raise ValueError(
-                f"reading {self._name} gave an array of shape {block.shape} for a part of shape {shape}"
-            )
-        if np.any(missing := np.ma.getmask(block)):
-            return self._filled(np.asarray(block), missing)
-        return exact(np.asarray(block), self.dtype, f"reading {self._name}")
+            return block if isinstance(block, np.ndarray) else np.asarray(block)
+
+    @functools.cached_property
+    def _variable_name(self) -> str:
+        return name_of(self.source)
 
     @property
     def _name(self) -> str:

@@ -6,13 +6,14 @@ import copy
 import functools
 import math
 import threading
+from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from numbers import Integral
 from typing import Any
 
 from coterie._base.borrowed import xarray as borrowed_xarray
 from coterie.array._core import chunking
-from coterie.array._core.types import Chunks
+from coterie.array._core.types import Chunks, Shape
 
 # A single lock for all HDF5 and netCDF files, because the libraries are not thread-safe even across different
 # files. h5py's own lock is not enough: netCDF4 and PyTables have none, and all three may share one copy of
@@ -36,7 +37,7 @@ def is_from(thing: object, *modules: str) -> bool:
     return any(home.startswith(f"{module}.") for home in homes for module in modules)
 
 
-def _layers(source: object) -> list[Any]:
+def layers_of(source: object) -> list[Any]:
     """Return a source and the objects that it wraps. xarray adds a layer for each step of indexing and decoding."""
     layers: list[Any] = [source]
     while is_from(layers[-1], borrowed_xarray.LAYERS) and hasattr(layers[-1], "array"):
@@ -44,15 +45,23 @@ def _layers(source: object) -> list[Any]:
     return layers
 
 
+def rewrapped(wrappers: Sequence[Any], inner: object) -> Any:
+    """Return copies of xarray's layers, the outermost first, around another array."""
+    for wrapper in map(copy.copy, reversed(wrappers)):
+        wrapper.array = inner
+        inner = wrapper
+    return inner
+
+
 def unwrapped(source: object) -> Any:
     """Return the array that xarray's layers wrap: its backend's array or, for Zarr, the Zarr array itself."""
-    inner = _layers(source)[-1]
+    inner = layers_of(source)[-1]
     return borrowed_xarray.library_array(inner) if is_from(inner, borrowed_xarray.ZARR_BACKEND) else inner
 
 
 def lock_of(thing: object) -> AbstractContextManager[object]:
     """Return the lock that a thread has to hold while it reads from an object, or writes to it."""
-    inner = _layers(thing)[-1]
+    inner = layers_of(thing)[-1]
     # All of xarray's backends are thread-safe, except the netCDF ones.
     unsafe = (
         _XARRAY_NETCDF_MODULES if is_from(inner, borrowed_xarray.BACKENDS) else ("xarray", *_HDF5_MODULES)
@@ -66,15 +75,12 @@ def with_lock(source: object) -> tuple[Any, AbstractContextManager[object]]:
     For a netCDF variable of xarray, the object is a copy that acquires the lock itself, and only while it reads the
     file. Several threads can then decode values at the same time.
     """
-    *wrappers, inner = _layers(source)
+    *wrappers, inner = layers_of(source)
     if not wrappers or not is_from(inner, *_XARRAY_NETCDF_MODULES):
         return source, lock_of(source)
     inner = copy.copy(inner)
     inner.__class__ = _locking(inner.__class__)
-    for wrapper in map(copy.copy, reversed(wrappers)):
-        wrapper.array = inner
-        inner = wrapper
-    return inner, nullcontext()
+    return rewrapped(wrappers, inner), nullcontext()
 
 
 @functools.cache
@@ -88,7 +94,7 @@ def _locking(backend: Any) -> type:
 
 def name_of(source: object) -> str:
     """Return a source's name for `explain` and for errors: its type, and the name of its variable if it has one."""
-    kind = type(_layers(source)[-1])
+    kind = type(layers_of(source)[-1])
     array = unwrapped(source)
     variable = array.path if is_from(array, "zarr") else getattr(array, "variable_name", "")
     return f"{kind.__module__.partition('.')[0]}.{kind.__name__}" + (f" {variable!r}" if variable else "")
@@ -104,6 +110,14 @@ def is_remote(source: object) -> bool:
     if hasattr(store := _store_of(unwrapped(source)), "fs"):
         return protocols_of(store).isdisjoint({"file", "memory", "zip"})
     return type(store).__name__ in ("IcechunkStore", "ObjectStore")
+
+
+def is_retried(source: object) -> bool:
+    """Whether a read is repeated after a temporary failure of the network.
+
+    HDF5 and xarray's backends read URLs and fsspec's files, too. Their local files never fail in that way.
+    """
+    return is_remote(source) or is_from(unwrapped(source), borrowed_xarray.BACKENDS, *_HDF5_MODULES)
 
 
 def is_in_this_process(source: object) -> bool:
@@ -155,6 +169,11 @@ def read_cuts(source: object, chunks: Chunks, itemsize: int) -> list[list[int]]:
     shape = tuple(map(sum, chunks))
     itemsize = max(itemsize, 1)
     stored = _stored_chunk(source, shape) if math.prod(shape) > 1 else None
+    if stored is not None and is_remote(source):
+        objects = chunking.stored_chunks(unwrapped(source)) or stored
+        # A large shard is read in parts, like a local file.
+        if objects == stored or math.prod(objects) * itemsize <= _LONG_READ:
+            return _remote_cuts(shape, objects, itemsize)
     is_one_chunk = all(len(parts) == 1 for parts in chunks)
     if stored is None and is_one_chunk and math.prod(shape) * itemsize > chunking.TARGET:
         stored = (1,) * len(shape)  # the stored chunks are unknown, but the source is too large for one read
@@ -166,3 +185,14 @@ def read_cuts(source: object, chunks: Chunks, itemsize: int) -> list[list[int]]:
         if length < max(parts[axis]) or any(cut % unit for cut in chunking.cuts(parts[axis])[:-1]):
             parts[axis] = chunking.uniform(shape[axis], max(length // unit, 1) * unit)
     return [chunking.cuts(one) for one in chunking.joined(tuple(parts), _SHORT_READ // itemsize)]
+
+
+def _remote_cuts(shape: Shape, objects: Shape, itemsize: int) -> list[list[int]]:
+    """Return the bounds of reads that fetch no stored object needlessly. `objects` is the shape of each.
+
+    The engine reads the bounding box of the elements that it needs. Of three objects, that box could include one
+    without such an element, but not of two. So small objects are fetched in pairs, and the others alone.
+    """
+    parts = tuple(map(chunking.uniform, shape, objects))
+    size = min(2 * math.prod(map(max, parts)), _SHORT_READ // itemsize)
+    return [chunking.cuts(one) for one in chunking.joined(parts, size)]

@@ -1,12 +1,13 @@
 """Reading and writing Zarr and HDF5 files by name, through the libraries `zarr` and `h5py`."""
 
-# A custom Zarr reader would gain little, because most workflows spend over half of their time on decompression.
 from __future__ import annotations
 
+import functools
 import os
 from collections.abc import Sequence
 from typing import Any
 
+from coterie._base.remote import with_retries
 from coterie.array._core import foreign
 from coterie.array._core.base import Array, known_shape
 from coterie.array._core.types import ArrayLike, ChunksLike
@@ -56,7 +57,8 @@ def from_zarr(
 
     if not isinstance(url, zarr.Array):
         settings = {"mode": "r", "path": component, "storage_options": storage_options, **kwargs}
-        url = zarr.open_array(_name(url), **settings)
+        open_array = functools.partial(zarr.open_array, _name(url), **settings)
+        url = with_retries(open_array, "the metadata of a Zarr array")
     elif kwargs or component is not None:
         raise ValueError(f"{min(kwargs, default='component')}= is for opening an array, but this one is open")
     stored = getattr(url, "shards", None) or url.chunks

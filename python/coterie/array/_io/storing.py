@@ -37,6 +37,7 @@ from coterie.array._core.sources import holding
 from coterie.array._core.stored import is_shared_store, lock_of
 from coterie.array._core.types import DType, NDArray
 from coterie.array._core.unresolved import AwaitsElements, Part, promise, resolved_inputs
+from coterie.array._core.zarr_arrays import ZarrAccess, is_zarr_array
 from coterie.array._io import locations
 from coterie.array._routines import creation, shapes
 from coterie.array._routines.blocks import call_blocks
@@ -351,14 +352,18 @@ class _Writer:
             write, "store", [(source, letters)], letters, chunks, dtype, stays_here=stays_here, home=home
         )
 
+    @functools.cached_property
+    def _access(self) -> Any:
+        return ZarrAccess(self.target) if is_zarr_array(self.target) else self.target
+
     def _write(self, cuts: list[list[int]], dtype: DType, block: Block, blocks: list[NDArray]) -> object:
-        target = self.target
+        target = self._access
         spans = iter([slice(cut[index], cut[index + 1]) for cut, index in zip(cuts, block, strict=True)])
         part = tuple(one if isinstance(one, int) else _slice(one[next(spans)]) for one in self.region)
         if blocks[0].dtype != dtype:
             # The target may have been created before the width of the strings was known.
             _check_fit(blocks[0], getattr(target, "dtype", None))
-        with holding(self.shares and _shared_chunks), holding(self.lock), lock_of(target):
+        with holding(self.shares and _shared_chunks), holding(self.lock), lock_of(self.target):
             target[part] = blocks[0]
             # Unless the elements are read back, the engine gets a dummy element for each chunk.
             return target[part] if self.reads else np.zeros((1,) * len(block), bool)

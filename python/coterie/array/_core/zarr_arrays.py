@@ -1,0 +1,255 @@
+"""Reading and writing boxes of Zarr arrays on the calling thread, without zarr-python's event loop and its copies.
+
+zarr-python remains the reference. It gets the arrays with other codecs or stores, the selections that are not boxes, and
+each chunk that cannot be decoded here. So a damaged chunk raises zarr-python's own error, to which its key is added.
+"""
+
+from __future__ import annotations
+
+import gzip
+import itertools
+import sys
+import zlib
+from collections.abc import Sequence
+from importlib import import_module
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from coterie._base.borrowed import zarr as borrowed_zarr
+from coterie.array._core.types import NDArray, Shape
+from coterie.array._core.zarr_codecs import ChunkCodec, TruncatedChunkError, codec_of
+from coterie.array._core.zarr_stores import DirectoryChunks, FsspecChunks, chunks_in
+
+# The start and the end along each axis.
+_Box = Sequence[tuple[int, int]]
+# What codecs raise for damaged data.
+_DECODING_ERRORS = (ValueError, RuntimeError, EOFError, zlib.error, gzip.BadGzipFile)
+# The number of elements that are compared with the fill value before a whole chunk is.
+_SAMPLE = 64
+
+
+class _Overlap(NamedTuple):
+    """The elements that a box shares with one chunk."""
+
+    coordinates: Shape
+    in_chunk: tuple[slice, ...]
+    in_box: tuple[slice, ...]
+
+
+class _Layout(NamedTuple):
+    """How the chunks of an array are stored."""
+
+    codec: ChunkCodec
+    store: DirectoryChunks | FsspecChunks
+    chunk_shape: Shape
+    fill_value: Any
+    #: The order of the elements in a result. It affects the last bits of what NumPy computes from them.
+    order: Any
+    fills_missing_chunks: bool
+    writes_empty_chunks: bool
+
+
+def is_zarr_array(thing: object) -> bool:
+    """Whether `ZarrAccess` can stand in for an object. A subclass of `zarr.Array` has to see each call."""
+    return type(thing) is getattr(sys.modules.get("zarr"), "Array", None) and borrowed_zarr.is_supported()
+
+
+class ZarrAccess:
+    """Stands in for a `zarr.Array` while it is indexed."""
+
+    def __init__(self, array: Any) -> None:
+        self._array = array
+        self._dtype = array.dtype
+        self._prefix = f"{array.path}/" if array.path else ""
+        self._layout = _layout_of(array)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._array, name)
+
+    def __getitem__(self, selection: Any) -> Any:
+        if (box := self._box_of(selection)) is None:
+            return self._array[selection]
+        return self.read(box)[tuple(slice(None) if type(one) is slice else 0 for one in selection)]
+
+    def __setitem__(self, selection: Any, block: NDArray) -> None:
+        layout = self._layout
+        box = self._box_of(selection)
+        is_refused = self._array.read_only or borrowed_zarr.needs_repair(self._array)
+        if box is None or layout is None or not isinstance(layout.store, DirectoryChunks) or is_refused:
+            self._array[selection] = block
+            return
+        block = block.astype(self._dtype, copy=False).reshape([end - start for start, end in box])
+        for overlap in _overlaps(box, layout.chunk_shape):
+            self._write_chunk(layout, layout.store, overlap, block[(*overlap.in_box, ...)])
+
+    def read(self, box: _Box) -> NDArray:
+        """Return the elements of a box. If the array has shrunk, the result may be smaller."""
+        layout = self._layout
+        # `resize` replaces the metadata, so the shape cannot be kept.
+        metadata = self._array.metadata
+        if layout is None or any(end > length for (_, end), length in zip(box, metadata.shape, strict=True)):
+            return self._read_with_zarr(box)
+        result = np.empty([end - start for start, end in box], self._dtype, layout.order)
+        overlaps = _overlaps(box, layout.chunk_shape)
+        keys = [self._prefix + metadata.encode_chunk_key(one.coordinates) for one in overlaps]
+        for overlap, data in zip(overlaps, layout.store.read_all(keys), strict=True):
+            part = result[(*overlap.in_box, ...)]
+            if data is None and layout.fills_missing_chunks:
+                part[...] = layout.fill_value
+            elif data is None or not self._decode(layout, data, overlap, part):
+                part[...] = self._read_with_zarr(_box_in_array(overlap, layout.chunk_shape))
+        return result
+
+    def _box_of(self, selection: Any) -> _Box | None:
+        """Return the box of a selection that has an index or a contiguous slice for each axis, or else None."""
+        shape = self._array.shape
+        if type(selection) is not tuple or len(selection) != len(shape):
+            return None
+        box = []
+        for one, length in zip(selection, shape, strict=True):
+            if type(one) is int and 0 <= one < length:
+                box.append((one, one + 1))
+            elif type(one) is slice and one.step in (None, 1) and (one.stop or 0) <= length:
+                indices = range(length)[one]
+                box.append((indices.start, indices.start + len(indices)))
+            else:
+                return None
+        return box
+
+    def _decode(self, layout: _Layout, data: bytes, overlap: _Overlap, part: NDArray) -> bool:
+        """Fill `part` with the overlap's elements. Return False if zarr-python has to judge the data."""
+        chunk = part if part.shape == layout.chunk_shape else self._new_chunk(layout)
+        try:
+            layout.codec.decode(data, chunk)
+        except TruncatedChunkError as error:
+            self._name_chunk(error, overlap.coordinates)
+            raise
+        except (*_DECODING_ERRORS, IndexError):
+            return False
+        if chunk is not part:
+            part[...] = chunk[overlap.in_chunk]
+        return True
+
+    def _new_chunk(self, layout: _Layout) -> NDArray:
+        chunk: NDArray = np.empty(layout.chunk_shape, self._dtype, layout.order)
+        return chunk
+
+    def _write_chunk(self, layout: _Layout, store: DirectoryChunks, overlap: _Overlap, part: NDArray) -> None:
+        key = self._key(overlap.coordinates)
+        chunk = part
+        if part.shape != layout.chunk_shape:
+            chunk = self._new_chunk(layout)
+            data = None if self._covers_chunk(layout, overlap) else store.read(key)
+            if data is None:
+                chunk[...] = layout.fill_value
+            elif not self._decode(layout, data, overlap, chunk):
+                self._write_with_zarr(layout, overlap, part)
+                return
+            chunk[overlap.in_chunk] = part
+        if layout.writes_empty_chunks or not _is_empty(chunk, layout.fill_value):
+            store.write(key, layout.codec.encode(chunk))
+        else:
+            store.delete(key)
+
+    def _covers_chunk(self, layout: _Layout, overlap: _Overlap) -> bool:
+        """Whether an overlap has all elements of its chunk that lie within the array."""
+        axes = zip(_box_in_array(overlap, layout.chunk_shape), layout.chunk_shape, self.shape, strict=True)
+        return all(
+            not start % size and end == min(start + size, length) for (start, end), size, length in axes
+        )
+
+    def _write_with_zarr(self, layout: _Layout, overlap: _Overlap, part: NDArray) -> None:
+        try:
+            self._array[_slices(_box_in_array(overlap, layout.chunk_shape))] = part
+        except _DECODING_ERRORS as error:
+            self._name_chunk(error, overlap.coordinates)
+            raise
+
+    def _read_with_zarr(self, box: _Box) -> NDArray:
+        try:
+            return np.asarray(self._array[_slices(box) or ...])
+        except _DECODING_ERRORS as error:
+            if (coordinates := self._find_damaged_chunk(box)) is not None:
+                self._name_chunk(error, coordinates)
+            raise
+
+    def _find_damaged_chunk(self, box: _Box) -> Shape | None:
+        """Return the coordinates of the first chunk or shard that makes the read of a box fail."""
+        stored_shape = self._array.shards or self._array.chunks
+        overlaps = _overlaps(box, stored_shape)
+        if len(overlaps) == 1:
+            return overlaps[0].coordinates
+        for overlap in overlaps:
+            try:
+                self._array[_slices(_box_in_array(overlap, stored_shape))]
+            except _DECODING_ERRORS:
+                return overlap.coordinates
+        return None
+
+    def _name_chunk(self, error: Exception, coordinates: Shape) -> None:
+        """Add a chunk's key to an error. The error keeps its class, which programs may catch."""
+        context = f"cannot read the chunk {self._key(coordinates)!r} of {self._array.store}"
+        if type(error) in (*_DECODING_ERRORS, TruncatedChunkError) and error.args == (str(error),):
+            error.args = (f"{context}: {error}",)
+        else:
+            error.add_note(context)
+
+    def _key(self, coordinates: Shape) -> str:
+        return f"{self._prefix}{self._array.metadata.encode_chunk_key(coordinates)}"
+
+
+def _layout_of(array: Any) -> _Layout | None:
+    """Return the layout of an array's chunks, or None if only zarr-python can read and write them."""
+    metadata = array.metadata
+    has_size_limit = import_module("zarr").config.get("codec_pipeline.max_decompressed_nbytes", None)
+    try:
+        if has_size_limit or getattr(metadata, "storage_transformers", ()):
+            return None
+        store = chunks_in(array.store)
+        codec = codec_of(array)
+        if store is None or codec is None or not borrowed_zarr.has_own_pipeline(array):
+            return None
+        config = borrowed_zarr.config_of(array)
+        return _Layout(
+            codec,
+            store,
+            array.chunks,
+            metadata.dtype.default_scalar() if array.fill_value is None else array.fill_value,
+            array.order,
+            getattr(config, "read_missing_chunks", True),
+            config.write_empty_chunks,
+        )
+    except (AttributeError, NotImplementedError):  # an interface has changed, or the chunks are irregular
+        return None
+
+
+def _overlaps(box: _Box, chunk_shape: Shape) -> list[_Overlap]:
+    """Return the overlap of a box with each chunk that it touches."""
+    indices = []
+    in_chunk = []
+    in_box = []
+    for (start, end), size in zip(box, chunk_shape, strict=True):
+        if start == end:
+            return []
+        origins = range(start - start % size, end, size)
+        indices.append(range(start // size, (end - 1) // size + 1))
+        in_chunk.append([slice(max(start - origin, 0), end - origin) for origin in origins])
+        in_box.append([slice(max(origin - start, 0), origin + size - start) for origin in origins])
+    return list(map(_Overlap, *(itertools.product(*axes) for axes in (indices, in_chunk, in_box))))
+
+
+def _box_in_array(overlap: _Overlap, chunk_shape: Shape) -> _Box:
+    axes = zip(overlap.coordinates, overlap.in_chunk, chunk_shape, strict=True)
+    return [(index * size + one.start, index * size + min(one.stop, size)) for index, one, size in axes]
+
+
+def _slices(box: _Box) -> tuple[slice, ...]:
+    return tuple(itertools.starmap(slice, box))
+
+
+def _is_empty(chunk: NDArray, fill_value: object) -> bool:
+    """Whether a chunk has only the fill value, by zarr's rules for NaN and negative zero."""
+    buffer = import_module("zarr.buffer.cpu").NDBuffer
+    sample = chunk.flat[:: chunk.size // _SAMPLE + 1]
+    return all(buffer.from_numpy_array(elements).all_equal(fill_value) for elements in (sample, chunk))
