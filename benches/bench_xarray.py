@@ -84,6 +84,7 @@ WORKFLOWS: dict[str, Callable[[Any], Any]] = {
     "3-day means": lambda d: d.t.resample(time="3D").mean().max("time"),
     "40 variables": lambda d: xr.Dataset({f"v{n}": d.t[:120] + n for n in range(40)}).mean("time"),
     "to netCDF": lambda d: d[["t"]] - 273.15,
+    "monthly to netCDF": lambda d: d[["t"]].resample(time="MS").mean(),
     "anomaly to Zarr": lambda d: anomaly(d.t).chunk(time=30).to_dataset(name="anomaly"),
     "rechunk to Zarr": lambda d: d[["t"]].chunk(time=-1, lat=20, lon=40),
 }
@@ -163,7 +164,7 @@ def run_workflow(manager: str, name: str, source: str, directory: Path, limit: s
             write = {"store": output, "chunkmanager_store_kwargs": settings}
             measurement = measured(lambda: WORKFLOWS[name](data).drop_encoding().to_zarr(**write))
             result = xr.open_dataset(output, engine="zarr").isel(time=slice(40))
-        elif name == "to netCDF":
+        elif name.endswith("to netCDF"):
             measurement = measured(
                 lambda: WORKFLOWS[name](data).drop_encoding().to_netcdf(f"{output}/out.nc")
             )

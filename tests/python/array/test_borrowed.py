@@ -1,7 +1,8 @@
-"""The private interfaces of Dask, xarray and flox that `coterie._base.borrowed` uses. A failure names what has changed."""
+"""The private interfaces of Dask, xarray, zarr and flox that `coterie._base.borrowed` uses. A failure names what has changed."""
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import math
 import operator
@@ -21,6 +22,7 @@ import numpy as np
 import pandas as pd
 import pytest
 import xarray as xr
+import zarr
 from dask.callbacks import Callback
 from dask.diagnostics import Profiler, ProgressBar
 
@@ -31,6 +33,7 @@ from coterie._base.borrowed import (
     dask_dataframe,
     flox as borrowed_flox,
     xarray as borrowed_xarray,
+    zarr as borrowed_zarr,
 )
 from coterie._engine.scope import is_instance
 from coterie.array._core import stored
@@ -264,6 +267,48 @@ def test_a_backend_array_lies_below_layers_and_names_its_file(
         if engine == "netcdf4":
             array.datastore.autoclose = not array.datastore.autoclose
             assert borrowed_xarray.closes_after_writes(array)
+
+
+def test_a_plain_zarr_variable_lies_below_layers_that_pass_it_through(tmp_path) -> None:
+    xr.Dataset({"v": ("x", [1, 2])}).to_zarr(tmp_path, consolidated=False)
+    variable = xr.open_dataset(tmp_path, engine="zarr", consolidated=False).v.variable
+    *wrappers, backend = stored.layers_of(borrowed_xarray.data_of(variable))
+    assert all(map(borrowed_xarray.passes_through, wrappers))
+    assert not all(
+        map(borrowed_xarray.passes_through, stored.layers_of(borrowed_xarray.data_of(variable[::-1]))[:-1])
+    )
+    assert borrowed_xarray.is_zarr_backend(backend)
+    other = borrowed_xarray.with_zarr_array(backend, np.array([3, 4]))
+    assert np.asarray(stored.rewrapped(wrappers, other)).tolist() == [3, 4]
+
+
+# ── zarr ──
+
+
+def test_a_zarr_array_has_settings_a_pipeline_and_a_codec_of_numcodecs() -> None:
+    settings = {"compressors": zarr.codecs.BloscCodec(), "config": {"write_empty_chunks": True}}
+    array = zarr.create_array({}, shape=(2,), dtype="i4", **settings)
+    assert borrowed_zarr.is_supported()
+    assert borrowed_zarr.config_of(array).write_empty_chunks
+    assert borrowed_zarr.has_own_pipeline(array)
+    assert borrowed_zarr.blosc_of(array.compressors[0]).codec_id == "blosc"
+
+
+def test_zarr_has_no_setting_of_arrays_that_direct_access_does_not_know() -> None:
+    settings = vars(borrowed_zarr.config_of(zarr.create_array({}, shape=(2,), dtype="i4")))
+    names = {name for name in settings if not name.startswith("sharding_")}
+    assert names <= {"order", "write_empty_chunks", "read_missing_chunks"}
+
+
+@pytest.mark.skipif(borrowed.release_of(zarr.__version__) < (3, 5), reason="needs a later zarr")
+def test_the_metadata_of_zarr_keeps_a_document_that_needs_repair() -> None:
+    array = zarr.create_array({}, shape=(2,), dtype="i4")
+    assert array.metadata._stored_document is None
+    assert not borrowed_zarr.needs_repair(array)
+
+
+def test_zarr_runs_a_coroutine_on_its_loop() -> None:
+    assert borrowed_zarr.run(asyncio.sleep(0, "done")) == "done"
 
 
 # ── flox ──
