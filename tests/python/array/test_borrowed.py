@@ -282,6 +282,18 @@ def test_a_plain_zarr_variable_lies_below_layers_that_pass_it_through(tmp_path) 
     assert np.asarray(stored.rewrapped(wrappers, other)).tolist() == [3, 4]
 
 
+def test_a_layer_has_the_function_that_unpacks_elements() -> None:
+    data = xr.decode_cf(xr.Dataset({"v": ("x", [1, 2], {"scale_factor": 0.5})}))
+    layers = stored.layers_of(borrowed_xarray.data_of(data.v.variable))
+    (decode,) = filter(None, map(borrowed_xarray.decoder_of, layers))
+    assert decode(np.array([4])).tolist() == [2]
+
+
+def test_xarray_calls_the_default_scheduler_threaded() -> None:
+    (path,) = (path for path, key in borrowed_xarray.wrapped_functions().items() if key == "scheduler")
+    assert pkgutil.resolve_name(path)() == "threaded"
+
+
 # ── zarr ──
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import collections
 import contextlib
 import multiprocessing
@@ -16,6 +17,7 @@ import numpy as np
 import pytest
 import xarray as xr
 import zarr
+from programs import output_of
 from waiting import TIMEOUT
 from zarr.codecs import BloscCodec, BytesCodec, Crc32cCodec, GzipCodec, TransposeCodec, ZstdCodec
 
@@ -268,8 +270,28 @@ def test_a_region_may_have_indices_and_steps_and_another_dtype(tmp_path):
 @pytest.mark.parametrize("order", "CF")
 def test_a_function_gets_blocks_in_the_order_of_the_array(tmp_path, order):
     array = zarr.create_array(tmp_path, data=np.ones((4, 4)), chunks=(4, 4), zarr_format=2, order=order)
-    read = da.from_zarr(array)
-    assert da.from_array(array, getitem=lambda x, part: x[part]).compute().strides == read.compute().strides
+    orders = da.from_zarr(array).map_blocks(lambda block: np.full((4, 4), block.flags.fnc), dtype=bool)
+    through_zarr = da.from_array(array, getitem=lambda x, part: x[part])
+    expected = through_zarr.map_blocks(lambda block: np.full((4, 4), block.flags.fnc), dtype=bool)
+    np.testing.assert_array_equal(orders, expected)
+
+
+@pytest.mark.parametrize("is_stored", [True, False])
+def test_the_result_of_one_chunk_can_be_changed(tmp_path, is_stored):
+    array = zarr.create_array(tmp_path, data=np.full(4, int(is_stored)), chunks=(4,), compressors=None)
+    x = da.from_zarr(array)
+    result = x.compute()
+    result[0] = 5
+    assert result.tolist() == [5, *[is_stored] * 3]
+    assert x.compute().tolist() == [is_stored] * 4
+
+
+def test_a_store_that_was_moved_is_read_in_its_new_directory(tmp_path):
+    array, values = small_array(tmp_path / "a")
+    x = da.from_zarr(array)
+    x.compute()
+    asyncio.run(array.store.move(tmp_path / "b"))
+    np.testing.assert_array_equal(x, values)
 
 
 @pytest.mark.parametrize("kind", ["subclass", "wrapper"])
@@ -382,3 +404,14 @@ def test_xarray_writes_appends_and_fills_regions(tmp_path, version):
     with without_zarr_python():
         write(weather().chunk(time=3, chunked_array_type="coterie"), tmp_path / "ours")
     assert stored_files(tmp_path / "ours") == stored_files(tmp_path / "theirs")
+
+
+@pytest.mark.slow
+def test_a_write_to_netcdf_does_not_import_distributed(tmp_path):
+    program = f"""
+import sys, xarray as xr, coterie.array as da
+xr.DataArray(da.ones(4, chunks=2)).chunk(chunked_array_type="coterie").to_netcdf({str(tmp_path / "a.nc")!r})
+print("distributed" in sys.modules)
+"""
+    assert output_of("-c", program).strip() == "False"
+    assert xr.load_dataarray(tmp_path / "a.nc").sum() == 4

@@ -19,6 +19,8 @@ TESTED = (2025, 6), (2026, 12)
 
 #: The module of the layers that xarray adds to a file's array for each step of indexing and decoding.
 LAYERS = "xarray.core.indexing"
+_LOCKS = "xarray.backends.locks"
+_CODING = "xarray.coding.common"
 #: The modules of the arrays of its backends.
 BACKENDS = "xarray.backends"
 ZARR_BACKEND = "xarray.backends.zarr"
@@ -53,6 +55,8 @@ def wrapped_functions() -> dict[str, str]:
         f"{ZARR_BACKEND}:validate_grid_chunks_alignment": "alignment",
         "xarray:save_mfdataset": "write several",
     }
+    is_public = hasattr(sys.modules.get(_LOCKS), "get_dask_scheduler")
+    functions[f"{_LOCKS}:{'get_dask_scheduler' if is_public else '_get_scheduler'}"] = "scheduler"
     for kind in ("DataArray", "Dataset", "DataTree"):
         functions[f"xarray:{kind}.to_netcdf"] = "write"
         functions[f"xarray:{kind}.to_zarr"] = "write"
@@ -141,6 +145,12 @@ def passes_through(layer: Any) -> bool:
         are_slices = all(isinstance(one, slice) and one.step in (None, 1) for one in layer.key.tuple)
         return are_slices and layer.shape == layer.array.shape
     return kind.__name__ in ("ImplicitToExplicitIndexingAdapter", "CopyOnWriteArray", "MemoryCachedArray")
+
+
+def decoder_of(layer: Any) -> Any:
+    """Return the function that a layer applies to each element, for example to unpack it, or else None."""
+    is_elementwise = type(layer) is getattr(sys.modules.get(_CODING), "_ElementwiseFunctionArray", None)
+    return layer.func if is_elementwise else None
 
 
 @contextlib.contextmanager

@@ -248,10 +248,8 @@ class Reader:
         self._is_retried = is_retried(self.source)
         self._zarr: ZarrSource | None = zarr_source(self.source) if self.getitem is None else None
         has_settings = self.lock or self.asarray is False
-        #: Whether a read is only a read of a Zarr array, without a lock, a conversion or a user's function.
-        self.is_direct = bool(
-            self._zarr and self._zarr.is_plain and self._zarr.access.dtype == self.dtype and not has_settings
-        )
+        #: Whether a read needs no lock and calls no function of the user, because it only decodes a Zarr array.
+        self.is_direct = self._zarr is not None and self._zarr.is_elementwise and not has_settings
 
     def __reduce__(self) -> tuple[object, ...]:
         return Reader, (Portable(self.source), self.dtype, Portable(self.lock), self.getitem, self.asarray)
@@ -264,7 +262,7 @@ class Reader:
 
     def _read(self, region: tuple[tuple[int, int], ...]) -> NDArray:
         zarr = self._zarr if self._zarr is not None and self._zarr.is_current() else None
-        block = zarr.access.read(region) if zarr and self.is_direct else self._index(zarr, region)
+        block = zarr.read(region) if zarr and self.is_direct else self._index(zarr, region)
         shape = tuple([end - start for start, end in region])
         if block.shape != shape:
             raise ValueError(

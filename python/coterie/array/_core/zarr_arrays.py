@@ -44,6 +44,8 @@ class _Layout(NamedTuple):
     store: DirectoryChunks | FsspecChunks
     chunk_shape: Shape
     fill_value: Any
+    #: The fill value, broadcast to the shape of a chunk.
+    empty_chunk: NDArray
     #: The order of the elements in a result. It affects the last bits of what NumPy computes from them.
     order: Any
     fills_missing_chunks: bool
@@ -70,7 +72,8 @@ class ZarrAccess:
     def __getitem__(self, selection: Any) -> Any:
         if (box := self._box_of(selection)) is None:
             return self._array[selection]
-        return self.read(box)[tuple(slice(None) if type(one) is slice else 0 for one in selection)]
+        block = np.require(self.read(box), requirements="W")
+        return block[tuple(slice(None) if type(one) is slice else 0 for one in selection)]
 
     def __setitem__(self, selection: Any, block: NDArray) -> None:
         layout = self._layout
@@ -84,21 +87,34 @@ class ZarrAccess:
             self._write_chunk(layout, layout.store, overlap, block[(*overlap.in_box, ...)])
 
     def read(self, box: _Box) -> NDArray:
-        """Return the elements of a box. If the array has shrunk, the result may be smaller."""
+        """Return the elements of a box, which may be read-only. If the array has shrunk, the result may be smaller."""
         layout = self._layout
+        if layout is None:
+            return self._read_with_zarr(box)
         # `resize` replaces the metadata, so the shape cannot be kept.
         metadata = self._array.metadata
-        if layout is None or any(end > length for (_, end), length in zip(box, metadata.shape, strict=True)):
-            return self._read_with_zarr(box)
+        coordinates = []
+        is_one_chunk = True
+        for (start, end), size, length in zip(box, layout.chunk_shape, metadata.shape, strict=True):
+            if end > length:
+                return self._read_with_zarr(box)
+            coordinates.append(start // size)
+            is_one_chunk = is_one_chunk and end - start == size and not start % size
+        if not is_one_chunk:
+            return self._read_overlaps(layout, box)
+        key = self._prefix + metadata.encode_chunk_key(tuple(coordinates))
+        chunk = self._decode(layout, key, layout.store.read(key))
+        return self._read_with_zarr(box) if chunk is None else np.asarray(chunk, self._dtype, layout.order)
+
+    def _read_overlaps(self, layout: _Layout, box: _Box) -> NDArray:
         result = np.empty([end - start for start, end in box], self._dtype, layout.order)
         overlaps = _overlaps(box, layout.chunk_shape)
-        keys = [self._prefix + metadata.encode_chunk_key(one.coordinates) for one in overlaps]
-        for overlap, data in zip(overlaps, layout.store.read_all(keys), strict=True):
-            part = result[(*overlap.in_box, ...)]
-            if data is None and layout.fills_missing_chunks:
-                part[...] = layout.fill_value
-            elif data is None or not self._decode(layout, data, overlap, part):
-                part[...] = self._read_with_zarr(_box_in_array(overlap, layout.chunk_shape))
+        keys = [self._key(overlap.coordinates) for overlap in overlaps]
+        for overlap, key, data in zip(overlaps, keys, layout.store.read_all(keys), strict=True):
+            if (chunk := self._decode(layout, key, data)) is None:
+                result[overlap.in_box] = self._read_with_zarr(_box_in_array(overlap, layout.chunk_shape))
+            else:
+                result[overlap.in_box] = chunk[overlap.in_chunk]
         return result
 
     def _box_of(self, selection: Any) -> _Box | None:
@@ -117,35 +133,28 @@ class ZarrAccess:
                 return None
         return box
 
-    def _decode(self, layout: _Layout, data: bytes, overlap: _Overlap, part: NDArray) -> bool:
-        """Fill `part` with the overlap's elements. Return False if zarr-python has to judge the data."""
-        chunk = part if part.shape == layout.chunk_shape else self._new_chunk(layout)
+    def _decode(self, layout: _Layout, key: str, data: bytes | None) -> NDArray | None:
+        """Return the elements of a chunk, or None if zarr-python has to judge its data, or its absence."""
+        if data is None:
+            return layout.empty_chunk if layout.fills_missing_chunks else None
         try:
-            layout.codec.decode(data, chunk)
+            return layout.codec.decode(data)
         except TruncatedChunkError as error:
-            self._name_chunk(error, overlap.coordinates)
+            self._name_chunk(error, key)
             raise
-        except (*_DECODING_ERRORS, IndexError):
-            return False
-        if chunk is not part:
-            part[...] = chunk[overlap.in_chunk]
-        return True
-
-    def _new_chunk(self, layout: _Layout) -> NDArray:
-        chunk: NDArray = np.empty(layout.chunk_shape, self._dtype, layout.order)
-        return chunk
+        except _DECODING_ERRORS:
+            return None
 
     def _write_chunk(self, layout: _Layout, store: DirectoryChunks, overlap: _Overlap, part: NDArray) -> None:
         key = self._key(overlap.coordinates)
         chunk = part
         if part.shape != layout.chunk_shape:
-            chunk = self._new_chunk(layout)
             data = None if self._covers_chunk(layout, overlap) else store.read(key)
-            if data is None:
-                chunk[...] = layout.fill_value
-            elif not self._decode(layout, data, overlap, chunk):
+            old = layout.empty_chunk if data is None else self._decode(layout, key, data)
+            if old is None:
                 self._write_with_zarr(layout, overlap, part)
                 return
+            chunk = old.astype(self._dtype, order="C")
             chunk[overlap.in_chunk] = part
         if layout.writes_empty_chunks or not _is_empty(chunk, layout.fill_value):
             store.write(key, layout.codec.encode(chunk))
@@ -163,7 +172,7 @@ class ZarrAccess:
         try:
             self._array[_slices(_box_in_array(overlap, layout.chunk_shape))] = part
         except _DECODING_ERRORS as error:
-            self._name_chunk(error, overlap.coordinates)
+            self._name_chunk(error, self._key(overlap.coordinates))
             raise
 
     def _read_with_zarr(self, box: _Box) -> NDArray:
@@ -171,7 +180,7 @@ class ZarrAccess:
             return np.asarray(self._array[_slices(box) or ...])
         except _DECODING_ERRORS as error:
             if (coordinates := self._find_damaged_chunk(box)) is not None:
-                self._name_chunk(error, coordinates)
+                self._name_chunk(error, self._key(coordinates))
             raise
 
     def _find_damaged_chunk(self, box: _Box) -> Shape | None:
@@ -187,9 +196,9 @@ class ZarrAccess:
                 return overlap.coordinates
         return None
 
-    def _name_chunk(self, error: Exception, coordinates: Shape) -> None:
+    def _name_chunk(self, error: Exception, key: str) -> None:
         """Add a chunk's key to an error. The error keeps its class, which programs may catch."""
-        context = f"cannot read the chunk {self._key(coordinates)!r} of {self._array.store}"
+        context = f"cannot read the chunk {key!r} of {self._array.store}"
         if type(error) in (*_DECODING_ERRORS, TruncatedChunkError) and error.args == (str(error),):
             error.args = (f"{context}: {error}",)
         else:
@@ -211,11 +220,13 @@ def _layout_of(array: Any) -> _Layout | None:
         if store is None or codec is None or not borrowed_zarr.has_own_pipeline(array):
             return None
         config = borrowed_zarr.config_of(array)
+        fill_value = metadata.dtype.default_scalar() if array.fill_value is None else array.fill_value
         return _Layout(
             codec,
             store,
             array.chunks,
-            metadata.dtype.default_scalar() if array.fill_value is None else array.fill_value,
+            fill_value,
+            np.broadcast_to(np.asarray(fill_value, array.dtype), array.chunks),
             array.order,
             getattr(config, "read_missing_chunks", True),
             config.write_empty_chunks,

@@ -1,16 +1,16 @@
 """Converting between the elements of a Zarr chunk and its stored bytes, for the common chains of codecs.
 
 Such a chain has an optional transposition, a byte order, at most one compressor, and an optional checksum. A decoder
-never writes more than one chunk, whatever size the stored bytes claim, and it raises an error unless it fills the chunk.
+never allocates much more than one chunk, whatever size the stored bytes claim.
 """
 
 from __future__ import annotations
 
 import functools
+import math
 import struct
 import zlib
 from collections.abc import Callable
-from dataclasses import dataclass
 from importlib import import_module
 from typing import Any
 
@@ -29,36 +29,40 @@ class TruncatedChunkError(RuntimeError, ValueError):
     """A Blosc chunk is shorter than its header says. Releases of zarr and numcodecs raise either base class."""
 
 
-@dataclass(frozen=True)
 class ChunkCodec:
-    """The way in which an array stores each of its chunks."""
+    """The way in which an array stores each of its chunks.
 
-    #: The dtype in the stored byte order.
-    dtype: DType
-    #: The chunk's axes in the stored order, the slowest first.
-    axes: Shape
-    #: The codecs of numcodecs, or None.
-    compressor: Any
-    checksum: Any
+    `dtype` has the stored byte order, and `axes` are in the stored order, the slowest first. `compressor` and `checksum`
+    are codecs of numcodecs, or None.
+    """
 
-    def decode(self, data: Any, chunk: NDArray) -> None:
-        """Fill an array with the elements of a whole chunk."""
-        if self.checksum is not None:
-            data = memoryview(self.checksum.decode(data))
-        decompress = _DECOMPRESSORS[getattr(self.compressor, "codec_id", None)]
-        target = chunk.transpose(self.axes)
-        is_in_place = target.flags.c_contiguous and target.dtype == self.dtype
-        stored = target if is_in_place else np.empty(target.shape, self.dtype)
-        decompress(self.compressor, data, stored.ravel().view(np.uint8))
-        if not is_in_place:
-            target[...] = stored
+    def __init__(self, shape: Shape, dtype: DType, axes: Shape, compressor: Any, checksum: Any) -> None:
+        self._shape = shape
+        self._dtype = dtype
+        self._axes = axes
+        self._compressor = compressor
+        self._checksum = checksum
+        self._size = math.prod(shape) * dtype.itemsize
+        inner_axes = (axes[axes.index(axis) + 1 :] for axis in range(len(shape)))
+        self._strides = [dtype.itemsize * math.prod(shape[axis] for axis in inner) for inner in inner_axes]
+        self._decompress = None if compressor is None else _decompressor(compressor.codec_id)
+
+    def decode(self, data: Any) -> NDArray:
+        """Return the elements of a whole chunk, which may be read-only."""
+        if self._checksum is not None:
+            data = memoryview(self._checksum.decode(data))
+        if self._decompress is not None:
+            data = self._decompress(data, self._size)
+        if len(data) != self._size:
+            raise ValueError(_WRONG_SIZE)
+        return np.ndarray(self._shape, self._dtype, data, 0, self._strides)
 
     def encode(self, chunk: NDArray) -> Any:
         """Return the bytes to store for a whole chunk."""
-        elements = np.ascontiguousarray(chunk.transpose(self.axes), self.dtype).ravel()
+        elements = np.ascontiguousarray(chunk.transpose(self._axes), self._dtype).ravel()
         # Blosc shuffles by the size of the elements that it is given, unless its settings have a size.
-        data = elements.view(np.uint8) if self.compressor is None else self.compressor.encode(elements)
-        return data if self.checksum is None else self.checksum.encode(data)
+        data = elements.view(np.uint8) if self._compressor is None else self._compressor.encode(elements)
+        return data if self._checksum is None else self._checksum.encode(data)
 
 
 def codec_of(array: Any) -> ChunkCodec | None:
@@ -75,7 +79,8 @@ def _codec_of_format_2(array: Any) -> ChunkCodec | None:
     if metadata.filters or type(metadata.compressor) not in known:
         return None
     axes = tuple(range(array.ndim))
-    return ChunkCodec(array.dtype, axes if metadata.order == "C" else axes[::-1], metadata.compressor, None)
+    stored_axes = axes if metadata.order == "C" else axes[::-1]
+    return ChunkCodec(array.chunks, array.dtype, stored_axes, metadata.compressor, None)
 
 
 def _codec_of_format_3(array: Any) -> ChunkCodec | None:
@@ -100,64 +105,54 @@ def _codec_of_format_3(array: Any) -> ChunkCodec | None:
     if chain and type(chain[0]) in compressors:
         codec = chain.pop(0)
         compressor = compressors[type(codec)](codec)
-    return None if chain else ChunkCodec(dtype, tuple(axes), compressor, checksum)
+    return None if chain else ChunkCodec(array.chunks, dtype, tuple(axes), compressor, checksum)
 
 
-def _copy(_codec: object, data: Any, out: NDArray) -> None:
-    if len(data) != len(out):
-        raise ValueError(_WRONG_SIZE)
-    out[:] = np.frombuffer(data, np.uint8)
+def _decompressor(name: str) -> Callable[[Any, int], Any]:
+    """Return the function that decompresses stored bytes, given the size that the result should have."""
+    if name in ("zlib", "gzip"):
+        return functools.partial(_inflate, zlib.MAX_WBITS + (16 if name == "gzip" else 0))
+    checked = {"zstd": _decompress_zstd, "blosc": _decompress_blosc, "lz4": _decompress_lz4}[name]
+    # The `decode` method of a codec runs more Python code than the function of its module.
+    return functools.partial(checked, import_module(f"numcodecs.{name}").decompress)
 
 
-def _inflate(window_bits: int, codec: object, data: Any, out: NDArray) -> None:
+def _inflate(window_bits: int, data: Any, size: int) -> bytes:
     stream = zlib.decompressobj(window_bits)
     # With room for one more byte, zlib reads on to the end of the stream, where it verifies the checksum.
-    inflated = stream.decompress(data, len(out) + 1)
+    inflated = stream.decompress(data, size + 1)
     if not stream.eof or stream.unused_data:
         raise ValueError(_WRONG_SIZE)
-    _copy(codec, inflated, out)
+    return inflated
 
 
-# numcodecs accepts an `out` that is too long, and leaves the rest of it as it was. So these compare the sizes first.
-
-
-def _decompress_zstd(codec: Any, data: Any, out: NDArray) -> None:
-    if data[:4] != _ZSTD_MAGIC:
+def _decompress_zstd(decompress: Callable[..., Any], data: Any, size: int) -> Any:
+    # RFC 8878, section 3.1.1.1, describes the header.
+    if data[:4] != _ZSTD_MAGIC or len(data) == len(_ZSTD_MAGIC):
         raise ValueError("the stored data does not begin with a frame of Zstandard")
-    # RFC 8878, section 3.1.1.1, describes the header. If it has no size, numcodecs expects that of `out`.
     descriptor = data[4]
     is_single_segment = descriptor >> 5 & 1
     start = 6 - is_single_segment + (0, 1, 2, 4)[descriptor & 3]
     width = (is_single_segment, 2, 4, 8)[descriptor >> 6]
-    size = int.from_bytes(data[start : start + width], "little") + (256 if width == 2 else 0)
-    if width and size != len(out):
+    if width and int.from_bytes(data[start : start + width], "little") + (256 if width == 2 else 0) != size:
         raise ValueError(_WRONG_SIZE)
-    codec.decode(data, out)
+    # The buffer also bounds a frame without a size, and any further frames. numcodecs checks that they fill it.
+    return decompress(data, np.empty(size, np.uint8))
 
 
-def _decompress_blosc(codec: Any, data: Any, out: NDArray) -> None:
+def _decompress_blosc(decompress: Callable[..., Any], data: Any, size: int) -> Any:
     # Blosc trusts its header, and numcodecs before 0.18 lets it read past the end of the data.
     if len(data) < _BLOSC_SIZES.size:
         raise TruncatedChunkError(f"{len(data)} bytes are too few for the header of Blosc")
-    size, stored_size = _BLOSC_SIZES.unpack_from(data)
+    decoded_size, stored_size = _BLOSC_SIZES.unpack_from(data)
     if len(data) < stored_size:
         raise TruncatedChunkError(f"it has {len(data)} bytes, but its header of Blosc says {stored_size}")
-    if size != len(out):
+    if decoded_size != size:
         raise ValueError(_WRONG_SIZE)
-    codec.decode(data, out)
+    return decompress(data)
 
 
-def _decompress_lz4(codec: Any, data: Any, out: NDArray) -> None:
-    if int.from_bytes(data[:4], "little") != len(out):
+def _decompress_lz4(decompress: Callable[..., Any], data: Any, size: int) -> Any:
+    if int.from_bytes(data[:4], "little") != size:
         raise ValueError(_WRONG_SIZE)
-    codec.decode(data, out)
-
-
-_DECOMPRESSORS: dict[str | None, Callable[[Any, Any, NDArray], None]] = {
-    None: _copy,
-    "zstd": _decompress_zstd,
-    "blosc": _decompress_blosc,
-    "lz4": _decompress_lz4,
-    "zlib": functools.partial(_inflate, zlib.MAX_WBITS),
-    "gzip": functools.partial(_inflate, zlib.MAX_WBITS + 16),
-}
+    return decompress(data)

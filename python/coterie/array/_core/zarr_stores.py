@@ -24,6 +24,7 @@ class DirectoryChunks:
 
     def __init__(self, store: Any) -> None:
         self._store = store
+        self._root: tuple[object, str] = None, ""
 
     def read_all(self, keys: Sequence[str]) -> Iterator[bytes | None]:
         """Yield the bytes of each key, or None if it is missing."""
@@ -67,8 +68,13 @@ class DirectoryChunks:
             os.unlink(self._path(key))
 
     def _path(self, key: str) -> str:
+        root, prefix = self._root
+        if root is not self._store.root:  # `move` changes the root of a store
+            root = self._store.root
+            prefix = os.path.join(root, "")
+            self._root = root, prefix
         # Windows does not take a slash for a separator in an extended-length path.
-        return os.path.join(self._store.root, key.replace("/", os.sep))
+        return prefix + key.replace("/", os.sep)
 
 
 class FsspecChunks:
@@ -83,6 +89,10 @@ class FsspecChunks:
         step = self._concurrency or len(keys) or 1
         for start in range(0, len(keys), step):
             yield from borrowed_zarr.run(self._fetch_all(keys[start : start + step]))
+
+    def read(self, key: str) -> bytes | None:
+        """Return the bytes of a key, or None if it is missing."""
+        return borrowed_zarr.run(self._fetch(key))
 
     async def _fetch_all(self, keys: Sequence[str]) -> list[bytes | None]:
         import asyncio  # noqa: PLC0415 - it loads slowly

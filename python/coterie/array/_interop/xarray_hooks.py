@@ -20,7 +20,7 @@ from typing import Any
 import numpy as np
 
 from coterie._base.borrowed import flox as borrowed_flox, xarray as borrowed_xarray
-from coterie.array._core import foreign
+from coterie.array._core import dask_settings, foreign
 from coterie.array._core.base import Array
 from coterie.array._interop import dask
 from coterie.array._io import locations
@@ -55,6 +55,7 @@ def _install() -> None:
             "groups": _reduce_groups,
             "write": _write,
             "write several": _with_engine,
+            "scheduler": _scheduler,
             "stored chunks": _choose_stored_chunks,
             "alignment": _check_alignment,
             "windows": _windows,
@@ -180,6 +181,14 @@ def _write(write: _Function, /, *args: object, **settings: object) -> object:
     context = contextvars.copy_context()
     context.run(_is_own_write.set, all(isinstance(one, Array) for one in lazy))
     return context.run(_with_engine, write, *args, **settings)
+
+
+def _scheduler(find: _Function, /, *args: object, **settings: object) -> object:
+    """Keep a write to netCDF from importing `distributed` to look for a client, which can take longer than the write."""
+    may_have_client = "distributed" in sys.modules
+    if args or settings or not _is_own_write.get() or may_have_client or dask_settings.get("scheduler"):
+        return find(*args, **settings)
+    return "threaded"
 
 
 def _choose_stored_chunks(
