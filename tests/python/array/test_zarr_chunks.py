@@ -396,9 +396,9 @@ def test_xarray_writes_appends_and_fills_regions(tmp_path, version):
     encoding["packed"] |= PACKED
 
     def write(data, path):
-        data.to_zarr(path, zarr_format=version, encoding=encoding)
-        data.isel(time=slice(5)).to_zarr(path, append_dim="time")
-        data.isel(time=slice(7, 10)).to_zarr(path, region={"time": slice(3, 6)}, mode="a")
+        data.to_zarr(path, zarr_format=version, encoding=encoding, consolidated=False)
+        data.isel(time=slice(5)).to_zarr(path, append_dim="time", consolidated=False)
+        data.isel(time=slice(7, 10)).to_zarr(path, region={"time": slice(3, 6)}, mode="a", consolidated=False)
 
     write(weather(), tmp_path / "theirs")
     with without_zarr_python():
