@@ -196,7 +196,7 @@ def test_a_checksum_finds_a_flipped_bit(tmp_path, compressors):
     [{"shards": (400,), "chunks": (100,)}, {"compressors": "zstd 2", "filters": [numcodecs.Delta("i8")]}],
 )
 def test_other_layouts_are_left_to_zarr_python_and_name_a_damaged_chunk_too(tmp_path, layout):
-    array, values = small_array(tmp_path, **layout)
+    array, values = small_array(tmp_path, write_data=False, **layout)
     da.to_zarr(da.from_array(values + 1, 300), array)
     np.testing.assert_array_equal(da.from_zarr(array), values + 1)
     (tmp_path / key_of(array, 1)).write_bytes(b"damaged" * 20)

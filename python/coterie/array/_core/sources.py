@@ -21,7 +21,7 @@ from coterie._base.contexts import contextmanager
 from coterie._base.remote import with_retries
 from coterie.array._core.base import Array
 from coterie.array._core.portable import Portable
-from coterie.array._core.stored import is_from, is_retried, library_lock, lock_of, name_of, with_lock
+from coterie.array._core.stored import is_from, is_retried, library_lock, lock_of, with_lock
 from coterie.array._core.types import DType, NDArray
 from coterie.array._core.zarr_sources import ZarrSource, zarr_source
 
@@ -257,7 +257,7 @@ class Reader:
     def __call__(self, region: tuple[tuple[int, int], ...]) -> NDArray:
         """Read a region, which has a start and an end along each axis."""
         if self._is_retried:
-            return with_retries(functools.partial(self._read, region), self._variable_name)
+            return with_retries(functools.partial(self._read, region), self._name)
         return self._read(region)
 
     def _read(self, region: tuple[tuple[int, int], ...]) -> NDArray:
@@ -298,10 +298,6 @@ class Reader:
             check_plain(block, f"a part of {self._name}", may_drop_unit=True)
             # Hold the locks during the conversion, because a lazy object does not read its file until now.
             return block if isinstance(block, np.ndarray) else np.asarray(block)
-
-    @functools.cached_property
-    def _variable_name(self) -> str:
-        return name_of(self.source)
 
     @property
     def _name(self) -> str:
