@@ -84,7 +84,8 @@ class ZarrAccess:
             return
         block = block.astype(self._dtype, copy=False).reshape([end - start for start, end in box])
         for overlap in _overlaps(box, layout.chunk_shape):
-            self._write_chunk(layout, layout.store, overlap, block[(*overlap.in_box, ...)])
+            part = block[overlap.in_box] if block.ndim else block
+            self._write_chunk(layout, layout.store, overlap, part)
 
     def read(self, box: _Box) -> NDArray:
         """Return the elements of a box, which may be read-only. If the array has shrunk, the result may be smaller."""
