@@ -59,7 +59,7 @@ ABRIDGED = {"cliffs", "arrays", "Zarr", "netCDF", "cluster arrays", "balancers"}
 HEADLINES = [
     ("14 programs on a pool", "programs", "multiprocessing", ""),
     ("an imaging and a genomics program", "readers", "dask.array", ""),
-    ("20 xarray workflows on Zarr files", "Zarr", "Dask with flox", ""),
+    ("21 xarray workflows on Zarr files", "Zarr", "Dask with flox", ""),
     ("counting words in files", "bags", "dask.bag", "word count"),
     ("database jobs on 1 member", "tasks", "RQ's SimpleWorker", "receipt"),
     ("durable writes on 3 members, 256 in flight", "members", "etcd", "put, 256 in flight"),

@@ -33,21 +33,29 @@ _CONNECT_CLASSES = frozenset({
 })  # fmt: skip
 # botocore or s3fs raises these only after its own retries.
 _RETRIED_CLASSES = frozenset({"botocore.ConnectionError", "botocore.HTTPClientError"})
+# The attribute of an error whose retries are used up. An enclosing `with_retries` does not repeat them.
+_RETRIED = "_coterie_retried"
 # Separate from the module's own generator, whose sequence a program may have seeded.
 _jitter = random.SystemRandom()
 
 
-def with_retries(read: Callable[[], _T], name: str) -> _T:
-    """Call `read`, and call it again after a temporary failure. `name` says what it reads, for the log and the error."""
+def with_retries(read: Callable[[], _T], name: str, first_error: Exception | None = None) -> _T:
+    """Call `read`, and call it again after a temporary failure.
+
+    `name` says what it reads, for the log and the error. `first_error` is that of an attempt which the caller has made.
+    """
     failures = 0
     while True:
         try:
+            if first_error is not None and not failures:
+                raise first_error
             return read()
         except Exception as error:
             failures += 1
             if failures > len(_pauses_after(error)):
                 if failures > 1:
                     error.add_note(f"Reading {name} failed {failures} times.")
+                    setattr(error, _RETRIED, True)
                 raise
             _log.info("reading %s again after %r", name, error)
         time.sleep(PAUSES[failures - 1] * _jitter.uniform(0.5, 1))
@@ -76,7 +84,7 @@ def status_of(error: BaseException) -> int | None:
 
 
 def _pauses_after(error: BaseException) -> Sequence[float]:
-    if not is_temporary(error):
+    if not is_temporary(error) or hasattr(error, _RETRIED):
         return ()
     is_unconnected = any(_is_among(cause, _CONNECT_CLASSES) for cause in _causes(error))
     return PAUSES[:_CONNECT_RETRIES] if is_unconnected else PAUSES

@@ -8,15 +8,14 @@ import itertools
 import operator
 import os
 import sys
-import threading
 import weakref
 import zlib
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Unpack, cast
 
-from coterie._base.borrowed import dask as borrowed_dask
 from coterie._engine import choice, layers
+from coterie._engine.dask_requests import Join, JoinableLayer, Needs
 from coterie._engine.scope import has_default_client, is_future, is_instance
 from coterie.bag import _elements as each, _tasks
 from coterie.bag._bundles import ChangedError
@@ -89,7 +88,7 @@ class Lazy:
         return (self._name,)
 
     def __dask_graph__(self) -> Any:
-        return borrowed_dask.graph_of(self._name, _Partitions(self))
+        return _Partitions([self]).graph(self._name)
 
     def __dask_postcompute__(self) -> tuple[each.Function, tuple[bool]]:
         return _joined, (isinstance(self, Item),)
@@ -296,7 +295,7 @@ def delayed_items(items: Sequence[Item]) -> list[Any]:
     """Return a `dask.delayed` object for each item. Unlike those of `delayed_parts`, they may use a client's futures."""
     delayed_class = import_module("dask.delayed").Delayed
     (layer,) = items[0].__dask_layers__()
-    graph = _Request(items).graph(layer)
+    graph = _Partitions(items).graph(layer)
     keys = [key for item in items for key in item.__dask_keys__()]
     return [delayed_class(key, graph, layer=layer)[0] for key in keys]
 
@@ -339,53 +338,15 @@ def _prepare(items: list[Item], settings: Settings, name: str) -> _Prepared:
     return _Prepared(prepared)
 
 
-class _Unread(threading.local):
-    """The layers that this thread has given to Dask, and that Dask holds but has not read."""
-
-    def __init__(self) -> None:
-        self.layers: weakref.WeakValueDictionary[int, _Partitions] = weakref.WeakValueDictionary()
-
-
-_UNREAD = _Unread()
+def _join(members: Mapping[str, _Partitions], _needs: Needs) -> Iterator[tuple[list[str], _Partitions]]:
+    """Yield one layer for each group of layers that share a step."""
+    names = list(members)
+    for indices in connected([layer.parts for layer in members.values()]):
+        if len(group := [names[index] for index in indices]) > 1:
+            yield group, _Partitions([lazy for name in group for lazy in members[name].lazies])
 
 
-class _Partitions(Mapping[Hashable, object]):
-    """A bag or an item as a layer of a Dask graph.
-
-    Dask does not tell a collection what else a call computes. But it gets the graphs of all collections before it reads
-    or pickles the first. At that moment, the unread layers that share steps become one `_Request`.
-    """
-
-    def __init__(self, lazy: Lazy) -> None:
-        self.lazy = lazy
-        self.request: _Request | None = None
-        self._unread = _UNREAD.layers
-        self._unread[id(self)] = self
-
-    def _tasks(self) -> _Request:
-        if self.request is None:
-            unread = list(self._unread.values())
-            for indices in connected([expressions_of(layer.lazy) for layer in unread]):
-                request = _Request([unread[index].lazy for index in indices])
-                for index in indices:
-                    unread[index].request = request
-                    self._unread.pop(id(unread[index]), None)
-        return cast("_Request", self.request)
-
-    def __getitem__(self, key: Hashable) -> object:
-        return self._tasks()[key]
-
-    def __iter__(self) -> Iterator[Hashable]:
-        return iter(self._tasks())
-
-    def __len__(self) -> int:
-        return len(self._tasks())
-
-    def __reduce__(self) -> tuple[object, ...]:
-        return dict, (self._tasks(),)
-
-
-class _Request(layers.Layer):
+class _Partitions(JoinableLayer):
     """The tasks of bags and items that Dask computes together. The task for each of their keys returns a list."""
 
     def __init__(self, lazies: Sequence[Lazy]) -> None:
@@ -394,16 +355,20 @@ class _Request(layers.Layer):
             for lazy in lazies
             for key, part in zip(lazy.__dask_keys__(), expressions_of(lazy), strict=True)
         }
+        self.lazies = lazies
         self._keys = list(parts)
-        self._parts = list(parts.values())
+        self.parts = list(parts.values())
+
+    def joiner(self) -> Join:
+        return _join
 
     def _planned(self) -> list[Expression]:
-        return Planner(self._parts, share=once_if_picklable).shared(self._parts)
+        return Planner(self.parts, share=once_if_picklable).shared(self.parts)
 
     def local(self) -> dict[Hashable, object]:
         # Include the futures, so that `distributed.wait` can wait for a bag that Dask's client has persisted.
-        tasks = {one.reference.key: one.reference for one in handles(self._parts) if is_future(one.reference)}
-        if tasks and has_default_client(getattr(home(self._parts), "address", None)):
+        tasks = {one.reference.key: one.reference for one in handles(self.parts) if is_future(one.reference)}
+        if tasks and has_default_client(getattr(home(self.parts), "address", None)):
             with contextlib.suppress(ConfigError):
                 return tasks | import_module("coterie._engine.dask").standalone(self.remote())  # type: ignore[no-any-return]
         for key, part in zip(self._keys, _delayed_in_parallel(self._planned()), strict=True):
@@ -414,7 +379,7 @@ class _Request(layers.Layer):
     def remote(self) -> Mapping[Hashable, GraphTask] | str:
         from coterie.bag._cluster import ClusterRun  # noqa: PLC0415 - seldom needed
 
-        engine = home(self._parts)
+        engine = home(self.parts)
         is_reachable = engine is None or is_instance(engine, "coterie._engine.dask.DaskCluster")
         if is_reachable and (tasks := ClusterRun.fixed_graph(self._planned())) is not None:
             return dict(zip(self._keys, tasks, strict=True))

@@ -129,6 +129,8 @@ def _workers(settings: Settings, persisted_on: Engine | None) -> Iterator[Engine
             raise ConfigError("a pool has its own settings: pass progress= to the pool instead")
         yield workers
     elif scheduler in _BACKENDS:
+        if not given:
+            choice.warn_of_unused_client()
         options: dict[str, Any] = {"backend": _BACKENDS[scheduler], "progress": settings.get("progress")}
         with BagPool(processes, retries=_RETRIES, name="bag", **options) as pool:
             yield pool

@@ -104,6 +104,13 @@ def test_temporary_failures_are_retried(server, read):
     assert not any(server.failures.values())
 
 
+@pytest.mark.parametrize("read", READERS)
+def test_each_chunk_of_a_read_has_its_own_retries(server, read):
+    x = read(f"{server.url}/data/plain")
+    server.failures = {f"/data/plain/c/{row}/0": [503] * (1 + row % 2) for row in range(12)}
+    np.testing.assert_array_equal(x.compute(), VALUES)
+
+
 def test_opening_an_array_is_retried(server):
     server.failures = {"/data/plain/zarr.json": [503]}
     assert da.from_zarr(f"{server.url}/data/plain").shape == VALUES.shape

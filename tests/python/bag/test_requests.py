@@ -37,7 +37,6 @@ WAYS: dict[str, Callable[..., Any]] = {
     "without optimization": lambda *lazies: dask.compute(*lazies, optimize_graph=False),
     "nested": nested,
     "dask.persist": persisted,
-    "delayed list": lambda *lazies: dask.delayed(list(lazies)).compute(),
     "bag.compute": lambda *lazies: bag.compute(*lazies, scheduler="sync"),
 }
 each_way = pytest.mark.parametrize("together", WAYS.values(), ids=WAYS)

@@ -51,11 +51,14 @@ def mapping_of(layer: object) -> object:
     return getattr(layer, "mapping", None)
 
 
-def wrap_functions(gathering: Callable[..., Any], scheduling: Callable[..., Any]) -> None:
-    """Wrap the function that gathers the graphs of a request, and the one that runs all local schedulers."""
-    check_release()
-    borrowed.wrap("dask.base:collections_to_expr", gathering)
-    borrowed.wrap("dask.local:get_async", scheduling)
+def wrap_gathering(wrapper: Callable[..., Any]) -> None:
+    """Wrap the function that gathers the graphs of all collections in a request."""
+    borrowed.wrap("dask.base:collections_to_expr", wrapper)
+
+
+def wrap_scheduling(wrapper: Callable[..., Any]) -> None:
+    """Wrap the function that runs the tasks of all local schedulers."""
+    borrowed.wrap("dask.local:get_async", wrapper)
 
 
 def is_synchronous(executor: object) -> bool:

@@ -69,16 +69,22 @@ class BlockFunction:
         return self.call(block, region, blocks)
 
 
-class Opaque(BlockFunction):
-    """A function that runs a user's code, which may return another block each time."""
+class TrackedFunction(BlockFunction):
+    """A kind of function whose instances are known, so that programs without any need not search their expressions."""
 
-    #: Programs without such functions need not search their expressions.
-    alive: ClassVar[weakref.WeakSet[Opaque]] = weakref.WeakSet()
+    #: The instances. Each kind has its own set.
+    alive: ClassVar[weakref.WeakSet[BlockFunction]]
 
     def __new__(cls, *_: object) -> Self:  # unlike `__init__`, this also runs for copies and pickles
         function = super().__new__(cls)
         cls.alive.add(function)
         return function
+
+
+class Opaque(TrackedFunction):
+    """A function that runs a user's code, which may return another block each time."""
+
+    alive: ClassVar[weakref.WeakSet[BlockFunction]] = weakref.WeakSet()
 
 
 class Memory(NamedTuple):

@@ -8,28 +8,22 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Iterable
-from typing import ClassVar, Self
+from typing import ClassVar
 
 import numpy as np
 
 from coterie.array._core.base import Array, state_of
 from coterie.array._core.context import active_context
-from coterie.array._core.expressions import BlockFunction, functions_in, operations_of
+from coterie.array._core.expressions import BlockFunction, TrackedFunction, functions_in, operations_of
 from coterie.array._core.types import NDArray
 from coterie.array._core.unresolved import resolved_inputs
 
 
-class Nested(BlockFunction):
+class Nested(TrackedFunction):
     """Gives the engine the elements of an unresolved array."""
 
     is_nested = True
-    #: Programs without such functions need not search their expressions.
-    alive: ClassVar[weakref.WeakSet[Nested]] = weakref.WeakSet()
-
-    def __new__(cls, *_: object) -> Self:  # unlike `__init__`, this also runs for copies and pickles
-        function = super().__new__(cls)
-        cls.alive.add(function)
-        return function
+    alive: ClassVar[weakref.WeakSet[BlockFunction]] = weakref.WeakSet()
 
     def __init__(self, array: Array) -> None:
         self.array = array.copy()

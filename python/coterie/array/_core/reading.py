@@ -6,6 +6,7 @@ from coterie._coterie import ArrayNode
 from coterie.array._core import stored
 from coterie.array._core.calls import wrap
 from coterie.array._core.expressions import Block, BlockFunction, Region
+from coterie.array._core.remote_reads import RemoteRead
 from coterie.array._core.sources import Reader
 from coterie.array._core.threads import inside
 from coterie.array._core.types import Chunks, NDArray
@@ -26,7 +27,8 @@ def reading(reader: Reader, chunks: Chunks) -> ArrayNode:
     # A direct read needs none of the wrappers, which would hold the GIL for longer than the read does.
     function = BlockFunction(read_directly) if reader.is_direct else wrap(read, name, [], dtype)
     if stored.is_remote(reader.source):
-        function.is_remote = True
+        function = RemoteRead(function.call)
+        function.narrow_cuts = stored.narrow_cuts(reader.source, chunks, dtype.itemsize)
     function.reader = reader
     function.stays_here = stored.is_in_this_process(reader.source)
     shape = list(map(sum, chunks))

@@ -45,6 +45,7 @@ from coterie.array._core.expressions import functions_in, operations_of
 from coterie.array._core.masks import Masked, parts_of
 from coterie.array._core.memory import from_numpy
 from coterie.array._core.nested import nested_in
+from coterie.array._core.remote_reads import narrow_reads
 from coterie.array._core.resolver import Resolver, Unresolved
 from coterie.array._core.threads import inside, refuse_in_trace, this_thread
 from coterie.array._core.types import NDArray
@@ -342,7 +343,7 @@ def run(context: ComputeContext, args: Sequence[object]) -> tuple[Any, ...]:
 
 def _run_expressions(context: ComputeContext, arrays: list[Array]) -> list[NDArray]:
     """Compute resolved arrays in one run."""
-    nodes = dask_graphs.connected(list(map(node, arrays)), context.engine)
+    nodes = _prepared(arrays, context.engine)
     dtypes = [one.dtype for one in arrays]
     if context.engine is not None:
         from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - only clusters need it
@@ -353,6 +354,11 @@ def _run_expressions(context: ComputeContext, arrays: list[Array]) -> list[NDArr
     else:
         blocks = _run_here(context, nodes)
     return list(map(calls.as_numpy, blocks, dtypes))
+
+
+def _prepared(arrays: list[Array], engine: Engine | None) -> list[ArrayNode]:
+    """Return the expressions of resolved arrays, with their inputs arranged for one run."""
+    return dask_graphs.connected(narrow_reads(list(map(node, arrays))), engine)
 
 
 def _run_here(context: ComputeContext, nodes: list[ArrayNode]) -> Sequence[ArrayBlock]:
@@ -473,7 +479,7 @@ def _persist_remotely(context: ComputeContext, arrays: list[Array], engine: Engi
         resolver = _resolver_for(context, unmasked)
         resolved = unmasked if resolver is None else resolver.results(unmasked)
         plain = [one if isinstance(one, Array) else from_numpy(one, -1) for one in resolved]
-        expressions = dask_graphs.connected([node(one) for one in plain if not is_unresolved(one)], engine)
+        expressions = _prepared([one for one in plain if not is_unresolved(one)], engine)
         nodes = iter(cluster.persist(expressions, engine, context.cluster_progress))
     parts = (one if is_unresolved(one) else from_node(next(nodes), one.chunks, one.dtype) for one in plain)
 

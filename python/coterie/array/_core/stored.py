@@ -13,7 +13,7 @@ from typing import Any
 
 from coterie._base.borrowed import xarray as borrowed_xarray
 from coterie.array._core import chunking
-from coterie.array._core.types import Chunks, Shape
+from coterie.array._core.types import Chunks
 
 # A single lock for all HDF5 and netCDF files, because the libraries are not thread-safe even across different
 # files. h5py's own lock is not enough: netCDF4 and PyTables have none, and all three may share one copy of
@@ -169,11 +169,6 @@ def read_cuts(source: object, chunks: Chunks, itemsize: int) -> list[list[int]]:
     shape = tuple(map(sum, chunks))
     itemsize = max(itemsize, 1)
     stored = _stored_chunk(source, shape) if math.prod(shape) > 1 else None
-    if stored is not None and is_remote(source):
-        objects = chunking.stored_chunks(unwrapped(source)) or stored
-        # A large shard is read in parts, like a local file.
-        if objects == stored or math.prod(objects) * itemsize <= _LONG_READ:
-            return _remote_cuts(shape, objects, itemsize)
     is_one_chunk = all(len(parts) == 1 for parts in chunks)
     if stored is None and is_one_chunk and math.prod(shape) * itemsize > chunking.TARGET:
         stored = (1,) * len(shape)  # the stored chunks are unknown, but the source is too large for one read
@@ -187,12 +182,19 @@ def read_cuts(source: object, chunks: Chunks, itemsize: int) -> list[list[int]]:
     return [chunking.cuts(one) for one in chunking.joined(tuple(parts), _SHORT_READ // itemsize)]
 
 
-def _remote_cuts(shape: Shape, objects: Shape, itemsize: int) -> list[list[int]]:
-    """Return the bounds of reads that fetch no stored object needlessly. `objects` is the shape of each.
+def narrow_cuts(source: object, chunks: Chunks, itemsize: int) -> list[list[int]] | None:
+    """Return the bounds of reads that fetch no stored object needlessly; None if the objects are unknown or large.
 
     The engine reads the bounding box of the elements that it needs. Of three objects, that box could include one
     without such an element, but not of two. So small objects are fetched in pairs, and the others alone.
     """
+    shape = tuple(map(sum, chunks))
+    itemsize = max(itemsize, 1)
+    if math.prod(shape) <= 1 or (stored := _stored_chunk(source, shape)) is None:
+        return None
+    objects = chunking.stored_chunks(unwrapped(source)) or stored
+    if objects != stored and math.prod(objects) * itemsize > _LONG_READ:
+        return None  # a large shard is read in parts, like a local file
     parts = tuple(map(chunking.uniform, shape, objects))
     size = min(2 * math.prod(map(max, parts)), _SHORT_READ // itemsize)
     return [chunking.cuts(one) for one in chunking.joined(parts, size)]

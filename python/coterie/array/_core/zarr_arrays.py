@@ -6,6 +6,7 @@ each chunk that cannot be decoded here. So a damaged chunk raises zarr-python's 
 
 from __future__ import annotations
 
+import functools
 import gzip
 import itertools
 import sys
@@ -17,6 +18,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from coterie._base.borrowed import zarr as borrowed_zarr
+from coterie._base.remote import is_temporary, with_retries
 from coterie.array._core.types import NDArray, Shape
 from coterie.array._core.zarr_codecs import ChunkCodec, TruncatedChunkError, codec_of
 from coterie.array._core.zarr_stores import DirectoryChunks, FsspecChunks, chunks_in
@@ -183,6 +185,19 @@ class ZarrAccess:
             if (coordinates := self._find_damaged_chunk(box)) is not None:
                 self._name_chunk(error, self._key(coordinates))
             raise
+        except Exception as error:
+            if not is_temporary(error):
+                raise
+        return self._read_each_object(box)
+
+    def _read_each_object(self, box: _Box) -> NDArray:
+        """Read a box after a temporary failure, with separate retries for each chunk or shard."""
+        stored_shape = self._array.shards or self._array.chunks
+        result = np.empty([end - start for start, end in box], self._dtype, self._array.order)
+        for overlap in _overlaps(box, stored_shape):
+            read = functools.partial(self._array.__getitem__, _slices(_box_in_array(overlap, stored_shape)))
+            result[overlap.in_box] = with_retries(read, f"the chunk {self._key(overlap.coordinates)!r}")
+        return result
 
     def _find_damaged_chunk(self, box: _Box) -> Shape | None:
         """Return the coordinates of the first chunk or shard that makes the read of a box fail."""

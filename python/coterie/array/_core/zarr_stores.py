@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie._base.borrowed import zarr as borrowed_zarr
-from coterie._base.remote import is_temporary
+from coterie._base.remote import is_temporary, with_retries
 from coterie._base.system import files
 
 # Linux, macOS and Windows read less than 2 GiB in one call.
@@ -88,16 +88,24 @@ class FsspecChunks:
         """Yield the bytes of each key, or None if it is missing."""
         step = self._concurrency or len(keys) or 1
         for start in range(0, len(keys), step):
-            yield from borrowed_zarr.run(self._fetch_all(keys[start : start + step]))
+            some = keys[start : start + step]
+            for key, result in zip(some, borrowed_zarr.run(self._fetch_all(some)), strict=True):
+                # Retry each key on its own. Among many requests, one fails in nearly every round.
+                if isinstance(result, Exception):
+                    yield self.read(key, result)
+                elif isinstance(result, BaseException):  # a cancellation
+                    raise result
+                else:
+                    yield result
 
-    def read(self, key: str) -> bytes | None:
+    def read(self, key: str, first_error: Exception | None = None) -> bytes | None:
         """Return the bytes of a key, or None if it is missing."""
-        return borrowed_zarr.run(self._fetch(key))
+        return with_retries(lambda: borrowed_zarr.run(self._fetch(key)), f"the chunk {key!r}", first_error)
 
-    async def _fetch_all(self, keys: Sequence[str]) -> list[bytes | None]:
+    async def _fetch_all(self, keys: Sequence[str]) -> list[bytes | BaseException | None]:
         import asyncio  # noqa: PLC0415 - it loads slowly
 
-        return await asyncio.gather(*map(self._fetch, keys))
+        return await asyncio.gather(*map(self._fetch, keys), return_exceptions=True)
 
     async def _fetch(self, key: str) -> bytes | None:
         store = self._store

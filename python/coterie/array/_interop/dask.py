@@ -206,8 +206,7 @@ def stand_in(x: Array) -> object:
 
 def tasks(x: Array) -> Any:
     """Return the graph of the tasks that compute the chunks."""
-    dask_requests.install()
-    return dask_tasks.ChunkTasks(x).graph(token(x))
+    return dask_tasks.ChunkTasks(x, dask_requests.join).graph(token(x))
 
 
 def keys(x: Array, *block: int) -> list[Any]:

@@ -1,32 +1,25 @@
-"""One call of `dask.compute`, `dask.persist` or a client's method is one request for the arrays in its graph.
-
-Dask asks each collection for its graph separately, and has no hook that sees them all. So two of its functions are
-wrapped: the one that gathers the graphs, and the one that runs the tasks of its local schedulers.
-"""
+"""Joining the arrays that share work in one request to Dask, such as ``dask.compute(x, y)``."""
 
 from __future__ import annotations
 
 import collections
 import functools
 import math
-import threading
 import uuid
 import warnings
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from coterie._base.borrowed import dask as borrowed_dask
-from coterie._base.sizes import parse_bytes
 from coterie._engine import layers
+from coterie._engine.dask_requests import Needs
 from coterie.array._core import dask_graphs
 from coterie.array._core.calls import node
 from coterie.array._core.expressions import BlockFunction, Opaque, functions_in, operations_of
 from coterie.array._core.nested import nested_in
 from coterie.array._core.unresolved import resolved_inputs, steps_of
 from coterie.array._interop import dask_tasks
-from coterie.array._interop.dask_tasks import ArrayLayer, SchedulerSettings, WholeTask
+from coterie.array._interop.dask_tasks import ArrayLayer, WholeTask
 
 if TYPE_CHECKING:
     from coterie._engine.graph import Task
@@ -35,90 +28,14 @@ if TYPE_CHECKING:
 WHOLE_MAX = 1 << 30
 
 
-def install() -> None:
-    """Wrap Dask's functions, unless that is done."""
-    borrowed_dask.wrap_functions(gathering=_gather, scheduling=_schedule)
-
-
-def _schedule(
-    original: Callable[..., object], submit: Any, num_workers: int, *args: object, **settings: Any
-) -> object:
-    """Run a local scheduler, whose tasks can see its settings."""
-    executor = getattr(submit, "__self__", None)
-    if borrowed_dask.is_synchronous(executor):
-        threads: int | None = 0
-    elif isinstance(executor, ThreadPoolExecutor):
-        threads = settings.get("threads") or (
-            None if borrowed_dask.is_default_pool(executor) else num_workers
-        )
-    else:
-        return original(submit, num_workers, *args, **settings)
-    limit = settings.get("memory_limit")
-    chosen = SchedulerSettings(threads, None if limit is None else parse_bytes(limit), threading.Event())
-
-    def submit_with_settings(function: Callable[..., object], /, *args: object, **kwargs: object) -> object:
-        return submit(_call_with, chosen, function, *args, **kwargs)
-
-    try:
-        return original(submit_with_settings, num_workers, *args, **settings)
-    finally:
-        chosen.ended.set()
-
-
-def _call_with(
-    chosen: SchedulerSettings, function: Callable[..., object], /, *args: object, **kwargs: object
-) -> object:
-    token = dask_tasks.scheduler_settings.set(chosen)
-    try:
-        return function(*args, **kwargs)
-    finally:
-        dask_tasks.scheduler_settings.reset(token)
-
-
-def _gather(original: Callable[..., object], *args: object, **settings: object) -> object:
-    """Gather the graphs of a request, and join the layers of the arrays that share work."""
-    expression = original(*args, **settings)
-    graphs = borrowed_dask.graphs_in(expression)
-    ours = {
-        name: mapping
-        for graph, _ in graphs
-        for name, layer in graph.layers.items()
-        if isinstance(mapping := borrowed_dask.mapping_of(layer), ArrayLayer)
-    }
-    if not ours:
-        return expression
-    needs = _Needs(graphs)
-    work = {name: _work_of(layer, is_result=needs.is_result(layer)) for name, layer in ours.items()}
-    joined: dict[str, _JointTasks] = {}
-    for names in _groups(work):
-        members = [ours[name] for name in names]
-        if len(members) > 1 or (needs.is_result(members[0]) and members[0].splits_blocks):
-            joined |= dict.fromkeys(names, _JointTasks(members, needs))
-    if not joined:
-        return expression
-    return borrowed_dask.with_layers_joined(
-        expression, {name: (one.name, one) for name, one in joined.items()}
-    )
-
-
-class _Needs:
-    """Tells which keys a request needs."""
-
-    def __init__(self, graphs: Sequence[tuple[Any, list[Hashable]]]) -> None:
-        self._graphs = graphs
-        self._results = {key for _, keys in graphs for key in keys}
-
-    def is_result(self, layer: ArrayLayer) -> bool:
-        """Whether the request returns all that a layer computes."""
-        return self._results.issuperset(layer.own_keys())
-
-    def is_needed(self, layer: ArrayLayer) -> bool:
-        """Whether the request needs all that a layer computes."""
-        return self.is_result(layer) or self._needed.issuperset(layer.own_keys())
-
-    @functools.cached_property
-    def _needed(self) -> set[Hashable]:
-        return {key for graph, keys in self._graphs for key in graph.cull(set(keys))}
+def join(members: Mapping[str, ArrayLayer], needs: Needs) -> Iterator[tuple[list[str], layers.Layer]]:
+    """Yield a joint layer for each group of layers that share work."""
+    are_results = {name: needs.are_results(layer.own_keys()) for name, layer in members.items()}
+    for names in _groups(
+        {name: _work_of(layer, is_result=are_results[name]) for name, layer in members.items()}
+    ):
+        if len(names) > 1 or (are_results[names[0]] and members[names[0]].splits_blocks):
+            yield names, _JointTasks([members[name] for name in names], needs)
 
 
 def _functions_of(layer: ArrayLayer) -> list[BlockFunction]:
@@ -168,8 +85,8 @@ def _groups(work: Mapping[str, Iterable[Hashable]]) -> list[list[str]]:
 class _JointTasks(layers.Layer):
     """The tasks of several layers, which compute what they share only once."""
 
-    def __init__(self, members: Sequence[ArrayLayer], needs: _Needs) -> None:
-        self.name = f"coterie-request-{uuid.uuid4()}"
+    def __init__(self, members: Sequence[ArrayLayer], needs: Needs) -> None:
+        self.name = f"coterie-arrays-{uuid.uuid4()}"
         self._members = members
         self._needs = needs
         self._arrays = [array for member in members for array in member.arrays]
@@ -220,8 +137,8 @@ class _JointTasks(layers.Layer):
         """Whether one task may compute all arrays here, without work or memory that the request does not need."""
         if dask_tasks.persisted_inputs(self._arrays):
             return False
-        inner = [member for member in self._members if not self._needs.is_result(member)]
-        return _bytes_of(inner) <= WHOLE_MAX and all(map(self._needs.is_needed, inner))
+        inner = [member for member in self._members if not self._needs.are_results(member.own_keys())]
+        return _bytes_of(inner) <= WHOLE_MAX and all(self._needs.are_needed(one.own_keys()) for one in inner)
 
     @functools.cached_property
     def _shares_function(self) -> bool:

@@ -7,25 +7,20 @@ import functools
 import math
 import operator
 import pickle
-import threading
 import uuid
 import weakref
 from abc import abstractmethod
 from collections.abc import Hashable, Mapping, Sequence
-from contextvars import ContextVar
-from dataclasses import replace
 from importlib import import_module
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from coterie._engine import layers
+from coterie._engine.dask_requests import Join, JoinableLayer
 from coterie._engine.scope import default_client, has_default_client, is_future, is_instance
-from coterie._pool.progress import Bar
 from coterie.array._core import calls, chunking, dask_graphs, running
 from coterie.array._core.base import Array, is_same, is_unresolved, state_of
-from coterie.array._core.context import ComputeContext, Progress
 from coterie.array._core.expressions import (
     Block,
     Call,
@@ -44,7 +39,9 @@ from coterie.array._core.resolver import boxed
 from coterie.array._core.sources import REMEDY, MisdeclaredError
 from coterie.array._core.types import NDArray
 from coterie.array._core.unresolved import resolved_inputs
-from coterie.exceptions import ConfigError, StoppedError
+from coterie.array._interop import dask_schedulers
+from coterie.array._interop.dask_schedulers import context_of_task
+from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
     from distributed import Future
@@ -60,27 +57,19 @@ _WHOLE = "coterie-whole-"
 _named: collections.deque[weakref.ref[Array]] = collections.deque(maxlen=64)
 
 
-class SchedulerSettings(NamedTuple):
-    """What the program has asked of one of Dask's local schedulers."""
+class ArrayLayer(JoinableLayer):
+    """A layer whose tasks compute arrays."""
 
-    #: The number of threads: 0 for the calling thread alone, and None for the default.
-    threads: int | None
-    #: The memory limit in bytes.
-    limit: int | None
-    #: Set when the scheduler has returned or raised, as after Ctrl-C.
-    ended: threading.Event
-
-
-#: The settings of the scheduler that runs this task; None on a worker of a cluster.
-scheduler_settings: ContextVar[SchedulerSettings | None] = ContextVar("scheduler_settings", default=None)
-
-
-class ArrayLayer(layers.Layer):
-    """A layer whose tasks compute arrays. `dask_requests` joins such layers."""
-
-    arrays: Sequence[Array]
     #: Whether the workers of a cluster can write to all targets of the arrays.
     may_write = False
+
+    def __init__(self, arrays: Sequence[Array], join: Join) -> None:
+        dask_schedulers.install()
+        self.arrays = arrays
+        self._join = join
+
+    def joiner(self) -> Join:
+        return self._join
 
     @property
     def splits_blocks(self) -> bool:
@@ -112,13 +101,13 @@ class ArrayLayer(layers.Layer):
 class ChunkTasks(ArrayLayer):
     """A task for each chunk of an array."""
 
-    def __init__(self, x: Array) -> None:
+    def __init__(self, x: Array, join: Join) -> None:
         # Copy `x`, so that a later assignment to it does not change the tasks.
         self._name = token(x)
         self.array = x.copy()
         state_of(self.array).token = self._name
         state_of(self.array).origin = state_of(x).origin
-        self.arrays = [self.array]
+        super().__init__([self.array], join)
 
     @functools.cached_property
     def is_shared(self) -> bool:
@@ -270,32 +259,6 @@ def is_with_default_client(x: Array) -> bool:
 
 
 # ── Tasks for this machine ───────────────────────────────────────────────────────────────────────────────────────────
-
-
-def context_of_task(arrays: Sequence[Array], *, is_part: bool = False) -> ComputeContext:
-    """Return the context in which a task computes arrays."""
-    # An unknown scheduler that runs a task on the main thread is a single-threaded one.
-    is_main = threading.current_thread() is threading.main_thread()
-    default = SchedulerSettings(0 if is_main else None, None, threading.Event())
-    threads, limit, ended = scheduler_settings.get() or default
-    # The scheduler's other threads compute the other parts.
-    is_alone = is_part or threads == 0
-    context = running.context_for(arrays, scheduler="sync") if is_alone else running.context_for(arrays)
-    if threads and not is_alone:
-        context = replace(context, threads=threads, remote_threads=0)
-    # Dask does not know `memory_limit`, so programs may rely on its having no effect.
-    return replace(context.for_step(), limit=limit, may_exceed_limit=True, progress=Progress(_Stopper(ended)))
-
-
-class _Stopper(Bar):
-    """Stops a long task once nobody waits for it. Dask would let it run on in the background."""
-
-    def __init__(self, ended: threading.Event) -> None:
-        self._ended = ended
-
-    def to(self, done: int) -> None:  # noqa: ARG002 - nothing is drawn
-        if self._ended.is_set():
-            raise StoppedError("Dask has abandoned the computation")
 
 
 class _LocalTask:

@@ -13,7 +13,7 @@ from dask.delayed import Delayed
 from coterie._base.borrowed import xarray as borrowed_xarray
 from coterie.array._core import running
 from coterie.array._core.base import Array
-from coterie.array._interop import dask_requests, dask_tasks
+from coterie.array._interop import dask_requests, dask_schedulers, dask_tasks
 
 if TYPE_CHECKING:
     from coterie._engine.graph import Task
@@ -28,7 +28,7 @@ class _Writes(dask_tasks.ArrayLayer):
 
     def __init__(self, arrays: Sequence[Array], targets: Sequence[object]) -> None:
         self.name = f"store-{uuid.uuid4()}"
-        self.arrays = arrays
+        super().__init__(arrays, dask_requests.join)
         self._task = functools.partial(_write, *arrays)
         _tasks[self.name] = self._task
         # Whether workers can write to all targets, as they can if xarray has found a distributed client.
@@ -51,7 +51,7 @@ class _Writes(dask_tasks.ArrayLayer):
 
 
 def _write(*arrays: Array) -> tuple[object, ...]:
-    return running.run(dask_tasks.context_of_task(arrays), arrays)
+    return running.run(dask_schedulers.context_of_task(arrays), arrays)
 
 
 class LazyWrite(Delayed):
@@ -69,7 +69,6 @@ class LazyWrite(Delayed):
 
 def delayed(written: Array | Sequence[Array], targets: Sequence[object]) -> Delayed:
     """Return the results of a lazy `store` as one object."""
-    dask_requests.install()
     writes = _Writes([written] if isinstance(written, Array) else written, targets)
     return Delayed(writes.name, writes.graph(writes.name))  # type: ignore[no-untyped-call]
 

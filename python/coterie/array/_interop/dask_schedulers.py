@@ -1,0 +1,99 @@
+"""The settings of Dask's local schedulers, for the tasks that compute arrays. Dask does not pass them to its tasks."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import ContextVar
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from coterie._base.borrowed import dask as borrowed_dask
+from coterie._base.sizes import parse_bytes
+from coterie._pool.progress import Bar
+from coterie.array._core import running
+from coterie.array._core.base import Array
+from coterie.array._core.context import ComputeContext, Progress
+from coterie.exceptions import StoppedError
+
+
+class _Settings(NamedTuple):
+    """What the program has asked of one of Dask's local schedulers."""
+
+    #: The number of threads: 0 for the calling thread alone, and None for the default.
+    threads: int | None
+    #: The memory limit in bytes.
+    limit: int | None
+    #: Set when the scheduler has returned or raised, as after Ctrl-C.
+    ended: threading.Event
+
+
+#: The settings of the scheduler that runs this task; None on a worker of a cluster.
+_current: ContextVar[_Settings | None] = ContextVar("scheduler_settings", default=None)
+
+
+def install() -> None:
+    """Wrap Dask's schedulers, unless that is done."""
+    borrowed_dask.wrap_scheduling(_schedule)
+
+
+def context_of_task(arrays: Sequence[Array], *, is_part: bool = False) -> ComputeContext:
+    """Return the context in which a task computes arrays."""
+    # An unknown scheduler that runs a task on the main thread is a single-threaded one.
+    is_main = threading.current_thread() is threading.main_thread()
+    default = _Settings(0 if is_main else None, None, threading.Event())
+    threads, limit, ended = _current.get() or default
+    # The scheduler's other threads compute the other parts.
+    is_alone = is_part or threads == 0
+    context = running.context_for(arrays, scheduler="sync") if is_alone else running.context_for(arrays)
+    if threads and not is_alone:
+        context = replace(context, threads=threads, remote_threads=0)
+    # Dask does not know `memory_limit`, so programs may rely on its having no effect.
+    return replace(context.for_step(), limit=limit, may_exceed_limit=True, progress=Progress(_Stopper(ended)))
+
+
+class _Stopper(Bar):
+    """Stops a long task once nobody waits for it. Dask would let it run on in the background."""
+
+    def __init__(self, ended: threading.Event) -> None:
+        self._ended = ended
+
+    def to(self, done: int) -> None:  # noqa: ARG002 - nothing is drawn
+        if self._ended.is_set():
+            raise StoppedError("Dask has abandoned the computation")
+
+
+def _schedule(
+    original: Callable[..., object], submit: Any, num_workers: int, *args: object, **settings: Any
+) -> object:
+    """Run a local scheduler, whose tasks can see its settings."""
+    executor = getattr(submit, "__self__", None)
+    if borrowed_dask.is_synchronous(executor):
+        threads: int | None = 0
+    elif isinstance(executor, ThreadPoolExecutor):
+        threads = settings.get("threads") or (
+            None if borrowed_dask.is_default_pool(executor) else num_workers
+        )
+    else:
+        return original(submit, num_workers, *args, **settings)
+    limit = settings.get("memory_limit")
+    chosen = _Settings(threads, None if limit is None else parse_bytes(limit), threading.Event())
+
+    def submit_with_settings(function: Callable[..., object], /, *args: object, **kwargs: object) -> object:
+        return submit(_call_with, chosen, function, *args, **kwargs)
+
+    try:
+        return original(submit_with_settings, num_workers, *args, **settings)
+    finally:
+        chosen.ended.set()
+
+
+def _call_with(
+    chosen: _Settings, function: Callable[..., object], /, *args: object, **kwargs: object
+) -> object:
+    token = _current.set(chosen)
+    try:
+        return function(*args, **kwargs)
+    finally:
+        _current.reset(token)
