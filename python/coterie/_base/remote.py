@@ -48,7 +48,7 @@ def with_retries(read: Callable[[], _T], name: str, first_error: Exception | Non
     while True:
         try:
             if first_error is not None and not failures:
-                raise first_error
+                raise first_error  # noqa: TRY301 - it is handled like any later one
             return read()
         except Exception as error:
             failures += 1
