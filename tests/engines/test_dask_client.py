@@ -94,7 +94,7 @@ def test_a_client_computes_and_persists_arrays(client, program) -> None:
 
 @pytest.mark.filterwarnings("ignore:Dask's client cannot send")
 @pytest.mark.parametrize("is_selected", [False, True])
-@pytest.mark.parametrize("way", ["compute", "persist", "dask.compute", "dask.persist"])
+@pytest.mark.parametrize("way", ["compute", "dict", "persist", "dask.compute", "dask.persist"])
 def test_arrays_that_a_client_computes_together_share_a_function(client, way, is_selected, tmp_path) -> None:
     def draw(block, block_id):
         (tmp_path / str(block_id[0])).touch(exist_ok=False)
@@ -104,6 +104,7 @@ def test_arrays_that_a_client_computes_together_share_a_function(client, way, is
     arrays = [x, x[x > 0] if is_selected else x * 2]
     rows, derived = {
         "compute": lambda: client.gather(client.compute(arrays)),
+        "dict": lambda: client.compute(dict(enumerate(arrays))).result().values(),
         "persist": lambda: map(np.asarray, client.persist(arrays)),
         "dask.compute": lambda: dask.compute(*arrays),
         "dask.persist": lambda: map(np.asarray, dask.persist(*arrays)),

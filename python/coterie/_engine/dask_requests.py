@@ -1,7 +1,7 @@
 """One call of `dask.compute`, `dask.persist` or a client's method is one request for the arrays and bags in its graph.
 
-Dask asks each collection for its graph separately, and has no hook that sees them all. So the function that gathers the
-graphs is wrapped. It lets each class of layer join those of its instances that share work.
+Dask asks each collection for its graph separately, and has no hook that sees them all. So the functions that gather the
+graphs are wrapped. They let each kind of layer join those of its instances that share work.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class JoinableLayer(Layer):
         """Return the function that joins this layer with the others that have the same one."""
 
     def graph(self, name: str) -> Any:
-        borrowed_dask.wrap_gathering(_gather)
+        borrowed_dask.wrap_gathering(_gather_request, _gather_container)
         return super().graph(name)
 
 
@@ -52,20 +52,38 @@ class Needs:
         return {key for graph, keys in self._graphs for key in graph.cull(set(keys))}
 
 
-def _gather(original: Callable[..., object], *args: object, **settings: object) -> object:
-    """Gather the graphs of a request, and join the layers that share work."""
+def _gather_request(original: Callable[..., object], *args: object, **settings: object) -> object:
     expression = original(*args, **settings)
-    graphs = borrowed_dask.graphs_in(expression)
+    _join_all(borrowed_dask.expressions_in(expression))
+    return expression
+
+
+def _gather_container(original: Callable[..., object], task: object, expressions: Sequence[object]) -> object:
+    """Join the collections in a list or a dict that becomes a delayed object, as in ``client.compute({...})``."""
+    _join_all([one for expression in expressions for one in borrowed_dask.expressions_in(expression)])
+    return original(task, expressions)
+
+
+def _join_all(expressions: Sequence[object]) -> None:
+    """Join the layers that share work in the graphs of several collections."""
+    graphs = list(map(borrowed_dask.graph_in, expressions))
     kinds: dict[Join, dict[str, JoinableLayer]] = collections.defaultdict(dict)
+    # For each layer that an earlier call has replaced, the name of its successor. A container joins such layers again.
+    successors = {}
     for graph, _ in graphs:
         for name, layer in graph.layers.items():
-            if isinstance(mapping := borrowed_dask.mapping_of(layer), JoinableLayer):
-                kinds[mapping.joiner()][name] = mapping
+            if isinstance(mapping := borrowed_dask.mapping_of(layer), Layer):
+                successors |= dict.fromkeys(mapping.replaces, name)
+                for own, member in (mapping.replaces or {name: mapping}).items():
+                    kinds[member.joiner()][own] = member
     if not kinds:
-        return expression
+        return
     needs = Needs(graphs)
-    joints: dict[str, tuple[str, Layer]] = {}
+    joints: dict[str, tuple[str, object]] = {}
     for join, members in kinds.items():
         for names, joint in join(members, needs):
-            joints |= dict.fromkeys(names, (f"coterie-request-{uuid.uuid4()}", joint))
-    return borrowed_dask.with_layers_joined(expression, joints) if joints else expression
+            joint.replaces = {name: members[name] for name in names}
+            old = [successors.get(name, name) for name in names]
+            joints |= dict.fromkeys(old, (f"coterie-request-{uuid.uuid4()}", borrowed_dask.layer_of(joint)))
+    for expression in expressions if joints else ():
+        borrowed_dask.join_layers(expression, joints)

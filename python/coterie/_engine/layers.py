@@ -13,6 +13,7 @@ import warnings
 from abc import abstractmethod
 from collections.abc import Hashable, Iterator, Mapping
 from importlib import import_module
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
 from coterie._base.borrowed import dask as borrowed_dask, distributed as borrowed_distributed
@@ -25,6 +26,9 @@ if TYPE_CHECKING:
 
 class Layer(Mapping[Hashable, object]):
     """A mapping from keys to tasks. The tasks are built lazily, because most callers only ask whether any exist."""
+
+    #: The layers, by name, whose keys this one has taken over: see `dask_requests`.
+    replaces: Mapping[str, Any] = MappingProxyType({})
 
     @abstractmethod
     def local(self) -> dict[Hashable, object]:

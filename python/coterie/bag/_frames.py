@@ -5,14 +5,14 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from importlib import import_module
 from typing import Any, cast
 
 from coterie._engine.scope import is_instance
 from coterie.bag import _elements as each
 from coterie.bag._delayed import computed
-from coterie.bag._lazy import Item, delayed_items
+from coterie.bag._lazy import Item, Lazy, delayed_items, expressions_of
 from coterie.bag._running import home
 from coterie.bag._tasks import Call, Part, call
 
@@ -66,6 +66,10 @@ class LazyFrame(Item):
     def __getstate__(self) -> dict[str, object]:
         return {name: value for name, value in vars(self).items() if name != "_frame"}
 
+    def __dask_postpersist__(self) -> tuple[Callable[..., Lazy], tuple[Lazy]]:
+        rebuild, args = super().__dask_postpersist__()
+        return lambda *given, **named: LazyFrame(*expressions_of(rebuild(*given, **named))), args
+
     def _call(self, method: str, /, *args: object, **kwargs: object) -> Any:
         """Call a method of the Dask data frame. If it changes the frame, `compute` returns the changed one."""
         original = self._dask_frame(TypeError)
@@ -85,13 +89,17 @@ class LazyFrame(Item):
             return expression.args[0]
         if "_frame" not in vars(self):
             try:
-                import_module("dask.dataframe")
+                frames = import_module("dask.dataframe")
             except ImportError as error:
                 raise error_class(
                     "the result of to_dataframe() is lazy: call its compute() to get a pandas DataFrame, or go on "
                     "lazily after: pip install 'dask[dataframe]'"
                 ) from error
-            self._frame = _partitioned(*expression.args)
+            if expression.function is each.frame:
+                self._frame = _partitioned(*expression.args)
+            else:  # `persist` has left one pandas DataFrame
+                with import_module("dask").config.set({"dataframe.convert-string": False}):
+                    self._frame = frames.from_pandas(self.compute(), npartitions=1)
         return self._frame
 
 
@@ -112,7 +120,7 @@ def _partitioned(elements: Call, meta: object, columns: Sequence[str] | None) ->
     partitions = delayed_items(list(map(Item, frames)))
     # Dask would turn all objects into strings, also lists and dicts.
     with import_module("dask").config.set({"dataframe.convert-string": False}):
-        return import_module("dask.dataframe").from_delayed(partitions, empty, verify_meta=False)
+        return import_module("dask.dataframe").from_delayed(partitions, empty)
 
 
 def _frame_like(part: Part, empty: Any, columns: Sequence[str] | None) -> Any:

@@ -19,13 +19,14 @@ import warnings
 import weakref
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, NoReturn, TypeAlias, TypeVar
+from typing import Any, ClassVar, NamedTuple, NoReturn, TypeAlias, TypeVar
 
 from coterie._base.system import scratch_files
 from coterie._base.system.files import read_at
 from coterie._pool.failures import add_note
 from coterie._pool.functions import dump_by_name, dump_by_value
 from coterie._serialization.namespaces import WorkerNamespace
+from coterie.bag._identity import check_copies_are_equal
 
 T = TypeVar("T")
 #: A `Call`, a `Piece`, a `Slot`, stored elements, or a plain value.
@@ -121,8 +122,8 @@ def once(expression: Expression) -> Piece:
 
 
 def once_if_picklable(expression: Expression) -> Piece:
-    """Like `once`, but if the elements cannot be pickled, each reader evaluates the expression itself."""
-    return Piece(Task(call(repeatable, expression), 1))
+    """Like `once`, but if copies cannot stand in for the elements, each reader evaluates the expression itself."""
+    return Piece(Task(call(repeatable, expression, _Original()), 1))
 
 
 class Slot(NamedTuple):
@@ -145,7 +146,7 @@ def exchanged(*_senders: Call, **_second_round: object) -> NoReturn:
     raise NotImplementedError
 
 
-def repeatable(_part: Part) -> NoReturn:
+def repeatable(_part: Part, _original: _Original) -> NoReturn:
     """Mark the expression of a task from `once_if_picklable`. `evaluate` never calls this function."""
     raise NotImplementedError
 
@@ -188,7 +189,7 @@ def evaluate(expression: Expression) -> Any:
     if function is joined:
         return itertools.chain.from_iterable(evaluate(arg) for arg in args)
     if function is repeatable:
-        return (_Repeatable(map_leaves(evaluate, args[0])),)
+        return (_Repeatable(map_leaves(evaluate, args[0]), args[1]),)
     # Avoid `map`, which would mistake a `StopIteration` from a user's function for the end of the arguments.
     return function(
         *[evaluate(arg) for arg in args], **{name: evaluate(value) for name, value in kwds.items()}
@@ -355,14 +356,34 @@ def as_returned(part: Part) -> object:
     return part.value if type(part) is Whole else concrete(part)
 
 
+class _Original:
+    """Keeps the expression of a stream for its readers in this process, whose functions must not be copies."""
+
+    alive: ClassVar[weakref.WeakValueDictionary[bytes, _Original]] = weakref.WeakValueDictionary()
+
+    def __init__(self) -> None:
+        self.name = os.urandom(16)
+        self.expression: Expression = None
+        self.alive[self.name] = self
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return _Original, ()
+
+
 @dataclass(slots=True, eq=False, repr=False)
 class _Repeatable:
     """A stream that is still an expression. Loading its pickle evaluates it."""
 
     expression: Expression
+    original: _Original
 
     def __reduce__(self) -> tuple[object, ...]:
-        return evaluate, (map_leaves(inlined, self.expression),)
+        self.original.expression = self.expression
+        pickled = None
+        # Threads need no pickle, and an expression that has come from another process has one.
+        with contextlib.suppress(Exception):
+            pickled = bytes(dump(map_leaves(inlined, self.expression)))
+        return _evaluate_again, (self.original.name, pickled)
 
     def stored(self) -> list[Extent]:
         """Store the elements, or else the expression."""
@@ -373,12 +394,18 @@ class _Repeatable:
             return keep(here.path, [dump(self)])
 
 
+def _evaluate_again(name: bytes, pickled: bytes) -> object:
+    original = _Original.alive.get(name)
+    return evaluate(pickle.loads(pickled) if original is None else original.expression)
+
+
 class _UnpicklableError(Exception):
     """Pickling has failed, as opposed to the function that returns the elements."""
 
 
 def _dump_elements(elements: object) -> bytes | memoryview:
     try:
+        check_copies_are_equal(elements)
         return dump(elements)
     except Exception as error:
         raise _UnpicklableError(error) from error

@@ -109,9 +109,11 @@ def test_a_materialized_layer_keeps_its_mapping_and_pickles_it() -> None:
 def test_a_request_gathers_graphs_whose_layers_can_be_joined() -> None:
     first = dask.delayed(1, name="first")
     expression = dask.base.collections_to_expr([first, first + 1])
-    assert borrowed_dask.graphs_in(expression)[0][1] == ["first"]
-    joined = borrowed_dask.with_layers_joined(expression, {"first": ("joint", {"first": 5})})
-    assert dask.get(joined.optimize(), joined.__dask_keys__()) == ((5,), (6,))
+    expressions = borrowed_dask.expressions_in(expression)
+    assert borrowed_dask.graph_in(expressions[0])[1] == ["first"]
+    for one in expressions:
+        borrowed_dask.join_layers(one, {"first": ("joint", borrowed_dask.layer_of({"first": 5}))})
+    assert dask.get(expression.optimize(), expression.__dask_keys__()) == ((5,), (6,))
 
 
 @pytest.mark.parametrize(

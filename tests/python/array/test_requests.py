@@ -10,6 +10,7 @@ import os
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import dask
 import dask.array
@@ -20,7 +21,7 @@ from array_routines import STREAMING, WAITING, WHOLE, apply, cases, shapes_for
 from in_process import InProcess
 
 import coterie.array as da
-from coterie.array._core import calls, spilling, stored
+from coterie.array._core import calls, running, spilling, stored
 from coterie.array._core.context import ComputeContext, active_context
 from coterie.array._core.threads import inside
 from coterie.array._interop import dask_requests
@@ -277,12 +278,12 @@ def test_partial_results_do_not_pile_up_behind_a_stalled_read(function, monkeypa
 
 @pytest.mark.parametrize("length", [1, np.nan])
 def test_the_limit_decides_how_many_blocks_are_in_use(length):
-    running = threading.Semaphore(2)
+    slots = threading.Semaphore(2)
 
     def first(block):
-        assert running.acquire(blocking=False)
+        assert slots.acquire(blocking=False)
         time.sleep(0.005)
-        running.release()
+        slots.release()
         return block[:1].copy()
 
     x = da.ones(1 << 20, chunks=1 << 17).map_blocks(first, chunks=((length,) * 8,), meta=np.empty(0))
@@ -372,6 +373,8 @@ THROUGH_DASK = {
         np.concatenate, dask.compute([*x.to_delayed().flat], [*y.to_delayed()])
     ),
     "processes": lambda x, y: dask.compute(x, y, scheduler="processes", num_workers=1),
+    "a delayed list": lambda x, y: dask.delayed([x, y]).compute(),
+    "a delayed dict": lambda x, y: dask.delayed({"x": x, "y": y}).compute().values(),
     "no optimization": lambda x, y: dask.compute(x, y, optimize_graph=False),
     "among others": lambda x, y: dask.compute(x, dask.array.ones(2), y)[::2],
 }
@@ -481,6 +484,20 @@ def test_large_arrays_that_dask_processes_further_still_stream(monkeypatch):
     with pytest.warns(RuntimeWarning, match="separately.*persist"):
         dask.array.stack([x, -x]).compute()
     assert set(function.calls.values()) == {2}
+
+
+def test_a_function_that_is_also_needed_through_a_dask_array_warns():
+    _, x = varying()
+    theirs = dask.array.map_blocks(np.copy, x, dtype=x.dtype)
+    with pytest.warns(RuntimeWarning, match="separately.*persist"):
+        da.compute(x, theirs)
+
+
+def test_a_memory_limit_in_dask_moves_results_to_files_and_raises_no_error():
+    x = da.ones(1 << 17, chunks=1 << 14).map_blocks(np.copy, meta=np.empty(0))
+    with mock.patch.object(running, "array_compute", wraps=running.array_compute) as engine:
+        assert [one.sum() for one in dask.compute(x, x + 1, memory_limit="1 MiB")] == [1 << 17, 1 << 18]
+    assert engine.call_args.args[2] == 1 << 20
 
 
 # ── Other objects among the arguments ────────────────────────────────────────────────────────────────────────────────

@@ -737,3 +737,12 @@ def test_delayed_chunks_do_shared_work_once() -> None:
     assert len(calls) == 8
     (x + 1).to_delayed()[2].compute()
     assert len(calls) == 9
+
+
+def test_a_zarr_array_is_found_after_a_change_of_the_working_directory(tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    written = da.to_zarr(da.ones(4, chunks=2), "a.zarr", compute=False)
+    x = da.from_zarr("a.zarr")
+    monkeypatch.chdir(tmp_path / "a.zarr")
+    written.compute()
+    assert x.sum().compute() == 4

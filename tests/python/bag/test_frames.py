@@ -115,3 +115,14 @@ def test_without_dask_the_error_names_compute(monkeypatch: pytest.MonkeyPatch) -
     with pytest.raises(TypeError, match=r"compute\(\)"):
         frame["age"]
     assert len(frame.compute(**SYNC)) == 60
+
+
+def test_a_frame_becomes_an_array_or_a_bag_of_dask() -> None:
+    frame = bag.range(9, npartitions=3).map(lambda n: {"a": n}).to_dataframe()
+    assert frame.to_dask_array(lengths=True).sum().compute() == 36
+    assert frame.to_bag().count().compute(scheduler="sync") == 9
+
+
+def test_a_persisted_frame_still_goes_on() -> None:
+    (frame,) = dask.persist(bag.range(9, npartitions=3).map(lambda n: {"a": n}).to_dataframe())
+    assert frame.a.sum().compute() == frame.compute(scheduler="sync").a.sum() == 36

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import datetime as dt
 import itertools
 import operator
 import re
 import threading
 from collections.abc import Callable
+from decimal import Decimal
+from pathlib import Path
 from typing import Any
 
 import dask
@@ -37,6 +40,7 @@ WAYS: dict[str, Callable[..., Any]] = {
     "without optimization": lambda *lazies: dask.compute(*lazies, optimize_graph=False),
     "nested": nested,
     "dask.persist": persisted,
+    "delayed list": lambda *lazies: dask.delayed(list(lazies)).compute(),
     "bag.compute": lambda *lazies: bag.compute(*lazies, scheduler="sync"),
 }
 each_way = pytest.mark.parametrize("together", WAYS.values(), ids=WAYS)
@@ -95,6 +99,35 @@ def test_shared_elements_that_cannot_be_pickled_are_computed_for_each_use() -> N
     matches = bag.from_sequence(["a1", "b2"]).sort().map(re.compile(r"(.)(.)").match)
     with pytest.warns(UserWarning, match="cannot be pickled, so each use computes it again"):
         assert dask.compute(matches.pluck(1), matches.pluck(2)) == (["a", "b"], ["1", "2"])
+
+
+class BadRecordError(Exception):
+    def __init__(self, record: int, reason: str) -> None:
+        super().__init__(f"{record}: {reason}")
+
+
+@pytest.mark.parametrize("marker", [object(), BadRecordError(1, "odd")])
+def test_shared_elements_that_equal_only_themselves_are_not_copied(marker: object) -> None:
+    marked = bag.range(4, npartitions=2).map(lambda n: [marker if n % 2 else n])
+    with pytest.warns(UserWarning, match="each use computes it again.*not equal"):
+        assert dask.compute(marked.filter(lambda one: one[0] is marker).count(), marked.count()) == (2, 4)
+
+
+@pytest.mark.filterwarnings("error")
+def test_ordinary_values_are_shared() -> None:
+    np = pytest.importorskip("numpy")
+    pd = pytest.importorskip("pandas")
+    values = [
+        np.ones(2),
+        pd.DataFrame({"a": [1], "b": ["x"]}),
+        dt.datetime.now(dt.UTC),
+        Path(),
+        Decimal(1),
+        len,
+    ]
+    drawn = bag.range(2, npartitions=2).map(lambda n: (draw(n), values))
+    numbers, negatives = dask.compute(drawn.pluck(0), drawn.pluck(0).map(operator.neg), drawn.count())[:2]
+    assert negatives == [-number for number in numbers]
 
 
 def test_an_error_in_a_shared_step_is_raised() -> None:

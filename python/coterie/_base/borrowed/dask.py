@@ -43,7 +43,7 @@ def graph_of(name: str, mapping: Mapping[Hashable, object]) -> Any:
     """Return a graph of one layer. The layer keeps the mapping without reading it, and is pickled with it."""
     check_release()
     graphs = import_module("dask.highlevelgraph")
-    return graphs.HighLevelGraph({name: graphs.MaterializedLayer(mapping)}, {name: set()})
+    return graphs.HighLevelGraph({name: layer_of(mapping)}, {name: set()})
 
 
 def mapping_of(layer: object) -> object:
@@ -51,9 +51,10 @@ def mapping_of(layer: object) -> object:
     return getattr(layer, "mapping", None)
 
 
-def wrap_gathering(wrapper: Callable[..., Any]) -> None:
-    """Wrap the function that gathers the graphs of all collections in a request."""
-    borrowed.wrap("dask.base:collections_to_expr", wrapper)
+def wrap_gathering(of_request: Callable[..., Any], of_container: Callable[..., Any]) -> None:
+    """Wrap the functions that gather the graphs of all collections in a request, and in a container that is delayed."""
+    borrowed.wrap("dask.base:collections_to_expr", of_request)
+    borrowed.wrap("dask.delayed:_finalize_args_collections", of_container, is_imported_elsewhere=False)
 
 
 def wrap_scheduling(wrapper: Callable[..., Any]) -> None:
@@ -74,40 +75,38 @@ def is_default_pool(executor: object) -> bool:
     ).get(None)
 
 
-def graphs_in(expression: Any) -> list[tuple[Any, list[Hashable]]]:
-    """Return the graph and the wanted keys of each collection in a result of `collections_to_expr`, except data frames."""
-    flatten = import_module("dask.core").flatten
-    return [(one.hlg, list(flatten(one.__dask_keys__()))) for one in _operands(expression) if _has_graph(one)]
+def expressions_in(expression: Any) -> list[Any]:
+    """Return the expression of each collection in an expression of Dask, except those of data frames."""
+    module = import_module("dask._expr")
+    if isinstance(expression, module._ExprSequence):
+        return [one for operand in expression.operands for one in expressions_in(operand)]
+    if type(expression) is module.HLGFinalizeCompute:
+        return expressions_in(expression.operand("dsk"))
+    return [expression] if type(expression) is module.HLGExpr else []
 
 
-def with_layers_joined(expression: Any, joints: Mapping[str, tuple[str, Mapping[Hashable, object]]]) -> Any:
-    """Change a result of `collections_to_expr`. For some layers, `joints` has the new layer that takes over their keys."""
+def graph_in(expression: Any) -> tuple[Any, list[Hashable]]:
+    """Return the graph and the wanted keys of a collection's expression."""
+    return expression.hlg, list(import_module("dask.core").flatten(expression.__dask_keys__()))
+
+
+def join_layers(expression: Any, joints: Mapping[str, tuple[str, Any]]) -> None:
+    """Change the graph of a new expression. For some layers, `joints` has the name and the layer of their successor."""
     graphs = import_module("dask.highlevelgraph")
-    made = {name: graphs.MaterializedLayer(mapping) for name, mapping in joints.values()}
-
-    def replaced(one: Any) -> object:
-        if not _has_graph(one):
-            return one
-        layers = dict(one.hlg.layers)
-        dependencies = dict(one.hlg.dependencies)
-        for name in layers.keys() & joints.keys():
-            joint, _ = joints[name]
-            # The old layer stays, but empty, because Dask's optimizer looks up the names that other layers refer to.
-            layers |= {name: graphs.MaterializedLayer({}), joint: made[joint]}
-            dependencies |= {name: {joint}, joint: set()}
-        return one.substitute_parameters({"dsk": graphs.HighLevelGraph(layers, dependencies)})
-
-    operands = list(map(replaced, _operands(expression)))
-    return operands[0] if _has_graph(expression) else type(expression)(*operands)
+    layers = dict(expression.hlg.layers)
+    dependencies = dict(expression.hlg.dependencies)
+    for name in layers.keys() & joints.keys():
+        joint, layer = joints[name]
+        # The old layer stays, but empty, because Dask's optimizer looks up the names that other layers refer to.
+        layers |= {name: graphs.MaterializedLayer({}), joint: layer}
+        dependencies |= {name: {joint}, joint: set()}
+    # Change the expression itself, because Dask may have noted its name already.
+    expression.operands[expression._parameters.index("dsk")] = graphs.HighLevelGraph(layers, dependencies)
 
 
-def _operands(expression: Any) -> list[Any]:
-    is_sequence = isinstance(expression, import_module("dask._expr")._ExprSequence)
-    return list(expression.operands) if is_sequence else [expression]
-
-
-def _has_graph(expression: object) -> bool:
-    return type(expression) is import_module("dask._expr").HLGExpr
+def layer_of(mapping: Mapping[Hashable, object]) -> object:
+    """Return a layer that keeps a mapping without reading it, and is pickled with it."""
+    return import_module("dask.highlevelgraph").MaterializedLayer(mapping)
 
 
 def meta_of(collection: Any) -> Any:

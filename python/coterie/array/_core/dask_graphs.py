@@ -16,8 +16,10 @@ import numpy as np
 
 from coterie._base.borrowed import dask as borrowed_dask
 from coterie._base.system import at_fork
+from coterie._base.warning import warn_caller
 from coterie._coterie import ArrayNode
 from coterie._engine.dask_graphs import in_order, keys_of as keys_of  # noqa: PLC0414 - `foreign` uses it too
+from coterie.array._core.base import state_of
 from coterie.array._core.expressions import (
     Block,
     BlockFunction,
@@ -28,12 +30,19 @@ from coterie.array._core.expressions import (
     flattened,
     functions_in,
     inputs_of,
+    operations_of,
     with_replaced,
 )
 from coterie.array._core.portable import Portable
 from coterie.array._core.threads import inside
 from coterie.array._core.types import NDArray
+from coterie.array._core.unresolved import resolved_inputs
 
+#: The warning for a function that runs once for each of several arrays.
+REPEATED = (
+    "Dask computes several arrays separately that come from one function, so they do not belong together if its "
+    "results vary. Call persist() on the function's result first"
+)
 # Programs without any inputs from Dask need not search their expressions.
 _alive: weakref.WeakSet[object] = weakref.WeakSet()
 
@@ -265,11 +274,25 @@ def client_of(operations: Sequence[Operation]) -> Any:
     return next((client for client in clients if client is not None and client.status == "running"), None)
 
 
+def _warn_of_repeated_functions(functions: Sequence[BlockFunction]) -> None:
+    """Warn if a user's function is needed both directly and through one of our arrays in Dask's graph."""
+    graphs = [one.collection.dask for one in functions if isinstance(one, Chunks)]
+    layers = (
+        borrowed_dask.mapping_of(layer) for graph in graphs for layer in getattr(graph, "layers", {}).values()
+    )
+    arrays = [array for layer in layers for array in getattr(layer, "arrays", ())]
+    nodes = [state_of(one).node for array in arrays for one in resolved_inputs(array)]
+    inner = set(functions_in(operations_of(*filter(None, nodes))))
+    if any(function.is_users and function in inner for function in functions):
+        warn_caller(REPEATED)
+
+
 def connected(nodes: Sequence[ArrayNode], engine: Any = None) -> list[ArrayNode]:
     """Return expressions whose inputs from Dask belong to one new computation, which runs on `engine` or here."""
     operations, results = flattened(nodes) if _alive else ([], [])
     if (graph := graph_of(operations, results)) is None:
         return list(nodes)
+    _warn_of_repeated_functions(functions_in(operations))
     if engine is None and (client := client_of(operations)) is not None:
         graph.run_on(client)
     run = _Run(graph)

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from coterie._engine.graph import Task
 
 #: Arrays that Dask's own tasks process further are computed whole only up to this many bytes. Larger ones must stream.
-WHOLE_MAX = 1 << 30
+WHOLE_MAX = 128 << 20
 
 
 def join(members: Mapping[str, ArrayLayer], needs: Needs) -> Iterator[tuple[list[str], layers.Layer]]:
@@ -147,8 +147,4 @@ class _JointTasks(layers.Layer):
 
     def _warn_of_repeats(self) -> None:
         if self._shares_function:
-            message = (
-                "Dask computes several arrays separately that come from one function, so they do not belong together "
-                "if its results vary. Call persist() on the function's result first"
-            )
-            warnings.warn(message, RuntimeWarning, stacklevel=1)
+            warnings.warn(dask_graphs.REPEATED, RuntimeWarning, stacklevel=1)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import os
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 from coterie._base.remote import with_retries
@@ -19,6 +20,13 @@ __all__ = ["from_zarr", "to_hdf5", "to_zarr"]
 
 def _name(url: object) -> Any:
     return os.fspath(url) if isinstance(url, os.PathLike) else url
+
+
+def _store_name(url: object) -> Any:
+    """Make a path absolute. After a change of the working directory, Zarr would take all chunks for missing."""
+    name = _name(url)
+    is_path = isinstance(name, str) and "://" not in name and "::" not in name
+    return str(Path(name).absolute()) if is_path else name
 
 
 def from_zarr(
@@ -57,7 +65,7 @@ def from_zarr(
 
     if not isinstance(url, zarr.Array):
         settings = {"mode": "r", "path": component, "storage_options": storage_options, **kwargs}
-        open_array = functools.partial(zarr.open_array, _name(url), **settings)
+        open_array = functools.partial(zarr.open_array, _store_name(url), **settings)
         url = with_retries(open_array, "the metadata of a Zarr array")
     elif kwargs or component is not None:
         raise ValueError(f"{min(kwargs, default='component')}= is for opening an array, but this one is open")
@@ -133,7 +141,7 @@ def to_zarr(
         if kwargs["overwrite"]:
             locations.refuse_to_replace(arr, url, component, storage_options)
         url = zarr.create_array(
-            _name(url), name=component, shape=shape, storage_options=storage_options, **kwargs
+            _store_name(url), name=component, shape=shape, storage_options=storage_options, **kwargs
         )
     # No lock is needed, because `store` ensures that each Zarr chunk has a single writer.
     return storing.store(arr, url, lock=False, regions=region, **settings)
