@@ -69,7 +69,7 @@ def _join_all(expressions: Sequence[object]) -> None:
     graphs = list(map(borrowed_dask.graph_in, expressions))
     kinds: dict[Join, dict[str, JoinableLayer]] = collections.defaultdict(dict)
     # For each layer that an earlier call has replaced, the name of its successor. A container joins such layers again.
-    successors = {}
+    successors: dict[str, str] = {}
     for graph, _ in graphs:
         for name, layer in graph.layers.items():
             if isinstance(mapping := borrowed_dask.mapping_of(layer), Layer):

@@ -12,8 +12,8 @@ import sys
 import time
 import warnings
 import weakref
-from pathlib import Path
 
+import array_routines as tables
 import dask
 import dask.array
 import dask.dataframe
@@ -29,9 +29,6 @@ from coterie.array._core import dask_graphs
 from coterie.array._core.base import arrays_in
 from coterie.array._core.calls import node
 from coterie.array._core.expressions import flattened
-
-sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
-import test_footprints as tables
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 

@@ -363,8 +363,9 @@ class _Blocks(Unresolved):
 def _scheduler_for(context: ComputeContext) -> Any:
     """Return Dask's default scheduler. Unless that is a client, it keeps to the request's threads."""
     settings = {} if _scheduling_client() else context.settings_for_dask
-    get = import_module("dask.base").get_scheduler(scheduler=settings.pop("scheduler", None))
-    return functools.partial(get or layers.threaded_scheduler(None), **settings)
+    get: Any = import_module("dask.base").get_scheduler(scheduler=settings.pop("scheduler", None))
+    get = get or layers.threaded_scheduler(None)
+    return functools.partial(get, **settings)
 
 
 # For each running computation, the chunks that Dask has computed for steps that are still to come.

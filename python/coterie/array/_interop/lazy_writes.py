@@ -41,13 +41,26 @@ class _Writes(dask_tasks.ArrayLayer):
         return {self.name: (self._task,)}
 
     def from_wholes(self, key: str, first: int) -> dict[Hashable, object]:  # noqa: ARG002 - a write has no result
-        return {self.name: (len, key)}
+        return {self.name: (_Finished(self._task), key)}
 
     def from_planned(self, tasks: Mapping[Hashable, Task]) -> Mapping[Hashable, Task]:
         from coterie._engine.graph import Task  # noqa: PLC0415 - it loads the pool
 
         own = [tasks[key] for array in self.arrays for key in dask_tasks.chunk_keys(array)]
         return {self.name: Task("store", len, own)}
+
+
+class _Finished:
+    """The task of writes that another task has made. It keeps their entry in `_tasks` alive, but not in a pickle."""
+
+    def __init__(self, task: object = None) -> None:
+        self._task = task
+
+    def __call__(self, _wholes: object) -> None:
+        pass
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return _Finished, ()
 
 
 def _write(*arrays: Array) -> tuple[object, ...]:
