@@ -10,6 +10,7 @@ import os
 import random
 import signal
 import time
+import traceback
 import warnings
 from pathlib import Path
 
@@ -110,6 +111,35 @@ def test_arrays_that_a_client_computes_together_share_a_function(client, way, is
         "dask.persist": lambda: map(np.asarray, dask.persist(*arrays)),
     }[way]()
     np.testing.assert_array_equal(derived, rows[rows > 0] if is_selected else rows * 2)
+
+
+@pytest.mark.filterwarnings("ignore:Dask's client cannot send")
+@pytest.mark.parametrize(
+    "program",
+    [lambda x: da.ma.masked_less(x, 3), lambda x: x[x > 2], lambda x: x.astype(object)],
+    ids=["masked", "unknown length", "objects"],
+)
+def test_persisted_arrays_that_workers_cannot_hold_are_fetched(client, program) -> None:
+    x = program(da.arange(8, chunks=2))
+    expected = x.compute(scheduler="threads").tolist()
+    kept = client.persist(x)
+    assert kept.compute(engine=client).tolist() == expected
+    # Waiting for the chunks while the client pickles its graph could deadlock.
+    with pytest.raises(TypeError, match="serialize") as caught:
+        client.compute(kept)
+    assert "graph: compute it first" in "".join(traceback.format_exception(caught.value))
+
+
+@pytest.mark.filterwarnings("ignore:Dask's client cannot send")
+@pytest.mark.parametrize("persists", [False, True])
+def test_outputs_with_objects_belong_together_on_a_client(client, persists) -> None:
+    def draw(block):
+        numbers = np.random.default_rng().integers(1 << 40, size=block.shape)
+        return numbers, numbers.astype(str).astype(object)
+
+    outputs = da.apply_gufunc(draw, "()->(),()", da.zeros(6, chunks=2), output_dtypes=(int, object))
+    numbers, texts = da.compute(*client.persist(outputs)) if persists else dask.compute(*outputs)
+    assert list(map(str, numbers)) == list(texts)
 
 
 @pytest.mark.parametrize("lazy", [da.ones(2).sum(), bag.range(3, npartitions=1).sum()], ids=["array", "bag"])

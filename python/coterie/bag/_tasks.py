@@ -388,9 +388,9 @@ class _Repeatable:
     def stored(self) -> list[Extent]:
         """Store the elements, or else the expression."""
         try:
-            return list(_stored(evaluate(self.expression), _dump_elements))
+            return list(_stored(evaluate(self.expression), _dump_elements, list))
         except _UnpicklableError as error:
-            warn(f"the result of a shared step cannot be pickled, so each use computes it again: {error}")
+            warn(f"the result of a shared step cannot be copied, so each use computes it again: {error}")
             return keep(here.path, [dump(self)])
 
 
@@ -417,7 +417,9 @@ def inlined(leaf: Expression) -> Expression:
 
 
 def _stored(
-    stream: Part | _Repeatable, dump: Callable[[object], bytes | memoryview] = dump
+    stream: Part | _Repeatable,
+    dump: Callable[[object], bytes | memoryview] = dump,
+    as_list: Callable[[Iterable[Any]], list[Any]] = concrete,
 ) -> Iterator[Extent]:
     if isinstance(stream, _Repeatable):
         yield from stream.stored()
@@ -436,7 +438,7 @@ def _stored(
             yield from keep(here.path, [dump(batch)])
         return
     for batch, learn in batches(stream, _PICKLE):
-        blob = dump(concrete(batch))
+        blob = dump(as_list(batch))
         learn(len(blob))
         yield from keep(here.path, [blob])
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+import io
 import itertools
 import operator
 import re
@@ -97,7 +98,7 @@ def test_a_function_that_changes_shared_elements_does_not_change_other_results()
 
 def test_shared_elements_that_cannot_be_pickled_are_computed_for_each_use() -> None:
     matches = bag.from_sequence(["a1", "b2"]).sort().map(re.compile(r"(.)(.)").match)
-    with pytest.warns(UserWarning, match="cannot be pickled, so each use computes it again"):
+    with pytest.warns(UserWarning, match="cannot be copied, so each use computes it again"):
         assert dask.compute(matches.pluck(1), matches.pluck(2)) == (["a", "b"], ["1", "2"])
 
 
@@ -106,11 +107,17 @@ class BadRecordError(Exception):
         super().__init__(f"{record}: {reason}")
 
 
-@pytest.mark.parametrize("marker", [object(), BadRecordError(1, "odd")])
+@pytest.mark.parametrize("marker", [object(), BadRecordError(1, "odd"), float("nan")])
 def test_shared_elements_that_equal_only_themselves_are_not_copied(marker: object) -> None:
     marked = bag.range(4, npartitions=2).map(lambda n: [marker if n % 2 else n])
     with pytest.warns(UserWarning, match="each use computes it again.*not equal"):
         assert dask.compute(marked.filter(lambda one: one[0] is marker).count(), marked.count()) == (2, 4)
+
+
+def test_shared_elements_that_are_files_stay_files() -> None:
+    files = bag.from_sequence([b"a\nb", b"c"], npartitions=2).map(io.BytesIO)
+    with pytest.warns(UserWarning, match="each use computes it again"):
+        assert dask.compute(files.map(io.BytesIO.read), files.count()) == ([b"a\nb", b"c"], 2)
 
 
 @pytest.mark.filterwarnings("error")

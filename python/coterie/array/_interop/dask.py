@@ -16,7 +16,7 @@ from typing import Any, cast
 
 import numpy as np
 
-from coterie._base.borrowed import dask as borrowed_dask, dask_dataframe
+from coterie._base.borrowed import dask as borrowed_dask, dask_dataframe, distributed as borrowed_distributed
 from coterie._engine import layers
 from coterie._engine.scope import is_future
 from coterie.array._core import foreign, running
@@ -28,6 +28,7 @@ from coterie.array._interop import dask_requests, dask_tasks
 from coterie.array._interop.dask_tasks import token
 from coterie.array._routines import creation
 from coterie.array._routines.blocks import blockwise, call_blocks, promised
+from coterie.exceptions import ConfigError
 
 __all__ = ["PerformanceWarning", "array_expr_enabled", "atop", "from_dask", "from_delayed"]
 
@@ -106,9 +107,20 @@ def from_delayed(
         return held
 
     def call(_block: Block, _blocks: list[NDArray], /) -> object:
-        return value.compute() if hasattr(value, "compute") else value.result()
+        return value.compute() if hasattr(value, "compute") else _fetched(value)
 
-    return call_blocks(call, "from_delayed", [], range(len(shape)), chunks, promised(kind, [meta]))
+    # Only this process can wait for a future. An empty array never makes the call.
+    waits = not hasattr(value, "compute") and 0 not in shape
+    letters = range(len(shape))
+    return call_blocks(call, "from_delayed", [], letters, chunks, promised(kind, [meta]), stays_here=waits)
+
+
+def _fetched(future: Any) -> Any:
+    if is_future(future) and borrowed_distributed.is_submitting(future.client):
+        raise ConfigError(
+            "data on the cluster cannot be fetched while Dask's client sends a graph: compute it first"
+        )
+    return future.result()
 
 
 def to_delayed(x: Array, optimize_graph: bool = True) -> NDArray:  # noqa: ARG001 - dask's parameter
@@ -259,7 +271,7 @@ def _rebuilt(
         futures = [results[name, *block] for block in np.ndindex(x.numblocks)]
         if not is_masked(x) and (held := foreign.from_futures(futures, x.chunks, x.dtype)) is not None:
             return held
-        value = types.SimpleNamespace(result=lambda: _joined(each(lambda key: results[key].result())))
+        value = types.SimpleNamespace(result=lambda: _joined(each(lambda key: _fetched(results[key]))))
     elif rename:
         value = Delayed(name, {**results, name: (_joined, each(tuple))})  # type: ignore[no-untyped-call]
     else:  # dask.optimize() cannot improve these tasks

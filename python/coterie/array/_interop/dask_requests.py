@@ -17,7 +17,7 @@ from coterie.array._core import dask_graphs
 from coterie.array._core.calls import node
 from coterie.array._core.expressions import BlockFunction, Opaque, functions_in, operations_of
 from coterie.array._core.nested import nested_in
-from coterie.array._core.unresolved import resolved_inputs, steps_of
+from coterie.array._core.unresolved import AwaitsBlocks, resolved_inputs, steps_of
 from coterie.array._interop import dask_tasks
 from coterie.array._interop.dask_tasks import ArrayLayer, WholeTask
 
@@ -52,7 +52,9 @@ def _bytes_of(members: Iterable[ArrayLayer]) -> float:
 
 def _work_of(layer: ArrayLayer, *, is_result: bool) -> set[Hashable]:
     """Return names for the work of a layer that others should not repeat. A file may be read twice, if that lets it stream."""
-    work: set[Hashable] = {step for array in layer.arrays for step in steps_of(array) if is_result}
+    steps = (step for array in layer.arrays for step in steps_of(array))
+    # `AwaitsBlocks` calls a function on blocks that the engine cannot hold.
+    work: set[Hashable] = {step for step in steps if is_result or isinstance(step, AwaitsBlocks)}
     for function in _functions_of(layer):
         if isinstance(function, Opaque):
             work.update([function, *dask_graphs.layers_of(function)])

@@ -9,6 +9,7 @@ from collections.abc import Callable
 import numpy as np
 
 from coterie._coterie import ArrayNode
+from coterie._engine.scope import is_future
 from coterie.array._core import calls, portable
 from coterie.array._core.base import Array, new_array, state_of
 from coterie.array._core.cluster.programs import Program, Sent
@@ -67,10 +68,7 @@ def _dumps(whole: object, arrays: list[Array]) -> bytes | None:
             return _node, (_program(thing),)
         if isinstance(thing, np.ndarray) and (room := room - thing.nbytes) < 0:
             raise pickle.PicklingError
-        # Refuse a Zarr store that is neither a directory nor remote. If the store is in memory, another process could
-        # find it empty, and read fill values.
-        source = unwrapped(thing.source) if isinstance(thing, Reader) else None
-        if is_from(source, "zarr") and not (is_shared_store(source) or is_remote(source)):
+        if _is_lost_in_a_pickle(thing):
             raise pickle.PicklingError
         return None
 
@@ -79,6 +77,15 @@ def _dumps(whole: object, arrays: list[Array]) -> bytes | None:
         return portable.dumps(_ResultOf(operator.getitem, (loaded, whole), 1), reduced)
     except Exception:  # noqa: BLE001 - each object refuses in its own way
         return None
+
+
+def _is_lost_in_a_pickle(thing: object) -> bool:
+    """Whether another process could not read the data of an object's copy."""
+    if is_future(thing):  # the copy has no client
+        return True
+    # A Zarr store that is neither a directory nor remote may be in memory, and its copy would give fill values.
+    source = unwrapped(thing.source) if isinstance(thing, Reader) else None
+    return is_from(source, "zarr") and not (is_shared_store(source) or is_remote(source))
 
 
 def _is_computed(x: Array) -> bool:
