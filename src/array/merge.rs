@@ -5,7 +5,7 @@
 //! the same time. No lock is held during a merge.
 //!
 //! A task's cells wait while an earlier task of their *group* is unfinished. A group is the set of tasks that differ
-//! only along the reduced axes, and so have the same cells. [`Backlog`] limits how many cells wait.
+//! only along the reduced axes, and so have the same cells. [`Unmerged`] limits how many cells wait.
 
 use std::collections::BTreeMap;
 use std::mem::MaybeUninit;
@@ -56,7 +56,7 @@ struct Stripe {
 /// The cells of a finished task.
 struct PartialResult {
     cells: Vec<u64>,
-    backlog: Arc<Backlog>,
+    backlog: Arc<Unmerged>,
 }
 
 impl Drop for PartialResult {
@@ -92,7 +92,7 @@ impl Merger {
         cuts: &Cuts,
         task: usize,
         cells: Vec<u64>,
-        backlog: &Arc<Backlog>,
+        backlog: &Arc<Unmerged>,
     ) -> Option<(Region, Block)> {
         let (number, position) = self.place_of(cuts, task);
         let group = &self.groups[number];
@@ -180,14 +180,14 @@ impl Merger {
 
 /// Counts the bytes of the cells that wait to be merged, and holds threads back while there are too many.
 #[derive(Default)]
-pub(super) struct Backlog {
+pub(super) struct Unmerged {
     bytes: AtomicUsize,
     limit: usize,
     lock: Mutex<()>,
     shrunk: Condvar,
 }
 
-impl Backlog {
+impl Unmerged {
     pub(super) fn new(limit: usize) -> Arc<Self> {
         Arc::new(Self { limit, ..Self::default() })
     }

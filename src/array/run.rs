@@ -19,7 +19,7 @@ use super::cache::ChunkCache;
 use super::error::{ComputeError, Result};
 use super::frame::{TileProgram, each_tile};
 use super::grid::{ends, largest, refined};
-use super::merge::Backlog;
+use super::merge::Unmerged;
 use super::program::{ChunkedArrays, Program, ProgramPiece, SiteResults, TILE};
 use super::schedule::{BatchOrder, Pass};
 use super::settings::{ComputeObserver, SolveSettings};
@@ -171,8 +171,8 @@ impl Runner<'_> {
 
     /// Returns the backlog for threads whose tasks have `running` bytes of cells in all. Each thread may get two tasks
     /// ahead, within a quarter of the `free` bytes. The rest of these is for chunks.
-    fn backlog(&self, running: usize, free: usize) -> Arc<Backlog> {
-        Backlog::new((2 * running).max(BACKLOG).min(free.min(self.budget.left_in_machine()) / 4))
+    fn backlog(&self, running: usize, free: usize) -> Arc<Unmerged> {
+        Unmerged::new((2 * running).max(BACKLOG).min(free.min(self.budget.left_in_machine()) / 4))
     }
 }
 
@@ -181,7 +181,7 @@ struct Batch {
     passes: Vec<Pass>,
     tasks: Vec<(usize, usize)>,
     cache: Arc<ChunkCache>,
-    backlog: Arc<Backlog>,
+    backlog: Arc<Unmerged>,
     /// The index of the next task. `next` and `stopped` need only relaxed ordering: the batch waits for all
     /// threads before it ends, and that wait makes their results visible.
     next: AtomicUsize,
@@ -202,7 +202,7 @@ impl Batch {
         passes: Vec<Pass>,
         tasks: Vec<(usize, usize)>,
         cache: &Arc<ChunkCache>,
-        backlog: Arc<Backlog>,
+        backlog: Arc<Unmerged>,
     ) -> Self {
         let (next, stopped, failed) = Default::default();
         Self { passes, tasks, cache: Arc::clone(cache), backlog, next, stopped, failed }

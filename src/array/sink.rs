@@ -13,7 +13,7 @@ use super::fold::{Fold, ReductionLoops};
 use super::frame::{Tile, each_index};
 use super::kernel::Operand;
 use super::memory::{Block, Buffer, ElementMemory, copy_box, strides};
-use super::merge::{Backlog, Merger};
+use super::merge::{Merger, Unmerged};
 
 /// The destination of one of the program's results.
 pub(super) enum Sink {
@@ -262,7 +262,7 @@ impl Folding {
     }
 
     /// Collects the cells of a finished task, and writes the results that are now complete.
-    pub(super) fn end_task(&self, cuts: &Cuts, task: usize, state: SinkState<'_>, backlog: &Arc<Backlog>) {
+    pub(super) fn end_task(&self, cuts: &Cuts, task: usize, state: SinkState<'_>, backlog: &Arc<Unmerged>) {
         let Some(output) = &self.output else {
             self.of_tasks.lock().unwrap_or_else(PoisonError::into_inner).insert(task, state.cells);
             return;
