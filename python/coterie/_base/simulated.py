@@ -33,6 +33,14 @@ class SimulatedProcess(Protocol):
     def make_interruptible(self, function: Callable[..., object]) -> None:
         """Let faults strike between the statements of a function, when the calling thread runs it."""
 
+    def trying_job(
+        self, job: str, task: str, function: Callable[..., object]
+    ) -> AbstractContextManager[None]:
+        """Note how the try of a job ends, which runs in a ``with`` block."""
+
+    def note_read_failure(self, job: str) -> None:
+        """Note that the application has learned of a job's failure."""
+
 
 class _Current(threading.local):
     process: SimulatedProcess | None = None
@@ -40,6 +48,8 @@ class _Current(threading.local):
 
 #: Its attribute `process` is the simulated process of the calling thread, if there is one.
 current = _Current()
+#: While a simulated test runs, this holds a function that raises an error in a real thread that works for the test.
+guards: list[Callable[[], None]] = []
 
 
 class PerProcess(Generic[_T]):

@@ -30,6 +30,7 @@ from django.tasks.signals import task_enqueued, task_finished, task_started
 from django.utils import timezone
 from django.utils.json import normalize_json
 
+from coterie._base.simulated import PerProcess
 from coterie._cluster.connect.jobs import (
     DEFAULT_BUDGET,
     Attempt,
@@ -59,7 +60,7 @@ _STATUSES = {
 }
 # Django creates a backend for each thread. They share their stores, by alias, options and queue.
 _stores: dict[tuple[str, str], dict[str, _QueueStore]] = {}
-_connect = functools.cache(connect)
+_connect = PerProcess(lambda: functools.cache(connect))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -184,7 +185,7 @@ class _QueueStore(JobStore):
 
     def _connect(self) -> Client:
         # Stores share their clients, because a client has a connection and threads.
-        return _connect(self.url) if self.url or not worker_client else worker_client[0]
+        return _connect.get()(self.url) if self.url or not worker_client else worker_client[0]
 
     def _most_tries(self) -> int:
         return 1 << 31  # the worker learns of a task only from its jobs

@@ -132,6 +132,7 @@ class LocalScope(Scope):
     interruption: BaseException | None = None
     #: The time limit of tasks that have none of their own.
     time_limit: float | None = None
+    _job = ""
 
     def call(self, function: Callable[..., Any], *args: object) -> Any:
         try:
@@ -144,6 +145,7 @@ class LocalScope(Scope):
 
     def run_try(self, store: JobStore, attempt: Attempt, on_start: Callable[[str, int], None]) -> Outcome:
         """Run a try of a job in this scope."""
+        self._job = attempt.job
         # Only the first stage counts.
         start = functools.cache(lambda call: on_start(call.task.name, call.tries))
         outcome = run(store, attempt, self, lambda call, _: start(call))
@@ -152,6 +154,12 @@ class LocalScope(Scope):
         return outcome
 
     def call_task(self, call: Call) -> Any:
+        if (process := simulated.current.process) is None:
+            return self._call_within_limit(call)
+        with process.trying_job(self._job, call.task.name, call.task.function):
+            return self._call_within_limit(call)
+
+    def _call_within_limit(self, call: Call) -> Any:
         function = functools.partial(call.task.function, *call.args, **call.kwargs)
         if (limit := call.task.time_limit or self.time_limit) is None:
             return self.call(function)

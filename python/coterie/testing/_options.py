@@ -8,6 +8,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+#: The attribute by which a simulated test is known.
+MARK = "_is_simulated_test"
+
 
 @dataclass
 class Replay:
@@ -37,6 +40,10 @@ class Options:
     saved: list[Path] = field(default_factory=list)
     # Warnings about tests that passed but have proved little. Pytest's summary lists them.
     remarks: list[str] = field(default_factory=list)
+    # What each passed test of an application has tried.
+    summaries: list[str] = field(default_factory=list)
+    # The running test and its fixtures, as `_stores` knows them.
+    authors: list[object] = field(default_factory=list)
     # Forgets what pytest has captured of the running test, so that its report has only the output of the last run.
     discard_output: Callable[[], object] = lambda: None
 

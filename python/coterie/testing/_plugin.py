@@ -6,6 +6,7 @@ environment, so it must also work with old versions of pytest; `pytest.StashKey`
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -25,6 +26,10 @@ if TYPE_CHECKING:
 _worlds: WeakKeyDictionary[object, list[World]] = WeakKeyDictionary()
 # The options of the enclosing pytest sessions.
 _before: list[Options] = []
+# The sessions with simulated tests, each with the test and the fixtures that are running, the innermost last.
+_running: WeakKeyDictionary[object, list[object]] = WeakKeyDictionary()
+# The fixtures that have been set up and not torn down: for each definition, its name and a token of this use.
+_fixtures: WeakKeyDictionary[object, tuple[str, object]] = WeakKeyDictionary()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -69,9 +74,53 @@ def pytest_unconfigure() -> None:
     _options.current = _before.pop()
 
 
+def pytest_collection_finish(session: pytest.Session) -> None:
+    """Begin to note who writes to the stores in memory, if any test needs to know."""
+    if any(getattr(getattr(item, "function", None), _options.MARK, False) is True for item in session.items):
+        _running[session] = [None]
+
+
+def _note_author(session: pytest.Session) -> None:
+    """Attribute the latest writes to what is running."""
+    if session in _running and "coterie._cluster.connect.synchronous" in sys.modules:
+        from coterie.testing._stores import note_author  # noqa: PLC0415 - the extension is loaded by now
+
+        note_author(_running[session][-1])
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_fixture_setup(fixturedef: Any, request: pytest.FixtureRequest) -> Generator[None, Any, None]:
+    """Note what a fixture writes to the stores in memory."""
+    if (running := _running.get(request.session)) is None:
+        yield
+        return
+    _note_author(request.session)
+    running.append(token := object())
+    _fixtures[fixturedef] = fixturedef.argname, token
+    yield
+    _note_author(request.session)
+    running.pop()
+
+
+def pytest_fixture_post_finalizer(fixturedef: Any) -> None:
+    """Forget a fixture that has ended."""
+    _fixtures.pop(fixturedef, None)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_call(item: pytest.Item) -> None:
+    """Store whose keys a simulated test begins with."""
+    names = getattr(item, "fixturenames", ())
+    fixtures = [token for name, token in _fixtures.values() if name in names]
+    _options.current.authors = [*_running.get(item.session, ()), *fixtures]
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Store the id of the test for the reports of its failures."""
+    if item.session in _running:
+        _note_author(item.session)
+        _running[item.session] = [object()]
     # Take the path from the item, because `nodeid` lacks it if the file is outside of pytest's root directory.
     path = item.path if hasattr(item, "path") else item.fspath  # `fspath` is for pytest 6
     _options.current.test = f"{path}::{item.nodeid.partition('::')[2]}"
@@ -136,22 +185,27 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
     """In a pytest-xdist worker, send the data for the summary to the process that writes the summary."""
     output = getattr(session.config, "workeroutput", None)
     if output is not None:
-        output["coterie"] = [str(directory) for directory in _options.current.saved], _options.current.remarks
+        options = _options.current
+        output["coterie"] = [*map(str, options.saved)], options.remarks, options.summaries
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_testnodedown(node: object) -> None:
     """Collect the data for the summary from a worker of pytest-xdist that has ended."""
-    saved, remarks = getattr(node, "workeroutput", {}).get("coterie", ((), ()))
+    saved, remarks, summaries = getattr(node, "workeroutput", {}).get("coterie", ((), (), ()))
     _options.current.saved.extend(map(Path, saved))
     _options.current.remarks.extend(remarks)
+    _options.current.summaries.extend(summaries)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """List the directories of the saved failures, and the tests that have proved little."""
-    saved = [*map(_options.shown, _options.current.saved)]
-    remarks = _options.current.remarks
-    for title, lines in (("failed simulations", saved), ("simulations that prove little", remarks)):
+    """List what the tests of applications have tried, the saved failures, and the tests that have proved little."""
+    sections = {
+        "what the simulations have tried": _options.current.summaries,
+        "failed simulations": [*map(_options.shown, _options.current.saved)],
+        "simulations that prove little": _options.current.remarks,
+    }
+    for title, lines in sections.items():
         if lines:
             terminalreporter.section(title)
             terminalreporter.write_line("\n".join(lines))

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
-import inspect
 import logging
 import sys
 import traceback
-from collections import OrderedDict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from math import inf
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from coterie._base.system import console
 from coterie.exceptions import ConfigError
 from coterie.testing import _options
+from coterie.testing._arguments import Arguments
 from coterie.testing._saving import Files, id_from_root, save
 
 if TYPE_CHECKING:
@@ -39,7 +39,10 @@ class Simulations(Protocol):
 
 
 def decorator(
-    simulations: Callable[[Case], Simulations], seeds: int | Iterable[int], shrink: float
+    simulations: Callable[[Case], Simulations],
+    seeds: int | Iterable[int],
+    shrink: float,
+    setups: Sequence[Callable[..., object]] = (),
 ) -> Callable[[Callable[..., object]], Callable[..., None]]:
     """Return a decorator that runs a test in simulations, which it gets as its parameter `world`."""
     chosen = range(seeds) if isinstance(seeds, int) else tuple(seeds)
@@ -47,30 +50,24 @@ def decorator(
         raise ConfigError(f"seeds is {seeds!r}; a test needs at least one seed")
 
     def decorate(test: Callable[..., object]) -> Callable[..., None]:
-        signature = inspect.signature(test)
-        if "world" not in signature.parameters:
-            raise ConfigError(f"{test.__qualname__} needs a parameter `world`, which receives the simulation")
-
-        others = [it for name, it in signature.parameters.items() if name != "world"]
-        shown = signature.replace(parameters=others)
+        parameters = Arguments(test, setups)
 
         @functools.wraps(test)
         def run(*arguments: object, **keywords: object) -> Any:
             __tracebackhide__ = True
-            given = shown.bind(*arguments, **keywords).arguments
+            given = parameters.bind(arguments, keywords)
 
             def body(world: object) -> object:
                 __tracebackhide__ = True
-                # Bind the arguments by name, so that `world` may be at any position, such as after `self`.
-                call = inspect.BoundArguments(signature, OrderedDict(given, world=world))
-                return test(*call.args, **call.kwargs)
+                return parameters.call(world, given, case.teardown)
 
-            case = Case(getattr(test, "__qualname__", repr(test)), shrink, body)
+            case = Case(getattr(test, "__qualname__", repr(test)), shrink, body, test, setups, given)
             _run(simulations(case), chosen)
             return case.returned
 
         # Pytest treats the parameters in a signature as fixtures, so `world` must not be among them.
-        run.__signature__ = shown  # type: ignore[attr-defined]
+        run.__signature__ = parameters.shown  # type: ignore[attr-defined]
+        vars(run)[_options.MARK] = True
         return run
 
     return decorate
@@ -203,6 +200,12 @@ class Case:
     name: str
     shrink: float
     body: Callable[[Any], object]
+    #: The test's function, its set-ups and its arguments.
+    test: object = None
+    setups: Sequence[object] = ()
+    given: dict[str, object] = field(default_factory=dict)
+    #: The ends of the set-ups of the present run.
+    teardown: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
     # The test's first return value other than None. It is passed on to pytest, which warns about such values.
     returned: object = None
 
@@ -228,6 +231,12 @@ class Case:
         _options.current.remarks.append(remark)
         logging.getLogger("coterie.testing").warning("%s", remark)
 
+    def summarize(self, text: str) -> None:
+        """Say in pytest's summary what a passed test has tried."""
+        summary = f"{_options.shown(_options.current.test) or self.name}: {text}"
+        _options.current.summaries.append(summary)
+        logging.getLogger("coterie.testing").info("%s", summary)
+
     def time_for_shrinking(self, raised: BaseException, where: str) -> float:
         """Return the seconds for shrinking a failure. Raise the failure if its simulation must not run again."""
         frames = traceback.walk_tb(raised.__traceback__)
@@ -246,6 +255,8 @@ class Case:
         arguments: str,
         imports: str,
         files: Files,
+        is_seed_enough: bool = True,
+        conclusion: Sequence[str] = (),
     ) -> NoReturn:
         """Save a failure, and raise it with its report. `arguments` are those of `replay`, and need `imports`."""
         __tracebackhide__ = True
@@ -255,9 +266,10 @@ class Case:
             f"replay, after `import coterie.testing; from coterie import {imports}`:",
             f"  coterie.testing.replay({repr(here) if here else self.name}, {arguments})",
         ]
-        if here:
+        if here and is_seed_enough:
             lines.append(f"without shrinking: pytest {console.quote(here)} --coterie-seed {seed}")
         # The saved script runs in pytest's root directory, while the printed line runs in the current directory.
-        lines += save(lines, f"coterie.testing.replay({id_from_root()!r}, {arguments})", imports, files)
-        failure.add_note("\n".join(lines))
+        script = f"coterie.testing.replay({id_from_root()!r}, {arguments})"
+        lines += save([*lines, *conclusion], script, imports, files)
+        failure.add_note("\n".join([*lines, *conclusion]))
         raise failure

@@ -277,3 +277,15 @@ def executor_traceback(text: str) -> BaseException:
     from concurrent.futures.process import _RemoteTraceback
 
     return _RemoteTraceback(text)  # type: ignore[arg-type]
+
+
+def executor_like(executor: Any) -> Any:
+    """Return a new `ThreadPoolExecutor` with the settings of another one."""
+    from concurrent.futures.thread import ThreadPoolExecutor
+
+    new: Any = ThreadPoolExecutor(executor._max_workers, executor._thread_name_prefix)
+    # From Python 3.14 on, the initializer is part of a context.
+    for name in ("_initializer", "_initargs", "_create_worker_context"):
+        if hasattr(executor, name):
+            setattr(new, name, getattr(executor, name))
+    return new

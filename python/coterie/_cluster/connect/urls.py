@@ -43,6 +43,8 @@ def origin_for(kind: type[PortableClient], url: str | None, **options: object) -
     if simulated.current.process is not None:
         settings: dict[str, Any] = completed(SIMULATED, **options) if url is None else options
         return Origin(kind, SIMULATED, settings | {"timeout": seconds("timeout", settings["timeout"])})
+    for guard in simulated.guards:
+        guard()
     if url is None:
         if (url := variable("URL")) is None:
             raise ConfigError(

@@ -2,12 +2,16 @@
 
 # A module imports only from the rows below its own.
 #
-#   search                    the decorator; tries seeds, and reports the first failure
-#   shrinking  world          `world`: what a test sees
-#   playing                   the animation of a run
-#   report                    the story of a run
-#   clients  escapes  patches the clients of actors; what the simulation cannot control; simulated clocks, locks, threads
-#   cores                     makes each request a step
-#   simulation                steps: records them, and applies their faults
-#   plans  statements         which fault strikes at which step; steps between the user's statements
-#   events  scheduler         what has happened, and where; who runs next, and the time
+#   search                          the decorator; tries seeds and single faults, and reports the first failure
+#   runs  exploration  causes       prepares the process and runs the test; the systematic search; a report's last line
+#   shrinking  world  tracing       `world`: what a test sees; the parts of steps
+#   playing  escapes  effects       the animation of a run; what escapes the simulation; which steps are worth a fault
+#   report  frameworks  accesses    the story of a run; AnyIO and SQLAlchemy; what a statement uses
+#   databases  module_state         SQLite and PostgreSQL; locks, queues and executors from before the test
+#   twins  outside  fixtures        clients and their objects from before the test; real threads; keys from before it
+#   clients  patches  recipes       the clients of actors; simulated clocks, locks, threads; opens an object again
+#   cores                           makes each request a step
+#   simulation                      steps: records them, and applies their faults
+#   leases  objects                 what a fault must outlast; looks into the user's objects
+#   plans  statements  monitoring   which fault strikes at which step; the user's source; the interpreter's events
+#   events  scheduler  outcomes     what has happened, and where; who runs next, and the time; how actors and jobs end

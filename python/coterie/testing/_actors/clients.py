@@ -1,7 +1,7 @@
 """The processes of a simulation, and their clients.
 
-A program may create a client at import, or a test may pass one to several actors. In production each process would have
-its own, so here such a client forwards all uses to a twin in the calling process.
+A test may pass a client to several actors. In production each process would have its own, so here such a client
+forwards all uses to a twin in the calling process. `twins` does the same for what was opened before the test.
 """
 
 from __future__ import annotations
@@ -9,22 +9,39 @@ from __future__ import annotations
 import contextlib
 import functools
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
+from types import CoroutineType
 from typing import Any, TypeVar
 
 from coterie._base import simulated
 from coterie._cluster.client.connections import refuse_pickling
 from coterie._cluster.connect.synchronous import Client
 from coterie._cluster.connect.urls import SIMULATED
-from coterie._cluster.recipes.caches.results import origins
 from coterie.testing._actors.cores import SimulatedCore
+from coterie.testing._actors.outcomes import JobTry, is_assertion
 from coterie.testing._actors.scheduler import Process, nanoseconds
-from coterie.testing._actors.simulation import Simulation, current, make_interruptible
+from coterie.testing._actors.simulation import Simulation, current, make_interruptible, site_of_error
 
 _T = TypeVar("_T")
 
 # The attribute of a forwarding object that holds its process, and the function that returns its twin.
 _FORWARDING = "_coterie_forwarding"
+# The methods of a client that open an object which other processes can open, too.
+_OPENERS = frozenset(
+    {
+        "lock",
+        "rlock",
+        "rwlock",
+        "semaphore",
+        "election",
+        "queue",
+        "barrier",
+        "mirror",
+        "service",
+        "object",
+        "counter",
+    }
+)
 
 
 class ClientProcess(Process):
@@ -35,6 +52,11 @@ class ClientProcess(Process):
         self.simulation = simulation
         self.values: dict[object, Any] = {}
         self._clients: list[weakref.ref[Any]] = []
+
+    @property
+    def has_client(self) -> bool:
+        """Whether the process has connected to the cluster."""
+        return bool(self._clients)
 
     def connect(
         self,
@@ -66,12 +88,38 @@ class ClientProcess(Process):
 
     make_interruptible = staticmethod(make_interruptible)
 
+    @contextlib.contextmanager
+    def trying_job(self, job: str, task: str, function: Callable[..., object]) -> Iterator[None]:
+        """Note how the try of a job ends, which runs in a ``with`` block."""
+        simulation = self.simulation
+        thread: Any = current.thread
+        if simulation.tracer is not None:
+            simulation.tracer.add_function(thread, function)
+        try:
+            yield
+        except Exception as error:
+            if not (simulation.scheduler.is_over or simulation.is_caused_by_fault(error)):
+                simulation.outcomes.tries.append(JobTry(job, task, error))
+            if is_assertion(error):
+                simulation.record(thread.name, "fault at", site_of_error(error), "RAISES AssertionError")
+            raise
+        simulation.outcomes.tries.append(JobTry(job, task, None))
+
+    def note_read_failure(self, job: str) -> None:
+        """Note that the application has learned of a job's failure."""
+        self.simulation.outcomes.read_failures.add(job)
+
     def close_clients(self) -> None:
         """Let the clients for threads store what they have pending, as at the exit of a program."""
         self.is_exiting = True
         for reference in self._clients:
             if isinstance(client := reference(), Client):
                 client.close()
+
+
+def is_simulated(client: object) -> bool:
+    """Return whether a client belongs to a simulation."""
+    return _FORWARDING in object.__getattribute__(client, "__dict__")
 
 
 def own_client(client: object) -> object:
@@ -85,13 +133,31 @@ def _connect(*settings: Any) -> Any:
     return process.connect(*settings)
 
 
+def _open(
+    client: object,
+    method: Callable[..., Any],
+    on_open: Callable[[Any, Any], Any],
+    /,
+    *args: object,
+    **named: object,
+) -> object:
+    async def await_opening(opening: Awaitable[object]) -> object:
+        return on_open(await opening, client)
+
+    opened = method(*args, **named)
+    return await_opening(opened) if type(opened) is CoroutineType else on_open(opened, client)
+
+
 @functools.cache
 def _forwarding(kind: type) -> type:
     def getattribute(self: object, name: str) -> object:
         process = simulated.current.process
         owner, twin = object.__getattribute__(self, _FORWARDING)
         if process is None or process is owner or name == "__class__":
-            return object.__getattribute__(self, name)
+            attribute = object.__getattribute__(self, name)
+            if name in _OPENERS and process is not None and owner.simulation.on_open is not None:
+                return functools.partial(_open, self, attribute, owner.simulation.on_open)
+            return attribute
         return getattr(twin(), name)
 
     members = {
@@ -103,7 +169,7 @@ def _forwarding(kind: type) -> type:
     return type(kind.__name__, (kind,), members)
 
 
-def _forward(client: Any, owner: Process | None, connect_again: Callable[[], Any]) -> None:
+def _forward(client: Any, owner: Process, connect_again: Callable[[], Any]) -> None:
     """Make a client and its `kv` forward to their twins, unless their owner uses them."""
 
     # It must not refer to the client, because a client that is dropped closes its connection at once.
@@ -118,17 +184,3 @@ def _forward(client: Any, owner: Process | None, connect_again: Callable[[], Any
     vars(kv)[_FORWARDING] = owner, lambda: twin().kv
     for each in (client, kv):
         each.__class__ = _forwarding(each.__class__)
-
-
-@contextlib.contextmanager
-def forwarding_real_clients() -> Iterator[None]:
-    """Let the clients that exist already forward to simulated ones during a ``with`` block."""
-    clients: list[Any] = [client for client in [*origins] if _FORWARDING not in vars(client)]
-    for client in clients:
-        _forward(client, None, origins[client][1])
-    try:
-        yield
-    finally:
-        for each in [*clients, *(client.kv for client in clients)]:
-            each.__class__ = type(each).__base__
-            del vars(each)[_FORWARDING]

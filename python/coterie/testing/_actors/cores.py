@@ -35,6 +35,9 @@ _WRITES = frozenset(
         "return_item",
     }
 )
+# The requests whose answers an asyncio task may get late. The others hand over something that a canceled task must give
+# back: a lock, an item of a queue, or the events of a watch.
+_DELAYABLE = (_WRITES - {"take_item"}) | {"get", "entry", "range", "time_to_live", "holder", "release"}
 # The methods that neither wait nor send anything themselves.
 _LOCAL = frozenset({"trouble", "is_closed", "cork"})
 
@@ -57,6 +60,8 @@ class _Answer:
         self._future = future
         self._wrap = wrap
         self._value: object = None
+        #: Calls its argument later, if a fault holds the answer back.
+        self.delay: Callable[[Callable[[], object]], None] | None = None
 
     def done(self) -> bool:
         if self._simulation.scheduler.is_over:
@@ -69,13 +74,29 @@ class _Answer:
     def set_result(self, value: object) -> None:
         self._value = value if value is None or self._wrap is None else self._wrap(value)
         self._note(getattr(value, "token", value))
-        if self._future is not None:
-            self._future.set_result(self._value)
+        self._pass_on()
 
     def set_exception(self, error: BaseException) -> None:
         self._note(error)
-        if self._future is not None:
-            self._future.set_exception(error)
+        self._pass_on()
+
+    def _pass_on(self) -> None:
+        if self.delay is None:
+            self._resolve_future()
+        else:
+            self.delay(self._resolve_late)
+
+    def _resolve_late(self) -> None:
+        if not self.done():
+            self._resolve_future()
+
+    def _resolve_future(self) -> None:
+        if self._future is None:
+            return
+        if isinstance(self.event.outcome, BaseException):
+            self._future.set_exception(self.event.outcome)
+        else:
+            self._future.set_result(self._value)
 
     def _note(self, outcome: object) -> None:
         self.event.outcome = outcome
@@ -106,6 +127,8 @@ class SimulatedCore:
     def simulation(self) -> Simulation:
         """The simulation, if the calling thread runs in it."""
         if current.thread is None or current.simulation is not self._simulation():
+            if current.thread is not None:
+                current.simulation.has_foreign_object = True
             raise StoppedError(
                 "this object belongs to a simulation, and works only in that run: open it in the actor"
             )
@@ -124,6 +147,7 @@ class SimulatedCore:
         thread = cast("Thread", current.thread)
         self.simulation.scheduler.check(thread)
         if thread.process.host != self._host:
+            self.simulation.has_foreign_object = True
             raise ConfigError(
                 f"{thread.process.name} uses an object that belongs to {self._owner}. Actors stand for processes, "
                 "so they share only clients: let each actor open its own locks, queues and other objects"
@@ -150,7 +174,10 @@ class SimulatedCore:
         answer = _Answer(simulation, event, None if to is None else to[1], wrap)
         handle = start((simulation.scheduler.answers, answer))
         if self._host:
+            thread.requests += 1
             simulation.events.append(event)
+            if to is not None and name in _DELAYABLE:
+                answer.delay = simulation.delay_of_answer(thread, site)
             simulation.scheduler.pass_time(LATENCY)
         return answer, handle
 
@@ -180,8 +207,10 @@ class SimulatedCore:
         __tracebackhide__ = True
         arguments = given[:-1]
         timeout, to = _split(given[-1])
-        for ttl in _ttls(name, arguments):
-            self.simulation.plan.note_ttl(ttl)
+        changes = _changes(name, arguments)
+        for _, ttl in changes:
+            if ttl:
+                self.simulation.plan.note_ttl(ttl)
         write_timeout = timeout if name in _WRITES else None
         answer, _ = self.send(
             name,
@@ -190,6 +219,8 @@ class SimulatedCore:
             lambda target: method(*arguments, (timeout, *target)),
             write_timeout=write_timeout,
         )
+        for key, ttl in changes:
+            self.simulation.leases.note_key(self.thread().process, key, ttl)
         return None if to else self.wait(answer)
 
     def acquire(
@@ -206,7 +237,7 @@ class SimulatedCore:
                 name, value, ttl, wait, (timeout, *target), purpose=purpose
             ),
             wrap=functools.partial(
-                SimulatedHold, self, self.simulation, self.thread().process, encoded(name)
+                SimulatedHold, self, self.simulation, self.thread().process, encoded(name), ttl
             ),
         )
         return pending if to else self.wait(answer, wait or None, pending.cancel)
@@ -243,6 +274,7 @@ class SimulatedHold:
         simulation: Simulation,
         process: Process,
         name: bytes,
+        ttl: float,
         compiled: _coterie.ClientHold,
     ) -> None:
         self._core = core
@@ -253,6 +285,7 @@ class SimulatedHold:
         self.lease = compiled.lease
         self.is_lost = compiled.is_lost
         simulation.holds.append(self._entry)
+        simulation.leases.note_lock(process, name, ttl, compiled)
 
     def wait_lost(self, timeout: float | None, to: _Target | None = None) -> bool | None:
         simulation = self._core.simulation
@@ -277,6 +310,7 @@ class SimulatedHold:
         holds = self._core.simulation.holds
         if self._entry in holds:
             holds.remove(self._entry)
+            self._core.simulation.leases.note_release(self._compiled)
             self._compiled.release((timeout, *target))
         else:
             target[1].set_result(None)
@@ -322,8 +356,22 @@ def _split(how: Any) -> tuple[float, Any]:
     return (how[0], how[1:]) if isinstance(how, tuple) else (how, None)
 
 
-def _ttls(name: str, arguments: tuple[Any, ...]) -> list[float]:
-    """Return the times to live of the keys that a request sets."""
-    if name == "transaction":
-        return [ttl for step in arguments[1] for ttl in step[3:]]
-    return [arguments[-1]] if name in ("put_expiring", "expire") and arguments[-1] else []
+def _changes(name: str, arguments: tuple[Any, ...]) -> list[tuple[Any, float | None]]:
+    """Return the keys that a request sets or deletes, each with its time to live: 0 if it has none, None if deleted."""
+    match name, arguments:
+        case "transaction", (_, steps, _):
+            return [_change_of(step) for step in steps if step[0] != "get"]
+        case "put_expiring" | "expire", (key, *_, ttl):
+            return [(key, ttl or 0)]
+        case ("delete", (key, _)) | ("compare_and_swap", (key, _, _, None)):
+            return [(key, None)]
+        case "put" | "compare_and_swap", (key, *_):
+            return [(key, 0)]
+        case _:
+            return []
+
+
+def _change_of(step: tuple[Any, ...]) -> tuple[Any, float | None]:
+    if step[0] == "delete":
+        return step[1], None
+    return step[1], step[3] if len(step) > 3 else 0

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import sqlite3
 import sys
 import time
 from types import FrameType
+from typing import Any
 
-from coterie.testing._actors.events import Site, origin_of, site_of
+from coterie.testing._actors.databases.statements import SHARED_CONNECTION
+from coterie.testing._actors.events import callers, origin_of, site_of
+from coterie.testing._actors.outside import Outside
+from coterie.testing._actors.simulation import current
 
 _CLOCKS = frozenset({"datetime.now", "datetime.utcnow", "datetime.today", "date.today"})
 _NETWORK = frozenset({"socket.connect", "socket.connect_ex"})
@@ -15,30 +20,39 @@ _ORIGINALS = {
     id(getattr(time, name))
     for name in ("time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "sleep")
 }
+_PLAIN_SQLITE = sqlite3.Connection, sqlite3.Cursor
 
 
 class Escapes:
-    """The calls of real clocks and networks in one run."""
+    """Watches the compiled functions that the actors of a run call."""
 
-    def __init__(self) -> None:
-        self.problems: dict[Site, str] = {}
+    def __init__(self, outside: Outside) -> None:
+        self._outside = outside
 
     def watch_thread(self) -> None:
         """Watch the calling thread until it ends."""
         sys.setprofile(self._profile)
 
-    def _profile(self, frame: FrameType, event: str, function: object) -> None:
-        if event != "c_call":
+    def _profile(self, frame: FrameType, event: str, function: Any) -> None:
+        if event != "c_call" or current.thread is None:
             return
-        name = getattr(function, "__qualname__", "")
-        # On Windows, `socket.socketpair` connects through loopback.
-        if name in _NETWORK and not frame.f_code.co_name.endswith("socketpair"):
-            problem = "opens a real connection, which simulated time does not wait for"
-        elif name in _CLOCKS and origin_of(frame) == "user":
-            problem = f"reads the real clock with {name}(); use datetime.fromtimestamp(time.time())"
-        elif id(function) in _ORIGINALS and origin_of(frame) == "user":
-            problem = f"calls the real time.{name}, which it has kept from before the test"
-        else:
-            return
-        if (site := site_of(frame)) is not None:
-            self.problems.setdefault(site, problem)
+        if getattr(function, "__qualname__", "").startswith("SimpleQueue.put"):
+            self._outside.note_signal(site_of(frame))
+        elif problem := _problem_of(function, frame):
+            current.simulation.note_escape(site_of(frame), problem)
+
+
+def _problem_of(function: Any, frame: FrameType) -> str:
+    name = getattr(function, "__qualname__", "")
+    # On Windows, `socket.socketpair` connects through loopback.
+    if name in _NETWORK and not any(it.f_code.co_name.endswith("socketpair") for it in callers(frame)):
+        return "opens a real connection, which simulated time does not wait for"
+    if getattr(function, "__module__", None) == "psycopg2._psycopg" and name == "_connect":
+        return "connects with psycopg2, so nothing is tried between its statements: use psycopg 3"
+    if type(getattr(function, "__self__", None)) in _PLAIN_SQLITE and name.endswith(".execute"):
+        return "" if frame.f_globals["__name__"].startswith("coterie.") else SHARED_CONNECTION
+    if name in _CLOCKS and origin_of(frame) == "user":
+        return f"calls the real {name}, which it has kept from before the test"
+    if id(function) in _ORIGINALS and origin_of(frame) == "user":
+        return f"calls the real time.{name}, which it has kept from before the test"
+    return ""

@@ -11,6 +11,8 @@ from pathlib import Path
 from types import FrameType
 from typing import Literal, NamedTuple
 
+from coterie.testing import _options
+
 _PACKAGE = f"{Path(__file__).parents[2]}{os.sep}"
 _RECIPES = tuple(
     _PACKAGE + str(Path(part)) for part in ("_cluster/recipes", "_cluster/connect/jobs", "tasks")
@@ -19,7 +21,9 @@ _RECIPES = tuple(
 _RUNNERS = frozenset({"_pytest", "pluggy", "pytest"})
 
 Origin = Literal["user", "recipe", "other"]
-Kind = Literal["note", "statement", "request", "sleep", "fault before", "fault after", "fault at"]
+Kind = Literal[
+    "note", "statement", "request", "sleep", "sql", "read", "write", "fault before", "fault after", "fault at"
+]
 Effect = tuple[Literal["running", "returned", "crashed", "paused", "cut off"], float]
 
 
@@ -38,7 +42,7 @@ class Event:
     thread: str
     kind: Kind
     site: Site | None
-    #: The name of a request, or the description of any other event.
+    #: The name of a request, an SQL statement, the expression that is read or written, or a description.
     text: str = ""
     arguments: tuple[object, ...] = ()
     #: Whether a recipe has made the request, so that its keys mean nothing to the user.
@@ -46,10 +50,12 @@ class Event:
     is_answered: bool = False
     #: Whether a later event tells of the answer.
     is_late: bool = False
-    #: The result of a request, or its exception.
+    #: The result of a request or its exception, the first rows of an SQL statement, or the text of a value.
     outcome: object = None
     #: The state that the actor enters, and for how many seconds if it passes by itself.
     effect: Effect | None = None
+    #: Whether the event is a statement that has used nothing but its actor's own data.
+    is_harmless: bool = False
 
 
 @functools.cache
@@ -81,6 +87,11 @@ def _local_files(directory: Path) -> frozenset[str]:
 def origin_of(frame: FrameType) -> Origin:
     """Return whose code a frame runs."""
     return origin(frame.f_code.co_filename, frame.f_globals.get("__name__", ""))
+
+
+def place_of(site: Site | None) -> str:
+    """Return a file and a line."""
+    return f"{_options.shown(site.file)}:{site.line}" if site else ""
 
 
 def callers(frame: FrameType | None) -> Iterator[FrameType]:

@@ -10,7 +10,11 @@ import _thread
 import asyncio
 import concurrent.futures.thread  # noqa: F401 - its global lock must exist before locks are replaced
 import contextlib
+import ctypes
+import datetime as dt
 import functools
+import gc
+import inspect
 import os
 import queue
 import random
@@ -20,22 +24,29 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from types import ModuleType
 from typing import Any
 
 from coterie._base.system import loops, trees
 from coterie.exceptions import ConfigError
+from coterie.testing._actors.events import site_of
 from coterie.testing._actors.scheduler import EPOCH, SECOND, Thread, nanoseconds
 from coterie.testing._actors.simulation import current
+
+#: An object, the name of one of its attributes, and the value for the time of a test.
+Replacement = tuple[object, str, object]
 
 # The monotonic clock when a simulation begins, in seconds.
 _UPTIME = 1000
 # These modules define the originals, and the import system uses them.
-_UNTOUCHED = frozenset({"_thread", "_queue", "posix", "nt"})
+_UNTOUCHED = frozenset({"_thread", "_queue", "_sqlite3", "posix", "nt"})
 # After a simulation, an event loop may wait this often before it is stopped again.
 _CLEAN_UP_WAITS = 10
 
+# Libraries that freeze time replace the names of these classes.
+_DATE = type(dt.date.min)
+_DATETIME = type(dt.datetime.min)  # noqa: DTZ901 - only its class is used
 _new_lock = _thread.allocate_lock
 _async_sleep = asyncio.sleep
 _start = threading.Thread.start
@@ -43,7 +54,7 @@ _join = threading.Thread.join
 _is_alive = threading.Thread.is_alive
 
 
-class _Switch:
+class Switch:
     """Calls one of two functions. Like a built-in function, it does not become a method in a class."""
 
     def __init__(self, real: Any, simulated: Callable[..., object]) -> None:
@@ -59,7 +70,7 @@ class _Switch:
 def _class_switch(real: Any, simulated: Callable[[], object]) -> Any:
     """Return a replacement for a class or its factory, which also works in annotations and in `isinstance`."""
     if not isinstance(real, type):
-        return _Switch(real, simulated)
+        return Switch(real, simulated)
 
     class Meta(type):
         def __call__(cls) -> object:
@@ -168,7 +179,25 @@ class _Loop(asyncio.SelectorEventLoop):
 async def _sleep_async(delay: float, result: object = None) -> object:
     if (thread := current.thread) is not None:
         current.simulation.note_sleep(thread)
-    return await _async_sleep(delay, result)
+    await _async_sleep(delay)
+    await let_other_tasks_run()
+    return result
+
+
+async def let_other_tasks_run() -> None:
+    """Wait, if a fault holds the calling asyncio task back."""
+    if (thread := current.thread) is None or current.simulation.tracer is None:
+        return
+    delay = current.simulation.delay_of_answer(thread, site_of(inspect.currentframe()))
+    if delay is not None:
+        future = asyncio.get_running_loop().create_future()
+        delay(functools.partial(_wake, future))
+        await future
+
+
+def _wake(future: asyncio.Future[None]) -> None:
+    if not (future.done() or future.get_loop().is_closed()):
+        future.set_result(None)
 
 
 def _sleep(seconds: float) -> None:
@@ -233,27 +262,69 @@ def _refuse_proactor(real: Callable[..., object]) -> Callable[..., object]:
     return select
 
 
-def _in_test_only(real: Callable[..., object], result: object) -> _Switch:
+def _in_test_only(real: Callable[..., object], result: object) -> Switch:
     """Return a replacement that does nothing in actors, which get no signals."""
-    return _Switch(real, lambda *args, **named: result if _caller().process.host else real(*args, **named))
+    return Switch(real, lambda *args, **named: result if _caller().process.host else real(*args, **named))
 
 
-def _clocks(name: str, start: int) -> list[_Switch]:
+def _clocks(name: str, start: int) -> list[Switch]:
     def read() -> int:
         return start * SECOND + current.simulation.scheduler.now
 
-    return [_Switch(getattr(time, name), lambda: read() / SECOND), _Switch(getattr(time, f"{name}_ns"), read)]
+    return [Switch(getattr(time, name), lambda: read() / SECOND), Switch(getattr(time, f"{name}_ns"), read)]
 
 
+def _now(cls: type[dt.datetime], tz: dt.tzinfo | None = None) -> dt.datetime:
+    return cls.fromtimestamp(time.time(), tz)
+
+
+def _utcnow(cls: type[dt.datetime]) -> dt.datetime:
+    return cls.fromtimestamp(time.time(), dt.UTC).replace(tzinfo=None)
+
+
+def _today(cls: type[dt.date]) -> dt.date:
+    return cls.fromtimestamp(time.time())
+
+
+class _DateClock:
+    """A class method of `datetime` that reads the simulated clock in simulated threads."""
+
+    def __init__(self, real: Any, simulated: Callable[..., dt.date]) -> None:
+        self._real = real
+        self._simulated = simulated
+
+    def __get__(self, instance: object, owner: type) -> Switch:
+        # A switch is right also if a module keeps it, as in `default_factory=datetime.now`.
+        return Switch(self._real.__get__(instance, owner), functools.partial(self._simulated, owner))
+
+
+@contextlib.contextmanager
+def _replacing_in_compiled_class(kind: type, name: str, simulated: Callable[..., dt.date]) -> Iterator[None]:
+    """Replace a clock in the class itself. A subclass would fail the checks of drivers and validators for its type."""
+    [members] = gc.get_referents(vars(kind))
+    real = members[name]
+
+    def store(value: object) -> None:
+        members[name] = value
+        ctypes.pythonapi.PyType_Modified(ctypes.py_object(kind))
+
+    store(_DateClock(real, simulated))
+    try:
+        yield
+    finally:
+        store(real)
+
+
+_DATE_CLOCKS = (_DATETIME, "now", _now), (_DATETIME, "utcnow", _utcnow), (_DATE, "today", _today)
 _SWITCHES = [
     *_clocks("time", EPOCH),
     *_clocks("monotonic", _UPTIME),
     *_clocks("perf_counter", _UPTIME),
-    _Switch(time.sleep, _sleep),
-    _Switch(asyncio.new_event_loop, _Loop),
-    _Switch(os.urandom, lambda size: current.simulation.random_bytes(size)),  # noqa: PLW0108 - it changes with each run
-    _Switch(os._exit, _exit),
-    *(_Switch(fork, _fork) for fork in trees.FORKS),
+    Switch(time.sleep, _sleep),
+    Switch(asyncio.new_event_loop, _Loop),
+    Switch(os.urandom, lambda size: current.simulation.random_bytes(size)),  # noqa: PLW0108 - it changes with each run
+    Switch(os._exit, _exit),
+    *(Switch(fork, _fork) for fork in trees.FORKS),
     _in_test_only(signal.signal, signal.SIG_DFL),
     _in_test_only(signal.set_wakeup_fd, -1),
     _class_switch(_new_lock, _Lock),
@@ -261,7 +332,7 @@ _SWITCHES = [
     _class_switch(threading.RLock, vars(threading)["_PyRLock"]),
     _class_switch(queue.SimpleQueue, vars(queue)["_PySimpleQueue"]),
 ]
-_ATTRIBUTES: list[tuple[object, str, object]] = [
+_ATTRIBUTES: list[Replacement] = [
     (threading.Thread, "start", _start_thread),
     (threading.Thread, "join", _join_thread),
     (threading.Thread, "is_alive", _is_thread_alive),
@@ -273,8 +344,11 @@ _REPLACEMENTS: dict[int, object] = {id(each.real): each for each in _SWITCHES}
 _REPLACEMENTS[id(_async_sleep)] = _sleep_async
 
 
-def _uses() -> Iterator[tuple[object, str, object]]:
-    """Yield each name in a module that refers to an original, as after ``from time import sleep``."""
+def uses_of(replacements: dict[int, object]) -> Iterator[Replacement]:
+    """Yield each name in a module that refers to an original, as after ``from time import sleep``.
+
+    `replacements` maps the ids of the originals to their replacements.
+    """
     for name, module in [*sys.modules.items()]:
         if (
             issubclass(type(module), ModuleType)
@@ -283,23 +357,31 @@ def _uses() -> Iterator[tuple[object, str, object]]:
         ):
             # This does not wake a module that loads itself on first use.
             namespace = ModuleType.__getattribute__(module, "__dict__")
-            if not _REPLACEMENTS.keys().isdisjoint(map(id, [*namespace.values()])):
+            if not replacements.keys().isdisjoint(map(id, [*namespace.values()])):
                 for key, value in [*namespace.items()]:
-                    if id(value) in _REPLACEMENTS:
-                        yield module, key, _REPLACEMENTS[id(value)]
+                    if id(value) in replacements:
+                        yield module, key, replacements[id(value)]
+
+
+@contextlib.contextmanager
+def replacing(replacements: Iterable[Replacement]) -> Iterator[None]:
+    """Replace attributes of modules and classes during a ``with`` block."""
+    with contextlib.ExitStack() as originals:
+        for owner, name, replacement in [*replacements]:
+            if name in vars(owner):
+                originals.callback(setattr, owner, name, vars(owner)[name])
+            else:
+                originals.callback(delattr, owner, name)
+            setattr(owner, name, replacement)
+        yield
 
 
 @contextlib.contextmanager
 def patched() -> Iterator[None]:
     """Apply the replacements during a ``with`` block, and restore the state of `random` after it."""
-    state = random.getstate()
-    originals = []
-    try:
-        for owner, name, replacement in [*_uses(), *_ATTRIBUTES]:
-            originals.append((owner, name, getattr(owner, name)))
-            setattr(owner, name, replacement)
+    with contextlib.ExitStack() as patches:
+        patches.callback(random.setstate, random.getstate())
+        patches.enter_context(replacing([*uses_of(_REPLACEMENTS), *_ATTRIBUTES]))
+        for clock in _DATE_CLOCKS:
+            patches.enter_context(_replacing_in_compiled_class(*clock))
         yield
-    finally:
-        for owner, name, original in reversed(originals):
-            setattr(owner, name, original)
-        random.setstate(state)

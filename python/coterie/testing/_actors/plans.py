@@ -10,11 +10,17 @@ from typing import Literal, NamedTuple, Protocol, TypeVar
 
 from coterie._base.exports import public
 from coterie.exceptions import ConfigError
+from coterie.testing._actors.events import Site
 
 _T = TypeVar("_T")
 
 FaultKind = Literal["crash", "pause", "outage", "unknown"]
 KINDS: tuple[FaultKind, ...] = "crash", "pause", "outage", "unknown"
+#: The steps that are no requests: the start of a thread, the moments before a statement or one of its calls, the moment
+#: after a wait, a sleep, and the answer for an asyncio task.
+MOMENTS = frozenset({"start", "before", "call", "after", "sleep", "answer"})
+#: The time to live that the length of a fault assumes, if the application has shown no other.
+USUAL_TTL = 10.0
 #: The most faults that a seed draws.
 FAULTS_MAX = 3
 # Each seed draws one of these chances for the first visit of a line. Later visits are less likely to be struck, so that
@@ -39,9 +45,13 @@ class ActorFault:
     step : int
         The number of the thread's step, from 1.
     seconds : float
-        How long a pause or an outage lasts.
+        How long a pause or an outage lasts. A switch with seconds lasts until all others wait, but no longer than that.
     applied : bool
         Whether a write with an unknown outcome takes effect.
+    part : int
+        The number of a moment between this step and the next, such as a database statement; 0 for the step itself.
+    expires : str
+        A lock or a key of the actor that expires during the fault, however long its ``ttl`` is.
 
     Examples
     --------
@@ -55,6 +65,8 @@ class ActorFault:
     step: int
     seconds: float = 0.0
     applied: bool = False
+    part: int = 0
+    expires: str = ""
 
     def __post_init__(self) -> None:
         if self.kind not in (*KINDS, "switch"):
@@ -67,15 +79,16 @@ class ActorFault:
 
 def described(fault: ActorFault) -> str:
     """Say what a fault does to its actor."""
+    expiry = f", and {fault.expires!r} expires" if fault.expires else ""
     match fault.kind:
         case "switch":
             return "LETS THE OTHERS RUN"
         case "crash":
             return "CRASHES"
         case "pause":
-            return f"IS PAUSED for {fault.seconds:g} s"
+            return f"IS PAUSED for {fault.seconds:g} s{expiry}"
         case "outage":
-            return f"IS CUT OFF for {fault.seconds:g} s"
+            return f"IS CUT OFF for {fault.seconds:g} s{expiry}"
         case "unknown":
             return f"LOSES {'THE ANSWER TO ' * fault.applied}ITS NEXT WRITE, and is cut off for {fault.seconds:g} s"
 
@@ -85,14 +98,25 @@ class Step(NamedTuple):
 
     thread: str
     number: int
-    #: Equal for the steps at the same place in the code.
-    place: Hashable
+    site: Site | None
+    #: What follows: the name of a request, or one of `MOMENTS`.
+    action: str
     #: The timeout of the request that follows, if it writes.
-    write_timeout: float | None
+    write_timeout: float | None = None
+    #: Numbers the moments between two steps. Seeds draw no faults for them, so new ones change no seed's run.
+    part: int = 0
+
+    @property
+    def place(self) -> tuple[Site | None, str]:
+        """Equal for the steps at the same place in the code."""
+        return self.site, self.action
 
 
 class Plan(Protocol):
     """The faults of one run."""
+
+    #: Whether faults may strike between two steps, too.
+    has_parts: bool
 
     def fault_at(self, step: Step) -> ActorFault | None:
         """Return the fault that strikes at a step."""
@@ -101,21 +125,29 @@ class Plan(Protocol):
         """Learn of a time to live that the application relies on."""
 
 
+def longest_outlasted_ttl(seconds: float) -> float:
+    """Return the longest time to live that a fault may outlast, in a test that waits for at most `seconds`."""
+    return seconds / 5
+
+
 class FixedPlan:
     """Faults that are known in advance."""
 
     def __init__(self, faults: Iterable[ActorFault]) -> None:
-        self._faults = {(fault.thread, fault.step): fault for fault in faults}
+        self._faults = {(fault.thread, fault.step, fault.part): fault for fault in faults}
+        self.has_parts = any(fault.part for fault in self._faults.values())
 
     def fault_at(self, step: Step) -> ActorFault | None:
-        return self._faults.get((step.thread, step.number))
+        return self._faults.get((step.thread, step.number, step.part))
 
     def note_ttl(self, ttl: float) -> None:
         pass
 
 
 class RandomPlan:
-    """Draws faults while the test runs."""
+    """Draws faults while the test runs. The runs of released seeds depend on each draw."""
+
+    has_parts = False
 
     def __init__(self, seed: int, kinds: Collection[FaultKind], seconds: float) -> None:
         # Only `random` is used, because its numbers are the same in all versions of Python.
@@ -124,7 +156,7 @@ class RandomPlan:
         self._switch_chance, self._switches_fade = self._choose(_SWITCH_CHANCES)
         self._faults_left = 1 + int(self._draw() * FAULTS_MAX)
         self._kinds = [kind for kind in KINDS if kind in kinds]
-        self._ttl_max = seconds / 5
+        self._ttl_max = longest_outlasted_ttl(seconds)
         self._ttls: list[float] = []
         self._visits = Counter[Hashable]()
 
@@ -156,7 +188,7 @@ class RandomPlan:
         if kind == "crash":
             return ActorFault(kind, step.thread, step.number)
         # This is long enough for a lease to end, and for another actor to use its lock.
-        long = 1.5 * self._choose(self._ttls or [10.0]) + self._choose([1.0, 5.0])
+        long = 1.5 * self._choose(self._ttls or [USUAL_TTL]) + self._choose([1.0, 5.0])
         if kind == "unknown":
             timeout = float(step.write_timeout or 0) + 1
             seconds = self._choose([timeout, timeout, max(timeout, long)])

@@ -5,16 +5,17 @@ from __future__ import annotations
 import asyncio
 import json
 import linecache
-import reprlib
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from coterie._cluster.client.cores import PRESENT
 from coterie._cluster.client.keys import encoded
 from coterie._cluster.recipes.queues.backlog import StoredItem
-from coterie.testing import _options
-from coterie.testing._actors.events import Effect, Event, Site, origin_of, site_of
+from coterie.testing._actors.databases.statements import ROWS_MAX, keyword_of
+from coterie.testing._actors.events import Effect, Event, Site, origin_of, place_of, site_of
+from coterie.testing._actors.objects import shown
 from coterie.testing._actors.scheduler import SECOND, Thread, frame_of
 from coterie.testing._actors.simulation import Simulation
 
@@ -22,6 +23,14 @@ from coterie.testing._actors.simulation import Simulation
 _ROWS = 24
 _CONTEXT = 3
 _SOURCE_MAX = 70
+_SQL_MAX = 110
+
+
+class Deed(NamedTuple):
+    """An effect of an actor, in words that can follow "it had"."""
+
+    text: str
+    is_write: bool
 
 
 @dataclass
@@ -36,6 +45,9 @@ class Row:
     is_fault: bool = False
     effect: Effect | None = None
     notes: list[str] = field(default_factory=list)
+    deeds: list[Deed] = field(default_factory=list)
+    #: Whether the row is a statement that has used nothing but its actor's own data.
+    is_harmless: bool = False
 
     @property
     def sentence(self) -> str:
@@ -44,30 +56,25 @@ class Row:
         return "  # ".join(filter(None, parts))
 
 
-def place_of(site: Site | None) -> str:
-    """Return a file and a line."""
-    return f"{_options.shown(site.file)}:{site.line}" if site else ""
-
-
 def source_of(site: Site | None) -> str:
     """Return the code in a line."""
     source = linecache.getline(*site).strip() if site else ""
     return source if len(source) <= _SOURCE_MAX else f"{source[:_SOURCE_MAX]}…"
 
 
-def _shown(value: Any) -> str:
-    return reprlib.repr(
-        bytes(value).decode(errors="replace") if isinstance(value, (bytes, bytearray)) else value
-    )
-
-
 def _note(event: Event) -> str:
     """Describe a request and its outcome."""
     name = event.text
     outcome = event.outcome
-    key = _shown(event.arguments[0]) if event.arguments and name != "transaction" else ""
+    key = shown(event.arguments[0]) if event.arguments and name != "transaction" else ""
     if name in ("put", "put_expiring"):
-        request = f"the write of {_shown(event.arguments[1])} to {key}"
+        request = f"the write of {shown(event.arguments[1])} to {key}"
+    elif name == "compare_and_swap" and event.arguments[3] is not None:
+        request = f"{name} {key} to {shown(event.arguments[3])}"
+    elif name == "put_many":
+        request = f"{name} {shown(dict(event.arguments[0]))}"  # type: ignore[call-overload]
+    elif name == "transaction" and (writes := _writes_of(event)):
+        request = f"{name} {shown(writes)}"
     else:
         request = f"{'watch' if name == 'next' else name} {key}".strip()
     if event.is_late:
@@ -81,19 +88,85 @@ def _note(event: Event) -> str:
     return f"{request} {_result(name, outcome)}"
 
 
+def _writes_of(transaction: Event) -> dict[object, object]:
+    steps: Any = transaction.arguments[1]
+    return {step[1]: step[2] if step[0] == "put" else None for step in steps if step[0] != "get"}
+
+
+def _deed_of(event: Event) -> Deed | None:
+    """Return what a request has done, if it matters."""
+    name = event.text
+    outcome: Any = event.outcome
+    has_result = event.is_answered and not event.is_late and not isinstance(outcome, BaseException)
+    if not has_result or event.arguments == PRESENT:
+        return None
+    if event.is_internal:
+        note = _recipe_note(name, outcome)
+        text = note.replace("took", "taken", 1) if name == "take_item" else "stored a change"
+        return Deed(text, is_write=True) if note else None
+    key = shown(event.arguments[0]) if event.arguments else ""
+    text = ""
+    match name:
+        case "get" | "entry":
+            text = f"read {_result(name, outcome).removeprefix('returned ')} from {key}"
+        case "range":
+            text = f"read the keys at {key}"
+        case "acquire" if outcome is not None:
+            text = f"acquired {key}"
+        case "release":
+            text = f"released {key}"
+        case "put" | "put_expiring":
+            return Deed(f"written {shown(event.arguments[1])} to {key}", is_write=True)
+        case "compare_and_swap" | "put_many" | "transaction" | "delete" if (
+            _result(name, outcome) == "succeeded"
+        ):
+            return Deed(f"done {_note(event).removesuffix(' succeeded')}", is_write=True)
+        case _:
+            pass
+    return Deed(text, is_write=False) if text else None
+
+
+def _sql_of(event: Event) -> str:
+    """Return a statement with its values, without the lists of columns that an ORM spells out."""
+    sql = re.sub(r'"\w+"\.|"', "", " ".join(event.text.split()))
+    if len(sql) > _SQL_MAX:
+        sql = re.sub(r"^SELECT .{30,}? FROM ", "SELECT … FROM ", sql)
+    if len(sql) > _SQL_MAX:
+        sql = f"{sql[:_SQL_MAX]}…"
+    parameters = event.arguments[0]
+    return (
+        f"{sql} with {shown(parameters)}"
+        if isinstance(parameters, (tuple, list, dict)) and parameters
+        else sql
+    )
+
+
+def _sql_note(event: Event) -> str:
+    outcome = event.outcome
+    if event.is_late:
+        return f"{_sql_of(event)} waits for a lock"
+    if isinstance(outcome, BaseException):
+        return f"{_sql_of(event)} raised {type(outcome).__name__}"
+    if isinstance(outcome, list):
+        rows = ", ".join([*map(shown, outcome[:ROWS_MAX]), *["…"] * (len(outcome) > ROWS_MAX)])
+        return f"{_sql_of(event)} returned {rows or 'no rows'}"
+    return f"{_sql_of(event)} changed no rows" if outcome == 0 else _sql_of(event)
+
+
 def _recipe_note(name: str, outcome: Any) -> str:
     """Describe a request of a queue, a counter or another recipe, whose keys mean nothing to the user."""
     if name == "take_item" and outcome and outcome[0] == "taken":
-        return f"took {_shown(StoredItem.of(outcome[1]).value)}"
+        return f"took {shown(StoredItem.of(outcome[1]).value)}"
     is_stored = name in ("transaction", "return_item") and outcome and outcome[0]
     return "the change is stored" if is_stored else ""
 
 
 def _result(name: str, outcome: Any) -> str:
     if name in ("get", "entry", "holder", "time_to_live"):
-        return f"returned {_shown(outcome[1] if isinstance(outcome, tuple) else outcome)}"
+        return f"returned {shown(outcome[1] if isinstance(outcome, tuple) else outcome)}"
     if name == "range":
-        return f"found {outcome[2]} keys"
+        values = {entry[0]: entry[1] for entry in outcome[0][:ROWS_MAX]}
+        return f"found {outcome[2]} keys{f': {shown(values)}' if values else ''}"
     if name == "next":
         return f"reported {len(outcome or ())} changes"
     if name == "acquire":
@@ -107,14 +180,53 @@ def rows_of(events: Sequence[Event]) -> list[Row]:
     """Return the events that the user's code explains, with the requests of a statement in its row."""
     rows: list[Row] = []
     for event in events:
-        if event.kind not in ("statement", "request", "sleep"):
+        if event.kind == "statement":
+            rows.append(Row(event.time, event.thread, event.site, "", is_harmless=event.is_harmless))
+        elif event.kind in ("read", "write"):
+            _add_access(event, rows)
+        elif event.kind == "sql":
+            _add_sql(event, rows)
+        elif event.kind not in ("request", "sleep"):
             rows.append(_incident(event, rows))
         elif event.site is not None or (event.kind == "request" and not event.is_internal and _note(event)):
-            if event.kind == "statement" or not (rows and _continues(rows[-1], event)):
-                rows.append(Row(event.time, event.thread, event.site, ""))
-            if event.kind == "request" and (note := _note(event)) and note not in rows[-1].notes[-1:]:
-                rows[-1].notes = [*(each for each in rows[-1].notes if each != "waits"), note]
+            row = _row_for(event, rows)
+            if event.kind == "request" and (note := _note(event)) and note not in row.notes[-1:]:
+                row.notes = [*(each for each in row.notes if each != "waits"), note]
+                row.deeds += filter(None, [_deed_of(event)])
     return rows
+
+
+def _row_for(event: Event, rows: list[Row]) -> Row:
+    """Return the last row if an event continues it, and otherwise add one."""
+    if not (rows and _continues(rows[-1], event)):
+        rows.append(Row(event.time, event.thread, event.site, ""))
+    rows[-1].is_harmless = False
+    return rows[-1]
+
+
+def _add_sql(event: Event, rows: list[Row]) -> None:
+    row = _row_for(event, rows)
+    row.notes.append(note := _sql_note(event))
+    keyword = keyword_of(event.text)
+    if keyword == "COMMIT":
+        row.deeds.append(Deed("committed", is_write=True))
+    elif keyword not in ("BEGIN", "SAVEPOINT", "RELEASE") and not event.is_late:
+        row.deeds.append(Deed(f"run {note.replace(' returned ', ', which returned ')}", keyword != "SELECT"))
+
+
+def _add_access(event: Event, rows: list[Row]) -> None:
+    """Add a value to the row of its statement. A change is noticed only when the statement has ended."""
+    row = next((it for it in reversed(rows[-_ROWS:]) if _continues(it, event)), None) or _row_for(event, rows)
+    is_write = event.kind == "write"
+    note = f"{event.text} {'becomes' if is_write else 'is'} {event.outcome}"
+    if note not in row.notes:
+        row.notes.append(note)
+        deed = (
+            f"changed {event.text} to {event.outcome}"
+            if is_write
+            else f"read {event.outcome} from {event.text}"
+        )
+        row.deeds.append(Deed(deed, is_write))
 
 
 def _incident(event: Event, rows: list[Row]) -> Row:
@@ -150,6 +262,8 @@ def _telling(rows: Sequence[Row]) -> list[int]:
 
 def story(rows: Sequence[Row], *, is_whole: bool = False) -> list[str]:
     """Return a table of the last rows, and of the earlier faults with the rows that led to them."""
+    if not is_whole and len(rows) > _ROWS:
+        rows = [row for row in rows if not row.is_harmless]
     chosen = set(range(len(rows)) if is_whole else _telling(rows)[-_ROWS:])
     for place in [place for place, row in enumerate(rows) if row.is_fault][-_ROWS:]:
         own = [
@@ -217,7 +331,7 @@ def _reason(simulation: Simulation, request: Event | None) -> str:
         return ""
     name: Any = request.arguments[0] if request.arguments else ""
     if request.text == "next":
-        return f" for a change of {_shown(name)}"
+        return f" for a change of {shown(name)}"
     if request.text != "acquire":
         return " for the cluster"
     holders = [
@@ -225,4 +339,4 @@ def _reason(simulation: Simulation, request: Event | None) -> str:
         for held, process, hold in simulation.holds
         if held == encoded(name) and not hold.is_lost()
     ]
-    return f" for {_shown(name)}{', held by ' if holders else ''}{' and '.join(holders)}"
+    return f" for {shown(name)}{', held by ' if holders else ''}{' and '.join(holders)}"

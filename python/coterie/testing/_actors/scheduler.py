@@ -12,8 +12,8 @@ import math
 import sys
 import threading
 from collections.abc import Callable
-from types import CodeType, FrameType
-from typing import TYPE_CHECKING, Any
+from types import FrameType
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from coterie import _coterie
 
@@ -67,6 +67,8 @@ class Process:
         #: Whether the process is closing its clients at its exit.
         self.is_exiting = False
         self.paused_until = 0
+        #: What the operating system does when the process ends, such as closing its database connections.
+        self.resources = contextlib.ExitStack()
 
 
 class Thread:
@@ -87,8 +89,13 @@ class Thread:
         #: How often the thread has waited, and how often `Ended` was raised in it.
         self.waits = 0
         self.endings = 0
-        #: The functions that may be interrupted between statements, each with the statement that it ran last.
-        self.statements: dict[CodeType, object] = {}
+        #: How many requests and database statements the thread has sent.
+        self.requests = 0
+        #: Whether the thread waits only because it has used up its time slice.
+        self.is_preempted = False
+        #: The functions that may be interrupted between statements, each with the statement that it ran last. They
+        #: are listed by the ids of their code, because hashing a long function is slow.
+        self.statements: dict[int, object] = {}
         #: The event loop that the thread has run last.
         self.loop: asyncio.AbstractEventLoop | None = None
 
@@ -97,6 +104,19 @@ class Thread:
         if self.process.paused_until > now:
             return False
         return self.is_ready is None or self.deadline <= now or bool(self.is_ready())
+
+    def is_busy(self, now: int) -> bool:
+        """Return whether the thread has work to do."""
+        return self.can_run(now) or (self.is_preempted and self.process.paused_until <= now)
+
+
+class Timer(NamedTuple):
+    """Something that the scheduler does later."""
+
+    action: Callable[[], object]
+    deadline: int
+    #: Whether it happens earlier, as soon as no thread is busy.
+    fires_when_idle: bool
 
 
 class Scheduler:
@@ -122,6 +142,9 @@ class Scheduler:
         self.queue: list[Thread] = []
         #: The threads that were started, by their real threads.
         self.started: dict[threading.Thread, Thread] = {}
+        self.timers: list[Timer] = []
+        #: Called with the running thread before another one may run.
+        self.on_turn_end: Callable[[Thread], object] | None = None
 
     def start(self, thread: Thread) -> None:
         """Start a thread's real thread, which must call `begin` first and `finish` last."""
@@ -142,6 +165,8 @@ class Scheduler:
         thread.is_done = True
         if self.is_over:
             return
+        if self.on_turn_end is not None:
+            self.on_turn_end(thread)
         for threads in (self._test_threads, self.queue):
             if thread in threads:
                 threads.remove(thread)
@@ -161,6 +186,13 @@ class Scheduler:
         finally:
             thread.is_ready = None
 
+    def hold(self, thread: Thread, deadline: int) -> None:
+        """Let the others run until all of them wait, or until a deadline."""
+        __tracebackhide__ = True
+        is_released: list[bool] = []
+        self.timers.append(Timer(lambda: is_released.append(True), deadline, fires_when_idle=True))
+        self.wait(thread, lambda: is_released)
+
     def send_back(self, thread: Thread) -> None:
         """Move a thread to the back of the queue."""
         if self.queue and self.queue[0] is thread:
@@ -170,12 +202,19 @@ class Scheduler:
         """Return whether another thread of an actor could run now."""
         return any(other is not thread and other.can_run(self.now) for other in self.queue)
 
+    def has_busy_rival(self, thread: Thread) -> bool:
+        """Return whether anything else would happen, if a thread were held."""
+        is_held = any(timer.fires_when_idle for timer in self.timers)
+        return is_held or any(other is not thread and other.is_busy(self.now) for other in self.queue)
+
     def offer_turn(self, thread: Thread) -> None:
         """Pass the turn to the first thread that can run, and return when that is the calling one."""
         __tracebackhide__ = True
         self.check(thread)
         if thread.process is not self.main.process:
             self.turns += 1
+        if self.on_turn_end is not None:
+            self.on_turn_end(thread)
         following = self._choose()
         if following is not thread:
             self._running = following
@@ -207,6 +246,7 @@ class Scheduler:
         """Give the threads of a process no more turns, and close its connections."""
         self.queue[:] = [thread for thread in self.queue if thread.process is not process]
         self.cluster.kill(process.host)
+        process.resources.close()
 
     def pass_time(self, span: int) -> None:
         """Let time pass while the calling thread keeps its turn."""
@@ -221,6 +261,9 @@ class Scheduler:
             now = self.cluster.advance(until)
             self.now = now
             self.answers.resolve()
+            if self.timers and self._fire_timer():
+                until = now
+                continue
             for thread in self._test_threads:
                 if thread.can_run(now):
                     return thread
@@ -232,7 +275,18 @@ class Scheduler:
             if now >= self.limit:
                 self.fail(self._give_up())
             until = min(self.limit, *map(self._wake_time, (*self._test_threads, *self.queue)))
+            until = min([until, *(timer.deadline for timer in self.timers)])
         return self.main
+
+    def _fire_timer(self) -> bool:
+        """Fire the first timer that is due, and return whether there was one."""
+        is_idle = not any(thread.is_busy(self.now) for thread in (*self._test_threads, *self.queue))
+        for timer in self.timers:
+            if timer.deadline <= self.now or (is_idle and timer.fires_when_idle):
+                self.timers.remove(timer)
+                timer.action()
+                return True
+        return False
 
     def _wake_time(self, thread: Thread) -> int:
         return thread.process.paused_until if thread.process.paused_until > self.now else thread.deadline

@@ -1,37 +1,42 @@
-"""Runs a test of an application with many seeds, and explains the first failure."""
+"""The decorator `actors`: tries seeds and single faults, and explains the first failure."""
 
 from __future__ import annotations
 
 import contextlib
 import functools
-import gc
 import inspect
 import logging
 import sys
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections import Counter
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from itertools import zip_longest
 from typing import Any, overload
 
-from coterie._base.borrowed import stdlib
 from coterie._cluster.client.arguments import refused, seconds as checked_seconds
 from coterie.sim._shrink import kind_of
 from coterie.testing import _options
 from coterie.testing._actors import report
-from coterie.testing._actors.clients import ClientProcess, forwarding_real_clients
-from coterie.testing._actors.escapes import Escapes
-from coterie.testing._actors.events import site_of
-from coterie.testing._actors.patches import patched
+from coterie.testing._actors.causes import cause_of
+from coterie.testing._actors.effects import Effects
+from coterie.testing._actors.events import Site, place_of
+from coterie.testing._actors.exploration import CombinationPlan, Recording, Weights, leaders_of, trials_of
+from coterie.testing._actors.outcomes import Successes
 from coterie.testing._actors.plans import KINDS, ActorFault, FaultKind, FixedPlan, Plan, RandomPlan
 from coterie.testing._actors.playing import player_of
-from coterie.testing._actors.scheduler import StuckError
+from coterie.testing._actors.runs import Run, Runner
 from coterie.testing._actors.shrinking import Failed, Shrinker
-from coterie.testing._actors.simulation import Simulation, become, current, lines
-from coterie.testing._actors.world import ActorWorld
-from coterie.testing._runner import SHRINK, Case, UnfitTestError, decorator, is_failure
+from coterie.testing._actors.tracing import Packages
+from coterie.testing._runner import SHRINK, Case, decorator
 
 _Test = Callable[..., object]
 _SEEDS = 500
+# This many seeds run before the systematic search, so that the failures that they find keep their reports.
+_FIRST_SEEDS = 100
+# For each this many seeds, the systematic search may add a combination.
+_SEEDS_PER_COMBINATION = 5
+# The summary names at most this many functions that ran in one piece.
+_NAMES_MAX = 5
 _OUTSIDE = (
     "the test or its actors use a real clock, unseeded random numbers, or state that an earlier run has left"
 )
@@ -46,6 +51,8 @@ def actors(
     faults: Collection[FaultKind] = ...,
     seconds: float = ...,
     shrink: float = ...,
+    interruptible: Collection[str] = ...,
+    setup: Sequence[Callable[..., object]] | Callable[..., object] = ...,
 ) -> Callable[[_Test], Callable[..., None]]: ...
 def actors(
     test: _Test | None = None,
@@ -55,18 +62,21 @@ def actors(
     faults: Collection[FaultKind] = KINDS,
     seconds: float = 600.0,
     shrink: float = SHRINK,
+    interruptible: Collection[str] = (),
+    setup: Sequence[Callable[..., object]] | Callable[..., object] = (),
 ) -> object:
     """Run a test of an application with many orders and faults, and shrink the first run that fails.
 
     The test has a parameter ``world``, a new `ActorWorld`, in which it starts the application's functions. All other
-    parameters are pytest's fixtures, which are set up once for all runs. :doc:`/testing` has the rules.
+    parameters are pytest's fixtures, which are set up once for all runs, unless `setup` lists them. :doc:`/testing` has the rules.
 
     Parameters
     ----------
     test
         The test, if the decorator is used without parentheses.
     seeds
-        The number of runs, which get the seeds 0, 1, …; or the seeds themselves.
+        The number of runs with random faults, which get the seeds 0, 1, …. At most as many further runs try one fault
+        or switch each. If you give the seeds themselves, only they run.
     faults
         The kinds of faults: any of ``"crash"``, ``"pause"``, ``"outage"`` and ``"unknown"``. With none, only the order of
         the actors varies.
@@ -75,6 +85,11 @@ def actors(
         or of the last span of time that the test has asked for.
     shrink
         The time limit for shrinking a failure, in seconds. 0 turns shrinking off.
+    interruptible
+        The names of packages or modules whose code can be interrupted at each statement, whoever calls it.
+    setup
+        Functions or pytest fixtures that run before the test in each run. They may take ``world``, fixtures, and earlier
+        set-ups, and may ``yield``. The test gets the value of one in the parameter with its name.
 
     Examples
     --------
@@ -102,43 +117,128 @@ def actors(
         raise refused("faults", faults, f"a list of some of {[*KINDS]}")
     if test is not None and not inspect.isroutine(test):
         raise refused("test", test, "the test function; give the other arguments by name")
-    search = functools.partial(_ActorTest, tuple(faults), checked_seconds("seconds", seconds))
-    decorate = decorator(search, seeds, checked_seconds("shrink", shrink, or_zero=True))
+    if isinstance(interruptible, str) or not all(isinstance(name, str) and name for name in interruptible):
+        raise refused("interruptible", interruptible, 'a list of the names of packages, such as ["shop"]')
+    setups = [setup] if callable(setup) else setup
+    if not isinstance(setups, Sequence) or not all(callable(it) and hasattr(it, "__name__") for it in setups):
+        raise refused("setup", setup, "a function or a pytest fixture, or a list of them")
+    settings = _Settings(tuple(faults), checked_seconds("seconds", seconds), tuple(interruptible))
+    search = functools.partial(_ActorTest, settings)
+    decorate = decorator(search, seeds, checked_seconds("shrink", shrink, or_zero=True), setups)
     return decorate if test is None else decorate(test)
 
 
-@dataclass
-class _Run:
-    """A run that has ended."""
-
-    simulation: Simulation
-    failure: BaseException | None
-    #: Where the actors were at the failure.
-    waits: list[str]
-
-    def failed(self) -> Failed:
-        return Failed(self.simulation.faults, self.simulation.thread_steps)
+@dataclass(frozen=True)
+class _Settings:
+    kinds: Collection[FaultKind]
+    seconds: float
+    packages: Collection[str]
 
 
 @dataclass
+class _Progress:
+    """What a search has tried."""
+
+    #: The runs by their kind: "fault", "switch" or "combination".
+    counts: Counter[str] = field(default_factory=Counter)
+    #: How many single faults and switches there are; None without a systematic search.
+    singles: int | None = None
+    atomic_functions: dict[str, None] = field(default_factory=dict)
+
+    def summary(self) -> str:
+        faults, switches, combinations = (self.counts[kind] for kind in ("fault", "switch", "combination"))
+        if self.singles is None:
+            return f"only the given seeds tried ({combinations:,})"
+        rest = f"and {combinations:,} combinations"
+        if faults + switches == self.singles:
+            text = f"all {faults:,} single faults and {switches:,} switches tried, {rest}"
+        else:
+            tried = f"{faults + switches:,} of {self.singles:,} single faults and switches tried"
+            text = f"incomplete: {tried}, {rest}; raise seeds= to {self.singles}"
+        if names := [*self.atomic_functions]:
+            more = f" and {len(names) - _NAMES_MAX} more" if len(names) > _NAMES_MAX else ""
+            text += f"; ran in one piece, unless interruptible= names their modules: {', '.join(names[:_NAMES_MAX])}{more}"
+        return text
+
+
 class _ActorTest:
     """The runs of one call of a test."""
 
-    kinds: Collection[FaultKind]
-    seconds: float
-    case: Case
+    def __init__(self, settings: _Settings, case: Case) -> None:
+        self._kinds = settings.kinds
+        self._seconds = settings.seconds
+        self._packages = settings.packages
+        self._case = case
+        self._runner = Runner(case, settings.seconds, Packages(settings.packages))
+        self._progress = _Progress()
 
     def search(self, seeds: Sequence[int]) -> None:
         __tracebackhide__ = True
-        with _simulating():
+        successes = Successes()
+        with self._runner:
             with _without_logs():
-                escapes = self._check_repetition(seeds[0])
-                runs = (self._attempt(seed, self._random_plan(seed)) for seed in seeds)
-                number, run = next((it for it in enumerate(runs, 1) if it[1].failure is not None), (0, None))
-            if run is not None:
-                self._explain(run, f"simulation {number} of {len(seeds)}", escapes)
-        for remark in escapes:
-            self.case.remark(remark)
+                remarks = self._check_repetition(seeds[0])
+                failed = None
+                with contextlib.closing(self._runs(seeds)) as runs:
+                    for run, title in runs:
+                        if run.failure is not None:
+                            failed = run, title
+                            break
+                        successes.add(run.simulation.outcomes)
+            if failed is not None:
+                self._explain(*failed, remarks)
+        self._case.summarize(self._progress.summary())
+        missing = [name for name in self._packages if name not in sys.modules]
+        remarks += (f"interruptible= names {name!r}, but no such module was imported" for name in missing)
+        for remark in (*remarks, *successes.remarks()):
+            self._case.remark(remark)
+
+    def _runs(self, seeds: Sequence[int]) -> Generator[tuple[Run, str]]:
+        """Yield each run, with its title for a report."""
+        __tracebackhide__ = True
+        for number, seed in enumerate(seeds, 1):
+            self._progress.counts["combination"] += 1
+            yield self._run_seed(seed), f"simulation {number} of {len(seeds)}"
+            # Seeds that were given one by one are not a range.
+            if number == min(_FIRST_SEEDS, len(seeds)) and isinstance(seeds, range):
+                with self._runner.tracing():
+                    yield from self._systematic_runs(seeds[0], len(seeds))
+
+    def _systematic_runs(self, seed: int, limit: int) -> Iterator[tuple[Run, str]]:
+        __tracebackhide__ = True
+        recordings: list[Recording] = []
+        orders: list[tuple[str, Sequence[ActorFault]]] = [("", [])]
+        for leader, switches in orders:
+            run = self._runner.run(seed, functools.partial(FixedPlan, switches), effects=Effects)
+            yield run, f"without faults{f', with {leader} first' if leader else ''}"
+            recordings.append(self._recording_of(run, leader))
+            if not leader:
+                orders += leaders_of(recordings[0])
+        trials = trials_of(recordings, self._kinds)
+        self._progress.singles = len(trials)
+        for number, (switches, fault, _) in enumerate(trials[:limit], 1):
+            self._progress.counts["switch" if fault.kind == "switch" else "fault"] += 1
+            yield (
+                self._run_faults(seed, [*switches, fault]),
+                f"single fault or switch {number} of {len(trials)}",
+            )
+        weights = Weights(recordings)
+        for number in range(1, min(len(trials), limit // _SEEDS_PER_COMBINATION) + 1):
+            self._progress.counts["combination"] += 1
+            plan = functools.partial(CombinationPlan, number, weights, self._kinds)
+            yield self._runner.run(seed, plan), f"combination {number}"
+
+    def _recording_of(self, run: Run, leader: str) -> Recording:
+        effects: Any = run.effects
+        simulation = run.simulation
+        self._progress.atomic_functions |= effects.atomic_functions
+        return Recording(
+            simulation.faults,
+            leader,
+            effects.points,
+            simulation.scheduler.now,
+            simulation.leases.released_keys,
+        )
 
     def repeat(self, wanted: _options.Replay) -> BaseException | None:
         if not all(isinstance(fault, ActorFault) for fault in wanted.faults or ()):
@@ -147,79 +247,72 @@ class _ActorTest:
             )
         if wanted.seconds != float("inf"):
             raise refused("seconds", wanted.seconds, "omitted, for a test of coterie.testing.actors")
-        plan = self._random_plan(wanted.seed) if wanted.faults is None else FixedPlan(wanted.faults)
-        with _simulating():
-            run = self._attempt(wanted.seed, plan)
+        with self._runner:
+            if wanted.faults is None:
+                run = self._run_seed(wanted.seed)
+            else:
+                if any(fault.part for fault in wanted.faults):
+                    # In its first run a library may send statements of its own, which would shift the parts.
+                    with _without_logs():
+                        self._run_faults(wanted.seed, [])
+                run = self._run_faults(wanted.seed, wanted.faults)
         if run.failure is not None:
-            run.failure.add_note("\n".join(_account(run, report.rows_of(run.simulation.events))))
+            rows = report.rows_of(run.simulation.events)
+            run.failure.add_note("\n".join([*_account(run, rows), cause_of(rows, is_endless=run.is_endless)]))
         return run.failure
 
-    def _random_plan(self, seed: int) -> Plan:
-        return RandomPlan(seed, self.kinds, self.seconds)
-
-    def _attempt(self, seed: int, plan: Plan, escapes: Escapes | None = None) -> _Run:
+    def _run_seed(self, seed: int, *, finds_escapes: bool = False) -> Run:
         __tracebackhide__ = True
-        simulation = Simulation(seed, plan, self.seconds, functools.partial(ClientProcess, "the test", 0))
-        if escapes is not None:
-            simulation.on_thread = escapes.watch_thread
-        with _running(simulation):
-            try:
-                self._play(simulation)
-            except StuckError as stuck:
-                site = site_of(stuck.frame)
-                raise UnfitTestError(
-                    f"seed {seed}: {stuck.thread.name} is stuck at {report.place_of(site)}: {report.source_of(site)}\n"
-                    "It waits or loops outside the simulation, as for a lock that was created before the test or for a "
-                    "real socket. Create such objects in the actor, or replace them with a model"
-                ) from None
-            except BaseException as error:
-                if not is_failure(error) and error is not simulation.scheduler.failure:
-                    raise
-                return _Run(simulation, error, report.waits(simulation))
-        return _Run(simulation, None, [])
+        plan: Callable[[], Plan] = functools.partial(RandomPlan, seed, self._kinds, self._seconds)
+        return self._runner.run(seed, plan, finds_escapes=finds_escapes)
 
-    def _play(self, simulation: Simulation) -> None:
+    def _run_faults(self, seed: int, faults: Sequence[ActorFault], *, notes_values: bool = False) -> Run:
         __tracebackhide__ = True
-        world = ActorWorld(simulation)
-        self.case.call(world)
-        if world.actors and not simulation.steps:
-            world.run()
-        simulation.scheduler.check(simulation.scheduler.main)
+        effects = functools.partial(Effects, notes_values=True) if notes_values else None
+        return self._runner.run(seed, functools.partial(FixedPlan, faults), effects=effects)
 
     def _check_repetition(self, seed: int) -> list[str]:
         """Run a seed twice, and describe what escapes the simulation."""
-        escapes = Escapes()
-        first = self._attempt(seed, self._random_plan(seed), escapes)
-        second = self._attempt(seed, self._random_plan(seed))
-        remarks = [f"{report.place_of(site)} {problem}" for site, problem in escapes.problems.items()]
+        __tracebackhide__ = True
+        first = self._run_seed(seed, finds_escapes=True)
+        second = self._run_seed(seed)
+        remarks = [f"{place_of(site)} {problem}" for site, problem in first.simulation.escapes.items()]
         if difference := _difference(first, second):
             remarks.append(f"two runs of seed {seed} {difference}, so {_OUTSIDE}")
+        if self._runner.has_real_fixture and not first.simulation.outcomes.has_keys:
+            remarks.append(
+                "a fixture is a client of a real cluster, but the runs begin without its keys: store them in the test "
+                'or in a set-up, or connect the fixture to "memory:"'
+            )
         return remarks
 
-    def _explain(self, run: _Run, whole: str, escapes: list[str]) -> None:
+    def _explain(self, run: Run, title: str, remarks: list[str]) -> None:
         """Shrink a failure, save it, and raise it with a note that explains it."""
         __tracebackhide__ = True
         raised: Any = run.failure
         seed = run.simulation.seed
-        timeout = self.case.time_for_shrinking(raised, f"seed {seed}, step {run.simulation.steps}")
+        timeout = self._case.time_for_shrinking(raised, f"seed {seed}, step {run.simulation.steps}")
 
-        def is_same(other: _Run) -> bool:
+        def is_same(other: Run) -> bool:
             return other.failure is not None and kind_of(other.failure) == kind_of(raised)
 
         def attempt(faults: Sequence[ActorFault]) -> Failed | None:
-            if any(fault.kind not in (*self.kinds, "switch") for fault in faults):
+            if any(fault.kind not in (*self._kinds, "switch") for fault in faults):
                 return None
-            other = self._attempt(seed, FixedPlan(faults))
-            return other.failed() if is_same(other) else None
+            other = self._run_faults(seed, faults)
+            return _failed(other) if is_same(other) else None
 
-        shrinker = Shrinker(run.failed(), attempt, timeout)
+        shrinker = Shrinker(_failed(run), attempt, timeout)
         with _without_logs():
             shrinker.run()
         _options.current.discard_output()
-        small = self._attempt(seed, FixedPlan(shrinker.best.faults))
-        head = [f"seed {seed}, {whole}"]
+        small = self._run_faults(seed, shrinker.best.faults, notes_values=True)
         if not is_same(small):
-            again = self._attempt(seed, FixedPlan(run.simulation.faults))
+            # Looking at the values may have kept an object alive.
+            small = self._run_faults(seed, shrinker.best.faults)
+        head = [f"seed {seed}, {title}"]
+        if not is_same(small):
+            again = self._run_faults(seed, run.simulation.faults)
             difference = _difference(run, again) or "have different results"
             head.append(f"this failure may not replay: two runs {difference}, so {_OUTSIDE}")
             small = run
@@ -234,85 +327,40 @@ class _ActorTest:
             "player.html": lambda: player_of(rows).page,
         }
         faults = ", ".join(f"testing.{fault!r}" for fault in small.simulation.faults)
-        self.case.fail(
+        self._case.fail(
             small.failure or raised,
-            [*head, *escapes, *_account(small, rows)],
+            [*head, *remarks, *_account(small, rows)],
             seed=seed,
             arguments=f"seed={seed}, faults=[{faults}]",
             imports="testing",
             files=files,
+            is_seed_enough=isinstance(run.simulation.plan, RandomPlan),
+            conclusion=[cause_of(rows, is_endless=small.is_endless)],
         )
 
 
-def _account(run: _Run, rows: list[report.Row]) -> list[str]:
+def _failed(run: Run) -> Failed:
+    return Failed(run.simulation.faults, run.simulation.thread_steps)
+
+
+def _account(run: Run, rows: list[report.Row]) -> list[str]:
     return [*report.story(rows), *(["at the failure:", *run.waits] if run.waits else [])]
 
 
-def _difference(first: _Run, second: _Run) -> str:
+def _difference(first: Run, second: Run) -> str:
     """Say where two runs begin to differ, if they do. Values may differ, as long as that changes no step."""
     last = None
-    for one, other in zip_longest(first.simulation.events, second.simulation.events):
-        if not (one and other) or (one.time, one.thread, one.site, one.text) != (
-            other.time,
-            other.thread,
-            other.site,
-            other.text,
-        ):
-            return f"differ after {report.place_of(last)}" if last else "differ from the start"
-        last = one.site or last
+    for one, other in zip_longest(_steps_of(first), _steps_of(second)):
+        if one is None or one != other:
+            return f"differ after {place_of(last)}" if last else "differ from the start"
+        last = one[2] or last
     return ""
 
 
-@contextlib.contextmanager
-def _simulating() -> Iterator[None]:
-    """Prepare the process for the runs of a test."""
-    if current.thread is not None:
-        raise UnfitTestError("a test of coterie.testing.actors cannot run inside another one")
-    with patched(), forwarding_real_clients(), lines.installed(), _ignoring_interrupted_finalizers():
-        yield
-
-
-@contextlib.contextmanager
-def _ignoring_interrupted_finalizers() -> Iterator[None]:
-    """Keep Python from reporting the exceptions that the end of a run causes in finalizers."""
-    previous_hook = sys.unraisablehook
-
-    def hook(unraisable: sys.UnraisableHookArgs) -> None:
-        if current.thread is not None:
-            scheduler = current.simulation.scheduler
-            # The test's failure is not lost, because the next step raises it again.
-            if scheduler.is_over or unraisable.exc_value is scheduler.failure:
-                return
-        previous_hook(unraisable)
-
-    sys.unraisablehook = hook
-    try:
-        yield
-    finally:
-        sys.unraisablehook = previous_hook
-
-
-@contextlib.contextmanager
-def _running(simulation: Simulation) -> Iterator[None]:
-    """Make the calling thread the test's main thread, and clean up after the run."""
-    scheduler = simulation.scheduler
-    # The garbage collector would run finalizers at steps that depend on earlier runs.
-    collects = gc.isenabled()
-    gc.disable()
-    become(simulation, scheduler.main)
-    try:
-        yield
-    finally:
-        become(simulation, None)
-        disabled = logging.root.manager.disable
-        logging.disable()
-        try:
-            simulation.close()
-            stdlib.drop_queued_work(scheduler.started)
-        finally:
-            logging.disable(disabled)
-            if collects:
-                gc.enable()
+def _steps_of(run: Run) -> Iterator[tuple[int, str, Site | None, str]]:
+    # A driver or an ORM sends statements of its own at its first use, and only some runs note values.
+    events = (it for it in run.simulation.events if it.kind not in ("sql", "read", "write"))
+    return ((event.time, event.thread, event.site, event.text) for event in events)
 
 
 @contextlib.contextmanager

@@ -77,7 +77,9 @@ class Shrinker:
         switches = [fault for fault in faults if fault.kind == "switch"]
         others = [fault for fault in faults if fault.kind != "switch"]
         for fault in others:
-            yield [ActorFault("switch", it.thread, it.step) if it is fault else it for it in faults]
+            yield [
+                ActorFault("switch", it.thread, it.step, part=it.part) if it is fault else it for it in faults
+            ]
         places = [(thread, step) for thread, count in steps.items() for step in range(1, count + 1)]
         # The steps near the present faults are the most promising.
         places.sort(
@@ -90,6 +92,6 @@ class Shrinker:
             yield from ([ActorFault("crash", *place)] for place in places)
         if len(faults) > 1:
             for fault in others:
-                yield from ([replace(fault, thread=thread, step=step)] for thread, step in places)
+                yield from ([replace(fault, thread=thread, step=step, part=0)] for thread, step in places)
         if len(switches) > 1:
             yield from ([*others, ActorFault("switch", *place)] for place in places)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
 import itertools
@@ -9,9 +10,9 @@ import random
 import sys
 import threading
 from collections import Counter
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Iterator
 from types import CodeType, FrameType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from coterie import _coterie
 from coterie._base import simulated
@@ -23,9 +24,24 @@ from coterie.exceptions import (
     UnknownOutcomeError,
 )
 from coterie.testing._actors.events import Effect, Event, Kind, Site, origin, origin_of
+from coterie.testing._actors.leases import Leases
+from coterie.testing._actors.monitoring import Monitor
+from coterie.testing._actors.outcomes import Outcomes
 from coterie.testing._actors.plans import ActorFault, Plan, Step, described
-from coterie.testing._actors.scheduler import NEVER, SECOND, Ended, Process, Scheduler, Thread, nanoseconds
-from coterie.testing._actors.statements import Lines, helpers_of, statements_of
+from coterie.testing._actors.scheduler import (
+    NEVER,
+    SECOND,
+    Ended,
+    Process,
+    Scheduler,
+    Thread,
+    Timer,
+    nanoseconds,
+)
+from coterie.testing._actors.statements import helpers_of, statements_of
+
+if TYPE_CHECKING:
+    from coterie.testing._actors.tracing import Tracer
 
 #: The invariant that fails if a test does not come to an end.
 FINISHES = "no actor waits forever"
@@ -34,6 +50,8 @@ _STEPS_MAX = 100_000
 # After this many steps without waiting, a thread lets the others run. The test's own steps take no time.
 _SLICE = 60
 _TEST_SLICE = 10_000
+# After a fault, a thread that passes this many parts without a step may be waiting for the thread that was struck.
+_PARTS_SLICE = 10_000
 # A thread that has caught `Ended` this often gets it at each line.
 _STUBBORN = 20
 _STATES: dict[str, Any] = {"crash": "crashed", "pause": "paused", "outage": "cut off", "unknown": "cut off"}
@@ -57,36 +75,71 @@ def become(simulation: Simulation, thread: Thread | None) -> None:
     _coterie.SimulatedCluster.mark_thread(thread is not None)
 
 
-def _on_line(frame: FrameType) -> None:
+@contextlib.contextmanager
+def really() -> Iterator[None]:
+    """Give the calling thread the real clocks, locks and drivers during a ``with`` block."""
     thread = current.thread
-    if thread is None or (code := frame.f_code) not in thread.statements:
+    current.thread = None
+    try:
+        yield
+    finally:
+        current.thread = thread
+
+
+def _on_line(frame: FrameType) -> None:
+    if (thread := current.thread) is None:
         return
     simulation = current.simulation
+    is_step = id(frame.f_code) in thread.statements and _step_at_line(simulation, thread, frame)
+    if (tracer := _tracer()) is not None:
+        tracer.on_line(thread, frame, is_step=is_step)
+
+
+def _step_at_line(simulation: Simulation, thread: Thread, frame: FrameType) -> bool:
+    """Take a step if a line begins a statement, and return whether it does."""
     if simulation.scheduler.is_over:
         if thread.endings > _STUBBORN:
             raise Ended
-        return
+        return False
+    code = frame.f_code
     statement = statements_of(code.co_filename).get(frame.f_lineno)
-    if statement is None or statement == thread.statements[code]:
-        return
-    thread.statements[code] = statement
-    line, is_step = statement
-    if is_step:
-        site = Site(code.co_filename, line)
+    if statement is None or statement == thread.statements[id(code)]:
+        return False
+    thread.statements[id(code)] = statement
+    if statement.is_step:
+        site = Site(code.co_filename, statement.line)
         simulation.step(thread, site, "before")
         simulation.record(thread.name, "statement", site)
+    return statement.is_step
 
 
-lines = Lines(_on_line)
+def _tracer() -> Tracer | None:
+    """Return the tracer of the calling thread, if it is an actor's thread in a traced run."""
+    if (thread := current.thread) is None or not thread.process.host or current.simulation.scheduler.is_over:
+        return None
+    return current.simulation.tracer
+
+
+def _on_start(frame: FrameType) -> None:
+    if (tracer := _tracer()) is not None and current.thread is not None:
+        tracer.on_start(current.thread, frame)
+
+
+def _on_call(frame: FrameType, offset: int) -> None:
+    if (tracer := _tracer()) is not None and current.thread is not None:
+        tracer.on_call(current.thread, frame, offset)
+
+
+monitor = Monitor(_on_line, _on_start, _on_call)
 
 
 def _watch(thread: Thread, code: CodeType, names: dict[str, Any], frame: FrameType | None) -> None:
     """Make a function interruptible, and its helpers. `names` are its globals."""
     # Lambdas and comprehensions have no statements.
-    if code in thread.statements or not code.co_name.isidentifier():
+    if id(code) in thread.statements or not code.co_name.isidentifier():
         return
-    thread.statements[code] = frame and statements_of(code.co_filename).get(frame.f_lineno)
-    lines.watch(code, frame)
+    thread.statements[id(code)] = frame and statements_of(code.co_filename).get(frame.f_lineno)
+    monitor.watch(code, frame)
     for helper in helpers_of(code, names):
         _watch_function(thread, helper)
 
@@ -104,6 +157,8 @@ def make_interruptible(function: Any) -> None:
     """Let each statement of a function be a step of the calling thread."""
     if current.thread is not None:
         _watch_function(current.thread, function)
+        if (tracer := _tracer()) is not None:
+            tracer.add_function(current.thread, function)
 
 
 def _never() -> bool:
@@ -118,18 +173,36 @@ class Simulation:
         self.plan = plan
         self.scheduler = Scheduler(test(self), self._endless)
         self.events: list[Event] = []
+        #: Finds the parts of steps, if the run needs them.
+        self.tracer: Tracer | None = None
+        self.leases = Leases(self.scheduler, seconds)
+        self.outcomes = Outcomes()
         #: The faults of the plan that have struck.
         self.faults: list[ActorFault] = []
         #: Whether anything has happened that could make a call fail.
         self.is_disturbed = False
         self.is_healed = False
+        self.is_stopped = False
         self.steps = 0
         #: The steps by the name of their thread. They go on counting after a restart.
         self.thread_steps: dict[str, int] = {}
+        #: The parts of each thread's present step.
+        self._thread_parts: dict[str, int] = {}
         #: Numbers the processes of the actors.
         self.hosts = itertools.count(1)
         #: The locks that were acquired and not released, each with its name and its holder.
         self.holds: list[tuple[bytes, Process, _coterie.ClientHold]] = []
+        #: What ends with the run: the processes before their threads unwind, and `cleanups` after that.
+        self.processes: list[Process] = [self.scheduler.main.process]
+        self.cleanups = contextlib.ExitStack()
+        #: The errors of database statements that have waited too long for another process's lock.
+        self.timeouts: list[BaseException] = []
+        #: What the simulation cannot control, by the line that does it.
+        self.escapes: dict[Site, str] = {}
+        #: Whether a process has used a lock, a queue or a similar object that another one has opened.
+        self.has_foreign_object = False
+        #: If set, gets each such object that is opened, with its client, and returns the object.
+        self.on_open: Callable[[Any, Any], Any] | None = None
         #: Called at the start of each actor's thread.
         self.on_thread: Callable[[], object] = _never
         self._patience = nanoseconds(seconds)
@@ -146,7 +219,20 @@ class Simulation:
         """End all clients and threads."""
         for host in range(next(self.hosts)):
             self.scheduler.cluster.kill(host)
-        self.scheduler.close()
+        with contextlib.ExitStack() as ends:
+            ends.push(self.cleanups)
+            ends.callback(self.scheduler.close)
+            for process in self.processes:
+                ends.push(process.resources)
+
+    def stop_actors(self) -> None:
+        """End the actors, so that the test can clean up whatever has happened."""
+        for process in self.processes[1:]:
+            self.scheduler.kill(process)
+        self.scheduler.failure = None
+        self.is_stopped = True
+        self.expect_until(self.scheduler.now)
+        self._steps_left = _STEPS_MAX
 
     def expect_until(self, time: int) -> None:
         """Do not count the time until then toward the limits."""
@@ -170,6 +256,11 @@ class Simulation:
         """Add an event."""
         self.events.append(Event(self.scheduler.now, thread, kind, site, text, effect=effect))
 
+    def note_escape(self, site: Site | None, problem: str) -> None:
+        """Note that a line does something that the simulation cannot control."""
+        if site is not None:
+            self.escapes.setdefault(site, problem)
+
     def locate(self, thread: Thread) -> tuple[Site | None, bool]:
         """Return the user's line that has made the present call, and whether it came through a recipe.
 
@@ -183,15 +274,17 @@ class Simulation:
             if whose == "user":
                 code = frame.f_code
                 site = site or Site(code.co_filename, frame.f_lineno)
-                if code not in thread.statements:
+                if id(code) not in thread.statements:
                     _watch(thread, code, frame.f_globals, frame)
+                    if self.tracer is not None:
+                        self.tracer.add_frame(thread, frame)
             elif whose == "recipe" and site is None:
                 is_internal = True
             frame = frame.f_back
         return site, is_internal
 
     def step(
-        self, thread: Thread, site: Site | None, place: Hashable, write_timeout: float | None = None
+        self, thread: Thread, site: Site | None, action: str, write_timeout: float | None = None
     ) -> None:
         """Give a fault the chance to strike, and the test the chance to check its invariants."""
         __tracebackhide__ = True
@@ -206,10 +299,56 @@ class Simulation:
             return
         self.steps += 1
         self.thread_steps[thread.name] = number = self.thread_steps.get(thread.name, 0) + 1
-        fault = self.plan.fault_at(Step(thread.name, number, (site, place), write_timeout))
-        if fault is not None:
-            self._strike(thread, fault, "fault after" if place == "after" else "fault before", site)
+        self._thread_parts[thread.name] = 0
+        step = Step(thread.name, number, site, action, write_timeout)
+        if self.tracer is not None:
+            self.tracer.on_step(thread, step)
+        if (fault := self.plan.fault_at(step)) is not None:
+            self._strike(thread, fault, step)
         scheduler.offer_turn(thread)
+
+    def part(self, thread: Thread, site: Site | None, action: str) -> None:
+        """Give a fault the chance to strike between two steps. Unless one does, nothing changes."""
+        __tracebackhide__ = True
+        if (step := self._next_part(thread, site, action)) is None:
+            return
+        if self.plan.has_parts and (fault := self.plan.fault_at(step)) is not None:
+            self._strike(thread, fault, step)
+            self.scheduler.offer_turn(thread)
+        elif self.faults and not step.part % _PARTS_SLICE:
+            self.scheduler.wait(thread, _never, self.scheduler.now + SECOND // 100)
+
+    def delay_of_answer(
+        self, thread: Thread, site: Site | None
+    ) -> Callable[[Callable[[], object]], None] | None:
+        """Let a fault hold back one asyncio task. If one does, return a function that calls its argument later."""
+        step = self._next_part(thread, site, "answer")
+        fault = self.plan.fault_at(step) if step and self.plan.has_parts else None
+        if (
+            fault is None
+            or fault.kind not in ("switch", "pause")
+            or (self.is_healed and fault.kind == "pause")
+        ):
+            return None
+        self.faults.append(fault)
+        self.record(thread.name, "fault at", site, "GETS ITS ANSWER LATE")
+
+        def delay(action: Callable[[], object]) -> None:
+            end = self.scheduler.now + nanoseconds(fault.seconds)
+            if fault.kind == "pause":
+                self._disturb(fault.seconds)
+            self.scheduler.timers.append(Timer(action, end, fires_when_idle=fault.kind == "switch"))
+
+        return delay
+
+    def _next_part(self, thread: Thread, site: Site | None, action: str) -> Step | None:
+        if self.tracer is None or not thread.process.host or self.scheduler.is_over:
+            return None
+        self._thread_parts[thread.name] += 1
+        number = self.thread_steps[thread.name]
+        step = Step(thread.name, number, site, action, part=self._thread_parts[thread.name])
+        self.tracer.on_step(thread, step)
+        return step
 
     def share_time(self, thread: Thread) -> None:
         """Keep a thread that never waits from starving the others. One that only polls gets slower and slower."""
@@ -223,12 +362,21 @@ class Simulation:
         if spin[2] != (revision := scheduler.cluster.revision):
             spin[2] = revision
             spin[3] = scheduler.now
-        scheduler.wait(thread, _never, scheduler.now + (scheduler.now - spin[3]) // 10 + 1000)
+        thread.is_preempted = True
+        try:
+            scheduler.wait(thread, _never, scheduler.now + (scheduler.now - spin[3]) // 10 + 1000)
+        finally:
+            thread.is_preempted = False
         spin[1] = thread.waits
 
-    def _strike(self, thread: Thread, fault: ActorFault, kind: Kind, site: Site | None) -> None:
+    def _strike(self, thread: Thread, fault: ActorFault, step: Step) -> None:
+        __tracebackhide__ = True
         process: Any = thread.process
-        if fault.kind == "switch":
+        is_hold = fault.kind == "switch" and fault.seconds > 0
+        if is_hold:
+            if not self.scheduler.has_busy_rival(thread):
+                return
+        elif fault.kind == "switch":
             if not self.scheduler.has_rival(thread):
                 return
             self.scheduler.send_back(thread)
@@ -244,7 +392,19 @@ class Simulation:
             )
         self.faults.append(fault)
         state = _STATES.get(fault.kind)
-        self.record(thread.name, kind, site, described(fault), state and (state, fault.seconds))
+        kind: Kind = "fault after" if step.action == "after" else "fault before"
+        self.record(thread.name, kind, step.site, described(fault), state and (state, fault.seconds))
+        if fault.expires:
+            # As for the usual ttl, the end comes after two thirds of the fault.
+            end = self.scheduler.now + nanoseconds(fault.seconds / 1.5)
+            expire = functools.partial(self._expire, process, fault.expires)
+            self.scheduler.timers.append(Timer(expire, end, fires_when_idle=False))
+        if is_hold:
+            self.scheduler.hold(thread, self.scheduler.now + nanoseconds(fault.seconds))
+
+    def _expire(self, process: Process, name: str) -> None:
+        if not self.is_healed:
+            self.leases.expire(process, name)
 
     def pause(self, process: Process, seconds: float) -> None:
         """Stop a process for some time."""
@@ -300,12 +460,8 @@ class Simulation:
             thread.deadline = self.scheduler.now + nanoseconds(delay)
         vars(real)["run"] = functools.partial(self._run, thread, real.run)
         # Starting a thread waits for it, which must happen in real time.
-        caller = current.thread
-        current.thread = None
-        try:
+        with really():
             self.scheduler.start(thread)
-        finally:
-            current.thread = caller
 
     def _run(self, thread: Thread, run: Callable[[], None]) -> None:
         __tracebackhide__ = True
@@ -315,6 +471,8 @@ class Simulation:
             become(self, thread)
             if thread.process.host:
                 self.on_thread()
+                if self.tracer is not None:
+                    monitor.trace_thread()
                 self.step(thread, None, "start")
             run()
         except BaseException as error:  # noqa: BLE001 - the test's main thread raises it
@@ -344,7 +502,8 @@ class Simulation:
             threading.BrokenBarrierError,
             empty,
         )
-        return isinstance(error, kinds) or self.is_caused_by_fault(error.__cause__)
+        is_timeout = any(error is timeout for timeout in self.timeouts)
+        return is_timeout or isinstance(error, kinds) or self.is_caused_by_fault(error.__cause__)
 
 
 def site_of_error(error: BaseException) -> Site | None:

@@ -1,53 +1,120 @@
-"""Makes a step of each statement in the user's code.
+"""What the source of the user's code says: its statements, their calls, and the helpers that a function names.
 
-That applies to the functions of actors and tasks, to those that use a client or sleep, and to the helpers of both.
-Other functions run in one piece, so that a test's model of a database is as atomic as the database. The events that
-Python reports for lines differ between its versions, so only the start of a simple statement or of an ``if`` counts.
+The events that Python reports for lines differ between its versions, so only the start of a simple statement or of an
+``if`` is a step. The headers of loops and of ``with`` blocks are parts of steps.
 """
 
 from __future__ import annotations
 
 import ast
-import contextlib
+import dis
 import functools
 import linecache
-import sys
-from collections.abc import Callable, Iterator
-from types import CodeType, FrameType, FunctionType, ModuleType
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from types import CodeType, FunctionType, ModuleType
 from typing import Any
-
-from coterie.exceptions import ConfigError
-
-#: Called with the frame of a watched function before each of its lines.
-OnLine = Callable[[FrameType], None]
 
 # These statements run no code of the user's, or have different line events in different versions.
 _PASSIVE = (ast.Pass, ast.Break, ast.Continue, ast.Global, ast.Nonlocal)
-# The tool ids that Python does not reserve.
-_TOOLS = 3, 4
+_CALLS = frozenset({"CALL", "CALL_KW", "CALL_FUNCTION_EX"})
+_CACHED_MAX = 4096
+# The calls of functions, by the ids of their code. Hashing a long function is slow.
+_calls: dict[int, tuple[CodeType, dict[int, ast.Call]]] = {}
 
 
-@functools.lru_cache(maxsize=256)
-def statements_of(file: str) -> dict[int, tuple[int, bool]]:
-    """Map each line of a file to the first line of its innermost statement, and to whether that statement is a step."""
+@dataclass(frozen=True)
+class Statement:
+    """A statement of the user's code."""
+
+    line: int
+    is_step: bool
+    #: Whether the statement evaluates anything before its body.
+    is_active: bool = field(compare=False)
+    node: ast.stmt = field(compare=False)
+
+    @functools.cached_property
+    def expressions(self) -> list[ast.AST]:
+        """The statement without its body."""
+        match self.node:
+            case ast.If(test=header) | ast.While(test=header) | ast.Match(subject=header):
+                return [header]
+            case ast.For(iter=header) | ast.AsyncFor(iter=header):
+                return [header]
+            case ast.With(items=items) | ast.AsyncWith(items=items):
+                return [item.context_expr for item in items]
+            case _:
+                return [self.node] if self.is_step else []
+
+
+@functools.lru_cache(maxsize=1024)
+def tree_of(file: str) -> ast.Module:
+    """Return the syntax tree of a file; an empty one if it has no valid source."""
     try:
-        tree = ast.parse("".join(linecache.getlines(file)))
+        return ast.parse("".join(linecache.getlines(file)))
     except (SyntaxError, ValueError):
-        return {}
+        return ast.Module([], [])
+
+
+@functools.lru_cache(maxsize=1024)
+def statements_of(file: str) -> dict[int, Statement]:
+    """Map each line of a file to its innermost statement."""
     statements = {}
     # `walk` visits outer statements first, so inner ones overwrite them.
-    for node in ast.walk(tree):
+    for node in ast.walk(tree_of(file)):
         if isinstance(node, ast.stmt):
             is_compound = hasattr(node, "body") or isinstance(node, ast.Match)
             is_step = isinstance(node, ast.If) or not (is_compound or isinstance(node, _PASSIVE))
+            statement = Statement(node.lineno, is_step, is_step or _has_header(node), node)
             for line in range(node.lineno, (node.end_lineno or node.lineno) + 1):
-                statements[line] = node.lineno, is_step
+                statements[line] = statement
     return statements
 
 
+def _has_header(node: ast.stmt) -> bool:
+    if isinstance(node, ast.While):
+        return not isinstance(node.test, ast.Constant)
+    return isinstance(node, (ast.For, ast.AsyncFor, ast.With, ast.AsyncWith, ast.Match))
+
+
+def calls_of(code: CodeType) -> dict[int, ast.Call]:
+    """Map the offsets of a function's instructions to their calls, for the statements that make several."""
+    if id(code) not in _calls:
+        if len(_calls) >= _CACHED_MAX:
+            _calls.clear()
+        _calls[id(code)] = code, _find_calls(code)
+    return _calls[id(code)][1]
+
+
+def _find_calls(code: CodeType) -> dict[int, ast.Call]:
+    calls = {}
+    for instruction in dis.get_instructions(code):
+        position = instruction.positions
+        if instruction.opname not in _CALLS or position is None or position.end_lineno is None:
+            continue
+        statement = statements_of(code.co_filename).get(position.end_lineno)
+        # Pytest rewrites assertions, and the end of a `with` block is a call at the position of its header.
+        if statement is None or not statement.is_step or isinstance(statement.node, ast.Assert):
+            continue
+        nodes = _calls_by_end(statement)
+        if len(nodes) > 1 and (node := nodes.get((position.end_lineno, position.end_col_offset))) is not None:
+            is_inside = (position.lineno or 0, position.col_offset or 0) >= (node.lineno, node.col_offset)
+            if is_inside:
+                calls[instruction.offset] = node
+    return calls
+
+
+def _calls_by_end(statement: Statement) -> dict[tuple[int | None, int | None], ast.Call]:
+    nodes = (node for expression in statement.expressions for node in ast.walk(expression))
+    return {(node.end_lineno, node.end_col_offset): node for node in nodes if isinstance(node, ast.Call)}
+
+
 def helpers_of(code: CodeType, names: dict[str, Any]) -> Iterator[FunctionType]:
-    """Yield the functions of modules, and the methods of its own class, that a function names. `names` are its globals."""
-    used = _names_in(code)
+    """Yield the functions of modules, and the methods of its own class, that a function names. `names` are its globals.
+
+    Their statements are steps, so the runs of released seeds depend on this choice. `tracing` adds more helpers.
+    """
+    used = names_in(code)
     owners = [names.get(code.co_qualname.partition(".")[0]), *map(names.get, used)]
     spaces = [names, *(vars(owner) for owner in owners if type(owner) is ModuleType)]
     if isinstance(owners[0], type):
@@ -56,67 +123,8 @@ def helpers_of(code: CodeType, names: dict[str, Any]) -> Iterator[FunctionType]:
         yield from (value for value in map(space.get, used) if type(value) is FunctionType)
 
 
-def _names_in(code: CodeType) -> list[str]:
+def names_in(code: CodeType) -> list[str]:
+    """Return the global names and the attributes that a function uses."""
     # Before Python 3.12, a comprehension has code of its own.
-    inner = [name for part in code.co_consts if isinstance(part, CodeType) for name in _names_in(part)]
+    inner = [name for part in code.co_consts if isinstance(part, CodeType) for name in names_in(part)]
     return [*code.co_names, *inner]
-
-
-class Lines:
-    """Reports the lines of chosen functions. From Python 3.12 on, that does not disturb coverage tools or debuggers."""
-
-    def __init__(self, on_line: OnLine) -> None:
-        self._on_line = on_line
-        self._codes: set[CodeType] = set()
-        self._tool = 0
-
-    if sys.version_info >= (3, 12):
-
-        @contextlib.contextmanager
-        def installed(self) -> Iterator[None]:
-            """Report lines during a ``with`` block."""
-            monitoring = sys.monitoring
-            free = [tool for tool in _TOOLS if monitoring.get_tool(tool) is None]
-            if not free:
-                raise ConfigError(
-                    "other tools use the free ids of sys.monitoring, 3 and 4: turn one of them off"
-                )
-            self._tool = free[0]
-            monitoring.use_tool_id(self._tool, "coterie.testing")
-            monitoring.register_callback(self._tool, monitoring.events.LINE, self._report)
-            try:
-                yield
-            finally:
-                while self._codes:
-                    monitoring.set_local_events(self._tool, self._codes.pop(), 0)
-                monitoring.register_callback(self._tool, monitoring.events.LINE, None)
-                monitoring.free_tool_id(self._tool)
-
-        def _report(self, _code: CodeType, _line: int) -> None:
-            self._on_line(sys._getframe(1))  # noqa: SLF001 - documented, despite its name
-
-        def watch(self, code: CodeType, _frame: FrameType | None) -> None:
-            """Report the lines of a function from now on."""
-            if code not in self._codes:
-                self._codes.add(code)
-                sys.monitoring.set_local_events(self._tool, code, sys.monitoring.events.LINE)
-
-    else:
-
-        @contextlib.contextmanager
-        def installed(self) -> Iterator[None]:
-            """Report lines during a ``with`` block."""
-            yield
-            self._codes.clear()
-
-        def _trace(self, frame: FrameType, event: str, _argument: object) -> Any:
-            if event == "line":
-                self._on_line(frame)
-            return self._trace if frame.f_code in self._codes else None
-
-        def watch(self, code: CodeType, frame: FrameType | None) -> None:
-            """Report the lines of a function from now on, also those of a call that is running in `frame`."""
-            self._codes.add(code)
-            if frame is not None:
-                frame.f_trace = self._trace
-            sys.settrace(self._trace)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
+import os
 import threading
 from collections import Counter
 from collections.abc import Callable
@@ -18,11 +19,12 @@ from coterie._cluster.client.values import Key
 from coterie._cluster.connect import asynchronous, synchronous
 from coterie.exceptions import ConfigError, InvariantViolated
 from coterie.testing._actors.clients import ClientProcess, own_client
+from coterie.testing._actors.databases.resets import Resets
 from coterie.testing._actors.events import Effect, site_of
 from coterie.testing._actors.playing import player_of
 from coterie.testing._actors.report import rows_of
 from coterie.testing._actors.scheduler import NEVER, SECOND, Thread, nanoseconds
-from coterie.testing._actors.simulation import Simulation, current, make_interruptible, site_of_error
+from coterie.testing._actors.simulation import Simulation, current, make_interruptible, really, site_of_error
 
 if TYPE_CHECKING:
     from coterie._cluster.connect.synchronous import Client
@@ -48,6 +50,7 @@ class _Life(ClientProcess):
     def __init__(self, name: str, host: int, simulation: Simulation, on_crash: Callable[[], None]) -> None:
         super().__init__(name, host, simulation)
         self._on_crash = on_crash
+        simulation.processes.append(self)
 
     def crash(self) -> None:
         self.simulation.is_disturbed = True
@@ -156,6 +159,8 @@ class Actor:
             problem = error
         life.exit(thread)
         if problem is not None:
+            if not simulation.is_disturbed:
+                simulation.outcomes.exits.setdefault(self.name, repr(problem))
             simulation.record(
                 self.name,
                 "fault at",
@@ -167,6 +172,7 @@ class Actor:
             return
         self.result = result
         self.state = "returned"
+        simulation.outcomes.returned.add(self.name)
         simulation.record(self.name, "note", None, "returns", ("returned", 0))
         simulation.scheduler.kill(life)
 
@@ -234,8 +240,10 @@ class ActorWorld:
     >>> test_no_visit_counts_twice()
     """
 
-    def __init__(self, simulation: Simulation) -> None:
+    def __init__(self, simulation: Simulation, resets: Resets) -> None:
         self._simulation = simulation
+        self._resets = resets
+        self._first_revision = simulation.scheduler.cluster.revision
         self._actors: list[Actor] = []
         self._invariants: list[tuple[str, Callable[[ActorWorld], object]]] = []
         self._names = Counter[str]()
@@ -285,6 +293,11 @@ class ActorWorld:
             name = f"{base}-{self._names[base]}"
         if "/" in name or any(actor.name == name for actor in self._actors):
             raise refused("name", name, "a name without a slash that no other actor has")
+        outcomes = self._simulation.outcomes
+        outcomes.has_keys |= (
+            not outcomes.has_actors and self._simulation.scheduler.cluster.revision > self._first_revision
+        )
+        outcomes.has_actors = True
         call = functools.partial(self._call, function, args)
         self._actors.append(Actor(self._simulation, name, call, restarts=restart, is_daemon=daemon))
         return self._actors[-1]
@@ -372,6 +385,7 @@ class ActorWorld:
     def invariant(self, name: str, holds: Callable[[ActorWorld], object]) -> None:
         """Check a function of the world after each step of the actors. A false result fails the test."""
         self._invariants.append((name, holds))
+        self._simulation.outcomes.has_invariants = True
         if len(self._invariants) == 1:
             test = self._simulation.scheduler.main.process
             self._simulation.spawn(test, threading.Thread(target=self._keep_checking, daemon=True))
@@ -383,7 +397,7 @@ class ActorWorld:
         seen = scheduler.turns
 
         def is_due() -> bool:
-            return scheduler.turns != seen and not self._is_running
+            return scheduler.turns != seen and not (self._is_running or self._simulation.is_stopped)
 
         while True:
             scheduler.wait(thread, is_due)
@@ -429,6 +443,20 @@ class ActorWorld:
         simulation.scheduler.cluster.heal()
         for thread in simulation.scheduler.queue:
             thread.process.paused_until = 0
+
+    def reset_database(self, database: str | os.PathLike[str]) -> None:
+        """Undo at the end of this run whatever it writes to a database from now on, and drop the tables that it creates.
+
+        Call it first in the test. Django's test databases are reset without it.
+
+        Parameters
+        ----------
+        database
+            The path of an SQLite file, or the URL or connection string of a PostgreSQL database. SQLAlchemy's URLs
+            work, too. Name only a database that nothing else uses meanwhile.
+        """
+        with really():
+            self._resets.add(database)
 
     def play(self) -> Player:
         """Return an animation of the run so far. A notebook displays it, and its ``save`` writes a page."""

@@ -6,7 +6,7 @@ from __future__ import annotations
 import contextlib
 import weakref
 from collections.abc import Callable
-from typing import Self, cast
+from typing import Any, Self, cast
 
 from coterie._base.exports import public
 from coterie._base.former import pickled_in
@@ -91,9 +91,11 @@ class SharedObject(Proxy):
     1 <SharedObject 'prices': {'tea': 3}>
     """
 
-    __slots__ = ("_source",)
+    __slots__ = ("_opener", "_source")
     _follower: ObjectFollower
     _source: Source | None
+    #: Opens the same object on another client, as each process of a simulated test needs to.
+    _opener: Callable[[Any], Any]
 
     def __new__(
         cls, kind: type, follower: ObjectFollower | None, source: Source | None, *, reads_locally: bool
@@ -171,7 +173,9 @@ def _unpickled(source: Source, kind: type, reads_locally: bool) -> SharedObject:
 
 def shared_object(follower: ObjectFollower, source: Source, *, reads_locally: bool = True) -> SharedObject:
     """Return the public object for an open copy."""
-    return SharedObject(follower.replica.kind, follower, source.if_portable(), reads_locally=reads_locally)
+    shared = SharedObject(follower.replica.kind, follower, source.if_portable(), reads_locally=reads_locally)
+    object.__setattr__(shared, "_opener", source.opener)
+    return shared
 
 
 def open_object(

@@ -1,0 +1,279 @@
+"""Records which steps of a run lead to an effect: a request, a sleep, or the use of something that is shared.
+
+An object is shared if the actor can reach it from its arguments or from a module. What an actor creates is its own,
+until it stores it in a shared object.
+"""
+
+from __future__ import annotations
+
+import ast
+import asyncio
+import contextlib
+import io
+import os
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from types import FrameType, FunctionType, MethodType, ModuleType
+from typing import Any
+
+from coterie.testing._actors.accesses import Access, access_of, callee_of, paths_in, reader_of, rebound_names
+from coterie.testing._actors.events import Event, Site
+from coterie.testing._actors.objects import (
+    COLLECTIONS,
+    UNKNOWN,
+    contents_of,
+    has_state,
+    is_a,
+    is_users,
+    shown,
+)
+from coterie.testing._actors.plans import MOMENTS, Step
+from coterie.testing._actors.scheduler import Thread
+from coterie.testing._actors.simulation import Simulation, current
+from coterie.testing._actors.statements import Statement
+
+# The functions through which actors share files.
+_FILE_FUNCTIONS = frozenset(
+    map(id, (io.open, os.open, os.stat, os.rename, os.replace, os.unlink, os.mkdir, os.listdir))
+)
+_LOCK_REQUESTS = frozenset({"acquire", "release"})
+# At most this many objects are added to the shared ones at a time.
+_REACH_MAX = 10_000
+# The changes of this many values are looked for after a statement.
+_VALUES_MAX = 6
+
+
+@dataclass
+class Point:
+    """A step or a part of one, with what decides about the faults that are worth trying there."""
+
+    step: Step
+    actor: str
+    time: int
+    #: Whether another thread would run if this one were held; for an answer, whether its loop has another task.
+    has_rival: bool
+    has_client: bool
+    #: The times to live that a fault should outlast, and the locks and keys that it should end early.
+    ttls: list[float]
+    long_locks: list[str]
+    long_keys: list[str]
+    is_effect: bool = False
+    may_write: bool = False
+
+
+def point_of(simulation: Simulation, thread: Thread, step: Step) -> Point:
+    """Describe the present step of a thread."""
+    process: Any = thread.process
+    leases = simulation.leases
+    has_rival = _has_other_task() if step.action == "answer" else simulation.scheduler.has_busy_rival(thread)
+    return Point(
+        step,
+        process.name,
+        simulation.scheduler.now,
+        has_rival,
+        process.has_client,
+        leases.short_ttls(process),
+        leases.long_locks(process),
+        leases.long_keys(process),
+        is_effect=step.action not in MOMENTS or step.action in ("sleep", "answer"),
+        may_write=step.write_timeout is not None or step.action in (*_LOCK_REQUESTS, "sql write"),
+    )
+
+
+def _has_other_task() -> bool:
+    with contextlib.suppress(RuntimeError):
+        return len(asyncio.all_tasks()) > 1
+    return False
+
+
+@dataclass
+class _Position:
+    """Where a thread is."""
+
+    #: The latest point, and the one that began the statement of an interruptible function.
+    point: Point
+    statement: Point
+    event: Event | None = None
+    #: Whether that statement uses something shared, and whether one of its calls has done so already.
+    is_shared: bool = False
+    has_acted: bool = False
+    #: The statements of atomic functions that have used something shared since the latest point, by their frames' ids.
+    atomic: dict[int, int] = field(default_factory=dict)
+
+
+@dataclass
+class _Value:
+    """A shared value that a statement has used, and may change."""
+
+    thread: Thread
+    site: Site | None
+    expression: str
+    read: Callable[[], Any]
+    text: str
+
+
+class Effects:
+    """The points of one run. With `notes_values`, the values that are read and written become events, too."""
+
+    def __init__(self, simulation: Simulation, *, notes_values: bool = False) -> None:
+        self.points: list[Point] = []
+        #: The functions that have used shared objects in several statements, without a point between them.
+        self.atomic_functions: dict[str, None] = {}
+        self._simulation = simulation
+        self._positions: dict[Thread, _Position] = {}
+        self._shared: dict[int, object] = {}
+        # The shared objects that may have got new contents, before the present statement and in it.
+        self._changed: list[object] = []
+        self._changing: list[object] = []
+        self._values: dict[str, _Value] | None = {} if notes_values else None
+        if notes_values:
+            simulation.scheduler.on_turn_end = self._note_changes
+
+    def on_step(self, thread: Thread, step: Step) -> None:
+        """Add a point."""
+        point = point_of(self._simulation, thread, step)
+        self.points.append(point)
+        self._changed += self._changing
+        self._changing.clear()
+        position = self._positions.get(thread)
+        if position is None or step.action == "before":
+            self._positions[thread] = _Position(point, point)
+            return
+        position.point = point
+        position.atomic.clear()
+        position.has_acted |= point.is_effect
+        # The statement may store the answer of its request.
+        point.is_effect |= step.action == "after" and position.is_shared
+
+    def share_arguments(self, frame: FrameType) -> None:
+        """Count the arguments of a thread's outermost function as shared, and the outer variables that it uses."""
+        self._share(frame.f_locals.values())
+
+    def on_statement(
+        self, thread: Thread, frame: FrameType, statement: Statement, *, is_atomic: bool
+    ) -> None:
+        """Note what a statement is about to use."""
+        position = self._positions[thread]
+        is_own = position.point is position.statement and position.event is None and not is_atomic
+        if is_own and (event := self._simulation.events[-1:]) and event[0].kind == "statement":
+            position.event = event[0]
+            position.event.is_harmless = not position.point.is_effect
+        self._note_changes(thread)
+        variables = frame.f_locals
+        paths = (path for expression in statement.expressions for path in paths_in(expression))
+        accesses = [access for path in paths if (access := access_of(path, frame, variables)) is not None]
+        accesses = [access for access in accesses if self._is_shared(access, frame)]
+        if not accesses:
+            return
+        position.is_shared |= is_own
+        self._mark(position, may_write=any(access.may_write for access in accesses), is_call=not is_own)
+        if is_atomic:
+            position.atomic[id(frame)] = count = position.atomic.get(id(frame), 0) + 1
+            if count > 1 and frame.f_code.co_name != "__init__":
+                self.atomic_functions[f"{frame.f_globals.get('__name__')}.{frame.f_code.co_qualname}"] = None
+        for access in accesses:
+            if access.may_write:
+                self._changing += [value for value in access.values if id(value) in self._shared]
+            self._note_value(thread, access, frame, variables)
+
+    def on_call(self, thread: Thread, frame: FrameType, call: ast.Call) -> None:
+        """Note that a statement makes one of its several calls."""
+        path = callee_of(call)
+        access = path and access_of(path, frame, frame.f_locals)
+        if access and self._is_shared(access, frame):
+            self._mark(self._positions[thread], may_write=access.may_write, is_call=True)
+
+    def on_compiled_call(self, _frame: FrameType, event: str, function: object) -> None:
+        """Count the use of a file as an effect. This is a profile function."""
+        if event == "c_call" and id(function) in _FILE_FUNCTIONS and current.thread in self._positions:
+            self._mark(self._positions[current.thread], may_write=True, is_call=True)
+
+    def _mark(self, position: _Position, *, may_write: bool, is_call: bool) -> None:
+        # A fault before the first effect of a statement does the same as one before the statement.
+        is_first = position.point.step.action == "call" and not position.has_acted
+        point = position.statement if is_first else position.point
+        if is_first:
+            position.point = point
+        point.is_effect = True
+        point.may_write |= may_write
+        position.has_acted |= is_call
+        if position.event is not None:
+            position.event.is_harmless = False
+
+    def _is_shared(self, access: Access, frame: FrameType) -> bool:
+        """Return whether an access uses something that other actors or the test may use, too."""
+        path = access.path
+        rebound = rebound_names(frame.f_code.co_filename)
+        is_outer = access.is_global or path.variable in frame.f_code.co_freevars
+        if is_outer and path.variable in rebound and not path.is_called:
+            return True
+        is_reached = access.is_global
+        for index, value in enumerate(access.values):
+            following = path.nodes[index + 1] if index + 1 < len(path.nodes) else None
+            if is_a(value, (type, ModuleType)):
+                is_reached = is_users(value)
+                if is_reached and isinstance(following, ast.Attribute) and following.attr in rebound:
+                    return True
+            elif has_state(value) and not is_a(value, (FunctionType, MethodType)):
+                if is_reached:
+                    self._share([value])
+                # Whoever gets one of the user's objects runs the user's code to use it, or follows another path.
+                is_passed = following is None and (path.is_stored or is_users(type(value)))
+                if not is_passed and not is_a(value, (tuple, frozenset)) and self._has(value):
+                    return True
+        return False
+
+    def _has(self, value: object) -> bool:
+        if id(value) not in self._shared and self._changed:
+            changed = {id(each): each for each in self._changed}
+            self._changed.clear()
+            self._share(item for each in changed.values() for _, _, item in contents_of(each))
+        return id(value) in self._shared
+
+    def _share(self, values: Iterable[object]) -> None:
+        pending = [*values]
+        for _ in range(_REACH_MAX):
+            if not pending:
+                return
+            value = pending.pop()
+            if id(value) not in self._shared and has_state(value):
+                self._shared[id(value)] = value
+                pending += (item for _, _, item in contents_of(value) if has_state(item))
+
+    def _note_value(self, thread: Thread, access: Access, frame: FrameType, variables: Any) -> None:
+        if self._values is None:
+            return
+        value = access.values[-1]
+        if value is UNKNOWN or is_a(value, (type, ModuleType)) or not _is_plain(value):
+            return
+        site = self._positions[thread].statement.step.site
+        expression = ast.unparse(access.path.nodes[len(access.values) - 1])
+        if not access.may_write:
+            self._simulation.events.append(self._event(thread, "read", site, expression, shown(value)))
+        self._values.pop(expression, None)
+        self._values[expression] = _Value(
+            thread, site, expression, reader_of(access, frame, variables), shown(value)
+        )
+        for oldest in [*self._values][:-_VALUES_MAX]:
+            del self._values[oldest]
+
+    def _note_changes(self, thread: Thread) -> None:
+        """Record the values that a thread has changed."""
+        texts = set()
+        for value in reversed((self._values or {}).values()):
+            new = value.read()
+            text = "nothing" if new is UNKNOWN else shown(new)
+            # The same object may be known by several expressions.
+            if text != value.text and value.thread is thread and text not in texts:
+                texts.add(text)
+                self._simulation.events.append(
+                    self._event(thread, "write", value.site, value.expression, text)
+                )
+            value.text = text
+
+    def _event(self, thread: Thread, kind: Any, site: Site | None, expression: str, text: str) -> Event:
+        return Event(self._simulation.scheduler.now, thread.name, kind, site, expression, outcome=text)
+
+
+def _is_plain(value: object) -> bool:
+    return is_a(value, (dict, *COLLECTIONS)) or not shown(value).startswith("<")

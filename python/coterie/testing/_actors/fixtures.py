@@ -1,0 +1,47 @@
+"""Copies the keys that the application's modules and the test's fixtures have stored in memory into each run."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterable, Iterator
+from typing import Any, NamedTuple
+
+from coterie._cluster.client.synchronous.keyvalue import KeyValue
+from coterie.testing import _stores
+
+
+class StoredKey(NamedTuple):
+    """A key with which each run begins."""
+
+    key: bytes
+    value: bytes
+    ttl: float | None
+    #: The keys of one revision are written together, so that their order stays the same.
+    revision: int
+
+
+def stored_keys(clients: Iterable[Any]) -> list[StoredKey]:
+    """Return the keys of some ``memory:`` clients, without those of other tests and those that belong to a lease."""
+    keys: dict[bytes, StoredKey] = {}
+    for client in clients:
+        if (kv := _stores.memory_of(client)) is not None:
+            keys |= {each.key: each for each in _keys_of(client, kv)}
+    return [*keys.values()]
+
+
+def _keys_of(client: object, kv: KeyValue) -> Iterator[StoredKey]:
+    for entry in sorted(kv.range(""), key=lambda entry: entry.create_revision):
+        ttl = kv.ttl(entry.key)
+        if (ttl or not entry.lease) and _stores.is_for_this_test(client, entry.mod_revision):
+            yield StoredKey(entry.key, entry.value, ttl or None, entry.create_revision)
+
+
+def store(keys: list[StoredKey], kv: KeyValue) -> None:
+    """Write the keys to a simulated cluster."""
+    for _, group in itertools.groupby(keys, key=lambda each: each.revision):
+        together = [*group]
+        if lasting := {each.key: each.value for each in together if each.ttl is None}:
+            kv.put_many(lasting)
+        for each in together:
+            if each.ttl is not None:
+                kv.put(each.key, each.value, ttl=each.ttl)

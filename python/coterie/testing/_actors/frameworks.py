@@ -1,0 +1,125 @@
+"""Gives each simulated process the thread pool, the server and the database connections that libraries keep for one."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from importlib import import_module
+from typing import Any
+
+from coterie._base import simulated
+from coterie._base.borrowed import anyio
+from coterie.testing._actors.databases import postgres, sqlite
+from coterie.testing._actors.patches import Replacement, replacing
+from coterie.testing._actors.simulation import current
+
+
+def _own(key: object, make: Callable[[], Any]) -> Any:
+    """Return the calling process's value for a key."""
+    process: Any = simulated.current.process
+    if key not in process.values:
+        process.values[key] = make()
+    return process.values[key]
+
+
+class _ThreadPools:
+    """Stands in for AnyIO's pool, which would hand a request to a thread of another actor."""
+
+    def __init__(self, real: Any) -> None:
+        self._real = real
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._real if current.thread is None else _own(self, type(self._real)), name)
+
+
+def _start_portal() -> Future[Any]:
+    """Start an event loop that ends with the calling process."""
+    started = Future[Any]()
+
+    async def serve() -> None:
+        async with import_module("anyio.from_thread").BlockingPortal() as portal:
+            started.set_result(portal)
+            await portal.sleep_until_stopped()
+
+    threading.Thread(target=lambda: asyncio.run(serve()), daemon=True).start()
+    return started
+
+
+def _is_foreign(portal: Any) -> bool:
+    """Return whether a portal runs in a real thread, or in the test's process while an actor calls it."""
+    if (thread := current.thread) is None or (ident := anyio.thread_of(portal)) is None:
+        return False
+    scheduler = current.simulation.scheduler
+    owners = [it.process for real, it in scheduler.started.items() if real.ident == ident and not it.is_done]
+    return not owners or (owners[0] is scheduler.main.process and thread.process is not owners[0])
+
+
+def _in_own_portal(real: Callable[..., object]) -> Callable[..., object]:
+    """Run the requests of a `TestClient` that a fixture or the test has entered in the actor that makes them."""
+
+    @functools.wraps(real)
+    def start(portal: Any, /, *args: object, **named: object) -> object:
+        __tracebackhide__ = True
+        return real(
+            _own(_start_portal, _start_portal).result() if _is_foreign(portal) else portal, *args, **named
+        )
+
+    return start
+
+
+def _adapt_anyio() -> Iterator[Replacement]:
+    portal = import_module("anyio.from_thread").BlockingPortal
+    for name in ("start_task_soon", "start_task"):
+        yield portal, name, _in_own_portal(getattr(portal, name))
+    if (pool := anyio.thread_pool()) is not None:
+        yield *pool, _ThreadPools(getattr(*pool))
+
+
+def _adapt_sqlalchemy() -> Iterator[Replacement]:
+    engine = import_module("sqlalchemy.engine").Engine
+    queue_pool = import_module("sqlalchemy.pool").QueuePool
+    real = engine.raw_connection
+
+    def new_pool(pool: Any) -> Any:
+        own = pool.recreate()
+        # Closing an asynchronous connection needs its event loop.
+        if current.thread is current.simulation.scheduler.main and type(pool) is queue_pool:
+            current.simulation.cleanups.callback(own.dispose)
+        return own
+
+    @functools.wraps(real)
+    def raw_connection(self: Any) -> object:
+        # The other pools keep no connection, or hold a database in memory in their only one.
+        if current.thread is None or not isinstance(self.pool, queue_pool):
+            return real(self)
+        return _own(self.pool, functools.partial(new_pool, self.pool)).connect()
+
+    yield engine, "raw_connection", raw_connection
+
+
+_ADAPTERS: dict[str, Callable[[], contextlib.AbstractContextManager[None]]] = {
+    "anyio": lambda: replacing(_adapt_anyio()),
+    "psycopg": postgres.adapted,
+    "sqlalchemy": lambda: replacing(_adapt_sqlalchemy()),
+    "sqlite3": lambda: replacing(sqlite.replacements()),
+}
+
+
+class Frameworks(contextlib.ExitStack):
+    """The libraries that are adapted until the end of a ``with`` block."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._pending = _ADAPTERS.copy()
+
+    def adapt(self) -> bool:
+        """Adapt the libraries that have been imported since the last call, and return whether there were any."""
+        names = [name for name in self._pending if sys.modules.get(name) is not None]
+        for name in names:
+            self.enter_context(self._pending.pop(name)())
+        return bool(names)

@@ -1,0 +1,144 @@
+"""Knows how to open each of a client's objects again, on another client."""
+
+# ruff: noqa: SLF001 - the objects have no public names for their settings
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from importlib import import_module
+from operator import methodcaller
+from typing import Any, NamedTuple
+
+from coterie._cluster.recipes.following.asynchronous.followers import Source
+
+
+class Recipe(NamedTuple):
+    """An object that a client has opened."""
+
+    core: object
+    #: Opens it on a client; None if it stands for something that only its own process has, such as a lease.
+    opener: Callable[[Any], Any] | None
+
+
+def _settings(lock: Any) -> dict[str, Any]:
+    return {"ttl": lock._ttl, "timeout": lock._block_timeout}
+
+
+def _lock(lock: Any) -> Recipe:
+    return Recipe(lock._core, methodcaller("lock", lock.name, **_settings(lock)))
+
+
+def _rlock(lock: Any) -> Recipe:
+    return Recipe(lock._core, methodcaller("rlock", lock.name, **_settings(lock)))
+
+
+def _semaphore(lock: Any) -> Recipe:
+    return Recipe(lock._core, methodcaller("semaphore", lock.name, lock.permits, **_settings(lock)))
+
+
+def _half_of_rwlock(lock: Any) -> Recipe:
+    whole = methodcaller("rwlock", lock.name, **_settings(lock))
+    half = methodcaller("reading" if lock._purpose == "reader" else "writing")
+    return Recipe(lock._core, lambda client: half(whole(client)))
+
+
+def _rwlock(lock: Any) -> Recipe:
+    core, name, ttl, timeout, *_ = lock._arguments
+    return Recipe(core, methodcaller("rwlock", name, ttl=ttl, timeout=timeout))
+
+
+def _election(election: Any) -> Recipe:
+    return Recipe(election._core, methodcaller("election", election.name, ttl=election._ttl))
+
+
+def _queue(queue: Any) -> Recipe:
+    consumer = queue._consumer
+    retries = consumer.retries
+    opener = methodcaller(
+        "queue", consumer.name, tries=retries.tries, ttl=consumer._ttl, retry_delays=retries._delays
+    )
+    return Recipe(consumer.context.core, opener)
+
+
+def _barrier(barrier: Any) -> Recipe:
+    opener = methodcaller("barrier", barrier._arrivals.name, barrier._arrivals.parties, ttl=barrier._ttl)
+    return Recipe(barrier._follower.core, opener)
+
+
+def _mirror(mirror: Any) -> Recipe:
+    prefix = mirror._view.prefix
+    opener = methodcaller("mirror", prefix.decode() if mirror._view._is_text else prefix)
+    return Recipe(mirror._follower.core, None if is_asynchronous(mirror) else opener)
+
+
+def _service(service: Any) -> Recipe:
+    follower = service._follower
+    opener = methodcaller("service", follower.name, ttl=follower.ttl)
+    return Recipe(follower.core, None if is_asynchronous(service) else opener)
+
+
+def _shared_object(shared: Any) -> Recipe:
+    source = shared._source
+    opener = shared._opener if source is None else source.opener
+    core = shared._follower.core if source is None else source.client._core
+    if not is_asynchronous(shared):
+        return Recipe(core, opener)
+    kind: Any = type(shared)
+    # Without a follower, it opens its copy at its first use, which can wait.
+    return Recipe(
+        core,
+        lambda client: kind.__base__(
+            kind._kind, None, Source(client, opener), reads_locally=kind._reads_locally
+        ),
+    )
+
+
+def _private(each: Any) -> Recipe:
+    return Recipe(each._core, None)
+
+
+# By the modules and the names of the classes, in the version for threads.
+_DESCRIBERS: dict[tuple[str, str], Callable[[Any], Recipe]] = {
+    ("client.synchronous.locks", "Lock"): _lock,
+    ("client.synchronous.locks", "RLock"): _rlock,
+    ("client.synchronous.locks", "Semaphore"): _semaphore,
+    ("client.synchronous.locks", "ReadLock"): _half_of_rwlock,
+    ("client.synchronous.locks", "WriteLock"): _half_of_rwlock,
+    ("client.synchronous.locks", "RWLock"): _rwlock,
+    ("client.synchronous.elections", "Election"): _election,
+    ("client.synchronous.leases", "KeyLease"): _private,
+    ("recipes.queues.synchronous.queues", "WorkQueue"): _queue,
+    ("recipes.barriers.synchronous.barriers", "ClusterBarrier"): _barrier,
+    ("recipes.mirrors.synchronous.mirrors", "Mirror"): _mirror,
+    ("recipes.services.synchronous.services", "Service"): _service,
+    ("recipes.objects.synchronous.objects", "SharedObject"): _shared_object,
+}
+
+
+def _classes(version: str) -> dict[type, Callable[[Any], Recipe]]:
+    return {
+        getattr(import_module(f"coterie._cluster.{module.replace('synchronous', version)}"), name): describe
+        for (module, name), describe in _DESCRIBERS.items()
+    }
+
+
+_CLASSES = _classes("synchronous") | _classes("asynchronous")
+_ASYNCHRONOUS = tuple(_classes("asynchronous"))
+
+
+def describers() -> dict[type, Callable[[Any], Recipe]]:
+    """Return a function for each class of a client's objects. Shared objects have a subclass for each of their kinds."""
+    shared = [kind for kind, describe in _CLASSES.items() if describe is _shared_object]
+    subclasses: list[type] = [kind for base in shared for kind in type.__subclasses__(base)]
+    return _CLASSES | dict.fromkeys(subclasses, _shared_object)
+
+
+def is_asynchronous(recipe: object) -> bool:
+    """Return whether an object belongs to a client for event loops."""
+    return issubclass(type(recipe), _ASYNCHRONOUS)
+
+
+def is_held(recipe: Any) -> bool:
+    """Return whether an object is a lease, or a lock or an election that its process has won."""
+    attributes = object.__getattribute__(recipe, "__dict__")
+    return "_hold" in attributes or ("_holds" in attributes and attributes["_holds"].of(None) is not None)

@@ -1,0 +1,245 @@
+"""Prepares the process for a test of an application, and runs the test once."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import gc
+import inspect
+import logging
+import sys
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from coterie._base.borrowed import stdlib
+from coterie._cluster.client.bases import ClientState
+from coterie.testing import _stores
+from coterie.testing._actors import fixtures, module_state, report, twins
+from coterie.testing._actors.clients import ClientProcess, is_simulated
+from coterie.testing._actors.databases.resets import Resets
+from coterie.testing._actors.effects import Effects
+from coterie.testing._actors.escapes import Escapes
+from coterie.testing._actors.events import place_of, site_of
+from coterie.testing._actors.frameworks import Frameworks
+from coterie.testing._actors.objects import is_a
+from coterie.testing._actors.outside import Outside
+from coterie.testing._actors.patches import patched
+from coterie.testing._actors.plans import Plan
+from coterie.testing._actors.scheduler import StuckError
+from coterie.testing._actors.simulation import FINISHES, Simulation, become, current, monitor
+from coterie.testing._actors.tracing import Packages, Tracer
+from coterie.testing._actors.world import ActorWorld
+from coterie.testing._runner import Case, UnfitTestError, is_failure
+
+
+@dataclass
+class Run:
+    """A run that has ended."""
+
+    simulation: Simulation
+    failure: BaseException | None = None
+    #: Where the actors were at the failure.
+    waits: tuple[str, ...] = ()
+    effects: Effects | None = None
+
+    @property
+    def is_endless(self) -> bool:
+        """Whether the run has failed because it did not come to an end."""
+        return getattr(self.failure, "invariant", None) == FINISHES
+
+
+class Runner(contextlib.ExitStack):
+    """Runs one test many times, within a ``with`` block."""
+
+    def __init__(self, case: Case, seconds: float, packages: Packages) -> None:
+        super().__init__()
+        if current.thread is not None:
+            raise UnfitTestError("a test of coterie.testing.actors cannot run inside another one")
+        self._case = case
+        self._seconds = seconds
+        self._packages = packages
+        self._objects = module_state.application_objects(
+            [case.test, _variables_of(case.test), case.setups, case.given]
+        )
+        clients = {id(it): it for it, _, _ in self._objects if is_a(it, ClientState) and not is_simulated(it)}
+        self._keys = fixtures.stored_keys(clients.values())
+        #: Whether a fixture is a client of a real cluster, whose keys the runs lack.
+        self.has_real_fixture = any(
+            is_a(it, ClientState) and _stores.memory_of(it) is None for it in case.given.values()
+        )
+        self._queues = module_state.Queues(self._objects)
+        self._resets = Resets()
+        self._frameworks = Frameworks()
+        self._outside = Outside()
+        # Whether the objects that a process opens become stand-ins, because another process has used one.
+        self._adopts = False
+        self._is_tracing = False
+
+    def __enter__(self) -> Runner:  # noqa: PYI034 - it has no subclasses
+        with contextlib.ExitStack() as preparations:
+            preparations.enter_context(self._resets).add_django()
+            # The guard outlasts the patches, because it waits for real threads.
+            preparations.enter_context(twins.installed())
+            preparations.enter_context(self._outside.installed())
+            preparations.enter_context(module_state.installed(self._objects))
+            preparations.enter_context(self._queues.installed())
+            preparations.enter_context(self._frameworks).adapt()
+            preparations.enter_context(patched())
+            preparations.enter_context(monitor.installed())
+            preparations.enter_context(_ignoring_interrupted_finalizers())
+            self.push(preparations.pop_all())
+        return self
+
+    @contextlib.contextmanager
+    def tracing(self) -> Iterator[None]:
+        """Let the runs in a ``with`` block find the parts of steps. Outside of one, they are faster."""
+        if self._is_tracing:
+            yield
+            return
+        self._is_tracing = True
+        try:
+            with monitor.tracing(self._packages.is_application):
+                yield
+        finally:
+            self._is_tracing = False
+
+    def run(
+        self,
+        seed: int,
+        plan: Callable[[], Plan],
+        *,
+        effects: Callable[[Simulation], Effects] | None = None,
+        finds_escapes: bool = False,
+    ) -> Run:
+        """Run the test. It runs again if it has met a library or an object that the process was not prepared for."""
+        __tracebackhide__ = True
+        while True:
+            run = self._run(seed, plan(), effects, finds_escapes=finds_escapes)
+            self._outside.check()
+            has_library = self._frameworks.adapt()
+            if run.simulation.has_foreign_object and run.failure is not None and not self._adopts:
+                self._adopts = True
+                twins.adopt_existing()
+            elif not (has_library and run.failure is not None):
+                break
+        if run.is_endless and self._outside.has_woken_thread and not run.simulation.faults:
+            raise self._outside.error("the test waits for a real thread") from None
+        return run
+
+    def _run(
+        self,
+        seed: int,
+        plan: Plan,
+        new_effects: Callable[[Simulation], Effects] | None,
+        *,
+        finds_escapes: bool,
+    ) -> Run:
+        __tracebackhide__ = True
+        simulation = Simulation(seed, plan, self._seconds, functools.partial(ClientProcess, "the test", 0))
+        simulation.cleanups.callback(self._resets.restore)
+        simulation.cleanups.callback(self._queues.restore)
+        simulation.on_open = twins.adopt if self._adopts else None
+        run = Run(simulation, effects=new_effects and new_effects(simulation))
+        if finds_escapes:
+            simulation.on_thread = Escapes(self._outside).watch_thread
+        elif run.effects is not None:
+            simulation.on_thread = functools.partial(sys.setprofile, run.effects.on_compiled_call)
+        with contextlib.ExitStack() as tracing:
+            if plan.has_parts or run.effects is not None:
+                simulation.tracer = Tracer(simulation, self._packages, run.effects)
+                tracing.enter_context(self.tracing())
+            with _running(simulation):
+                try:
+                    self._note_failure(run, self._play)
+                finally:
+                    self._note_failure(run, self._tear_down)
+        return run
+
+    def _note_failure(self, run: Run, play: Callable[[Simulation], None]) -> None:
+        __tracebackhide__ = True
+        simulation = run.simulation
+        try:
+            play(simulation)
+        except StuckError as stuck:
+            site = site_of(stuck.frame)
+            raise UnfitTestError(
+                f"seed {simulation.seed}: {stuck.thread.name} is stuck at {place_of(site)}: {report.source_of(site)}\n"
+                "It waits or loops outside the simulation, as for a library's lock or for a real socket. Create such "
+                "objects in the actor, or replace them with a model"
+            ) from None
+        except BaseException as error:
+            is_actors = error is simulation.scheduler.failure and not isinstance(error, UnfitTestError)
+            if not (is_failure(error) or is_actors):
+                raise
+            if run.failure is None:
+                run.failure = error
+                run.waits = tuple(report.waits(simulation))
+
+    def _play(self, simulation: Simulation) -> None:
+        __tracebackhide__ = True
+        world = ActorWorld(simulation, self._resets)
+        outcomes = simulation.outcomes
+        fixtures.store(self._keys, world.client.kv)
+        self._case.call(world)
+        if world.actors and not simulation.steps:
+            outcomes.has_begun_late = not outcomes.has_invariants
+            world.run()
+        simulation.scheduler.check(simulation.scheduler.main)
+        if (assertion := outcomes.unread_assertion()) is not None:
+            raise assertion
+
+    def _tear_down(self, simulation: Simulation) -> None:
+        """Run the ends of the set-ups, after those of the actors."""
+        __tracebackhide__ = True
+        if self._case.setups:
+            simulation.stop_actors()
+            self._case.teardown.close()
+
+
+def _variables_of(test: Any) -> object:
+    """Return the variables of a test's module, which may not be listed in `sys.modules`."""
+    return getattr(inspect.unwrap(test), "__globals__", None)
+
+
+@contextlib.contextmanager
+def _ignoring_interrupted_finalizers() -> Iterator[None]:
+    """Keep Python from reporting the exceptions that the end of a run causes in finalizers."""
+    previous_hook = sys.unraisablehook
+
+    def hook(unraisable: sys.UnraisableHookArgs) -> None:
+        if current.thread is not None:
+            scheduler = current.simulation.scheduler
+            # The test's failure is not lost, because the next step raises it again.
+            if scheduler.is_over or unraisable.exc_value is scheduler.failure:
+                return
+        previous_hook(unraisable)
+
+    sys.unraisablehook = hook
+    try:
+        yield
+    finally:
+        sys.unraisablehook = previous_hook
+
+
+@contextlib.contextmanager
+def _running(simulation: Simulation) -> Iterator[None]:
+    """Make the calling thread the test's main thread, and clean up after the run."""
+    scheduler = simulation.scheduler
+    # The garbage collector would run finalizers at steps that depend on earlier runs.
+    collects = gc.isenabled()
+    gc.disable()
+    become(simulation, scheduler.main)
+    try:
+        yield
+    finally:
+        become(simulation, None)
+        disabled = logging.root.manager.disable
+        logging.disable()
+        try:
+            simulation.close()
+            stdlib.drop_queued_work(scheduler.started)
+        finally:
+            logging.disable(disabled)
+            if collects:
+                gc.enable()

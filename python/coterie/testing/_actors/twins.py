@@ -1,0 +1,215 @@
+"""Gives each simulated process its own twin of a client, a lock or a queue that was opened outside of it.
+
+A program may open them at import, or in a fixture. In production each process would have its own. So for the time of a
+test, such an object becomes a stand-in: its class forwards each use by a simulated thread to the twin.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import gc
+import weakref
+from collections.abc import Callable, Iterator
+from types import MemberDescriptorType
+from typing import Any, NamedTuple, NoReturn
+
+from coterie._base import simulated
+from coterie._cluster.client.connections import Connection
+from coterie._cluster.connect import asynchronous, synchronous
+from coterie._cluster.recipes.caches.results import origins
+from coterie.exceptions import ConfigError
+from coterie.testing._actors import recipes
+from coterie.testing._actors.clients import is_simulated
+from coterie.testing._actors.objects import UNKNOWN, attribute_of, is_a
+
+# What anybody may read of a lock that another process holds.
+_STATE = frozenset({"name", "token", "key", "lost", "locked", "term", "permits"})
+# The special methods that are not forwarded.
+_KEPT = frozenset(
+    {
+        "__class__",
+        "__del__",
+        "__getattr__",
+        "__getattribute__",
+        "__hash__",
+        "__init__",
+        "__new__",
+        "__setattr__",
+    }
+)
+_CLIENTS = synchronous.Client, asynchronous.Client
+
+
+class _StandIn(NamedTuple):
+    reference: weakref.ref[Any]
+    #: The simulated process that uses the object itself, if any.
+    owner: object
+    #: Returns a new twin for the calling process.
+    opener: Callable[[], Any] | None
+
+
+# By the ids of the objects, because their own hashes may be those of their twins.
+_stand_ins: dict[int, _StandIn] = {}
+_connections = weakref.WeakSet[Any]()
+
+
+def _refuse() -> NoReturn:
+    raise ConfigError(
+        "this object was opened before the simulation or by another process, and cannot be opened again for this "
+        "one: open it in the actor, from a client"
+    )
+
+
+def _target(stand_in: object, name: str) -> object:
+    """Return the object that serves an attribute of a stand-in in the calling thread."""
+    if (process := simulated.current.process) is None:
+        for guard in simulated.guards:
+            guard()
+        return stand_in
+    entry = _stand_ins.get(id(stand_in))
+    if entry is None or entry.owner is process:
+        return stand_in
+    if entry.reference not in process.values:
+        if recipes.is_held(stand_in) and (name in _STATE or name.startswith("_")):
+            return stand_in
+        if entry.opener is None:
+            _refuse()
+        process.values[entry.reference] = entry.opener()
+    return process.values[entry.reference]
+
+
+class _Reference(weakref.ref[Any]):
+    """A weak reference that is equal only to itself."""
+
+    __eq__ = object.__eq__
+    __hash__ = object.__hash__
+
+
+@functools.cache
+def _stand_in_class(kind: type) -> type:
+    def getattribute(self: object, name: str) -> object:
+        target = self if name == "__class__" else _target(self, name)
+        # A member has attributes that its twin, a client, lacks.
+        if target is self or (is_a(target, _CLIENTS) and attribute_of(target, name) is UNKNOWN):
+            return kind.__getattribute__(self, name)  # type: ignore[call-arg,arg-type]
+        return getattr(target, name)
+
+    operators = {
+        name
+        for base in kind.__mro__[:-1]
+        for name, member in vars(base).items()
+        if _is_operator(name, member)
+    }
+    members: dict[str, object] = {name: _operator(kind, name) for name in operators}
+    members |= {"__getattribute__": getattribute, "__hash__": kind.__hash__}
+    return type(
+        kind.__name__,
+        (kind,),
+        members | {"__slots__": (), "__module__": kind.__module__, "__doc__": kind.__doc__},
+    )
+
+
+def _is_operator(name: str, member: object) -> bool:
+    is_method = is_a(member, (type(_is_operator), MemberDescriptorType))
+    return is_method and name.startswith("__") and name not in _KEPT
+
+
+def _operator(kind: type, name: str) -> Callable[..., object]:
+    def operate(self: Any, /, *args: object) -> object:
+        target = _target(self, name if name == "__repr__" else "")
+        return (
+            attribute_of(kind, name).__get__(self)(*args) if target is self else getattr(target, name)(*args)
+        )
+
+    return operate
+
+
+def stand_in(original: Any, opener: Callable[[], Any] | None, owner: object = None) -> None:
+    """Make an object forward to twins, which `opener` returns. Without one, other processes are refused."""
+    key = id(original)
+    if key not in _stand_ins:
+        _stand_ins[key] = _StandIn(_Reference(original, lambda _: _stand_ins.pop(key, None)), owner, opener)
+        kind: type = type(original)
+        object.__setattr__(original, "__class__", _stand_in_class(kind))
+
+
+def adopt(recipe: Any, client: Any) -> Any:
+    """Let other processes use twins of an object that the calling one has opened. Return the object."""
+    if (describe := recipes.describers().get(type(recipe))) is not None:
+        _stand_in_for_recipe(recipe, describe(recipe).opener, client, simulated.current.process)
+    return recipe
+
+
+def _stand_in_for_recipe(
+    recipe: object, opener: Callable[[Any], Any] | None, client: Any, owner: object
+) -> None:
+    connect = asynchronous.connect if recipes.is_asynchronous(recipe) else synchronous.connect
+    if opener is None:
+        stand_in(recipe, None, owner)
+    else:
+        stand_in(recipe, lambda: opener(connect() if client is None else client), owner)
+
+
+def _stand_in_for_client(client: Any) -> None:
+    connect: Callable[[], Any]
+    if client in origins:
+        connect = origins[client][1]
+    else:
+        module = synchronous if is_a(client, synchronous.Client) else asynchronous
+        connect = functools.partial(module.connect, timeout=vars(client)["_timeout"])
+    reference = weakref.ref(client)
+    stand_in(client.kv, lambda: connect().kv if (whole := reference()) is None else whole.kv)
+    stand_in(client, connect)
+
+
+class _GuardedConnection(Connection[Any]):
+    """Refuses simulated threads. The compiled client does that itself, but those of etcd or Redis do not."""
+
+    __slots__ = ()
+
+    def __getattribute__(self, name: str) -> Any:
+        if simulated.current.process is not None and name not in ("__class__", "origin"):
+            _refuse()
+        return super().__getattribute__(name)
+
+
+def _subclasses(kind: type) -> list[type]:
+    return [kind, *(each for subclass in type.__subclasses__(kind) for each in _subclasses(subclass))]
+
+
+def adopt_existing() -> None:
+    """Make stand-ins of all clients and their objects. Call it outside of a run."""
+    describers = recipes.describers()
+    wanted = {
+        id(kind) for kind in (Connection, *describers, *(it for each in _CLIENTS for it in _subclasses(each)))
+    }
+    objects = [each for each in gc.get_objects() if id(type(each)) in wanted]
+    # An object may be left from a constructor that has failed.
+    clients = [it for it in objects if is_a(it, _CLIENTS) and attribute_of(it, "members") is not UNKNOWN]
+    clients_by_core = {id(attribute_of(client, "_core")): client for client in clients}
+    for each in objects:
+        if type(each) is Connection:
+            each.__class__ = _GuardedConnection
+            _connections.add(each)
+        elif type(each) in describers:
+            with contextlib.suppress(AttributeError):
+                core, opener = describers[type(each)](each)
+                _stand_in_for_recipe(each, opener, clients_by_core.get(id(core)), None)
+    for client in clients:
+        if id(client) not in _stand_ins and not is_simulated(client):
+            _stand_in_for_client(client)
+
+
+@contextlib.contextmanager
+def installed() -> Iterator[None]:
+    """Let what exists already forward to twins during a ``with`` block."""
+    try:
+        adopt_existing()
+        yield
+    finally:
+        while _connections:
+            _connections.pop().__class__ = Connection
+        while _stand_ins:
+            if (each := _stand_ins.popitem()[1].reference()) is not None:
+                object.__setattr__(each, "__class__", type(each).__base__)
