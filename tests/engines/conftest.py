@@ -21,7 +21,7 @@ from consoles import pytest_configure  # noqa: F401 - a hook
 from kazoo.client import KazooClient
 from kazoo.handlers.threading import KazooTimeoutError
 from ports import free_ports
-from simulating import pytest_pyfunc_call  # noqa: F401 - a hook
+from simulating import nothing_is_saved, pytest_pyfunc_call, remarks, summaries  # noqa: F401 - for pytest
 from waiting import suspend
 
 from coterie._engine.engines import open_engine

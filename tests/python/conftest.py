@@ -10,7 +10,6 @@ import pkgutil
 import sys
 import uuid
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple
@@ -19,11 +18,10 @@ import pytest
 import threadpoolctl
 from consoles import pytest_configure  # noqa: F401 - a hook
 from hypothesis import HealthCheck, settings
-from simulating import SIMULATION, pytest_pyfunc_call  # noqa: F401 - a hook
+from simulating import SIMULATION, nothing_is_saved, pytest_pyfunc_call, remarks, summaries  # noqa: F401 - for pytest
 from systems import is_wine, skip_on_windows, wake_event_loops_each_second
 
 import coterie
-from coterie.testing import _options
 
 IS_LINUX_CI = sys.platform == "linux" and "CI" in os.environ
 POOL_TESTS = Path(__file__).with_name("pool").resolve(strict=True)
@@ -93,12 +91,6 @@ def tmp_path(tmp_path: Path) -> Iterator[Path]:
             with contextlib.suppress(OSError):
                 if Path(directory, name).lstat().st_size >= 1 << 20:
                     Path(directory, name).unlink()
-
-
-@pytest.fixture
-def nothing_is_saved(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Save no traces and pictures of worlds that are meant to fail."""
-    monkeypatch.setattr(_options, "current", replace(_options.current, artefacts=None))
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:

@@ -1,12 +1,60 @@
-"""Runs the tests that compare backends on the simulated cluster, too: as an actor, in a few orders."""
+"""Helpers for tests of actors, and a hook that runs the tests that compare backends on the simulated cluster, too."""
 
 import inspect
+import re
+from dataclasses import replace
 
 import pytest
 
 import coterie.testing
+from coterie.testing import _options
 
 SIMULATION = "simulation"
+calm = coterie.testing.actors(seeds=3, faults=[])
+
+
+@pytest.fixture
+def nothing_is_saved(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Save no traces and pictures of worlds that are meant to fail."""
+    monkeypatch.setattr(_options, "current", replace(_options.current, artefacts=None))
+
+
+@pytest.fixture
+def remarks(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The warnings about simulated tests that have proved little."""
+    monkeypatch.setattr(_options.current, "remarks", [])
+    return _options.current.remarks
+
+
+@pytest.fixture
+def summaries(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """What the tests of applications have tried."""
+    monkeypatch.setattr(_options.current, "summaries", [])
+    return _options.current.summaries
+
+
+def running(*functions, seconds=None):
+    """Return a test that only runs these actors."""
+
+    @calm
+    def test(world):
+        for function in functions:
+            world.start(function)
+        world.run(seconds)
+
+    return test
+
+
+def report_of(test, kind=AssertionError):
+    with pytest.raises(kind) as failure:
+        test()
+    return "\n".join([str(failure.value), *getattr(failure.value, "__notes__", ())])
+
+
+def replay_arguments(report):
+    """Return the arguments of `replay` that a report prints."""
+    call = re.search(r"(seed=.*)\)$", report, flags=re.MULTILINE)[1]
+    return eval(f"dict({call})", {"testing": coterie.testing})
 
 
 def pytest_pyfunc_call(pyfuncitem):
@@ -17,7 +65,7 @@ def pytest_pyfunc_call(pyfuncitem):
         pytest.skip("it needs real processes or servers")
     arguments = {name: pyfuncitem.funcargs[name] for name in inspect.signature(pyfuncitem.obj).parameters}
 
-    @coterie.testing.actors(seeds=2, faults=[], shrink=0)
+    @coterie.testing.actors(seeds=[0, 1], faults=[], shrink=0)
     def test(world):
         actor = world.start(lambda: pyfuncitem.obj(**arguments))
         world.run()

@@ -41,7 +41,7 @@ async def mail(client, log):
 def test_the_runs_of_these_seeds_are_known():
     digest = hashlib.sha256()
 
-    @actors(seeds=30)
+    @actors(seeds=range(30))
     def test(world):
         log = []
         for function in (count, mail, count):

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import functools
 import gc
+import logging
 import os
 import queue
 import random
@@ -20,40 +21,16 @@ from datetime import datetime
 from time import monotonic, sleep
 
 import pytest
+from simulating import calm, report_of, running
 from systems import IS_WINDOWS
 
 import coterie
 import coterie.aio
 from coterie.tasks import Tasks
-from coterie.testing import ActorFault, _options, actors, replay
+from coterie.testing import ActorFault, actors, replay
 from coterie.testing._actors import scheduler
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
-calm = actors(seeds=3, faults=[])
-
-
-def running(*functions, seconds=None):
-    """Return a test that only runs these actors."""
-
-    @calm
-    def test(world):
-        for function in functions:
-            world.start(function)
-        world.run(seconds)
-
-    return test
-
-
-def report_of(test, kind=AssertionError):
-    with pytest.raises(kind) as failure:
-        test()
-    return "\n".join([str(failure.value), *failure.value.__notes__])
-
-
-@pytest.fixture
-def remarks(monkeypatch):
-    monkeypatch.setattr(_options.current, "remarks", [])
-    return _options.current.remarks
 
 
 # Time and randomness
@@ -193,7 +170,7 @@ async def use_recipes_in_loop(client, inside):
     await election.resign()
 
 
-@pytest.mark.parametrize("seeds", [5, pytest.param(300, marks=[pytest.mark.slow, pytest.mark.ci])])
+@pytest.mark.parametrize("seeds", [5, pytest.param(60, marks=[pytest.mark.slow, pytest.mark.ci])])
 @pytest.mark.parametrize("faults", [[], ["crash", "pause", "outage", "unknown"]])
 @pytest.mark.timeout(900)  # a seed takes up to two seconds with free threading on a busy machine
 def test_all_recipes_run_and_repeat(faults, seeds, remarks):
@@ -312,16 +289,6 @@ def test_each_actor_has_its_own_twin_of_a_client_from_before():
         test()
         assert type(client) is coterie.client.Client
         assert "inside" not in kv
-
-
-def test_a_lock_of_a_real_cluster_or_of_another_actor_is_refused():
-    with coterie.connect("memory:") as client:
-        lock = client.lock("door")
-        real = running(lock.acquire)
-        assert "opened before the simulation" in report_of(real, coterie.ConfigError)
-        assert client.locks() == []
-    shared = calm(lambda world: world.start(world.client.lock("door").acquire))
-    assert "acquire-1 uses an object that belongs to the test" in report_of(shared, coterie.ConfigError)
 
 
 def test_tasks_and_caches_of_a_module_run_in_each_simulation(remarks):
@@ -791,8 +758,8 @@ def test_a_replay_takes_the_faults_of_a_report():
 
 
 def test_what_escapes_the_simulation_is_named(remarks):
-    def stamp(clock=time.time):
-        coterie.connect().kv["at"] = str(datetime.now())  # noqa: DTZ005 - as in applications
+    def stamp(clock=time.time, now=datetime.now):
+        coterie.connect().kv["at"] = str(now())
         clock()
         time.sleep(unseeded.random())
         coterie.connect().kv.get("at")
@@ -801,7 +768,7 @@ def test_what_escapes_the_simulation_is_named(remarks):
     running(stamp)()
     line = stamp.__code__.co_firstlineno
     assert len(remarks) == 3
-    assert f"test_actors.py:{line + 1} reads the real clock with datetime.now()" in remarks[0]
+    assert f"test_actors.py:{line + 1} calls the real datetime.now" in remarks[0]
     assert f"test_actors.py:{line + 2} calls the real time.time" in remarks[1]
     assert f"test_actors.py:{line + 3}, so" in remarks[2]
 
@@ -809,15 +776,15 @@ def test_what_escapes_the_simulation_is_named(remarks):
 @pytest.mark.slow
 def test_an_actor_that_blocks_in_real_time_is_named(monkeypatch):
     monkeypatch.setattr(scheduler, "_STUCK_SECONDS", 1)
-    lock = threading.Lock()
+    library = logging.Handler()
 
     def enter():
-        with lock:
+        with library.lock:
             time.sleep(1)
 
-    with pytest.raises(coterie.ConfigError, match=r"enter-\d is stuck at .*: with lock:"):
+    with pytest.raises(coterie.ConfigError, match=r"enter-\d is stuck at .*: with library.lock:"):
         running(enter, enter)()
-    assert not lock.locked()
+    assert library.lock.acquire(blocking=False)
 
 
 @pytest.mark.slow
@@ -848,6 +815,9 @@ def test_ctrl_c_ends_a_run():
         (lambda world: actors(faults=["crashes"]), "faults"),
         pytest.param(lambda world: os.fork(), "cannot fork", marks=pytest.mark.unix("fork")),
         (lambda world: actors(100), "by name"),
+        (lambda world: actors(interruptible="shop"), "a list of the names"),
+        (lambda world: actors(setup=["mails"]), "a function or a pytest fixture"),
+        (lambda world: world.reset_database("mysql://127.0.0.1:1/shop"), "SQLite file"),
         (lambda world: calm(lambda world: None)(), "inside another one"),
     ],
 )

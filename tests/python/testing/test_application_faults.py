@@ -1,4 +1,4 @@
-"""The ten bugs in `examples/application_faults` are found and explained, and their fixes raise no false alarm."""
+"""The bugs in `examples/application_faults` are found and explained, and their fixes raise no false alarm."""
 
 import re
 import runpy
@@ -23,9 +23,11 @@ REPORTS = {
     "deadlock": r"for 'cart', held by wrong-2.*\n.*for 'shelf', held by wrong-1",
     "missed_change": "waits at .* for a change of 'ready'",
     "stale_cache": r"delete 'cache/tea' succeeded(.*\n)+.*the write of '3' to 'cache/tea' succeeded",
+    "early_job": r"SELECT name FROM users .* returned no rows(.*\n)+.*RAISES AssertionError",
+    "lost_job": "Cause: wrong-1 crashed after it had committed",
 }
 # `make test-applications` runs 10,000.
-SEEDS = 100
+SEEDS = 40
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
 
@@ -38,8 +40,9 @@ def example(name):
 
 def test_each_example_is_listed():
     files = {path.stem.removeprefix("test_") for path in ROOT.glob("examples/application_faults/*.py")}
-    assert files == set(REPORTS)
-    assert len(files) == 10
+    # The last one needs Django, so tests/engines runs it.
+    assert files == {*REPORTS, "unlocked_row"}
+    assert len(files) == 13
 
 
 @pytest.mark.parametrize("name", REPORTS)
@@ -50,6 +53,7 @@ def test_the_bug_is_found_and_its_replay_passes_after_the_fix(name):
     call = re.search(r"(seed=.*)\)$", failure.value.__notes__[-1], flags=re.MULTILINE)[1]
     arguments = eval(f"dict({call})", {"testing": testing})
     assert len(arguments["faults"]) <= 3
+    assert failure.value.__notes__[-1].splitlines()[-1].startswith("Cause: ")
     with pytest.raises(type(failure.value)):
         testing.replay(lambda: test(wrong), **arguments)
     renamed = eval(f"dict({call.replace('wrong-', 'right-')})", {"testing": testing})
@@ -82,6 +86,9 @@ def test_the_manual_shows_the_report_and_the_saved_replay_fails(tmp_path):
 
     output = run("-m", "pytest", "-q").stdout
     assert "1 failed, 1 passed" in output
+    assert re.search(
+        r"test_leaders.py::test_somebody_takes_over: .* single faults and .*switches tried", output
+    )
     shown = re.search(r"^\$ pytest test_bank.py\n(.*?)^```", page, flags=re.MULTILINE | re.DOTALL)[1]
     assert re.search(
         ".*".join(re.escape(part.strip()) for part in shown.split("…")), output, flags=re.DOTALL

@@ -9,6 +9,7 @@ from coterie.testing._actors.report import Row
 
 # The sentence names at most this many faults.
 _FAULTS_MAX = 3
+_LATE = "got an answer late"
 # The beginnings of a fault's row, and how the sentence says them.
 _VERBS = {
     "CRASHES": "crashed",
@@ -16,7 +17,7 @@ _VERBS = {
     "IS PAUSED": "was paused",
     "IS CUT OFF": "was cut off",
     "LETS THE OTHERS RUN": "was held up",
-    "GETS ITS ANSWER LATE": "got an answer late",
+    "GETS ITS ANSWER LATE": _LATE,
     "LOSES THE ANSWER TO ITS NEXT WRITE": "lost the answer to a write that took effect",
     "LOSES ITS NEXT WRITE": "lost a write",
     "LOSES": "lost a lock",
@@ -47,22 +48,37 @@ def _clause(rows: Sequence[Row], index: int) -> str:
     verb = next((verb for start, verb in _VERBS.items() if row.is_fault and text.startswith(start)), "")
     if not verb:
         return ""
-    clause = f"{row.thread} {verb}"
-    earlier = next((it for it in reversed(rows[:index]) if it.thread == row.thread and it.deeds), None)
-    if earlier is not None and not verb.startswith("lost"):
-        clause += f" after it had {earlier.deeds[-1].text} at {place_of(earlier.site)}"
-    elif row.site is not None:
-        clause += f" at {place_of(row.site)}"
+    if verb.startswith("lost"):
+        return f"{row.thread} {verb}{_at(row)}"
+    deeds = [(deed, it) for it in rows[:index] if it.thread == row.thread for deed in it.deeds]
+    if verb in _ENDINGS:
+        # What a process has read dies with it.
+        deeds = [each for each in deeds if each[0].is_write]
+    since = f" after it had {deeds[-1][0].text}{_at(deeds[-1][1])}" if deeds else ""
     later = rows[index + 1 :]
     if verb in _ENDINGS:
-        has_run_again = any(it.thread == row.thread and it.deeds for it in later)
-        return f"{clause}, and {'ran again' if has_run_again else 'never finished'}"
-    # The other tasks of an event loop have the same thread.
-    is_task = verb == "got an answer late"
-    for other in later:
-        if other.thread == row.thread and other.deeds and not is_task:
+        return f"{row.thread} {verb}{since}{_left_undone(row, later)}"
+    return f"{row.thread} {verb}{since or _at(row)}{_meanwhile(row, later, is_task=verb == _LATE)}"
+
+
+def _at(row: Row) -> str:
+    return f" at {place_of(row.site)}" if row.site else ""
+
+
+def _left_undone(crash: Row, later: Sequence[Row]) -> str:
+    actor = crash.thread.partition("/")[0]
+    if any(row.thread.partition("/")[0] == actor and row.deeds for row in later):
+        return ", and was started again"
+    return f", and never finished {place_of(crash.site) or 'its work'}"
+
+
+def _meanwhile(fault: Row, later: Sequence[Row], *, is_task: bool) -> str:
+    """Name the first write of another thread. The other tasks of an event loop have the same thread."""
+    for row in later:
+        if row.thread == fault.thread and row.deeds and not is_task and "IS CUT OFF" not in fault.text:
             break
-        if writes := [deed for deed in other.deeds if deed.is_write]:
-            name = "another task" if other.thread == row.thread else other.thread
-            return f"{clause}, until {name} had {writes[0].text} at {place_of(other.site)}"
-    return clause
+        writes = [deed for deed in row.deeds if deed.is_write]
+        if writes and (is_task or row.thread != fault.thread):
+            name = "another task" if row.thread == fault.thread else row.thread
+            return f", until {name} had {writes[0].text}{_at(row)}"
+    return ""

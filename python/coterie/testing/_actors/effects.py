@@ -17,7 +17,7 @@ from types import FrameType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 from coterie.testing._actors.accesses import Access, access_of, callee_of, paths_in, reader_of, rebound_names
-from coterie.testing._actors.events import Event, Site
+from coterie.testing._actors.events import Event, Site, site_of
 from coterie.testing._actors.objects import (
     COLLECTIONS,
     UNKNOWN,
@@ -246,9 +246,10 @@ class Effects:
         value = access.values[-1]
         if value is UNKNOWN or is_a(value, (type, ModuleType)) or not _is_plain(value):
             return
-        site = self._positions[thread].statement.step.site
+        site = self._positions[thread].statement.step.site or site_of(frame)
         expression = ast.unparse(access.path.nodes[len(access.values) - 1])
-        if not access.may_write:
+        is_only_passed = len(access.path.nodes) == 1 and not access.is_global
+        if not (access.may_write or is_only_passed):
             self._simulation.events.append(self._event(thread, "read", site, expression, shown(value)))
         self._values.pop(expression, None)
         self._values[expression] = _Value(

@@ -127,7 +127,7 @@ def _switch(point: Point, end: int) -> ActorFault:
 
 def _outlasting(ttl: float) -> float:
     """Return how long it takes for a lease to end, and for another actor to use its lock."""
-    return 1.5 * ttl + 1
+    return 1.5 * ttl + 5
 
 
 def _faults_at(

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 from coterie._cluster.client.synchronous.keyvalue import KeyValue
 from coterie.testing import _stores
+
+# From this number on, the `lease` of an entry stands for its deadline, and not for a lease of a process.
+_FIRST_DEADLINE = 1 << 62
 
 
 class StoredKey(NamedTuple):
@@ -31,9 +35,10 @@ def stored_keys(clients: Iterable[Any]) -> list[StoredKey]:
 
 def _keys_of(client: object, kv: KeyValue) -> Iterator[StoredKey]:
     for entry in sorted(kv.range(""), key=lambda entry: entry.create_revision):
-        ttl = kv.ttl(entry.key)
-        if (ttl or not entry.lease) and _stores.is_for_this_test(client, entry.mod_revision):
-            yield StoredKey(entry.key, entry.value, ttl or None, entry.create_revision)
+        if 0 < entry.lease < _FIRST_DEADLINE or not _stores.is_for_this_test(client, entry.mod_revision):
+            continue
+        if ttl := kv.ttl(entry.key):
+            yield StoredKey(entry.key, entry.value, None if math.isinf(ttl) else ttl, entry.create_revision)
 
 
 def store(keys: list[StoredKey], kv: KeyValue) -> None:

@@ -149,12 +149,14 @@ class _PlainRepr(reprlib.Repr):
             return self.repr_dict(dict(itertools.islice(dict.items(x), _ITEMS_MAX)), level)
         if is_a(x, (set, frozenset)):
             return f"{{{self.repr_list(sorted(_items(x), key=lambda it: self.repr1(it, 1)), level)[1:-1]}}}"
+        if is_a(x, tuple):
+            return self.repr_tuple(tuple(_items(x)), level)
+        if is_a(x, list) and (length := list.__len__(x)) > self.maxlist:
+            # The last items are the new ones.
+            last = self.repr_list(list.__getitem__(x, slice(-3, None)), level)
+            return f"[… {length - 3} more, {last[1:]}"
         if is_a(x, COLLECTIONS):
-            return (
-                self.repr_tuple(tuple(_items(x)), level)
-                if is_a(x, tuple)
-                else self.repr_list(_items(x), level)
-            )
+            return self.repr_list(_items(x), level)
         return f"<{type(x).__name__}>"
 
 

@@ -102,7 +102,7 @@ def _deed_of(event: Event) -> Deed | None:
         return None
     if event.is_internal:
         note = _recipe_note(name, outcome)
-        text = note.replace("took", "taken", 1) if name == "take_item" else "stored a change"
+        text = note.replace("took", "taken", 1) if name == "take_item" else f"run `{source_of(event.site)}`"
         return Deed(text, is_write=True) if note else None
     key = shown(event.arguments[0]) if event.arguments else ""
     text = ""

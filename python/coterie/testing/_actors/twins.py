@@ -11,7 +11,7 @@ import functools
 import gc
 import weakref
 from collections.abc import Callable, Iterator
-from types import MemberDescriptorType
+from types import FunctionType, MemberDescriptorType
 from typing import Any, NamedTuple, NoReturn
 
 from coterie._base import simulated
@@ -21,10 +21,10 @@ from coterie._cluster.recipes.caches.results import origins
 from coterie.exceptions import ConfigError
 from coterie.testing._actors import recipes
 from coterie.testing._actors.clients import is_simulated
-from coterie.testing._actors.objects import UNKNOWN, attribute_of, is_a
+from coterie.testing._actors.objects import UNKNOWN, attribute_of, attributes_of, is_a
 
 # What anybody may read of a lock that another process holds.
-_STATE = frozenset({"name", "token", "key", "lost", "locked", "term", "permits"})
+_STATE = frozenset({"name", "token", "key", "lost", "locked", "term", "permits", "__repr__"})
 # The special methods that are not forwarded.
 _KEPT = frozenset(
     {
@@ -71,12 +71,19 @@ def _target(stand_in: object, name: str) -> object:
     if entry is None or entry.owner is process:
         return stand_in
     if entry.reference not in process.values:
-        if recipes.is_held(stand_in) and (name in _STATE or name.startswith("_")):
-            return stand_in
-        if entry.opener is None:
+        is_held = recipes.is_held(stand_in)
+        if is_held and name in _STATE:
+            return _plain_copy(stand_in)
+        if is_held or entry.opener is None:
             _refuse()
         process.values[entry.reference] = entry.opener()
     return process.values[entry.reference]
+
+
+def _plain_copy(stand_in: object) -> object:
+    kind: Any = type(stand_in).__base__
+    vars(copy := object.__new__(kind)).update(attributes_of(stand_in))
+    return copy
 
 
 class _Reference(weakref.ref[Any]):
@@ -89,7 +96,11 @@ class _Reference(weakref.ref[Any]):
 @functools.cache
 def _stand_in_class(kind: type) -> type:
     def getattribute(self: object, name: str) -> object:
-        target = self if name == "__class__" else _target(self, name)
+        # A client's `kv` is a stand-in itself. A method in the object's own attributes is a mock, which all must see.
+        is_own = name in ("__class__", "kv") or (
+            name in attributes_of(self) and is_a(attribute_of(kind, name), FunctionType)
+        )
+        target = self if is_own else _target(self, name)
         # A member has attributes that its twin, a client, lacks.
         if target is self or (is_a(target, _CLIENTS) and attribute_of(target, name) is UNKNOWN):
             return kind.__getattribute__(self, name)  # type: ignore[call-arg,arg-type]
@@ -111,13 +122,13 @@ def _stand_in_class(kind: type) -> type:
 
 
 def _is_operator(name: str, member: object) -> bool:
-    is_method = is_a(member, (type(_is_operator), MemberDescriptorType))
+    is_method = is_a(member, (FunctionType, MemberDescriptorType))
     return is_method and name.startswith("__") and name not in _KEPT
 
 
 def _operator(kind: type, name: str) -> Callable[..., object]:
     def operate(self: Any, /, *args: object) -> object:
-        target = _target(self, name if name == "__repr__" else "")
+        target = _target(self, name)
         return (
             attribute_of(kind, name).__get__(self)(*args) if target is self else getattr(target, name)(*args)
         )
@@ -159,7 +170,12 @@ def _stand_in_for_client(client: Any) -> None:
         module = synchronous if is_a(client, synchronous.Client) else asynchronous
         connect = functools.partial(module.connect, timeout=vars(client)["_timeout"])
     reference = weakref.ref(client)
-    stand_in(client.kv, lambda: connect().kv if (whole := reference()) is None else whole.kv)
+
+    def own_kv() -> object:
+        twin: Any = connect() if (whole := reference()) is None else _target(whole, "kv")
+        return twin.kv
+
+    stand_in(client.kv, own_kv)
     stand_in(client, connect)
 
 

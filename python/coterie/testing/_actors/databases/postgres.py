@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import gc
 import inspect
 import weakref
 from collections.abc import Callable, Iterator
@@ -64,8 +63,6 @@ class _Adapter:
         self._observers: dict[Address, Any] = {}
         # The connections that actors have opened.
         self._opened = weakref.WeakSet[Any]()
-        # Those whose sessions were ended, although the application has not closed them.
-        self._ended = weakref.WeakSet[Any]()
         # The event of each connection's running statement.
         self._events: dict[int, Event | None] = {}
 
@@ -73,7 +70,6 @@ class _Adapter:
         psycopg = import_module("psycopg")
         for kind in (psycopg.Connection, psycopg.AsyncConnection):
             yield kind, "__init__", self._opening(kind.__init__)
-            yield kind, "cursor", self._reopening(kind.cursor)
         yield psycopg.Connection, "wait", self._waiting(psycopg.Connection.wait)
         yield psycopg.AsyncConnection, "wait", self._awaiting(psycopg.AsyncConnection.wait)
         commit = functools.partial(_end_of_transaction, "COMMIT")
@@ -100,11 +96,6 @@ class _Adapter:
     def close(self) -> None:
         for observer in self._observers.values():
             observer.close()
-        if self._ended:
-            gc.collect()
-        # A module has kept these, and later tests will use them.
-        for connection in [*self._ended]:
-            borrowed.reconnect(connection)
 
     def _opening(self, real: Callable[..., None]) -> Callable[..., None]:
         @functools.wraps(real)
@@ -120,16 +111,6 @@ class _Adapter:
             self._session_of(connection)
 
         return init
-
-    def _reopening(self, real: Callable[..., object]) -> Callable[..., object]:
-        @functools.wraps(real)
-        def cursor(connection: Any, /, *args: object, **named: object) -> object:
-            if connection in self._ended and not (current.thread and current.simulation.scheduler.is_over):
-                self._ended.discard(connection)
-                borrowed.reconnect(connection)
-            return real(connection, *args, **named)
-
-        return cursor
 
     def _sessions(self) -> Sessions:
         simulation = current.simulation
@@ -160,19 +141,19 @@ class _Adapter:
         if session.process is process and not session.connection.closed:
             session.free_locks()
             if session.connection.closed and session.connection in self._opened:
-                self._ended.add(session.connection)
+                _reconnect_on_use(session.connection)
             sessions.settle()
 
     def _end_run(self, sessions: Sessions) -> None:
         for session in sessions.by_pid.values():
             if session.connection in self._opened and not session.connection.closed:
                 session.end()
-                self._ended.add(session.connection)
+                _reconnect_on_use(session.connection)
         sessions.by_pid.clear()
 
     def _closing(self, connection: Any) -> tuple[Any, str, Any]:
         """Free the locks now, because the server would notice the end of the connection at a time of its own."""
-        self._ended.discard(connection)
+        vars(connection).pop("cursor", None)
         if (
             not connection.closed
             and self._takes_part(connection)
@@ -279,6 +260,21 @@ class _Adapter:
             return results[0]
 
         return wait
+
+
+def _reconnect_on_use(connection: Any) -> None:
+    """Let a connection whose session was ended work again, because a module may have kept it for later runs and tests."""
+    reference = weakref.ref(connection)
+
+    def cursor(*args: object, **named: object) -> object:
+        connection: Any = reference()
+        if current.thread is not None and current.simulation.scheduler.is_over:
+            raise Ended
+        del connection.cursor
+        borrowed.reconnect(connection)
+        return connection.cursor(*args, **named)
+
+    connection.cursor = cursor
 
 
 def _nothing() -> None:

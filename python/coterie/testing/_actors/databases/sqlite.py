@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
+import re
 import sqlite3
 import weakref
 from collections.abc import Callable, Iterator
@@ -20,6 +21,8 @@ _PARAMETERS = "database", "timeout", "detect_types", "isolation_level", "check_s
 _DEFAULT_TIMEOUT = 5.0
 # The errors that mean that another connection holds a lock. The last is for a database in shared memory.
 _BUSY = frozenset({sqlite3.SQLITE_BUSY, sqlite3.SQLITE_BUSY_RECOVERY, sqlite3.SQLITE_LOCKED_SHAREDCACHE})
+# A query without a table, as Django sends on each new connection.
+_CALCULATION = re.compile(r"\s*SELECT\b(?!.*\bFROM\b).*", re.IGNORECASE | re.DOTALL)
 _OPENING = frozenset({"BEGIN", "SAVEPOINT", "RELEASE"})
 _CLOSING = frozenset({"COMMIT", "END", "RELEASE"})
 # A lock may also be freed without a statement, as when a cursor is dropped. So a waiting thread tries again this often.
@@ -121,6 +124,7 @@ class _Connection(sqlite3.Connection):
         return False
 
     def close(self) -> None:
+        self.free_locks()  # SQLite would keep them as long as a traceback refers to a cursor
         super().close()
         if current.thread is not None:
             _note_end(current.simulation)
@@ -147,7 +151,8 @@ class _Connection(sqlite3.Connection):
         if simulation.scheduler.is_over:
             raise Ended  # a `finally` block of a process that has crashed must not write
         # The test's own connection is part of a model, even if actors use it.
-        event = statements.begin(thread, sql, parameters) if self._opener.host else None
+        is_effect = self._opener.host and not _CALCULATION.fullmatch(sql)
+        event = statements.begin(thread, sql, parameters) if is_effect else None
         if thread.process.host and not self._opener.host:
             simulation.note_escape(site_of(inspect.currentframe()), statements.SHARED_CONNECTION)
         keyword = statements.keyword_of(sql)

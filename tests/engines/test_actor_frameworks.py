@@ -1,0 +1,147 @@
+"""FastAPI and Django applications run as actors, with the fixtures that their teams have."""
+
+import asyncio
+import contextlib
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import fastapi
+import httpx
+import pytest
+from fastapi.testclient import TestClient
+from simulating import report_of
+
+import coterie
+import coterie.aio
+from coterie.testing import actors
+
+pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("nothing_is_saved")]
+
+
+def new_app(client, url, secret):
+    @contextlib.asynccontextmanager
+    async def lifespan(app):
+        async with coterie.aio.connect(url, secret=secret) as app.state.client:
+            app.state.lock = app.state.client.lock("seat")
+            yield
+
+    app = fastapi.FastAPI(lifespan=lifespan)
+
+    @app.post("/plain/wrong")
+    def plain_wrong():
+        return "seat" not in client.kv and bool(client.kv.put("seat", "sold"))
+
+    @app.post("/plain/right")
+    def plain_right():
+        return bool(client.kv.compare_and_swap("seat", None, "sold"))
+
+    @app.post("/async/wrong")
+    async def async_wrong():
+        kv = app.state.client.kv
+        return await kv.get("seat") is None and bool(await kv.put("seat", "sold"))
+
+    @app.post("/async/right")
+    async def async_right():
+        async with app.state.lock:
+            return await async_wrong()
+
+    return app
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with coterie.Cluster(1) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def app(cluster):
+    with cluster.connect() as client:
+        yield new_app(client, cluster.url, cluster.secret)
+        assert len(client.kv) == 0
+
+
+def check_sales(world, buy):
+    customers = [world.start(buy) for _ in range(2)]
+    world.run()
+    results = [customer.result for customer in customers if customer.state == "returned"]
+    assert sum(results) <= 1
+    assert len(results) < 2 or sum(results) == 1
+
+
+@pytest.mark.parametrize("endpoint", ["plain", "async"])
+@pytest.mark.parametrize("entered_by", ["fixture", "test", "actor"])
+def test_a_race_in_an_endpoint_is_found_and_its_fix_passes(app, endpoint, entered_by):
+    def buy(http, path):
+        with TestClient(app) if entered_by == "actor" else contextlib.nullcontext(http) as own:
+            return own.post(path).json()
+
+    @actors(seeds=8, faults=["crash"], shrink=0)
+    def test(world, http, path):
+        with TestClient(app) if entered_by == "test" else contextlib.nullcontext(http) as own:
+            check_sales(world, lambda: buy(own, path))
+
+    with TestClient(app) if entered_by == "fixture" else contextlib.nullcontext() as http:
+        test(http, f"/{endpoint}/right")
+        test = actors(seeds=8, faults=[])(test.__wrapped__)
+        assert "had written 'sold' to 'seat'" in report_of(lambda: test(http, f"/{endpoint}/wrong"))
+
+
+@pytest.mark.parametrize("endpoint", ["plain", "async"])
+def test_concurrent_requests_in_one_process_race(app, endpoint):
+    async def serve(path):
+        transport = httpx.ASGITransport(app)
+        async with (
+            app.router.lifespan_context(app),
+            httpx.AsyncClient(transport=transport, base_url="http://shop") as http,
+        ):
+            return await asyncio.gather(http.post(path), http.post(path))
+
+    @actors(seeds=8, faults=[], shrink=0)
+    def test(world, path):
+        server = world.start(serve, path)
+        world.run()
+        assert sum(response.json() for response in server.result) == 1
+
+    test(f"/{endpoint}/right")
+    assert report_of(lambda: test(f"/{endpoint}/wrong"))
+
+
+def run_site(directory, **variables):
+    shutil.copytree(Path(__file__).with_name("actor_site"), directory, dirs_exist_ok=True)
+    variables = os.environ | variables | {"DJANGO_SETTINGS_MODULE": "shop.settings"}
+    for command in (
+        ["pytest", "-q", "check_with_pytest.py"],
+        ["django", "test", "check_with_django", "--noinput"],
+    ):
+        result = subprocess.run(
+            [sys.executable, "-m", *command],
+            cwd=directory,
+            env=variables,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_a_django_site_runs_on_sqlite(tmp_path):
+    run_site(tmp_path)
+
+
+def run_example(directory, **variables):
+    example = Path(__file__).parents[2] / "examples/application_faults/test_unlocked_row.py"
+    command = [sys.executable, "-m", "pytest", "-q", "--coterie-seeds=20", shutil.copy(example, directory)]
+    variables = {name: value for name, value in os.environ.items() if name != "TEST_DATABASE_URL"} | variables
+    result = subprocess.run(
+        command, cwd=directory, env=variables, capture_output=True, text=True, check=False
+    )
+    assert "1 failed, 1 passed" in result.stdout
+    assert "had run UPDATE shop_product" in result.stdout
+
+
+def test_the_example_runs_on_sqlite(tmp_path):
+    run_example(tmp_path)
