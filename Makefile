@@ -383,7 +383,7 @@ worlds: ## standard worlds with new seeds (WORLDS="--count 10000", or "--budget 
 	$(CARGO) run --quiet --locked --release --example worlds -- --from $(WORLDS_FROM) $(WORLDS)
 
 .PHONY: test-applications
-test-applications: set-up-tests wheel ## the ten bugs of examples/application_faults, and 10,000 seeds of each fix
+test-applications: set-up-tests wheel ## the bugs of examples/application_faults, and 10,000 seeds of each fix
 	$(BIN)/python benches/bench_actors.py --seeds 10000
 
 SECONDS ?= 1800

@@ -423,6 +423,22 @@ def test_a_race_between_the_threads_of_one_actor_is_found():
     assert_replays(test)
 
 
+@pytest.mark.parametrize("kind", ["Lock", "RLock", "Semaphore"])
+def test_a_switch_comes_between_two_locks_of_one_statement(kind):
+    def enter(first, second):
+        with first, second:
+            pass
+
+    @actors(seeds=10, faults=[])
+    def test(world):
+        locks = [getattr(threading, kind)() for _ in range(2)]
+        world.start(enter, *locks)
+        world.start(enter, *reversed(locks))
+        world.run()
+
+    assert assert_replays(test, coterie.InvariantViolated).endswith("then the test waited forever.")
+
+
 def test_the_use_of_a_file_is_an_effect(tmp_path, summaries):
     name = str(tmp_path / "count")
 

@@ -170,7 +170,7 @@ def test_the_runs_begin_with_the_keys_in_memory():
             assert client.counter("tickets").add() == 6
             with client.queue("mails").get() as mail:
                 assert mail.value == b"first"
-            assert world.client.lock("door").acquire(blocking=False)
+            assert world.client.locks() == []
 
         test()
         assert client.kv["stock"] == b"1"

@@ -28,7 +28,7 @@ import coterie
 import coterie.aio
 from coterie.tasks import Tasks
 from coterie.testing import ActorFault, actors, replay
-from coterie.testing._actors import scheduler
+from coterie.testing._actors import scheduler, watchdog
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
 
@@ -785,6 +785,21 @@ def test_an_actor_that_blocks_in_real_time_is_named(monkeypatch):
     with pytest.raises(coterie.ConfigError, match=r"enter-\d is stuck at .*: with library.lock:"):
         running(enter, enter)()
     assert library.lock.acquire(blocking=False)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(IS_WINDOWS, reason="Ctrl-C does not end a wait for a queue there")
+def test_a_test_that_blocks_in_real_time_is_named(monkeypatch):
+    monkeypatch.setattr(watchdog, "_STUCK_SECONDS", 1)
+    results = queue.SimpleQueue()
+
+    @calm
+    def test(world):
+        world.start(results.put, "done")
+        results.get()
+
+    with pytest.raises(coterie.ConfigError, match=r"the test is stuck at .*: results.get\(\)"):
+        test()
 
 
 @pytest.mark.slow

@@ -34,6 +34,10 @@ if sys.platform == "win32":
         """End a process at once."""
         os.kill(pid, signal.SIGTERM)  # this calls `TerminateProcess`
 
+    def interrupt_main_thread() -> None:
+        """Act as Ctrl-C does, for this process alone. That does not end a wait for a lock or a socket."""
+        signal.raise_signal(signal.SIGINT)
+
     def block_in_thread() -> None:
         """Do nothing, because Windows starts a new thread for each signal."""
 
@@ -103,6 +107,10 @@ else:
     def kill(pid: int) -> None:
         """End a process at once."""
         os.kill(pid, signal.SIGKILL)
+
+    def interrupt_main_thread() -> None:
+        """Act as Ctrl-C does, for this process alone."""
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
 
     def block_in_thread() -> None:
         """Leave all signals to the other threads."""

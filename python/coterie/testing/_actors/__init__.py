@@ -10,7 +10,7 @@
 #   databases  module_state         SQLite and PostgreSQL; locks, queues and executors from before the test
 #   twins  outside  fixtures        clients and their objects from before the test; real threads; keys from before it
 #   clients  patches  recipes       the clients of actors; simulated clocks, locks, threads; opens an object again
-#   cores                           makes each request a step
+#   cores  watchdog                 makes each request a step; ends a test whose own thread is stuck
 #   simulation                      steps: records them, and applies their faults
 #   leases  objects                 what a fault must outlast; looks into the user's objects
 #   plans  statements  monitoring   which fault strikes at which step; the user's source; the interpreter's events

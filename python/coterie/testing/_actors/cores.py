@@ -168,6 +168,10 @@ class SimulatedCore:
         __tracebackhide__ = True
         simulation = self.simulation
         thread = self.thread()
+        if to is not None and type(to[1].get_loop()).__module__.startswith("uvloop"):
+            raise ConfigError(
+                "uvloop cannot wait in simulated time: use asyncio.run or asyncio.new_event_loop"
+            )
         site, is_internal = simulation.locate(thread)
         simulation.step(thread, site, name, write_timeout)
         event = Event(simulation.scheduler.now, thread.name, "request", site, name, arguments, is_internal)

@@ -24,7 +24,7 @@ from coterie.testing._actors import twins
 from coterie.testing._actors.objects import COLLECTIONS, attribute_of, contents_of, is_a, is_users
 from coterie.testing._actors.patches import replacing
 from coterie.testing._actors.scheduler import Process, Thread
-from coterie.testing._actors.simulation import current
+from coterie.testing._actors.simulation import before_lock, current
 
 #: An object, its holder, and its key there.
 Found = tuple[Any, Any, Any]
@@ -88,6 +88,7 @@ class _ModuleLock:
             return True
         if not blocking and self._holds:
             return False
+        before_lock()
         simulation = current.simulation
         end = threading.TIMEOUT_MAX if timeout < 0 else time.monotonic() + timeout
         is_free = functools.partial(self._is_free_for, thread.process)

@@ -32,7 +32,7 @@ from coterie._base.system import loops, trees
 from coterie.exceptions import ConfigError
 from coterie.testing._actors.events import site_of
 from coterie.testing._actors.scheduler import EPOCH, SECOND, Thread, nanoseconds
-from coterie.testing._actors.simulation import current
+from coterie.testing._actors.simulation import before_lock, current
 
 #: An object, the name of one of its attributes, and the value for the time of a test.
 Replacement = tuple[object, str, object]
@@ -97,6 +97,7 @@ class _Lock:
         __tracebackhide__ = True
         if (thread := current.thread) is None or not blocking:
             return self._real.acquire(blocking, timeout)
+        before_lock()
         scheduler = current.simulation.scheduler
         end = None if timeout < 0 else scheduler.now + nanoseconds(timeout)
         # Another thread may take the lock between the end of a wait and the next turn.

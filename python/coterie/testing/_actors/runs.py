@@ -20,7 +20,7 @@ from coterie.testing._actors.clients import ClientProcess, is_simulated
 from coterie.testing._actors.databases.resets import Resets
 from coterie.testing._actors.effects import Effects
 from coterie.testing._actors.escapes import Escapes
-from coterie.testing._actors.events import place_of, site_of
+from coterie.testing._actors.events import Site, place_of, site_of
 from coterie.testing._actors.frameworks import Frameworks
 from coterie.testing._actors.objects import is_a
 from coterie.testing._actors.outside import Outside
@@ -29,6 +29,7 @@ from coterie.testing._actors.plans import Plan
 from coterie.testing._actors.scheduler import StuckError
 from coterie.testing._actors.simulation import FINISHES, Simulation, become, current, monitor
 from coterie.testing._actors.tracing import Packages, Tracer
+from coterie.testing._actors.watchdog import Watchdog
 from coterie.testing._actors.world import ActorWorld
 from coterie.testing._runner import Case, UnfitTestError, is_failure
 
@@ -72,6 +73,7 @@ class Runner(contextlib.ExitStack):
         self._resets = Resets()
         self._frameworks = Frameworks()
         self._outside = Outside()
+        self._watchdog = Watchdog()
         # Whether the objects that a process opens become stand-ins, because another process has used one.
         self._adopts = False
         self._is_tracing = False
@@ -85,6 +87,7 @@ class Runner(contextlib.ExitStack):
             preparations.enter_context(module_state.installed(self._objects))
             preparations.enter_context(self._queues.installed())
             preparations.enter_context(self._frameworks).adapt()
+            preparations.enter_context(self._watchdog.running())
             preparations.enter_context(patched())
             preparations.enter_context(monitor.installed())
             preparations.enter_context(_ignoring_interrupted_finalizers())
@@ -139,6 +142,8 @@ class Runner(contextlib.ExitStack):
         simulation = Simulation(seed, plan, self._seconds, functools.partial(ClientProcess, "the test", 0))
         simulation.cleanups.callback(self._resets.restore)
         simulation.cleanups.callback(self._queues.restore)
+        simulation.cleanups.callback(setattr, self._watchdog, "scheduler", None)
+        self._watchdog.scheduler = simulation.scheduler
         simulation.on_open = twins.adopt if self._adopts else None
         run = Run(simulation, effects=new_effects and new_effects(simulation))
         if finds_escapes:
@@ -162,12 +167,11 @@ class Runner(contextlib.ExitStack):
         try:
             play(simulation)
         except StuckError as stuck:
-            site = site_of(stuck.frame)
-            raise UnfitTestError(
-                f"seed {simulation.seed}: {stuck.thread.name} is stuck at {place_of(site)}: {report.source_of(site)}\n"
-                "It waits or loops outside the simulation, as for a library's lock or for a real socket. Create such "
-                "objects in the actor, or replace them with a model"
-            ) from None
+            raise _stuck(simulation, stuck.thread.name, site_of(stuck.frame)) from None
+        except KeyboardInterrupt:
+            if self._watchdog.has_interrupted:
+                raise _stuck(simulation, "the test", self._watchdog.site) from None
+            raise
         except BaseException as error:
             is_actors = error is simulation.scheduler.failure and not isinstance(error, UnfitTestError)
             if not (is_failure(error) or is_actors):
@@ -195,6 +199,14 @@ class Runner(contextlib.ExitStack):
         if self._case.setups:
             simulation.stop_actors()
             self._case.teardown.close()
+
+
+def _stuck(simulation: Simulation, thread: str, site: Site | None) -> UnfitTestError:
+    return UnfitTestError(
+        f"seed {simulation.seed}: {thread} is stuck at {place_of(site)}: {report.source_of(site)}\n"
+        "It waits or loops outside the simulation, as for a library's lock or for a real socket. Create such "
+        "objects in the test or the actor, or replace them with a model"
+    )
 
 
 def _variables_of(test: Any) -> object:

@@ -135,7 +135,8 @@ class Scheduler:
         self.failure: BaseException | None = None
         self.is_over = False
         self.main = Thread(test.name, test, threading.current_thread())
-        self._running = self.main
+        #: The thread whose turn it is.
+        self.running = self.main
         # The test's threads come first, so that the test sees each step. Its main thread is last among them, so that
         # its local copies are current.
         self._test_threads = [self.main]
@@ -171,8 +172,8 @@ class Scheduler:
             if thread in threads:
                 threads.remove(thread)
         self.turns += 1
-        self._running = self._choose()
-        self._running.gate.release()
+        self.running = self._choose()
+        self.running.gate.release()
 
     def wait(self, thread: Thread, is_ready: Callable[[], object], deadline: int = NEVER) -> None:
         """Let the others run until a condition holds or a deadline has passed."""
@@ -217,7 +218,7 @@ class Scheduler:
             self.on_turn_end(thread)
         following = self._choose()
         if following is not thread:
-            self._running = following
+            self.running = following
             following.gate.release()
             self._park(thread)
         self.check(thread)
@@ -306,10 +307,10 @@ class Scheduler:
             if turn_seconds < _SLOW_TURN_SECONDS:
                 frame = None
                 continue
-            running = self._running
+            running = self.running
             seconds = seconds + 1 if frame is frame_of(running) else 0
             frame = frame_of(running)
-            if seconds >= _STUCK_SECONDS and frame is not None and not _is_debugged(frame):
+            if seconds >= _STUCK_SECONDS and frame is not None and not is_debugged(frame):
                 raise StuckError(running, frame)
         return None
 
@@ -334,7 +335,8 @@ def frame_of(thread: Thread) -> FrameType | None:
     return frames.get(thread.real.ident)
 
 
-def _is_debugged(frame: FrameType | None) -> bool:
+def is_debugged(frame: FrameType | None) -> bool:
+    """Return whether a frame belongs to a debugger, or is called by one."""
     while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] not in _DEBUGGERS:
         frame = frame.f_back
     return frame is not None

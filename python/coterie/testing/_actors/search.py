@@ -31,8 +31,10 @@ from coterie.testing._runner import SHRINK, Case, decorator
 
 _Test = Callable[..., object]
 _SEEDS = 500
-# This many seeds run before the systematic search, so that the failures that they find keep their reports.
+# Some seeds run before the systematic search, so that the failures that they find keep their reports: this many, or
+# fewer if they have taken this many steps.
 _FIRST_SEEDS = 100
+_FIRST_STEPS = 40_000
 # For each this many seeds, the systematic search may add a combination.
 _SEEDS_PER_COMBINATION = 5
 # The summary names at most this many functions that ran in one piece.
@@ -196,11 +198,15 @@ class _ActorTest:
     def _runs(self, seeds: Sequence[int]) -> Generator[tuple[Run, str]]:
         """Yield each run, with its title for a report."""
         __tracebackhide__ = True
+        is_search_due = isinstance(seeds, range)  # seeds that were given one by one are a tuple
+        steps = 0
         for number, seed in enumerate(seeds, 1):
             self._progress.counts["combination"] += 1
-            yield self._run_seed(seed), f"simulation {number} of {len(seeds)}"
-            # Seeds that were given one by one are not a range.
-            if number == min(_FIRST_SEEDS, len(seeds)) and isinstance(seeds, range):
+            run = self._run_seed(seed)
+            yield run, f"simulation {number} of {len(seeds)}"
+            steps += run.simulation.steps
+            if is_search_due and (number == min(_FIRST_SEEDS, len(seeds)) or steps >= _FIRST_STEPS):
+                is_search_due = False
                 with self._runner.tracing():
                     yield from self._systematic_runs(seeds[0], len(seeds))
 

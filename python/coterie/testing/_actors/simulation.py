@@ -125,6 +125,13 @@ def _on_start(frame: FrameType) -> None:
         tracer.on_start(current.thread, frame)
 
 
+def before_lock() -> None:
+    """Give a fault the chance to strike before the caller's caller takes a lock."""
+    __tracebackhide__ = True
+    if (tracer := _tracer()) is not None and current.thread is not None:
+        tracer.on_lock(current.thread, sys._getframe(2))  # noqa: SLF001 - documented, despite its name
+
+
 def _on_call(frame: FrameType, offset: int) -> None:
     if (tracer := _tracer()) is not None and current.thread is not None:
         tracer.on_call(current.thread, frame, offset)

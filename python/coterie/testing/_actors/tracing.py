@@ -145,6 +145,16 @@ class Tracer:
             if self._effects is not None:
                 self._effects.on_call(thread, frame, call)
 
+    def on_lock(self, thread: Thread, frame: FrameType | None) -> None:
+        """Note that a thread is about to take a lock of `threading`, which may be the second one in a ``with``."""
+        __tracebackhide__ = True
+        caller = next((it for it in callers(frame) if it.f_globals.get("__name__") != "threading"), None)
+        if caller is None or not self._is_named(thread, caller):
+            return
+        statement = statements_of(caller.f_code.co_filename).get(caller.f_lineno)
+        if statement is not None and len(statement.expressions) > 1 and self._can_interrupt(thread, caller):
+            self._simulation.part(thread, Site(caller.f_code.co_filename, statement.line), "lock")
+
     def on_step(self, thread: Thread, step: Step) -> None:
         """Note a step, or a part of one."""
         if self._effects is not None:
