@@ -369,6 +369,11 @@ def test_a_set_up_runs_for_each_run(world, stock, till):
     assert stock == []
 
 
+def test_a_fixture_that_a_run_has_changed_is_named_as_the_cause(stock):
+    test = calm(lambda world, stock: world.start(stock.pop) and world.run())
+    assert "setup=" in report_of(lambda: test(stock), IndexError).splitlines()[-1]
+
+
 def test_a_set_up_ends_after_the_actors_also_if_the_run_fails():
     log = []
 

@@ -12,7 +12,7 @@ import contextlib
 import io
 import os
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from types import FrameType, FunctionType, MethodType, ModuleType
 from typing import Any
 
@@ -97,8 +97,8 @@ class _Position:
     #: Whether that statement uses something shared, and whether one of its calls has done so already.
     is_shared: bool = False
     has_acted: bool = False
-    #: The statements of atomic functions that have used something shared since the latest point, by their frames' ids.
-    atomic: dict[int, int] = field(default_factory=dict)
+    #: How often atomic functions have used something shared since the latest point.
+    atomic_uses: int = 0
 
 
 @dataclass
@@ -117,7 +117,7 @@ class Effects:
 
     def __init__(self, simulation: Simulation, *, notes_values: bool = False) -> None:
         self.points: list[Point] = []
-        #: The functions that have used shared objects in several statements, without a point between them.
+        #: The functions that have used shared objects several times, without a point in between.
         self.atomic_functions: dict[str, None] = {}
         self._simulation = simulation
         self._positions: dict[Thread, _Position] = {}
@@ -140,7 +140,7 @@ class Effects:
             self._positions[thread] = _Position(point, point)
             return
         position.point = point
-        position.atomic.clear()
+        position.atomic_uses = 0
         position.has_acted |= point.is_effect
         # The statement may store the answer of its request.
         point.is_effect |= step.action == "after" and position.is_shared
@@ -150,11 +150,11 @@ class Effects:
         self._share(frame.f_locals.values())
 
     def on_statement(
-        self, thread: Thread, frame: FrameType, statement: Statement, *, is_atomic: bool
+        self, thread: Thread, frame: FrameType, statement: Statement, atomic: FrameType | None
     ) -> None:
-        """Note what a statement is about to use."""
+        """Note what a statement is about to use. It may be part of a function that runs in one piece, in `atomic`."""
         position = self._positions[thread]
-        is_own = position.point is position.statement and position.event is None and not is_atomic
+        is_own = position.point is position.statement and position.event is None and atomic is None
         if is_own and (event := self._simulation.events[-1:]) and event[0].kind == "statement":
             position.event = event[0]
             position.event.is_harmless = not position.point.is_effect
@@ -167,10 +167,12 @@ class Effects:
             return
         position.is_shared |= is_own
         self._mark(position, may_write=any(access.may_write for access in accesses), is_call=not is_own)
-        if is_atomic:
-            position.atomic[id(frame)] = count = position.atomic.get(id(frame), 0) + 1
-            if count > 1 and frame.f_code.co_name != "__init__":
-                self.atomic_functions[f"{frame.f_globals.get('__name__')}.{frame.f_code.co_qualname}"] = None
+        if atomic is not None:
+            position.atomic_uses += max(sum(access.path.is_called for access in accesses), 1)
+            if position.atomic_uses > 1:
+                self.atomic_functions[f"{atomic.f_globals.get('__name__')}.{atomic.f_code.co_qualname}"] = (
+                    None
+                )
         for access in accesses:
             if access.may_write:
                 self._changing += [value for value in access.values if id(value) in self._shared]

@@ -128,8 +128,8 @@ _ASYNCHRONOUS = tuple(_classes("asynchronous"))
 
 def describers() -> dict[type, Callable[[Any], Recipe]]:
     """Return a function for each class of a client's objects. Shared objects have a subclass for each of their kinds."""
-    shared = [kind for kind, describe in _CLASSES.items() if describe is _shared_object]
-    subclasses: list[type] = [kind for base in shared for kind in type.__subclasses__(base)]
+    shared: list[type[object]] = [kind for kind, describe in _CLASSES.items() if describe is _shared_object]
+    subclasses: list[type] = [kind for base in shared for kind in base.__subclasses__()]
     return _CLASSES | dict.fromkeys(subclasses, _shared_object)
 
 

@@ -39,6 +39,10 @@ _FIRST_STEPS = 40_000
 _SEEDS_PER_COMBINATION = 5
 # The summary names at most this many functions that ran in one piece.
 _NAMES_MAX = 5
+_LEFT_STATE = (
+    "Cause: the first run passed and the same run then failed, so it has left something in a fixture, a module or a "
+    "database, which setup= or world.reset_database would renew."
+)
 _OUTSIDE = (
     "the test or its actors use a real clock, unseeded random numbers, or state that an earlier run has left"
 )
@@ -173,6 +177,8 @@ class _ActorTest:
         self._case = case
         self._runner = Runner(case, settings.seconds, Packages(settings.packages))
         self._progress = _Progress()
+        # Whether a seed has passed, and then failed when it ran again.
+        self._leaves_state = False
 
     def search(self, seeds: Sequence[int]) -> None:
         __tracebackhide__ = True
@@ -285,6 +291,7 @@ class _ActorTest:
         remarks = [f"{place_of(site)} {problem}" for site, problem in first.simulation.escapes.items()]
         if difference := _difference(first, second):
             remarks.append(f"two runs of seed {seed} {difference}, so {_OUTSIDE}")
+        self._leaves_state = first.failure is None and second.failure is not None
         if self._runner.has_real_fixture and not first.simulation.outcomes.has_keys:
             remarks.append(
                 "a fixture is a client of a real cluster, but the runs begin without its keys: store them in the test "
@@ -341,7 +348,7 @@ class _ActorTest:
             imports="testing",
             files=files,
             is_seed_enough=isinstance(run.simulation.plan, RandomPlan),
-            conclusion=[cause_of(rows, is_endless=small.is_endless)],
+            conclusion=[_LEFT_STATE if self._leaves_state else cause_of(rows, is_endless=small.is_endless)],
         )
 
 

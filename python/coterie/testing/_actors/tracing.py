@@ -132,7 +132,13 @@ class Tracer:
                 self._simulation.record(thread.name, "statement", site)
         if self._effects is not None:
             is_atomic = is_function and statement.is_active and not (is_step or is_part)
-            self._effects.on_statement(thread, frame, statement, is_atomic=is_atomic)
+            atomic = self._outermost_atomic(thread, frame) if is_atomic else None
+            self._effects.on_statement(thread, frame, statement, atomic)
+
+    def _outermost_atomic(self, thread: Thread, frame: FrameType) -> FrameType:
+        """Return the frame of the function that makes another one run in one piece, or else that one."""
+        atomic = (it for it in callers(frame) if origin_of(it) == "user" and not self._is_named(thread, it))
+        return [frame, *atomic][-1]
 
     def on_call(self, thread: Thread, frame: FrameType, offset: int) -> None:
         """Note that an instruction runs, which may be a call."""

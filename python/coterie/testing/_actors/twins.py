@@ -190,8 +190,8 @@ class _GuardedConnection(Connection[Any]):
         return super().__getattribute__(name)
 
 
-def _subclasses(kind: type) -> list[type]:
-    return [kind, *(each for subclass in type.__subclasses__(kind) for each in _subclasses(subclass))]
+def _subclasses(kind: type[object]) -> list[type]:
+    return [kind, *(each for subclass in kind.__subclasses__() for each in _subclasses(subclass))]
 
 
 def adopt_existing() -> None:
