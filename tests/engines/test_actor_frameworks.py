@@ -6,13 +6,14 @@ import os
 import shutil
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import fastapi
 import httpx
 import pytest
 from fastapi.testclient import TestClient
-from simulating import report_of
+from simulating import report_of, running
 
 import coterie
 import coterie.aio
@@ -29,6 +30,18 @@ def new_app(client, url, secret):
             yield
 
     app = fastapi.FastAPI(lifespan=lifespan)
+
+    @app.middleware("http")
+    async def pass_on(request, call_next):
+        return await call_next(request)
+
+    @app.post("/later")
+    async def later():
+        async def sell():
+            await asyncio.sleep(5)
+            await app.state.client.kv.put("seat", "sold")
+
+        app.state.task = asyncio.create_task(sell())
 
     @app.post("/plain/wrong")
     def plain_wrong():
@@ -108,6 +121,41 @@ def test_concurrent_requests_in_one_process_race(app, endpoint):
 
     test(f"/{endpoint}/right")
     assert report_of(lambda: test(f"/{endpoint}/wrong"))
+
+
+def test_a_task_that_an_endpoint_has_started_finishes(app):
+    @actors(seeds=2, faults=[])
+    def test(world, http):
+        world.start(http.post, "/later")
+        world.run()
+        assert "seat" in world.client.kv
+
+    with TestClient(app) as http:
+        test(http)
+
+
+def test_a_task_of_a_lifespan_cannot_write_for_an_actor(cluster):
+    pending = []
+
+    async def flush():
+        while True:
+            await asyncio.sleep(0.01)
+            while pending:
+                client.kv[pending.pop()] = "sold"
+
+    @contextlib.asynccontextmanager
+    async def lifespan(app):
+        app.state.task = asyncio.create_task(flush())
+        yield
+
+    app = fastapi.FastAPI(lifespan=lifespan)
+    app.post("/")(lambda: pending.append("seat"))
+    with cluster.connect() as client:
+        with TestClient(app) as http:
+            test = running(lambda: http.post("/"))
+            assert "changes a collection" in report_of(test, coterie.ConfigError)
+            time.sleep(0.05)
+        assert "seat" not in client.kv
 
 
 def run_site(directory, **variables):

@@ -33,10 +33,11 @@ class SimulatedProcess(Protocol):
     def make_interruptible(self, function: Callable[..., object]) -> None:
         """Let faults strike between the statements of a function, when the calling thread runs it."""
 
-    def trying_job(
-        self, job: str, task: str, function: Callable[..., object]
-    ) -> AbstractContextManager[None]:
-        """Note how the try of a job ends, which runs in a ``with`` block."""
+    def trace_task(self, function: Callable[..., object]) -> None:
+        """Let the systematic search interrupt a task's function, which the calling thread is about to run."""
+
+    def note_try(self, job: str, task: str, error: Exception | None) -> None:
+        """Note that the try of a job has ended, perhaps with an error."""
 
     def note_read_failure(self, job: str) -> None:
         """Note that the application has learned of a job's failure."""

@@ -21,7 +21,7 @@ from coterie._base.system import signals
 from coterie._cluster.connect.jobs import Attempt, Call, JobStore
 from coterie._cluster.recipes.queues.backlog import StoredItem
 from coterie.exceptions import TaskError
-from coterie.tasks._running import Outcome, Scope, exceeded, run
+from coterie.tasks._running import Outcome, Scope, exceeded, postponement, run
 from coterie.tasks._settling import Settler
 
 # A drain that makes this many tries, apart from those of the jobs that it began with, counts as endless.
@@ -156,8 +156,15 @@ class LocalScope(Scope):
     def call_task(self, call: Call) -> Any:
         if (process := simulated.current.process) is None:
             return self._call_within_limit(call)
-        with process.trying_job(self._job, call.task.name, call.task.function):
-            return self._call_within_limit(call)
+        process.trace_task(call.task.function)
+        try:
+            value = self._call_within_limit(call)
+        except Exception as error:
+            if postponement(error) is None:
+                process.note_try(self._job, call.task.name, error)
+            raise
+        process.note_try(self._job, call.task.name, None)
+        return value
 
     def _call_within_limit(self, call: Call) -> Any:
         function = functools.partial(call.task.function, *call.args, **call.kwargs)

@@ -255,6 +255,10 @@ class Counts:
         count = table.get("count")
         table.update(count=count + 1)
 
+    @classmethod
+    def increase_in_class(cls, table):
+        cls.increase(table)
+
 
 class Base:
     def inherited(self, table):
@@ -336,6 +340,7 @@ SPELLINGS = {
     "nested function": in_nested_function,
     "nested function in a thread": in_nested_function_of_thread,
     "static method of another class": in_static_method_of_other_class,
+    "class method of another class": lambda table: Counts.increase_in_class(table),  # noqa: PLW0108 - as below
     "decorator": in_decorated_helper,
     "lambda": lambda table: increase(table),  # noqa: PLW0108 - that is the spelling
     "lambda with two calls": lambda table: table.update(count=table.get("count") + 1),
@@ -378,6 +383,19 @@ def through_callback_of_model(table):
     table.change(plus_one)
 
 
+class Ledger:
+    calls = 0
+
+    @staticmethod
+    def add(table):
+        Ledger.calls += 1
+        table.update(count=table.get("count") + 1)
+
+
+def through_class_as_model(table):
+    Ledger.add(table)
+
+
 def with_operator(table):
     table["count"] += 1
 
@@ -386,7 +404,9 @@ def with_one_call(table):
     table["count"] = table.get("count") + 1
 
 
-@pytest.mark.parametrize("add", [through_model, through_callback_of_model, with_operator, with_one_call])
+@pytest.mark.parametrize(
+    "add", [through_model, through_class_as_model, through_callback_of_model, with_operator, with_one_call]
+)
 def test_models_and_single_calls_stay_atomic(add, summaries):
     actors(seeds=10, faults=[])(check_count)(add, Table)
     assert ": all " in summaries[0]
@@ -536,6 +556,25 @@ def test_a_test_that_proves_little_gets_a_remark(attempt, remark, remarks):
     calm(attempt)()
     assert len(remarks) == 1
     assert remark in remarks[0]
+
+
+def test_a_job_that_fails_only_in_some_orders_gets_a_remark(remarks):
+    @actors(seeds=20, faults=[])
+    def test(world):
+        rows = {}
+        tasks = Tasks("mails", world.client, tries=1)
+        welcome = tasks.task(lambda: rows["user"])
+
+        def sign_up():
+            welcome.enqueue()
+            rows["user"] = 1
+
+        world.start(sign_up)
+        world.start(tasks.work, daemon=True)
+        world.run(1)
+
+    test()
+    assert "a job of the task <lambda> has ended with KeyError" in remarks[0]
 
 
 def test_a_fault_shows_only_the_fields_that_it_uses():

@@ -225,6 +225,18 @@ def test_a_lock_of_a_module_protects_its_variables_but_not_the_cluster(kind):
     assert lock.acquire(blocking=False)
 
 
+def test_a_semaphore_of_a_module_gets_the_permit_of_a_crashed_actor_back():
+    semaphore = threading.BoundedSemaphore()
+
+    def enter():
+        with semaphore:
+            time.sleep(1)
+
+    actors(seeds=10, faults=["crash"])(lambda world: [world.start(enter) for _ in "ab"] and world.run())()
+    assert type(semaphore) is threading.BoundedSemaphore
+    assert semaphore.acquire(blocking=False)
+
+
 def test_each_actor_has_its_own_twin_of_an_executor(client):
     local = threading.local()
 
@@ -316,6 +328,26 @@ def test_a_real_thread_cannot_write_for_an_actor(kind, connects):
             report = report_of(running(lambda: orders.put("seat")), coterie.ConfigError)
         assert "the real thread 'background' was about to use a real cluster" in report
         assert "test_actor_setups.py:" in report
+        assert "seat" not in client.kv
+
+
+@pytest.mark.parametrize("interval", [0.001, 0.3])
+def test_a_real_thread_that_polls_a_list_cannot_write_for_an_actor(interval):
+    pending = []
+    stopped = threading.Event()
+
+    def flush():
+        while not stopped.wait(interval):
+            while pending:
+                client.kv[pending.pop()] = "sold"
+
+    with coterie.connect("memory:") as client:
+        with real_thread(flush, stopped.set):
+            time.sleep(0.01)
+            assert "changes a collection" in report_of(
+                running(lambda: pending.append("seat")), coterie.ConfigError
+            )
+        assert pending == []
         assert "seat" not in client.kv
 
 
@@ -441,14 +473,17 @@ def test_datetime_reads_the_simulated_clock(remarks):
         assert type(Moment.now()) is Moment
         assert dt.datetime.now().timestamp() == pytest.approx(time.time())  # noqa: DTZ005 - as in applications
         assert dt.date.today() == dt.date.fromtimestamp(time.time())  # noqa: DTZ011, DTZ012
+        assert time.strftime("%H:%M") == time.strftime("%H:%M", time.localtime(time.time()))
         return before, dt.datetime.now(dt.UTC) - before
 
     @calm
     def test(world):
         reader = world.start(read)
         world.run(4000)
-        assert reader.result == (dt.datetime(2027, 1, 15, 8, tzinfo=dt.UTC), dt.timedelta(hours=1))
+        assert stamped <= reader.result[0] < stamped + dt.timedelta(minutes=2)
+        assert reader.result[1] == dt.timedelta(hours=1)
 
+    stamped = dt.datetime.now(dt.UTC)
     test()
     assert remarks == []
     assert isinstance(dt.datetime.now, types.BuiltinMethodType)

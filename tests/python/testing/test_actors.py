@@ -5,6 +5,7 @@ import contextlib
 import functools
 import gc
 import logging
+import multiprocessing.pool
 import os
 import queue
 import random
@@ -16,7 +17,7 @@ import threading
 import time
 import uuid
 import weakref
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from datetime import datetime
 from time import monotonic, sleep
 
@@ -722,6 +723,18 @@ def test_an_exception_that_no_fault_explains_fails_the_test(error):
         assert f'RAISES {error.__name__} at: raise error("broken")' in report_of(test, error)
 
 
+@actors(seeds=10, faults=["outage"])
+def test_a_fault_explains_an_error_that_the_application_has_translated(world):
+    def write(client):
+        try:
+            client.kv["key"] = "value"
+        except coterie.UnavailableError:
+            raise KeyError("try later") from None
+
+    world.start(write, world.client)
+    world.run()
+
+
 def test_waiting_forever_names_who_waits_for_what():
     def keep(client):
         with client.lock("door"):
@@ -829,6 +842,8 @@ def test_ctrl_c_ends_a_run():
         (lambda world: (world.start(lambda: (yield)), world.run()), "has returned a generator"),
         (lambda world: actors(faults=["crashes"]), "faults"),
         pytest.param(lambda world: os.fork(), "cannot fork", marks=pytest.mark.unix("fork")),
+        (lambda world: ProcessPoolExecutor(1).submit(int), "cannot wait in simulated time"),
+        (lambda world: multiprocessing.pool.ThreadPool(1), "cannot wait in simulated time"),
         (lambda world: actors(100), "by name"),
         (lambda world: actors(interruptible="shop"), "a list of the names"),
         (lambda world: actors(setup=["mails"]), "a function or a pytest fixture"),

@@ -40,6 +40,9 @@ PENDING = "PENDING"
 CANCELLED = "CANCELLED"
 FINISHED = "FINISHED"
 
+#: The method in which a pool starts its workers. It runs after what `Pool.__del__` needs.
+POOL_START = "_repopulate_pool"
+
 Finalize = util.Finalize
 MaybeEncodingError: Any = _pools.MaybeEncodingError
 RemoteTraceback: Any = _pools.RemoteTraceback
@@ -289,3 +292,15 @@ def executor_like(executor: Any) -> Any:
         if hasattr(executor, name):
             setattr(new, name, getattr(executor, name))
     return new
+
+
+@contextlib.contextmanager
+def ignoring_unawaited_coroutines(is_ignored: Callable[[], bool]) -> Iterator[None]:
+    """Drop the warning that a coroutine was never awaited, whenever a function says so in the block."""
+    warnings: Any = import_module("warnings")
+    warn = warnings._warn_unawaited_coroutine
+    warnings._warn_unawaited_coroutine = lambda coroutine: is_ignored() or warn(coroutine)
+    try:
+        yield
+    finally:
+        warnings._warn_unawaited_coroutine = warn

@@ -12,6 +12,7 @@
 #   clients  patches  recipes       the clients of actors; simulated clocks, locks, threads; opens an object again
 #   cores  watchdog                 makes each request a step; ends a test whose own thread is stuck
 #   simulation                      steps: records them, and applies their faults
-#   leases  objects                 what a fault must outlast; looks into the user's objects
+#   leases  bystanders              what a fault must outlast; what real threads can reach
+#   objects                         looks into the user's objects
 #   plans  statements  monitoring   which fault strikes at which step; the user's source; the interpreter's events
 #   events  scheduler  outcomes     what has happened, and where; who runs next, and the time; how actors and jobs end

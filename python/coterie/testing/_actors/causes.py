@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from coterie.testing._actors.events import place_of
-from coterie.testing._actors.report import Row
+from coterie.testing._actors.report import Deed, Row, source_of
 
 # The sentence names at most this many faults.
 _FAULTS_MAX = 3
@@ -33,12 +33,31 @@ def cause_of(rows: Sequence[Row], *, is_endless: bool) -> str:
             f"{len(clauses) - _FAULTS_MAX} earlier faults and switches struck",
             *clauses[-_FAULTS_MAX:],
         ]
-    if not clauses:
-        clauses = [
-            "no fault and no switch was needed, so the application or the test is wrong even in the plain order"
-        ]
+    clauses = clauses or [
+        _overlap(rows) or "no fault and no switch was needed: the test fails in the plain order"
+    ]
     ending = "; then the test waited forever" if is_endless else ""
     return f"Cause: {'; then '.join(clauses)}{ending}."
+
+
+def _overlap(rows: Sequence[Row]) -> str:
+    """Describe the first write of one actor between a read and a write of another."""
+    reads: dict[str, tuple[Deed, Row]] = {}
+    overtaken: dict[str, str] = {}
+    for row in rows:
+        actor = row.thread.partition("/")[0]
+        for deed in row.deeds:
+            if not deed.is_write:
+                reads[actor] = deed, row
+                overtaken.pop(actor, None)
+            elif actor in overtaken:
+                return overtaken[actor]
+            else:
+                reads.pop(actor, None)
+                for reader, (read, place) in reads.items():
+                    sentence = f"{reader} had {read.text}{_at(place)}, and before its own write, {actor} had {deed.text}"
+                    overtaken.setdefault(reader, sentence + _at(row))
+    return ""
 
 
 def _clause(rows: Sequence[Row], index: int) -> str:
@@ -54,11 +73,31 @@ def _clause(rows: Sequence[Row], index: int) -> str:
     if verb in _ENDINGS:
         # What a process has read dies with it.
         deeds = [each for each in deeds if each[0].is_write]
-    since = f" after it had {deeds[-1][0].text}{_at(deeds[-1][1])}" if deeds else ""
+    since = (
+        f" after it had {deeds[-1][0].text}{_at(deeds[-1][1])}"
+        if deeds
+        else _last_statement(row, rows[:index])
+    )
     later = rows[index + 1 :]
     if verb in _ENDINGS:
         return f"{row.thread} {verb}{since}{_left_undone(row, later)}"
-    return f"{row.thread} {verb}{since or _at(row)}{_meanwhile(row, later, is_task=verb == _LATE)}"
+    consequence = _failed_request(row, later) or _meanwhile(row, later, is_task=verb == _LATE)
+    return f"{row.thread} {verb}{since or _at(row)}{consequence}"
+
+
+def _last_statement(fault: Row, earlier: Sequence[Row]) -> str:
+    """Name what a thread has run last, if no effect of it is known, as for a call of a library."""
+    rows = (
+        row for row in reversed(earlier) if row.thread == fault.thread and row.site not in (None, fault.site)
+    )
+    last = next((row for row in rows if not (row.text or row.is_harmless)), None)
+    return "" if last is None else f" after it had run `{source_of(last.site)}`{_at(last)}"
+
+
+def _failed_request(fault: Row, later: Sequence[Row]) -> str:
+    actor = fault.thread.partition("/")[0]
+    rows = (row for row in later if "IS CUT OFF" in fault.text and row.thread.partition("/")[0] == actor)
+    return next((f", so {note}{_at(row)}" for row in rows for note in row.notes if " raised " in note), "")
 
 
 def _at(row: Row) -> str:

@@ -51,6 +51,8 @@ class ClientProcess(Process):
         super().__init__(name, host)
         self.simulation = simulation
         self.values: dict[object, Any] = {}
+        #: What the process waits for when its function has returned.
+        self.at_exit: list[Callable[[], object]] = []
         self._clients: list[weakref.ref[Any]] = []
 
     @property
@@ -88,22 +90,19 @@ class ClientProcess(Process):
 
     make_interruptible = staticmethod(make_interruptible)
 
-    @contextlib.contextmanager
-    def trying_job(self, job: str, task: str, function: Callable[..., object]) -> Iterator[None]:
-        """Note how the try of a job ends, which runs in a ``with`` block."""
+    def trace_task(self, function: Callable[..., object]) -> None:
+        """Let the systematic search interrupt a task's function, which the calling thread is about to run."""
+        if self.simulation.tracer is not None and current.thread is not None:
+            self.simulation.tracer.add_function(current.thread, function)
+
+    def note_try(self, job: str, task: str, error: Exception | None) -> None:
+        """Note that the try of a job has ended, perhaps with an error."""
         simulation = self.simulation
         thread: Any = current.thread
-        if simulation.tracer is not None:
-            simulation.tracer.add_function(thread, function)
-        try:
-            yield
-        except Exception as error:
-            if not (simulation.scheduler.is_over or simulation.is_caused_by_fault(error)):
-                simulation.outcomes.tries.append(JobTry(job, task, error))
-            if is_assertion(error):
-                simulation.record(thread.name, "fault at", site_of_error(error), "RAISES AssertionError")
-            raise
-        simulation.outcomes.tries.append(JobTry(job, task, None))
+        if not (simulation.scheduler.is_over or simulation.is_caused_by_fault(error)):
+            simulation.outcomes.tries.append(JobTry(job, task, error))
+        if error is not None and is_assertion(error):
+            simulation.record(thread.name, "fault at", site_of_error(error), "RAISES AssertionError")
 
     def note_read_failure(self, job: str) -> None:
         """Note that the application has learned of a job's failure."""

@@ -119,6 +119,8 @@ class Effects:
         self.points: list[Point] = []
         #: The functions that have used shared objects several times, without a point in between.
         self.atomic_functions: dict[str, None] = {}
+        #: The shared objects that statements may have changed, by their ids, each with the first such statement.
+        self.written: dict[int, Site | None] = {}
         self._simulation = simulation
         self._positions: dict[Thread, _Position] = {}
         self._shared: dict[int, object] = {}
@@ -131,6 +133,7 @@ class Effects:
 
     def on_step(self, thread: Thread, step: Step) -> None:
         """Add a point."""
+        self._note_changes(thread)
         point = point_of(self._simulation, thread, step)
         self.points.append(point)
         self._changed += self._changing
@@ -155,7 +158,7 @@ class Effects:
         """Note what a statement is about to use. It may be part of a function that runs in one piece, in `atomic`."""
         position = self._positions[thread]
         is_own = position.point is position.statement and position.event is None and atomic is None
-        if is_own and (event := self._simulation.events[-1:]) and event[0].kind == "statement":
+        if is_own and (event := self._simulation.events[-1:]) and event[0].kind in ("statement", "part"):
             position.event = event[0]
             position.event.is_harmless = not position.point.is_effect
         self._note_changes(thread)
@@ -175,7 +178,10 @@ class Effects:
                 )
         for access in accesses:
             if access.may_write:
-                self._changing += [value for value in access.values if id(value) in self._shared]
+                changing = [value for value in access.values if id(value) in self._shared]
+                self._changing += changing
+                for value in changing:
+                    self.written.setdefault(id(value), Site(frame.f_code.co_filename, statement.line))
             self._note_value(thread, access, frame, variables)
 
     def on_call(self, thread: Thread, frame: FrameType, call: ast.Call) -> None:

@@ -22,7 +22,17 @@ _RUNNERS = frozenset({"_pytest", "pluggy", "pytest"})
 
 Origin = Literal["user", "recipe", "other"]
 Kind = Literal[
-    "note", "statement", "request", "sleep", "sql", "read", "write", "fault before", "fault after", "fault at"
+    "note",
+    "statement",
+    "part",
+    "request",
+    "sleep",
+    "sql",
+    "read",
+    "write",
+    "fault before",
+    "fault after",
+    "fault at",
 ]
 Effect = tuple[Literal["running", "returned", "crashed", "paused", "cut off"], float]
 

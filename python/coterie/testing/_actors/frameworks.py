@@ -13,10 +13,13 @@ from importlib import import_module
 from typing import Any
 
 from coterie._base import simulated
-from coterie._base.borrowed import anyio
+from coterie._base.borrowed import anyio, starlette
 from coterie.testing._actors.databases import postgres, sqlite
 from coterie.testing._actors.patches import Replacement, replacing
 from coterie.testing._actors.simulation import current
+
+# For how many simulated seconds the end of an actor waits for the tasks of its server.
+_TASK_SECONDS = 60
 
 
 def _own(key: object, make: Callable[[], Any]) -> Any:
@@ -40,14 +43,25 @@ class _ThreadPools:
 def _start_portal() -> Future[Any]:
     """Start an event loop that ends with the calling process."""
     started = Future[Any]()
+    process: Any = simulated.current.process
 
     async def serve() -> None:
         async with import_module("anyio.from_thread").BlockingPortal() as portal:
+            server = asyncio.current_task()
+            process.at_exit.append(lambda: portal.call(_wait_for_tasks, server))
             started.set_result(portal)
             await portal.sleep_until_stopped()
 
     threading.Thread(target=lambda: asyncio.run(serve()), daemon=True).start()
     return started
+
+
+async def _wait_for_tasks(server: object) -> None:
+    """Let the tasks finish that endpoints have started, as a server would after its last response."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(_TASK_SECONDS):
+            while others := asyncio.all_tasks() - {server, asyncio.current_task()}:
+                await asyncio.wait(others)
 
 
 def _is_foreign(portal: Any) -> bool:
@@ -56,6 +70,8 @@ def _is_foreign(portal: Any) -> bool:
         return False
     scheduler = current.simulation.scheduler
     owners = [it.process for real, it in scheduler.started.items() if real.ident == ident and not it.is_done]
+    if not owners:
+        current.simulation.real_servers.add(ident)
     return not owners or (owners[0] is scheduler.main.process and thread.process is not owners[0])
 
 
@@ -78,6 +94,21 @@ def _adapt_anyio() -> Iterator[Replacement]:
         yield portal, name, _in_own_portal(getattr(portal, name))
     if (pool := anyio.thread_pool()) is not None:
         yield *pool, _ThreadPools(getattr(*pool))
+
+
+def _adapt_starlette() -> Iterator[Replacement]:
+    if (transport := starlette.transport_class()) is None:
+        return
+    real = transport.handle_request
+
+    @functools.wraps(real)
+    def handle_request(self: object, request: object) -> object:
+        __tracebackhide__ = True
+        # When the client is closed, it must not wait for the requests of an actor that has crashed.
+        is_actor = current.thread is not None and current.thread.process.host
+        return real(starlette.without_open_requests(self) if is_actor else self, request)
+
+    yield transport, "handle_request", handle_request
 
 
 def _adapt_sqlalchemy() -> Iterator[Replacement]:
@@ -106,6 +137,7 @@ _ADAPTERS: dict[str, Callable[[], contextlib.AbstractContextManager[None]]] = {
     "anyio": lambda: replacing(_adapt_anyio()),
     "psycopg": postgres.adapted,
     "sqlalchemy": lambda: replacing(_adapt_sqlalchemy()),
+    "starlette.testclient": lambda: replacing(_adapt_starlette()),
     "sqlite3": lambda: replacing(sqlite.replacements()),
 }
 

@@ -169,6 +169,44 @@ def _stand_in_for_asyncio(objects: list[Found]) -> None:
             twins.stand_in(each, functools.partial(asyncio.Queue, each.maxsize))
 
 
+def _returning_permits(kind: Any) -> type:
+    """Return the class for one semaphore. A permit of a ``with`` block comes back when its holder crashes."""
+
+    class Semaphore(kind):  # type: ignore[misc]
+        def __enter__(self) -> bool:
+            __tracebackhide__ = True
+            self.acquire()
+            if current.thread is not None:
+                process = current.thread.process
+                holders.append(process)
+                process.resources.callback(self._take_back, process)
+            return True
+
+        def __exit__(self, *_: object) -> None:
+            if current.thread is None:
+                self.release()
+            else:
+                self._take_back(current.thread.process)
+
+        def _take_back(self, process: Process) -> None:
+            if process in holders:
+                holders.remove(process)
+                self.release()
+
+    holders: list[Process] = []
+    return Semaphore
+
+
+@contextlib.contextmanager
+def _replacing_semaphores(objects: list[Found]) -> Iterator[None]:
+    with contextlib.ExitStack() as originals:
+        for each, _, _ in objects:
+            if (kind := type(each)) in (threading.Semaphore, threading.BoundedSemaphore):
+                each.__class__ = _returning_permits(kind)
+                originals.callback(setattr, each, "__class__", kind)
+        yield
+
+
 class Queues:
     """Lets each run begin with the same items in the queues from before the test that its threads read."""
 
@@ -243,5 +281,5 @@ class _Executors:
 def installed(objects: list[Found]) -> Iterator[None]:
     """Replace the locks and executors during a ``with`` block, which lies within that of `twins.installed`."""
     _stand_in_for_asyncio(objects)
-    with _replacing_locks(objects), _Executors().installed():
+    with _replacing_locks(objects), _replacing_semaphores(objects), _Executors().installed():
         yield

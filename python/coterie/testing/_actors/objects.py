@@ -140,8 +140,12 @@ class _PlainRepr(reprlib.Repr):
             return self.repr_str(bytes(x[:100]).decode(errors="replace"), level)
         if is_a(x, (decimal.Decimal, uuid.UUID, dt.date, dt.time, dt.timedelta, enum.Enum)):
             return str(x)
-        if type(x) in (type(None), bool, int, float, str):
-            return super().repr1(x, level)
+        if x is None or type(x) is bool:
+            return repr(x)
+        if is_a(x, str):
+            return self.repr_str(str.__str__(x), level)
+        if is_a(x, (int, float)):
+            return self.repr_int(int.__int__(x), level) if is_a(x, int) else float.__repr__(x)
         return self._repr_container(x, level)
 
     def _repr_container(self, x: Any, level: int) -> str:

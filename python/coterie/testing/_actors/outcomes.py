@@ -53,6 +53,8 @@ class Successes:
         self._has_begun_in_time = False
         self._succeeded: set[str] = set()
         self._failures: dict[str, str] = {}
+        # For each task, an error with which one of its jobs has ended unnoticed.
+        self._last_errors: dict[str, str] = {}
 
     def add(self, outcomes: Outcomes) -> None:
         """Count a run."""
@@ -66,6 +68,9 @@ class Successes:
                 self._succeeded.add(f"the task {task}")
             elif f"the task {task}" not in self._failures:
                 self._failures[f"the task {task}"] = f"{type(problem).__name__}: {problem}"
+        for job, task, problem in {each.job: each for each in outcomes.tries}.values():
+            if problem is not None and job not in outcomes.read_failures:
+                self._last_errors.setdefault(f"the task {task}", f"{type(problem).__name__}: {problem}")
 
     def remarks(self) -> Iterator[str]:
         """Say why the test has proved little, if it has."""
@@ -76,3 +81,9 @@ class Successes:
         for name, error in self._failures.items():
             if name not in self._succeeded:
                 yield f"{name} has not succeeded in any run: {error}"
+        for name, error in self._last_errors.items():
+            if name in self._succeeded:
+                yield (
+                    f"in some runs, a job of {name} has ended with {error}; if that is a bug, assert that the job has "
+                    "not failed, and you get a report"
+                )

@@ -1,29 +1,34 @@
 """Keeps real threads from using a real cluster on behalf of a simulated test.
 
 A thread that existed before the test is not simulated, and may go on with its own work. Once the test has handed
-anything to such threads, nobody can tell whose work they do, so their requests are refused.
+anything to such threads, nobody can tell whose work they do, so their requests are refused. A hand-over is a signal to
+a queue, an event or a socket, or a change of a collection that such a thread can reach.
 """
 
 from __future__ import annotations
 
 import _thread
 import contextlib
+import copy
 import functools
 import inspect
 import socket
-import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from coterie._base import simulated
+from coterie.testing._actors.bystanders import bystanders, other_stacks, reach_of
 from coterie.testing._actors.events import Site, callers, place_of, site_of
+from coterie.testing._actors.objects import is_a
 from coterie.testing._actors.patches import replacing
 from coterie.testing._actors.simulation import current
 from coterie.testing._runner import UnfitTestError
 
 _REAL_LOCKS = (_thread.LockType, _thread.RLock)
+_COLLECTIONS = list, dict, set, deque
 _SOCKET_METHODS = "connect", "connect_ex", "send", "sendall"
 # For how many seconds the end of a test waits for real threads to finish what it has handed to them.
 _GRACE = 3.0
@@ -39,6 +44,44 @@ class Outside:
         #: Whether a real thread was waiting for such a signal.
         self.has_woken_thread = False
         self._refused = ""
+        # The collections that the user's code in real threads can reach, each with a copy.
+        self._watched: dict[int, tuple[Any, Any]] = {}
+        #: The shared objects that actors have changed, by their ids, each with a line that does so.
+        self.written: Mapping[int, Site | None] = {}
+        #: The tasks of the user's on each real event loop, by the id of its thread.
+        self.tasks: dict[int | None, str] = {}
+
+    @property
+    def needs_writes(self) -> bool:
+        """Whether `written` should be filled in the first run."""
+        return bool(self._watched)
+
+    def look_around(self, clients: Callable[[object], bool]) -> None:
+        """Find the collections that real threads may poll, if they can reach one of the `clients`, too."""
+        for bystander in bystanders():
+            self.tasks[bystander.loop_thread] = bystander.name
+            reached = reach_of(bystander.frames)
+            if any(map(clients, reached.values())):
+                collections = {key: it for key, it in reached.items() if type(it) in _COLLECTIONS}
+                self._watched |= {key: (it, copy.copy(it)) for key, it in collections.items()}
+
+    def _changed_collection(self) -> str:
+        """Return where an actor has changed a collection that a real thread may poll, if one has."""
+        sites = (site for key, site in [*self.written.items()] if key in self._watched)
+        return place_of(next(sites, None))
+
+    def refuse_changed_collections(self) -> None:
+        """Refuse a test that fills a collection for a real thread. Take back what it has put there."""
+        if place := self._changed_collection():
+            for key in self._watched.keys() & self.written.keys():
+                collection, original = self._watched[key]
+                collection.clear()
+                (collection.extend if is_a(collection, (list, deque)) else collection.update)(original)
+            raise UnfitTestError(
+                f"{place} changes a collection that a thread or an asyncio task from before the test can reach, and "
+                "that one has a client of a real cluster. Only what the test or its actors start is simulated: start "
+                "it in an actor, for example by entering the TestClient there"
+            )
 
     def note_signal(self, site: Site | None, *, wakes_thread: bool = False) -> None:
         """Note that a simulated thread does something that a real one may react to."""
@@ -50,7 +93,11 @@ class Outside:
         """Refuse a real thread's use of a real cluster, if it may be working for the test."""
         name = threading.current_thread().name
         # Coterie's own threads only keep the leases and the copies of real clients up to date.
-        if self.signal and not name.startswith("coterie"):
+        if name.startswith("coterie"):
+            return
+        if place := self._changed_collection():
+            raise UnfitTestError(f"this thread may be working for a simulated test, because of {place}")
+        if self.signal:
             self._refused = self._refused or name
             self.check()
 
@@ -111,20 +158,16 @@ class Outside:
         return notify
 
 
-def _positions() -> dict[int, list[tuple[int, int]]]:
-    """Return the stack of each other thread that is not Coterie's."""
-    frames = sys._current_frames()  # noqa: SLF001 - documented, despite its name
-    threads = (it for it in threading.enumerate() if not it.name.startswith("coterie"))
-    others = [it.ident for it in threads if it is not threading.current_thread() and it.ident in frames]
+def _positions() -> dict[threading.Thread, list[tuple[int, int]]]:
     return {
-        ident: [(id(it.f_code), it.f_lineno) for it in callers(frames[ident])] for ident in others if ident
+        thread: [(id(it.f_code), it.f_lineno) for it in stack] for thread, stack in other_stacks().items()
     }
 
 
-def _wait_until_idle(idle: dict[int, list[tuple[int, int]]]) -> None:
+def _wait_until_idle(idle: dict[threading.Thread, list[tuple[int, int]]]) -> None:
     """Wait until the real threads are back where they were before the test."""
     end = time.monotonic() + _GRACE
     while idle and time.monotonic() < end:
         time.sleep(_POLL_INTERVAL)
         positions = _positions()
-        idle = {ident: stack for ident, stack in idle.items() if positions.get(ident, stack) != stack}
+        idle = {thread: stack for thread, stack in idle.items() if positions.get(thread, stack) != stack}

@@ -25,13 +25,16 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ProcessPoolExecutor
+from multiprocessing.pool import Pool
 from types import ModuleType
 from typing import Any
 
+from coterie._base.borrowed import stdlib
 from coterie._base.system import loops, trees
 from coterie.exceptions import ConfigError
 from coterie.testing._actors.events import site_of
-from coterie.testing._actors.scheduler import EPOCH, SECOND, Thread, nanoseconds
+from coterie.testing._actors.scheduler import SECOND, Thread, nanoseconds
 from coterie.testing._actors.simulation import before_lock, current
 
 #: An object, the name of one of its attributes, and the value for the time of a test.
@@ -49,6 +52,7 @@ _DATE = type(dt.date.min)
 _DATETIME = type(dt.datetime.min)  # noqa: DTZ901 - only its class is used
 _new_lock = _thread.allocate_lock
 _async_sleep = asyncio.sleep
+_real_strftime = time.strftime
 _start = threading.Thread.start
 _join = threading.Thread.join
 _is_alive = threading.Thread.is_alive
@@ -252,6 +256,19 @@ def _fork() -> None:
     raise ConfigError("a simulation cannot fork: start each process as an actor, with world.start")
 
 
+def _refuse_pool(real: Callable[..., object]) -> Callable[..., object]:
+    @functools.wraps(real)
+    def refuse(pool: object, /, *args: object, **named: object) -> object:
+        if current.thread is not None:
+            raise ConfigError(
+                f"a {type(pool).__name__} cannot wait in simulated time: use a ThreadPoolExecutor, or start each "
+                "process as an actor, with world.start"
+            )
+        return real(pool, *args, **named)
+
+    return refuse
+
+
 def _refuse_proactor(real: Callable[..., object]) -> Callable[..., object]:
     def select(*args: object, **named: object) -> object:
         if current.thread is not None:
@@ -268,23 +285,36 @@ def _in_test_only(real: Callable[..., object], result: object) -> Switch:
     return Switch(real, lambda *args, **named: result if _caller().process.host else real(*args, **named))
 
 
-def _clocks(name: str, start: int) -> list[Switch]:
+def _clocks(name: str, start: Callable[[], int]) -> list[Switch]:
     def read() -> int:
-        return start * SECOND + current.simulation.scheduler.now
+        return start() * SECOND + current.simulation.scheduler.now
 
     return [Switch(getattr(time, name), lambda: read() / SECOND), Switch(getattr(time, f"{name}_ns"), read)]
 
 
+def _time_for_date() -> float:
+    current.simulation.reads_date = True
+    return time.time()
+
+
+def _with_default_time(real: Callable[[float], object]) -> Switch:
+    return Switch(real, lambda seconds=None: real(_time_for_date() if seconds is None else seconds))
+
+
+def _strftime(pattern: str, moment: Any = None, /) -> str:
+    return _real_strftime(pattern, time.localtime() if moment is None else moment)
+
+
 def _now(cls: type[dt.datetime], tz: dt.tzinfo | None = None) -> dt.datetime:
-    return cls.fromtimestamp(time.time(), tz)
+    return cls.fromtimestamp(_time_for_date(), tz)
 
 
 def _utcnow(cls: type[dt.datetime]) -> dt.datetime:
-    return cls.fromtimestamp(time.time(), dt.UTC).replace(tzinfo=None)
+    return cls.fromtimestamp(_time_for_date(), dt.UTC).replace(tzinfo=None)
 
 
 def _today(cls: type[dt.date]) -> dt.date:
-    return cls.fromtimestamp(time.time())
+    return cls.fromtimestamp(_time_for_date())
 
 
 class _DateClock:
@@ -294,7 +324,10 @@ class _DateClock:
         self._real = real
         self._simulated = simulated
 
-    def __get__(self, instance: object, owner: type) -> Switch:
+    def __get__(self, instance: object, owner: type) -> Any:
+        travels = sys.modules.get("time_machine")
+        if travels is not None and travels.escape_hatch.is_travelling():
+            return self._real.__get__(instance, owner)
         # A switch is right also if a module keeps it, as in `default_factory=datetime.now`.
         return Switch(self._real.__get__(instance, owner), functools.partial(self._simulated, owner))
 
@@ -318,9 +351,11 @@ def _replacing_in_compiled_class(kind: type, name: str, simulated: Callable[...,
 
 _DATE_CLOCKS = (_DATETIME, "now", _now), (_DATETIME, "utcnow", _utcnow), (_DATE, "today", _today)
 _SWITCHES = [
-    *_clocks("time", EPOCH),
-    *_clocks("monotonic", _UPTIME),
-    *_clocks("perf_counter", _UPTIME),
+    *_clocks("time", lambda: current.simulation.scheduler.epoch),
+    *_clocks("monotonic", lambda: _UPTIME),
+    *_clocks("perf_counter", lambda: _UPTIME),
+    *(_with_default_time(convert) for convert in (time.gmtime, time.localtime, time.ctime)),
+    Switch(time.strftime, _strftime),
     Switch(time.sleep, _sleep),
     Switch(asyncio.new_event_loop, _Loop),
     Switch(os.urandom, lambda size: current.simulation.random_bytes(size)),  # noqa: PLW0108 - it changes with each run
@@ -338,6 +373,8 @@ _ATTRIBUTES: list[Replacement] = [
     (threading.Thread, "join", _join_thread),
     (threading.Thread, "is_alive", _is_thread_alive),
     (selectors, "DefaultSelector", _Selector),
+    (ProcessPoolExecutor, "submit", _refuse_pool(ProcessPoolExecutor.submit)),
+    (Pool, stdlib.POOL_START, _refuse_pool(getattr(Pool, stdlib.POOL_START))),
 ]
 if loops.PROACTOR is not None:
     _ATTRIBUTES.append((loops.PROACTOR, "select", _refuse_proactor(vars(loops.PROACTOR)["select"])))

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from coterie._cluster.client.cores import PRESENT
 from coterie._cluster.client.keys import encoded
 from coterie._cluster.recipes.queues.backlog import StoredItem
+from coterie.exceptions import CoterieError
 from coterie.testing._actors.databases.statements import ROWS_MAX, keyword_of
 from coterie.testing._actors.events import Effect, Event, Site, origin_of, place_of, site_of
 from coterie.testing._actors.objects import shown
@@ -180,7 +181,7 @@ def rows_of(events: Sequence[Event]) -> list[Row]:
     """Return the events that the user's code explains, with the requests of a statement in its row."""
     rows: list[Row] = []
     for event in events:
-        if event.kind == "statement":
+        if event.kind in ("statement", "part"):
             rows.append(Row(event.time, event.thread, event.site, "", is_harmless=event.is_harmless))
         elif event.kind in ("read", "write"):
             _add_access(event, rows)
@@ -188,12 +189,23 @@ def rows_of(events: Sequence[Event]) -> list[Row]:
             _add_sql(event, rows)
         elif event.kind not in ("request", "sleep"):
             rows.append(_incident(event, rows))
-        elif event.site is not None or (event.kind == "request" and not event.is_internal and _note(event)):
+        elif event.site is not None or _matters_without_site(event):
             row = _row_for(event, rows)
             if event.kind == "request" and (note := _note(event)) and note not in row.notes[-1:]:
                 row.notes = [*(each for each in row.notes if each != "waits"), note]
                 row.deeds += filter(None, [_deed_of(event)])
     return rows
+
+
+def _matters_without_site(event: Event) -> bool:
+    """Return whether a report shows a request that a library has made for the user's code."""
+    if event.kind != "request":
+        return False
+    return (
+        isinstance(event.outcome, CoterieError) and event.text in ("put", "transaction")
+        if event.is_internal
+        else bool(_note(event))
+    )
 
 
 def _row_for(event: Event, rows: list[Row]) -> Row:
@@ -210,7 +222,11 @@ def _add_sql(event: Event, rows: list[Row]) -> None:
     keyword = keyword_of(event.text)
     if keyword == "COMMIT":
         row.deeds.append(Deed("committed", is_write=True))
-    elif keyword not in ("BEGIN", "SAVEPOINT", "RELEASE") and not event.is_late:
+    elif (
+        keyword not in ("BEGIN", "SAVEPOINT", "RELEASE")
+        and not event.is_late
+        and "set_config(" not in event.text
+    ):
         row.deeds.append(Deed(f"run {note.replace(' returned ', ', which returned ')}", keyword != "SELECT"))
 
 

@@ -7,7 +7,10 @@ import functools
 import gc
 import inspect
 import logging
+import math
 import sys
+import threading
+import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -26,7 +29,7 @@ from coterie.testing._actors.objects import is_a
 from coterie.testing._actors.outside import Outside
 from coterie.testing._actors.patches import patched
 from coterie.testing._actors.plans import Plan
-from coterie.testing._actors.scheduler import StuckError
+from coterie.testing._actors.scheduler import EPOCH, StuckError
 from coterie.testing._actors.simulation import FINISHES, Simulation, become, current, monitor
 from coterie.testing._actors.tracing import Packages, Tracer
 from coterie.testing._actors.watchdog import Watchdog
@@ -69,6 +72,8 @@ class Runner(contextlib.ExitStack):
         self.has_real_fixture = any(
             is_a(it, ClientState) and _stores.memory_of(it) is None for it in case.given.values()
         )
+        #: The tasks that a lifespan has started outside the simulation, for a test client that the test uses.
+        self.real_tasks: set[str] = set()
         self._queues = module_state.Queues(self._objects)
         self._resets = Resets()
         self._frameworks = Frameworks()
@@ -77,6 +82,8 @@ class Runner(contextlib.ExitStack):
         # Whether the objects that a process opens become stand-ins, because another process has used one.
         self._adopts = False
         self._is_tracing = False
+        self._epoch = EPOCH
+        self._has_ended_loop = False
 
     def __enter__(self) -> Runner:  # noqa: PYI034 - it has no subclasses
         with contextlib.ExitStack() as preparations:
@@ -84,6 +91,7 @@ class Runner(contextlib.ExitStack):
             # The guard outlasts the patches, because it waits for real threads.
             preparations.enter_context(twins.installed())
             preparations.enter_context(self._outside.installed())
+            self._outside.look_around(twins.is_stand_in)
             preparations.enter_context(module_state.installed(self._objects))
             preparations.enter_context(self._queues.installed())
             preparations.enter_context(self._frameworks).adapt()
@@ -91,8 +99,14 @@ class Runner(contextlib.ExitStack):
             preparations.enter_context(patched())
             preparations.enter_context(monitor.installed())
             preparations.enter_context(_ignoring_interrupted_finalizers())
+            preparations.enter_context(stdlib.ignoring_unawaited_coroutines(_is_after_run))
+            preparations.callback(self._collect_coroutines)
             self.push(preparations.pop_all())
         return self
+
+    def _collect_coroutines(self) -> None:
+        if self._has_ended_loop:
+            gc.collect()
 
     @contextlib.contextmanager
     def tracing(self) -> Iterator[None]:
@@ -115,20 +129,39 @@ class Runner(contextlib.ExitStack):
         effects: Callable[[Simulation], Effects] | None = None,
         finds_escapes: bool = False,
     ) -> Run:
-        """Run the test. It runs again if it has met a library or an object that the process was not prepared for."""
+        """Run the test. It runs again if it has met something that the process was not prepared for."""
         __tracebackhide__ = True
+        if finds_escapes and self._outside.needs_writes:
+            effects = Effects
         while True:
             run = self._run(seed, plan(), effects, finds_escapes=finds_escapes)
+            self._outside.refuse_changed_collections()
             self._outside.check()
-            has_library = self._frameworks.adapt()
-            if run.simulation.has_foreign_object and run.failure is not None and not self._adopts:
-                self._adopts = True
-                twins.adopt_existing()
-            elif not (has_library and run.failure is not None):
+            if not self._prepare_for(run):
                 break
         if run.is_endless and self._outside.has_woken_thread and not run.simulation.faults:
             raise self._outside.error("the test waits for a real thread") from None
         return run
+
+    def _prepare_for(self, run: Run) -> bool:
+        """Learn from a run what the test needs, and return whether the run should be repeated."""
+        simulation = run.simulation
+        has_failed = run.failure is not None
+        must_repeat = self._frameworks.adapt() and has_failed
+        if simulation.has_foreign_object and has_failed and not self._adopts:
+            self._adopts = must_repeat = True
+            twins.adopt_existing()
+        if simulation.reads_date and self._epoch == EPOCH:
+            # The tokens and rows of fixtures carry the real time. A whole minute keeps the usual windows in place.
+            self._epoch = 60 * math.ceil(time.time() / 60)
+            must_repeat = True
+        self._has_ended_loop |= any(
+            it.loop is not None and it.endings for it in simulation.scheduler.started.values()
+        )
+        self.real_tasks |= {
+            self._outside.tasks[it] for it in simulation.real_servers if it in self._outside.tasks
+        }
+        return must_repeat
 
     def _run(
         self,
@@ -139,7 +172,9 @@ class Runner(contextlib.ExitStack):
         finds_escapes: bool,
     ) -> Run:
         __tracebackhide__ = True
-        simulation = Simulation(seed, plan, self._seconds, functools.partial(ClientProcess, "the test", 0))
+        simulation = Simulation(
+            seed, plan, self._seconds, functools.partial(ClientProcess, "the test", 0), self._epoch
+        )
         simulation.cleanups.callback(self._resets.restore)
         simulation.cleanups.callback(self._queues.restore)
         simulation.cleanups.callback(setattr, self._watchdog, "scheduler", None)
@@ -147,6 +182,7 @@ class Runner(contextlib.ExitStack):
         simulation.on_open = twins.adopt if self._adopts else None
         run = Run(simulation, effects=new_effects and new_effects(simulation))
         if finds_escapes:
+            self._outside.written = run.effects.written if run.effects else {}
             simulation.on_thread = Escapes(self._outside).watch_thread
         elif run.effects is not None:
             simulation.on_thread = functools.partial(sys.setprofile, run.effects.on_compiled_call)
@@ -187,7 +223,7 @@ class Runner(contextlib.ExitStack):
         fixtures.store(self._keys, world.client.kv)
         self._case.call(world)
         if world.actors and not simulation.steps:
-            outcomes.has_begun_late = not outcomes.has_invariants
+            outcomes.has_begun_late = not outcomes.has_invariants and bool(simulation.scheduler.queue)
             world.run()
         simulation.scheduler.check(simulation.scheduler.main)
         if (assertion := outcomes.unread_assertion()) is not None:
@@ -199,6 +235,15 @@ class Runner(contextlib.ExitStack):
         if self._case.setups:
             simulation.stop_actors()
             self._case.teardown.close()
+
+
+def _is_after_run() -> bool:
+    """Return whether the calling thread cleans up after a run, whose end has cut its coroutines short."""
+    return (
+        current.simulation.scheduler.is_over
+        if current.thread
+        else threading.current_thread() is threading.main_thread()
+    )
 
 
 def _stuck(simulation: Simulation, thread: str, site: Site | None) -> UnfitTestError:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 SECOND = 10**9
 NEVER = 2**63
-#: The wall clock when a simulation begins, in seconds since 1970.
+#: The wall clock when a simulation begins, in seconds since 1970, unless the test asks for the date.
 EPOCH = 1_800_000_000
 # A thread that stays in one function for this many real seconds, without a step, is stuck.
 _STUCK_SECONDS = 10
@@ -122,8 +122,10 @@ class Timer(NamedTuple):
 class Scheduler:
     """Decides who runs. Unless a thread is sent to the back of the queue, it runs until it waits."""
 
-    def __init__(self, test: Process, give_up: Callable[[], BaseException]) -> None:
-        self.cluster = _coterie.SimulatedCluster(EPOCH)
+    def __init__(self, test: Process, give_up: Callable[[], BaseException], epoch: int) -> None:
+        #: The wall clock when the simulation begins.
+        self.epoch = epoch
+        self.cluster = _coterie.SimulatedCluster(epoch)
         #: The answers to all requests. An event loop's own queue would wake it at a time that the seed does not decide.
         self.answers = _coterie.ClientQueue()
         self.now = 0

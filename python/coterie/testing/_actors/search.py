@@ -14,6 +14,7 @@ from itertools import zip_longest
 from typing import Any, overload
 
 from coterie._cluster.client.arguments import refused, seconds as checked_seconds
+from coterie.exceptions import ConfigError
 from coterie.sim._shrink import kind_of
 from coterie.testing import _options
 from coterie.testing._actors import report
@@ -270,7 +271,7 @@ class _ActorTest:
                 run = self._run_faults(wanted.seed, wanted.faults)
         if run.failure is not None:
             rows = report.rows_of(run.simulation.events)
-            run.failure.add_note("\n".join([*_account(run, rows), cause_of(rows, is_endless=run.is_endless)]))
+            run.failure.add_note("\n".join([*_account(run, rows), self._cause_of(run, rows)]))
         return run.failure
 
     def _run_seed(self, seed: int, *, finds_escapes: bool = False) -> Run:
@@ -291,6 +292,10 @@ class _ActorTest:
         remarks = [f"{place_of(site)} {problem}" for site, problem in first.simulation.escapes.items()]
         if difference := _difference(first, second):
             remarks.append(f"two runs of seed {seed} {difference}, so {_OUTSIDE}")
+        remarks += (
+            f"{name} of a fixture's TestClient is not simulated: enter the TestClient in an actor, if the task matters"
+            for name in sorted(self._runner.real_tasks)
+        )
         self._leaves_state = first.failure is None and second.failure is not None
         if self._runner.has_real_fixture and not first.simulation.outcomes.has_keys:
             remarks.append(
@@ -348,8 +353,13 @@ class _ActorTest:
             imports="testing",
             files=files,
             is_seed_enough=isinstance(run.simulation.plan, RandomPlan),
-            conclusion=[_LEFT_STATE if self._leaves_state else cause_of(rows, is_endless=small.is_endless)],
+            conclusion=[self._cause_of(small, rows)],
         )
+
+    def _cause_of(self, run: Run, rows: list[report.Row]) -> str:
+        if isinstance(run.failure, ConfigError):
+            return "Cause: Coterie has refused a call, for the reason that the error gives."
+        return _LEFT_STATE if self._leaves_state else cause_of(rows, is_endless=run.is_endless)
 
 
 def _failed(run: Run) -> Failed:
@@ -371,8 +381,8 @@ def _difference(first: Run, second: Run) -> str:
 
 
 def _steps_of(run: Run) -> Iterator[tuple[int, str, Site | None, str]]:
-    # A driver or an ORM sends statements of its own at its first use, and only some runs note values.
-    events = (it for it in run.simulation.events if it.kind not in ("sql", "read", "write"))
+    # A driver or an ORM sends statements of its own at its first use, and only some runs note parts and values.
+    events = (it for it in run.simulation.events if it.kind not in ("sql", "part", "read", "write"))
     return ((event.time, event.thread, event.site, event.text) for event in events)
 
 

@@ -175,10 +175,12 @@ def _never() -> bool:
 class Simulation:
     """The state of one run."""
 
-    def __init__(self, seed: int, plan: Plan, seconds: float, test: Callable[[Simulation], Process]) -> None:
+    def __init__(
+        self, seed: int, plan: Plan, seconds: float, test: Callable[[Simulation], Process], epoch: int
+    ) -> None:
         self.seed = seed
         self.plan = plan
-        self.scheduler = Scheduler(test(self), self._endless)
+        self.scheduler = Scheduler(test(self), self._endless, epoch)
         self.events: list[Event] = []
         #: Finds the parts of steps, if the run needs them.
         self.tracer: Tracer | None = None
@@ -206,6 +208,10 @@ class Simulation:
         self.timeouts: list[BaseException] = []
         #: What the simulation cannot control, by the line that does it.
         self.escapes: dict[Site, str] = {}
+        #: Whether anything has asked for the date, which fixtures may have done, too.
+        self.reads_date = False
+        #: The ids of the real threads whose event loops serve a test client, which actors have used.
+        self.real_servers: set[int] = set()
         #: Whether a process has used a lock, a queue or a similar object that another one has opened.
         self.has_foreign_object = False
         #: If set, gets each such object that is opened, with its client, and returns the object.
@@ -510,7 +516,9 @@ class Simulation:
             empty,
         )
         is_timeout = any(error is timeout for timeout in self.timeouts)
-        return is_timeout or isinstance(error, kinds) or self.is_caused_by_fault(error.__cause__)
+        # `raise … from None` translates an error, too. Another error in a handler is a bug of its own.
+        cause = error.__cause__ or (error.__context__ if error.__suppress_context__ else None)
+        return is_timeout or isinstance(error, kinds) or self.is_caused_by_fault(cause)
 
 
 def site_of_error(error: BaseException) -> Site | None:

@@ -10,6 +10,7 @@ import ast
 import dis
 import functools
 import linecache
+from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from types import CodeType, FunctionType, ModuleType
@@ -31,20 +32,25 @@ class Statement:
     is_step: bool
     #: Whether the statement evaluates anything before its body.
     is_active: bool = field(compare=False)
-    node: ast.stmt = field(compare=False)
+    #: Its node, and those of the other statements that begin in the same line.
+    nodes: list[ast.stmt] = field(compare=False)
 
     @functools.cached_property
     def expressions(self) -> list[ast.AST]:
         """The statement without its body."""
-        match self.node:
-            case ast.If(test=header) | ast.While(test=header) | ast.Match(subject=header):
-                return [header]
-            case ast.For(iter=header) | ast.AsyncFor(iter=header):
-                return [header]
-            case ast.With(items=items) | ast.AsyncWith(items=items):
-                return [item.context_expr for item in items]
-            case _:
-                return [self.node] if self.is_step else []
+        return [expression for node in self.nodes for expression in _without_body(node)]
+
+
+def _without_body(node: ast.stmt) -> list[ast.AST]:
+    match node:
+        case ast.If(test=header) | ast.While(test=header) | ast.Match(subject=header):
+            return [header]
+        case ast.For(iter=header) | ast.AsyncFor(iter=header):
+            return [header]
+        case ast.With(items=items) | ast.AsyncWith(items=items):
+            return [item.context_expr for item in items]
+        case _:
+            return [] if hasattr(node, "body") else [node]
 
 
 @functools.lru_cache(maxsize=1024)
@@ -60,12 +66,14 @@ def tree_of(file: str) -> ast.Module:
 def statements_of(file: str) -> dict[int, Statement]:
     """Map each line of a file to its innermost statement."""
     statements = {}
+    nodes = defaultdict[int, list[ast.stmt]](list)
     # `walk` visits outer statements first, so inner ones overwrite them.
     for node in ast.walk(tree_of(file)):
         if isinstance(node, ast.stmt):
             is_compound = hasattr(node, "body") or isinstance(node, ast.Match)
             is_step = isinstance(node, ast.If) or not (is_compound or isinstance(node, _PASSIVE))
-            statement = Statement(node.lineno, is_step, is_step or _has_header(node), node)
+            nodes[node.lineno].append(node)
+            statement = Statement(node.lineno, is_step, is_step or _has_header(node), nodes[node.lineno])
             for line in range(node.lineno, (node.end_lineno or node.lineno) + 1):
                 statements[line] = statement
     return statements
@@ -94,7 +102,7 @@ def _find_calls(code: CodeType) -> dict[int, ast.Call]:
             continue
         statement = statements_of(code.co_filename).get(position.end_lineno)
         # Pytest rewrites assertions, and the end of a `with` block is a call at the position of its header.
-        if statement is None or not statement.is_step or isinstance(statement.node, ast.Assert):
+        if statement is None or not statement.is_step or isinstance(statement.nodes[-1], ast.Assert):
             continue
         nodes = _calls_by_end(statement)
         if len(nodes) > 1 and (node := nodes.get((position.end_lineno, position.end_col_offset))) is not None:

@@ -145,6 +145,11 @@ def stand_in(original: Any, opener: Callable[[], Any] | None, owner: object = No
         object.__setattr__(original, "__class__", _stand_in_class(kind))
 
 
+def is_stand_in(value: object) -> bool:
+    """Return whether an object is a client, or one of a client's objects, that forwards to twins."""
+    return id(value) in _stand_ins and type(value).__module__.startswith("coterie")
+
+
 def adopt(recipe: Any, client: Any) -> Any:
     """Let other processes use twins of an object that the calling one has opened. Return the object."""
     if (describe := recipes.describers().get(type(recipe))) is not None:

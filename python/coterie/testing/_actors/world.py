@@ -60,6 +60,8 @@ class _Life(ClientProcess):
     def exit(self, main: Thread) -> None:
         """Wait for the threads that a program waits for at its exit, and close the clients."""
         scheduler = self.simulation.scheduler
+        for wait in self.at_exit:
+            wait()
         while others := [
             it for it in scheduler.queue if it.process is self and it is not main and _is_awaited(it)
         ]:

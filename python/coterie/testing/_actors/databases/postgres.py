@@ -8,6 +8,7 @@ import functools
 import inspect
 import weakref
 from collections.abc import Callable, Iterator
+from decimal import Decimal
 from importlib import import_module
 from typing import Any
 
@@ -22,6 +23,9 @@ from coterie.testing._runner import UnfitTestError
 
 #: The databases to which no actor may connect, each with the reason.
 refusals: dict[Address, str] = {}
+
+# The ids of bigint, smallint, integer, real, double precision and numeric.
+_NUMBER_TYPES = frozenset({20, 21, 23, 700, 701, 1700})
 
 # Returns the connection, the text and the parameters of a method's statement. The text is empty if it sends none.
 _Describe = Callable[..., tuple[Any, str, Any]]
@@ -52,7 +56,13 @@ def _result_of(cursor: Any) -> object:
     if not result.nfields:
         return result.command_tuples
     rows = range(min(result.ntuples, statements.ROWS_MAX + 1))
-    return [tuple(result.get_value(row, column) for column in range(result.nfields)) for row in rows]
+    return [tuple(_value_of(result, row, column) for column in range(result.nfields)) for row in rows]
+
+
+def _value_of(result: Any, row: int, column: int) -> object:
+    value = result.get_value(row, column)
+    is_number = value is not None and result.ftype(column) in _NUMBER_TYPES and not result.fformat(column)
+    return Decimal(bytes(value).decode()) if is_number else value
 
 
 class _Adapter:
