@@ -75,7 +75,8 @@ def point_of(simulation: Simulation, thread: Thread, step: Step) -> Point:
         leases.short_ttls(process),
         leases.long_locks(process),
         leases.long_keys(process),
-        is_effect=step.action not in MOMENTS or step.action in ("sleep", "answer"),
+        is_effect=step.action not in MOMENTS
+        or (step.action in ("sleep", "answer") and not thread.is_yielding),
         may_write=step.write_timeout is not None or step.action in (*_LOCK_REQUESTS, "sql write"),
     )
 

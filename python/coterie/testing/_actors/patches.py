@@ -33,7 +33,7 @@ from typing import Any
 from coterie._base.borrowed import stdlib
 from coterie._base.system import loops, trees
 from coterie.exceptions import ConfigError
-from coterie.testing._actors.events import site_of
+from coterie.testing._actors.events import origin_of, site_of
 from coterie.testing._actors.scheduler import SECOND, Thread, nanoseconds
 from coterie.testing._actors.simulation import before_lock, current
 
@@ -182,10 +182,16 @@ class _Loop(asyncio.SelectorEventLoop):
 
 @functools.wraps(_async_sleep)
 async def _sleep_async(delay: float, result: object = None) -> object:
-    if (thread := current.thread) is not None:
-        current.simulation.note_sleep(thread)
+    if (thread := current.thread) is None:
+        return await _async_sleep(delay, result)
+    # Frameworks yield to their loop all the time, which has no effect.
+    is_yield = delay <= 0 and origin_of(sys._getframe(1)) != "user"  # noqa: SLF001 - documented, despite its name
+    thread.is_yielding = is_yield
+    current.simulation.note_sleep(thread)
+    thread.is_yielding = False
     await _async_sleep(delay)
-    await let_other_tasks_run()
+    if not is_yield:
+        await let_other_tasks_run()
     return result
 
 

@@ -93,6 +93,8 @@ class Thread:
         self.requests = 0
         #: Whether the thread waits only because it has used up its time slice.
         self.is_preempted = False
+        #: Whether its present step is a library's sleep for no time.
+        self.is_yielding = False
         #: The functions that may be interrupted between statements, each with the statement that it ran last. They
         #: are listed by the ids of their code, because hashing a long function is slow.
         self.statements: dict[int, object] = {}
