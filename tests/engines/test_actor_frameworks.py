@@ -26,6 +26,7 @@ def new_app(client, url, secret):
     @contextlib.asynccontextmanager
     async def lifespan(app):
         async with coterie.aio.connect(url, secret=secret) as app.state.client:
+            app.state.own_lock = asyncio.Lock()
             app.state.lock = app.state.client.lock("seat")
             yield
 
@@ -58,7 +59,7 @@ def new_app(client, url, secret):
 
     @app.post("/async/right")
     async def async_right():
-        async with app.state.lock:
+        async with app.state.own_lock, app.state.lock:
             return await async_wrong()
 
     return app

@@ -53,6 +53,12 @@ current = _Current()
 guards: list[Callable[[], None]] = []
 
 
+def note_read_failure(job: str) -> None:
+    """Tell a simulated test that it has learned of a job's failure, so that it does not fail for it."""
+    if current.process is not None:
+        current.process.note_read_failure(job)
+
+
 class PerProcess(Generic[_T]):
     """A value that simulated processes must not share, although they share the module that holds it."""
 

@@ -481,7 +481,7 @@ def failures_of(store: JobStore) -> list[Failure]:
             job = decoded(item.value)
         trace = json.loads(traces.get(store.keys.traces + item.name, "{}")).get("trace", "")
         call = job["task"], job["args"], job["kwargs"]
-        store.note_read_failure(item.name.decode())
+        simulated.note_read_failure(item.name.decode())
         failures.append(Failure(store.public_id(item.name.decode()), *call, item.tries, item.consumer, trace))
     return failures
 

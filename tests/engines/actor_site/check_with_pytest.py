@@ -1,6 +1,7 @@
 import time
 
 import pytest
+from django.core import mail
 from django.db import connection
 from django.tasks import default_task_backend
 from django.test import Client
@@ -26,6 +27,8 @@ def work():
 @actors(seeds=12, faults=["crash", "pause"], shrink=0)
 def check(world, path, customers):
     assert (Product.objects.get().stock, Order.objects.count()) == (1, 0)
+    assert mail.outbox == []
+    mail.send_mail("Welcome", "", None, ["customer@example.com"])
     for _ in range(customers):
         world.start(Client().post, path)
     world.run()

@@ -144,7 +144,7 @@ def test_a_pause_outlasts_any_ttl(write, ttl):
 
     report = assert_replays(test)
     assert "two were inside" in report
-    assert ("'door' expires" in report) == (ttl > 120)
+    assert ("for so long that 'door' expired" in report) == (ttl > 120)
 
 
 @actors(seeds=20, faults=["pause", "outage"])
@@ -152,6 +152,7 @@ def test_a_key_with_a_long_ttl_outlasts_the_faults(world):
     def log_in(client):
         client.kv.put("session", "open", ttl=3600)
         assert "session" in client.kv
+        client.kv.delete("session")
 
     world.start(log_in, world.client)
     world.run()
@@ -208,6 +209,22 @@ def test_the_tasks_of_one_event_loop_get_their_answers_in_each_order(summaries):
     assert "until another task had written '1' to 'visits'" in assert_replays(lambda: test(visit))
     test(visit_under_lock)
     assert "all 0 single faults" in summaries[0]
+
+
+@actors(seeds=12, faults=[])
+def test_a_switch_makes_nobody_miss_a_timeout(world):
+    async def read(client):
+        async with asyncio.timeout(0.15):
+            await client.kv.get("key")
+            await client.kv.put("read", "")
+
+    def write(client):
+        for number in range(200):
+            client.kv["key"] = str(number)
+
+    world.start(read, world.client)
+    world.start(write, world.client)
+    world.run()
 
 
 def test_a_bug_that_needs_two_faults_is_found_among_many_statements():
@@ -510,7 +527,13 @@ def test_a_failed_assertion_in_a_task_fails_the_test(look, tries):
 
 
 @pytest.mark.parametrize(
-    "look", [read_result, lambda _, job: job.status(), lambda tasks, _: tasks.failures()]
+    "look",
+    [
+        read_result,
+        lambda _, job: job.status(),
+        lambda tasks, _: tasks.queue.failures(),
+        lambda tasks, _: tasks.failures(),
+    ],
 )
 def test_a_test_may_expect_a_job_to_fail(look, remarks):
     calm(failing_job)(look)

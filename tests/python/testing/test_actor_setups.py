@@ -225,6 +225,12 @@ def test_a_lock_of_a_module_protects_its_variables_but_not_the_cluster(kind):
     assert lock.acquire(blocking=False)
 
 
+def test_a_fence_of_a_module_waits_in_simulated_time():
+    with coterie.connect("memory:") as client:
+        fence = coterie.Fence(client.kv, "fence")
+        running(lambda: fence.check(1), lambda: fence.check(1))()
+
+
 def test_a_semaphore_of_a_module_gets_the_permit_of_a_crashed_actor_back():
     semaphore = threading.BoundedSemaphore()
 
@@ -487,6 +493,18 @@ def test_datetime_reads_the_simulated_clock(remarks):
     test()
     assert remarks == []
     assert isinstance(dt.datetime.now, types.BuiltinMethodType)
+
+
+@pytest.mark.parametrize(
+    "clock", [time.time, lambda: dt.datetime.now(dt.UTC).timestamp()], ids=["time", "datetime"]
+)
+def test_what_a_fixture_has_signed_is_valid(clock):
+    signed = time.time()
+
+    def check():
+        assert 0 <= (time.time() if clock.__name__ == "time" else clock()) - signed < 30
+
+    running(check)()
 
 
 # Pytest

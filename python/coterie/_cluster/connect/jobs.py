@@ -251,13 +251,8 @@ class JobStore:
                 state = self._read(job)
                 break
         if state.status == "failed":
-            self.note_read_failure(job)
+            simulated.note_read_failure(job)
         return state
-
-    def note_read_failure(self, job: str) -> None:
-        """Tell a simulated test that it has learned of a job's failure, so that it does not fail for it."""
-        if (process := simulated.current.process) is not None:
-            process.note_read_failure(job)
 
     def _read(self, job: str) -> JobState:
         kv = self.client.kv

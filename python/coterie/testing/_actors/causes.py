@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 
 from coterie.testing._actors.events import place_of
@@ -22,6 +23,9 @@ _VERBS = {
     "LOSES ITS NEXT WRITE": "lost a write",
     "LOSES": "lost a lock",
 }
+_PLAIN = (
+    "the test fails without any fault or switch, perhaps because of what an earlier run has left (see setup=)"
+)
 _ENDINGS = "crashed", "was killed"
 
 
@@ -33,9 +37,7 @@ def cause_of(rows: Sequence[Row], *, is_endless: bool) -> str:
             f"{len(clauses) - _FAULTS_MAX} earlier faults and switches struck",
             *clauses[-_FAULTS_MAX:],
         ]
-    clauses = clauses or [
-        _overlap(rows) or "no fault and no switch was needed: the test fails in the plain order"
-    ]
+    clauses = clauses or [_overlap(rows) or _PLAIN]
     ending = "; then the test waited forever" if is_endless else ""
     return f"Cause: {'; then '.join(clauses)}{ending}."
 
@@ -82,6 +84,8 @@ def _clause(rows: Sequence[Row], index: int) -> str:
     if verb in _ENDINGS:
         return f"{row.thread} {verb}{since}{_left_undone(row, later)}"
     consequence = _failed_request(row, later) or _meanwhile(row, later, is_task=verb == _LATE)
+    if expiry := re.search(r", and (.*? expires)\b", text.partition(" before: ")[0]):
+        verb += f" for so long that {expiry[1].removesuffix('s')}d,"
     return f"{row.thread} {verb}{since or _at(row)}{consequence}"
 
 

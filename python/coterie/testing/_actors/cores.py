@@ -13,7 +13,7 @@ from coterie._cluster.client.connections import refuse_pickling
 from coterie._cluster.client.keys import encoded
 from coterie.exceptions import ConfigError, StoppedError
 from coterie.testing._actors.events import Event
-from coterie.testing._actors.scheduler import NEVER, SECOND, Process, Thread, nanoseconds
+from coterie.testing._actors.scheduler import MICROSECOND, NEVER, SECOND, Process, Thread, nanoseconds
 from coterie.testing._actors.simulation import Simulation, current
 
 if TYPE_CHECKING:
@@ -182,7 +182,7 @@ class SimulatedCore:
             simulation.events.append(event)
             if to is not None and name in _DELAYABLE:
                 answer.delay = simulation.delay_of_answer(thread, site)
-            simulation.scheduler.pass_time(LATENCY)
+            simulation.scheduler.pass_time(MICROSECOND if simulation.scheduler.is_holding else LATENCY)
         return answer, handle
 
     def wait(
@@ -223,8 +223,9 @@ class SimulatedCore:
             lambda target: method(*arguments, (timeout, *target)),
             write_timeout=write_timeout,
         )
+        is_conditional = name == "compare_and_swap" or (name == "transaction" and bool(arguments[0]))
         for key, ttl in changes:
-            self.simulation.leases.note_key(self.thread().process, key, ttl)
+            self.simulation.leases.note_key(self.thread().process, key, ttl, is_conditional=is_conditional)
         return None if to else self.wait(answer)
 
     def acquire(

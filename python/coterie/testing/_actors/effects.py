@@ -49,7 +49,8 @@ class Point:
 
     step: Step
     actor: str
-    time: int
+    #: How many turns the actors had had.
+    turns: int
     #: Whether another thread would run if this one were held; for an answer, whether its loop has another task.
     has_rival: bool
     has_client: bool
@@ -69,7 +70,7 @@ def point_of(simulation: Simulation, thread: Thread, step: Step) -> Point:
     return Point(
         step,
         process.name,
-        simulation.scheduler.now,
+        simulation.scheduler.turns,
         has_rival,
         process.has_client,
         leases.short_ttls(process),

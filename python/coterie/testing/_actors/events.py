@@ -99,6 +99,17 @@ def origin_of(frame: FrameType) -> Origin:
     return origin(frame.f_code.co_filename, frame.f_globals.get("__name__", ""))
 
 
+def is_written_by_user(frame: FrameType) -> bool:
+    """Return whether a frame runs the user's code, and not a wrapper that a library has generated for itself."""
+    if origin_of(frame) != "user":
+        return False
+    if not frame.f_code.co_filename.startswith("<"):
+        return True
+    name = frame.f_globals.get("__name__", "")
+    file = getattr(sys.modules.get(name), "__file__", None)
+    return not isinstance(file, str) or origin(file, name) == "user"
+
+
 def place_of(site: Site | None) -> str:
     """Return a file and a line."""
     return f"{_options.shown(site.file)}:{site.line}" if site else ""
@@ -114,6 +125,6 @@ def callers(frame: FrameType | None) -> Iterator[FrameType]:
 def site_of(frame: FrameType | None) -> Site | None:
     """Return the innermost line of the user's code that leads to a frame."""
     for caller in callers(frame):
-        if origin_of(caller) == "user":
+        if is_written_by_user(caller):
             return Site(caller.f_code.co_filename, caller.f_lineno)
     return None

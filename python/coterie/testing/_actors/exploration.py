@@ -9,11 +9,10 @@ from typing import NamedTuple
 
 from coterie.testing._actors.effects import Point, point_of
 from coterie.testing._actors.plans import FAULTS_MAX, USUAL_TTL, ActorFault, FaultKind, Step
-from coterie.testing._actors.scheduler import SECOND
 from coterie.testing._actors.simulation import current
 
-# The longest time in seconds for which a switch holds a thread while others are busy.
-_HOLD_MAX = 2.0
+# The most turns for which a switch holds a thread while others are busy.
+_HOLD_MAX = 20_000
 # For how many seconds a pause holds back the answer for one asyncio task.
 _LATE_ANSWER = 1.5
 # At most this many actors get a recording in which they go first.
@@ -30,6 +29,7 @@ class Recording(NamedTuple):
     switches: Sequence[ActorFault]
     leader: str
     points: list[Point]
+    #: How many turns the actors have had.
     end: int
     #: By the names of the actors, the expiring keys that they use like locks.
     released_keys: dict[str, set[str]]
@@ -120,9 +120,9 @@ def _fault(
 
 def _switch(point: Point, end: int) -> ActorFault:
     # Others that are busy for longer than they were in the recording are probably waiting for this thread.
-    seconds = min(2 * max(end - point.time, 0) / SECOND + 0.01, _HOLD_MAX)
+    turns = min(2 * max(end - point.turns, 0) + 100, _HOLD_MAX)
     step = point.step
-    return ActorFault("switch", step.thread, step.number, round(seconds, 2), part=step.part)
+    return ActorFault("switch", step.thread, step.number, part=step.part, turns=turns)
 
 
 def _outlasting(ttl: float) -> float:

@@ -33,8 +33,10 @@ class Leases:
         self._locks: dict[_coterie.ClientHold, _Lock] = {}
         # The keys that expire, each with the process that has written it last.
         self._keys: dict[str, tuple[Process, float, Any]] = {}
+        # The keys that were written under a condition.
+        self._claimed: set[str] = set()
         self._longest_ttl = 0.0
-        #: By the names of the actors, the expiring keys that they have deleted themselves, as they would a lock.
+        #: By the names of the actors, the expiring keys that they have claimed and then deleted, as they would a lock.
         self.released_keys = defaultdict[str, set[str]](set)
 
     def note_lock(self, process: Process, name: bytes, ttl: float, hold: _coterie.ClientHold) -> None:
@@ -46,16 +48,18 @@ class Leases:
         """Note that a process gives a lock or a lease up."""
         self._locks.pop(hold, None)
 
-    def note_key(self, process: Process, key: Any, ttl: float | None) -> None:
+    def note_key(self, process: Process, key: Any, ttl: float | None, *, is_conditional: bool) -> None:
         """Note that a process writes a key with a time to live, or without one (0), or deletes it (None)."""
-        if not (ttl or self._keys):
+        if not (ttl or is_conditional or self._keys):
             return
         name = _text(encoded(key))
+        if is_conditional and ttl is not None:
+            self._claimed.add(name)
         former = self._keys.pop(name, None)
         if ttl:
             self._keys[name] = process, ttl, key
             self._note_ttl(ttl)
-        elif ttl is None and former is not None and former[0] is process:
+        elif ttl is None and former is not None and former[0] is process and name in self._claimed:
             self.released_keys[process.name].add(name)
 
     def _note_ttl(self, ttl: float) -> None:

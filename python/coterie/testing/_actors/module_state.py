@@ -6,6 +6,7 @@ import _thread
 import asyncio
 import contextlib
 import functools
+import gc
 import queue
 import sys
 import threading
@@ -20,6 +21,7 @@ from typing import Any
 
 from coterie._base import simulated
 from coterie._base.borrowed import stdlib
+from coterie._cluster.client.fence import Fence
 from coterie.testing._actors import twins
 from coterie.testing._actors.objects import COLLECTIONS, attribute_of, contents_of, is_a, is_users
 from coterie.testing._actors.patches import replacing
@@ -30,6 +32,7 @@ from coterie.testing._actors.simulation import before_lock, current
 Found = tuple[Any, Any, Any]
 
 _REAL_LOCKS = (_thread.LockType, _thread.RLock)
+_ASYNCIO_LOCKS = asyncio.Lock, asyncio.Semaphore, asyncio.BoundedSemaphore
 _OBJECTS_MAX = 100_000
 
 
@@ -47,6 +50,8 @@ def application_objects(roots: Iterable[object]) -> list[Found]:
         if id(value) not in seen:
             seen.add(id(value))
             pending += contents_of(value)
+            if is_a(value, Fence):  # it holds its lock during a request
+                pending += ((value, name, item) for name, item in vars(value).items())
     return objects
 
 
@@ -158,15 +163,38 @@ def _replacing_locks(objects: list[Found]) -> Iterator[None]:
         yield
 
 
-def _stand_in_for_asyncio(objects: list[Found]) -> None:
-    """Give each process its own locks and queues of asyncio, because they belong to one event loop."""
+def _stand_in_for_asyncio(each: Any, owner: Process | None = None) -> None:
+    """Give each process its own twin of a lock of asyncio, which belongs to one event loop."""
+    if type(each) is asyncio.Lock:
+        twins.stand_in(each, asyncio.Lock, owner)
+    elif type(each) in _ASYNCIO_LOCKS:
+        twins.stand_in(each, functools.partial(each.__class__, attribute_of(each, "_value")), owner)
+
+
+def _creating_in_lifespan(real: Callable[..., None]) -> Callable[..., None]:
+    """Treat a lock like a module's if the test's own event loop creates it, as in the lifespan of a `TestClient`."""
+
+    @functools.wraps(real)
+    def init(lock: object, /, *args: object, **named: object) -> None:
+        real(lock, *args, **named)
+        thread = current.thread
+        if thread is not None and not thread.process.host and thread.loop is not None:
+            _stand_in_for_asyncio(lock, thread.process)
+
+    return init
+
+
+def _replacing_asyncio(objects: list[Found]) -> contextlib.AbstractContextManager[None]:
+    # A lifespan keeps its locks in the objects of a framework, to which no module of the user's leads.
+    kinds = set(map(id, _ASYNCIO_LOCKS))
+    for each in [each for each in gc.get_objects() if id(type(each)) in kinds]:
+        _stand_in_for_asyncio(each)
     for each, _, _ in objects:
-        if type(each) is asyncio.Lock:
-            twins.stand_in(each, asyncio.Lock)
-        elif type(each) in (asyncio.Semaphore, asyncio.BoundedSemaphore):
-            twins.stand_in(each, functools.partial(each.__class__, attribute_of(each, "_value")))
-        elif type(each) is asyncio.Queue and each.empty():
+        if type(each) is asyncio.Queue and each.empty():
             twins.stand_in(each, functools.partial(asyncio.Queue, each.maxsize))
+    return replacing(
+        (kind, "__init__", _creating_in_lifespan(vars(kind)["__init__"])) for kind in _ASYNCIO_LOCKS
+    )
 
 
 def _returning_permits(kind: Any) -> type:
@@ -280,6 +308,10 @@ class _Executors:
 @contextlib.contextmanager
 def installed(objects: list[Found]) -> Iterator[None]:
     """Replace the locks and executors during a ``with`` block, which lies within that of `twins.installed`."""
-    _stand_in_for_asyncio(objects)
-    with _replacing_locks(objects), _replacing_semaphores(objects), _Executors().installed():
+    with (
+        _replacing_asyncio(objects),
+        _replacing_locks(objects),
+        _replacing_semaphores(objects),
+        _Executors().installed(),
+    ):
         yield

@@ -45,13 +45,15 @@ class ActorFault:
     step : int
         The number of the thread's step, from 1.
     seconds : float
-        How long a pause or an outage lasts. A switch with seconds lasts until all others wait, but no longer than that.
+        How long a pause or an outage lasts.
     applied : bool
         Whether a write with an unknown outcome takes effect.
     part : int
         The number of a moment between this step and the next, such as a database statement; 0 for the step itself.
     expires : str
         A lock or a key of the actor that expires during the fault, however long its ``ttl`` is.
+    turns : int
+        With this, a switch lasts until all others wait, but for at most this many of their turns, which take next to no time.
 
     Examples
     --------
@@ -67,6 +69,7 @@ class ActorFault:
     applied: bool = False
     part: int = 0
     expires: str = ""
+    turns: int = 0
 
     def __post_init__(self) -> None:
         if self.kind not in (*KINDS, "switch"):

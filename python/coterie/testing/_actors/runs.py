@@ -28,7 +28,7 @@ from coterie.testing._actors.frameworks import Frameworks
 from coterie.testing._actors.objects import is_a
 from coterie.testing._actors.outside import Outside
 from coterie.testing._actors.patches import patched
-from coterie.testing._actors.plans import Plan
+from coterie.testing._actors.plans import FixedPlan, Plan
 from coterie.testing._actors.scheduler import EPOCH, StuckError
 from coterie.testing._actors.simulation import FINISHES, Simulation, become, current, monitor
 from coterie.testing._actors.tracing import Packages, Tracer
@@ -143,6 +143,22 @@ class Runner(contextlib.ExitStack):
             raise self._outside.error("the test waits for a real thread") from None
         return run
 
+    def try_real_time(self, seed: int) -> bool:
+        """Begin the runs at the real time, if a run without faults passes only then. Return whether it does.
+
+        What a fixture has signed may not be valid at another time.
+        """
+        __tracebackhide__ = True
+        plan = functools.partial(FixedPlan, ())
+        if self.run(seed, plan).failure is None:
+            return False
+        former = self._epoch
+        self._epoch = math.ceil(time.time())
+        if self.run(seed, plan).failure is None:
+            return True
+        self._epoch = former
+        return False
+
     def _prepare_for(self, run: Run) -> bool:
         """Learn from a run what the test needs, and return whether the run should be repeated."""
         simulation = run.simulation
@@ -227,6 +243,9 @@ class Runner(contextlib.ExitStack):
             world.run()
         simulation.scheduler.check(simulation.scheduler.main)
         if (assertion := outcomes.unread_assertion()) is not None:
+            assertion.add_note(
+                "A failed assertion in a task fails the test, unless the test reads that job's failure."
+            )
             raise assertion
 
     def _tear_down(self, simulation: Simulation) -> None:
@@ -251,6 +270,7 @@ def _stuck(simulation: Simulation, thread: str, site: Site | None) -> UnfitTestE
         f"seed {simulation.seed}: {thread} is stuck at {place_of(site)}: {report.source_of(site)}\n"
         "It waits or loops outside the simulation, as for a library's lock or for a real socket. Create such "
         "objects in the test or the actor, or replace them with a model"
+        + "".join(f"\n{place_of(place)} {problem}" for place, problem in simulation.escapes.items())
     )
 
 

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     import asyncio
 
 SECOND = 10**9
+MICROSECOND = 1000
 NEVER = 2**63
 #: The wall clock when a simulation begins, in seconds since 1970, unless the test asks for the date.
 EPOCH = 1_800_000_000
@@ -113,12 +114,16 @@ class Thread:
 
 
 class Timer(NamedTuple):
-    """Something that the scheduler does later."""
+    """Something that the scheduler does at a deadline; or, for a switch, at a turn or as soon as no thread is busy."""
 
     action: Callable[[], object]
-    deadline: int
-    #: Whether it happens earlier, as soon as no thread is busy.
-    fires_when_idle: bool
+    deadline: int = NEVER
+    turn: int = NEVER
+
+    @property
+    def is_switch(self) -> bool:
+        """Whether the timer ends a switch."""
+        return self.turn != NEVER
 
 
 class Scheduler:
@@ -191,11 +196,16 @@ class Scheduler:
         finally:
             thread.is_ready = None
 
-    def hold(self, thread: Thread, deadline: int) -> None:
-        """Let the others run until all of them wait, or until a deadline."""
+    @property
+    def is_holding(self) -> bool:
+        """Whether a switch holds a thread or a task back. The others then take next to no time, so it misses no timeout."""
+        return bool(self.timers) and any(timer.is_switch for timer in self.timers)
+
+    def hold(self, thread: Thread, turns: int) -> None:
+        """Let the others run until all of them wait, but for at most some turns."""
         __tracebackhide__ = True
         is_released: list[bool] = []
-        self.timers.append(Timer(lambda: is_released.append(True), deadline, fires_when_idle=True))
+        self.timers.append(Timer(lambda: is_released.append(True), turn=self.turns + turns))
         self.wait(thread, lambda: is_released)
 
     def send_back(self, thread: Thread) -> None:
@@ -209,8 +219,7 @@ class Scheduler:
 
     def has_busy_rival(self, thread: Thread) -> bool:
         """Return whether anything else would happen, if a thread were held."""
-        is_held = any(timer.fires_when_idle for timer in self.timers)
-        return is_held or any(other is not thread and other.is_busy(self.now) for other in self.queue)
+        return self.is_holding or any(other is not thread and other.is_busy(self.now) for other in self.queue)
 
     def offer_turn(self, thread: Thread) -> None:
         """Pass the turn to the first thread that can run, and return when that is the calling one."""
@@ -287,7 +296,7 @@ class Scheduler:
         """Fire the first timer that is due, and return whether there was one."""
         is_idle = not any(thread.is_busy(self.now) for thread in (*self._test_threads, *self.queue))
         for timer in self.timers:
-            if timer.deadline <= self.now or (is_idle and timer.fires_when_idle):
+            if timer.deadline <= self.now or timer.turn <= self.turns or (is_idle and timer.is_switch):
                 self.timers.remove(timer)
                 timer.action()
                 return True

@@ -249,7 +249,7 @@ class _ActorTest:
             simulation.faults,
             leader,
             effects.points,
-            simulation.scheduler.now,
+            simulation.scheduler.turns,
             simulation.leases.released_keys,
         )
 
@@ -261,18 +261,25 @@ class _ActorTest:
         if wanted.seconds != float("inf"):
             raise refused("seconds", wanted.seconds, "omitted, for a test of coterie.testing.actors")
         with self._runner:
-            if wanted.faults is None:
-                run = self._run_seed(wanted.seed)
-            else:
-                if any(fault.part for fault in wanted.faults):
-                    # In its first run a library may send statements of its own, which would shift the parts.
-                    with _without_logs():
-                        self._run_faults(wanted.seed, [])
-                run = self._run_faults(wanted.seed, wanted.faults)
+            run = self._run_wanted(wanted)
+            with _without_logs():
+                has_other_time = run.failure is not None and self._runner.try_real_time(wanted.seed)
+            if has_other_time:
+                run = self._run_wanted(wanted)
         if run.failure is not None:
             rows = report.rows_of(run.simulation.events)
             run.failure.add_note("\n".join([*_account(run, rows), self._cause_of(run, rows)]))
         return run.failure
+
+    def _run_wanted(self, wanted: _options.Replay) -> Run:
+        __tracebackhide__ = True
+        if wanted.faults is None:
+            return self._run_seed(wanted.seed)
+        if any(fault.part for fault in wanted.faults):
+            # In its first run a library may send statements of its own, which would shift the parts.
+            with _without_logs():
+                self._run_faults(wanted.seed, [])
+        return self._run_faults(wanted.seed, wanted.faults)
 
     def _run_seed(self, seed: int, *, finds_escapes: bool = False) -> Run:
         __tracebackhide__ = True
@@ -288,6 +295,8 @@ class _ActorTest:
         """Run a seed twice, and describe what escapes the simulation."""
         __tracebackhide__ = True
         first = self._run_seed(seed, finds_escapes=True)
+        if first.failure is not None and self._runner.try_real_time(seed):
+            first = self._run_seed(seed, finds_escapes=True)
         second = self._run_seed(seed)
         remarks = [f"{place_of(site)} {problem}" for site, problem in first.simulation.escapes.items()]
         if difference := _difference(first, second):

@@ -29,6 +29,7 @@ from coterie.testing._actors.monitoring import Monitor
 from coterie.testing._actors.outcomes import Outcomes
 from coterie.testing._actors.plans import ActorFault, Plan, Step, described
 from coterie.testing._actors.scheduler import (
+    MICROSECOND,
     NEVER,
     SECOND,
     Ended,
@@ -347,10 +348,10 @@ class Simulation:
         self.record(thread.name, "fault at", site, "GETS ITS ANSWER LATE")
 
         def delay(action: Callable[[], object]) -> None:
-            end = self.scheduler.now + nanoseconds(fault.seconds)
             if fault.kind == "pause":
-                self._disturb(fault.seconds)
-            self.scheduler.timers.append(Timer(action, end, fires_when_idle=fault.kind == "switch"))
+                self.scheduler.timers.append(Timer(action, self._disturb(fault.seconds)))
+            else:
+                self.scheduler.timers.append(Timer(action, turn=self.scheduler.turns + fault.turns))
 
         return delay
 
@@ -375,9 +376,10 @@ class Simulation:
         if spin[2] != (revision := scheduler.cluster.revision):
             spin[2] = revision
             spin[3] = scheduler.now
+        slowdown = 0 if scheduler.is_holding else (scheduler.now - spin[3]) // 10
         thread.is_preempted = True
         try:
-            scheduler.wait(thread, _never, scheduler.now + (scheduler.now - spin[3]) // 10 + 1000)
+            scheduler.wait(thread, _never, scheduler.now + slowdown + MICROSECOND)
         finally:
             thread.is_preempted = False
         spin[1] = thread.waits
@@ -385,7 +387,7 @@ class Simulation:
     def _strike(self, thread: Thread, fault: ActorFault, step: Step) -> None:
         __tracebackhide__ = True
         process: Any = thread.process
-        is_hold = fault.kind == "switch" and fault.seconds > 0
+        is_hold = fault.kind == "switch" and fault.turns > 0
         if is_hold:
             if not self.scheduler.has_busy_rival(thread):
                 return
@@ -411,9 +413,9 @@ class Simulation:
             # As for the usual ttl, the end comes after two thirds of the fault.
             end = self.scheduler.now + nanoseconds(fault.seconds / 1.5)
             expire = functools.partial(self._expire, process, fault.expires)
-            self.scheduler.timers.append(Timer(expire, end, fires_when_idle=False))
+            self.scheduler.timers.append(Timer(expire, end))
         if is_hold:
-            self.scheduler.hold(thread, self.scheduler.now + nanoseconds(fault.seconds))
+            self.scheduler.hold(thread, fault.turns)
 
     def _expire(self, process: Process, name: str) -> None:
         if not self.is_healed:

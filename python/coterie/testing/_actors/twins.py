@@ -64,7 +64,7 @@ def _refuse() -> NoReturn:
 def _target(stand_in: object, name: str) -> object:
     """Return the object that serves an attribute of a stand-in in the calling thread."""
     if (process := simulated.current.process) is None:
-        for guard in simulated.guards:
+        for guard in simulated.guards if is_stand_in(stand_in) else ():
             guard()
         return stand_in
     entry = _stand_ins.get(id(stand_in))

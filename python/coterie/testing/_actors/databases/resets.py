@@ -174,6 +174,8 @@ class Resets(contextlib.ExitStack):
         # The databases that the present run has named.
         self._named: set[object] = set()
         self._django: set[object] = set()
+        # The mails that Django had collected before the test.
+        self._outbox: list[object] | None = None
 
     def add(self, database: str | os.PathLike[str]) -> None:
         """Note a database's rows, unless an earlier run has."""
@@ -190,12 +192,15 @@ class Resets(contextlib.ExitStack):
         for key in self._named | self._django:
             self._snapshots[key].restore()
         self._named.clear()
+        if self._outbox is not None:
+            vars(sys.modules["django.core.mail"])["outbox"][:] = self._outbox
 
     def add_django(self) -> None:
-        """Add the test databases of Django, if the test may use them."""
+        """Add Django's outbox for tests, and its test databases if the test may use them."""
         # Django creates this attribute when it sets up its environment for tests.
         if not hasattr(sys.modules.get("django.core.mail"), "outbox"):
             return
+        self._outbox = [*sys.modules["django.core.mail"].outbox]
         connections = import_module("django.db").connections
         copies: dict[str, Path] = {}
         for connection in [*filter(_is_usable_test_database, connections.all())]:

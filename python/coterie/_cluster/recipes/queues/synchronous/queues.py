@@ -6,6 +6,7 @@ from __future__ import annotations
 import weakref
 from typing import Self
 
+from coterie._base import simulated
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import check_not_applying, text
 from coterie._cluster.client.threads import is_shutdown, owner
@@ -258,7 +259,10 @@ class WorkQueue(Uncopied, Closing):
         [(b'to: ann', 'given back')]
         """
         entries = sorted(self._kv.range(self._keys.failed), key=lambda entry: entry.create_revision)
-        return [(item.value, item.consumer) for item in map(StoredItem.of, entries)]
+        items = [*map(StoredItem.of, entries)]
+        for item in items:
+            simulated.note_read_failure(item.name.decode())
+        return [(item.value, item.consumer) for item in items]
 
     def retry_failures(self) -> int:
         """Put all failed items back into the queue with their tries reset, and return how many there were."""
