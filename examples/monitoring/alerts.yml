@@ -55,6 +55,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The disk of {{ $labels.member }} takes {{ $value }} s to sync."
+      - alert: CoterieWrongClock
+        expr: abs(coterie_clock_skew_seconds) > 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The clock of {{ $labels.member }} differs from those of most voters by {{ $value }} s."
       - alert: CoterieArchiveStopped
         expr: max by (job) (coterie_archive_runs) == 0
         for: 2m

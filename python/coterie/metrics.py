@@ -393,6 +393,11 @@ def _member(member: Member, name: str, first_term: int) -> Iterator[_Metric]:
         "The time of the fastest of the last three syncs, or of a longer one that still runs.",
         sync_seconds,
     )
+    yield gauge(
+        "coterie_clock_skew_seconds",
+        "How far the member's clock is ahead of those of most voters. Missing while no majority agrees.",
+        report.get("clock_skew"),
+    )
     for kind, count in status["network"].items():
         yield counter(f"coterie_network_{kind}", f"Connections, frames or bytes: {kind}.", count)
     yield gauge("coterie_has_majority", "Whether a majority confirms the leader.", store is not None)

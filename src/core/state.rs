@@ -6,7 +6,7 @@ use bytes::Bytes;
 use coterie_macros::Wire;
 
 /// The newest version of the command semantics that this build supports.
-pub const SEMANTICS: u16 = 8;
+pub const SEMANTICS: u16 = 9;
 
 /// The first semantics version in which the store's quota is set through the log.
 pub const LOGGED_QUOTA_FROM: u16 = 5;
@@ -15,9 +15,17 @@ pub const LOGGED_QUOTA_FROM: u16 = 5;
 /// full store recovers by itself.
 pub const DEADLINES_FROM: u16 = 8;
 
-/// How long the time of the log waits for a leader's clock that is behind it. If the clock is further behind, the
-/// time of the log runs on from where it stands.
-pub const CLOCK_SLACK: Milliseconds = 500;
+/// The first semantics version in which the time of the log follows most voters' clocks instead of the leader's, and
+/// expired keys are deleted in slices.
+pub const AGREED_TIME_FROM: u16 = 9;
+
+/// The greatest difference between wall clocks that count as agreeing. The delay of messages is part of it.
+pub const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
+
+/// How long the time of the log waits for a clock that is behind it. If the clock is further behind, it was set back,
+/// and the time of the log runs on from where it stands. Two leaders may be off by [`CLOCK_TOLERANCE`] in opposite
+/// directions, which must not look like that.
+pub const CLOCK_SLACK: Milliseconds = 2 * CLOCK_TOLERANCE.as_millis() as u64;
 
 /// The format version of backups and single-piece snapshots. The layout has not changed since this version, and a
 /// low number lets more releases read the files. A newer semantics version may require a higher number.

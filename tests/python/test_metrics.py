@@ -227,6 +227,7 @@ def test_a_member_has_histograms_of_latency_its_watches_and_its_memory(tmp_path:
             families = {it.name: it for it in parser.text_string_to_metric_families(page.read().decode())}
     assert series['etcd_debugging_mvcc_watcher_total{member="a"}'] == 1
     assert series['coterie_client_connections{member="a"}'] >= 1
+    assert abs(series['coterie_clock_skew_seconds{member="a"}']) < 1
     assert sys.platform != "linux" or series["process_resident_memory_bytes{}"] > 1 << 20
     histogram = families["coterie_request_duration_seconds"]
     *buckets, seconds, count = (it for it in histogram.samples if it.labels["kind"] == "write")

@@ -206,7 +206,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => Just(Step::Restart),
         1 => (2..=SEMANTICS).prop_map(Step::Upgrade),
         1 => Just(Step::Upgrade(SEMANTICS)),
-        4 => (-1_000i64..4_000).prop_map(Step::Clock),
+        4 => (-3_000i64..5_000).prop_map(Step::Clock),
     ]
 }
 

@@ -1,7 +1,9 @@
 //! Seeded simulations of what `ttl` promises, for leases and for keys, on members that crash, pause and are cut off.
 
+mod clocks;
 mod deadlines;
 mod holders;
+mod slices;
 
 use std::time::Duration;
 
@@ -28,16 +30,24 @@ struct Members {
     random: Random,
     /// The member that has a fault, and when that fault ends.
     faulty: Option<(NodeId, Instant)>,
-    /// How far each member's wall clock is ahead.
-    skews: [Duration; 3],
+    /// How far each member's wall clock is ahead, in milliseconds.
+    skews: [i64; 3],
+    semantics: u16,
 }
 
 impl Members {
     fn start(seed: u64, drift_ppm_max: i64) -> Self {
+        Self::start_in(SEMANTICS, seed, drift_ppm_max)
+    }
+
+    fn start_in(semantics: u16, seed: u64, drift_ppm_max: i64) -> Self {
         let settings = WorldSettings { drift_ppm_max, ..WorldSettings::new(seed, 3) };
-        let make = |id| Replica::new(id, ReplicaSettings::default()).expect("settings that work");
+        let make = move |id| {
+            Replica::new(id, ReplicaSettings { semantics, ..ReplicaSettings::default() })
+                .expect("settings that work")
+        };
         let world = World::with(settings, make, (), ());
-        let mut members = Self { world, random: Random::new(seed), faulty: None, skews: [Duration::ZERO; 3] };
+        let mut members = Self { world, random: Random::new(seed), faulty: None, skews: [0; 3], semantics };
         members.run(STEP);
         for node in MEMBERS {
             // A simulated store is of the first release until it has crashed.
@@ -48,21 +58,22 @@ impl Members {
                 .request(node, ReplicaRequest::Raft(RaftRequest::Bootstrap(Membership::of(MEMBERS))));
         }
         members.run(ms(2_000));
-        assert_eq!(members.store(MEMBERS[0]).map(Store::semantics), Some(SEMANTICS));
+        assert_eq!(members.store(MEMBERS[0]).map(Store::semantics), Some(semantics));
         members
     }
 
     fn restart(&mut self, node: NodeId) {
         self.world.restart(node);
         for member in MEMBERS {
-            self.world.request(node, ReplicaRequest::Met { member, semantics: SEMANTICS });
+            self.world.request(node, ReplicaRequest::Met { member, semantics: self.semantics });
         }
         self.set_clock(node, self.skews[node.0 as usize - 1]);
     }
 
-    fn set_clock(&mut self, node: NodeId, skew: Duration) {
+    fn set_clock(&mut self, node: NodeId, skew: i64) {
         self.skews[node.0 as usize - 1] = skew;
-        self.world.request(node, ReplicaRequest::WallClock(EPOCH + skew + (self.now() - Instant::ZERO)));
+        let epoch = ms((EPOCH.as_millis() as u64).saturating_add_signed(skew));
+        self.world.request(node, ReplicaRequest::WallClock(epoch + (self.now() - Instant::ZERO)));
     }
 
     const fn now(&self) -> Instant {

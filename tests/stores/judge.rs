@@ -303,7 +303,9 @@ impl Judge {
                 self.closed.insert(session);
             }
             Some(Entry::Quota(_)) => unreachable!("no simulated member reports a quota"),
-            Some(Entry::Clock(_) | Entry::Identify(_) | Entry::Query(_)) => {
+            Some(
+                Entry::Clock(_) | Entry::Elapsed { .. } | Entry::Sweep | Entry::Identify(_) | Entry::Query(_),
+            ) => {
                 unreachable!("these members have no wall clock, unlike those in rust/time.rs")
             }
             Some(Entry::Open) | None => {}

@@ -147,7 +147,8 @@ impl Plain {
         if self.semantics < 8 {
             return;
         }
-        if now + self.lead + 500 < self.time {
+        let slack = if self.semantics < 9 { 500 } else { 2_000 };
+        if now + self.lead + slack < self.time {
             self.lead = self.time - now;
         }
         let is_first = self.time == 0;

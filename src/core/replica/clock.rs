@@ -1,7 +1,8 @@
-//! Decides when the leader writes its time into the log, which is the only clock of the replicated state.
+//! Decides when the leader writes the time into the log, which is the only clock of the replicated state.
 
 use std::time::Duration;
 
+use super::LogCommand;
 use crate::base::time::Instant;
 use crate::raft::Term;
 use crate::state::{CLOCK_SLACK, Milliseconds};
@@ -9,13 +10,29 @@ use crate::state::{CLOCK_SLACK, Milliseconds};
 /// The minimum interval between two entries that only let keys expire. Each costs a sync of all disks.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A member's wall clock, and what the log knows of it.
+/// The interval between two entries of a leader that does not know the time, and so cannot tell when a key is due.
+const ELAPSED_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The longest interval between two entries while keys have deadlines. It limits the time that the log misses if
+/// all members restart, and then cannot agree on the time.
+const IDLE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// What a leader knows of the time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LeaderTime {
+    /// It is this time.
+    Known(Milliseconds),
+    /// It is this time or later.
+    AtLeast(Milliseconds),
+}
+
+/// What the log knows of the leader's time, and when it next needs that time.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct WallClock {
-    /// An instant, and the time since 1970 at that instant. `None` until the driver has reported one.
-    reading: Option<(Instant, Duration)>,
+pub(super) struct ClockEntries {
     /// The time at which the application's next key expires.
     pub(super) next_deadline: Option<Milliseconds>,
+    /// Whether the application has expired keys that it has not deleted yet.
+    pub(super) has_overdue_keys: bool,
     written: Option<WrittenTime>,
 }
 
@@ -24,37 +41,61 @@ pub(super) struct WallClock {
 struct WrittenTime {
     term: Term,
     at: Instant,
-    time: Milliseconds,
+    time: LeaderTime,
 }
 
-impl WallClock {
-    pub(super) const fn set(&mut self, now: Instant, since_1970: Duration) {
-        self.reading = Some((now, since_1970));
+impl LeaderTime {
+    /// Returns the entry for this time, `elapsed` after the leader's previous one.
+    pub(super) const fn entry(self, elapsed: Milliseconds) -> LogCommand<'static> {
+        match self {
+            Self::Known(time) => LogCommand::Clock(time),
+            Self::AtLeast(earliest) => LogCommand::Elapsed { elapsed, earliest },
+        }
+    }
+}
+
+impl WrittenTime {
+    /// Returns the milliseconds since the entry. Both ends are rounded, so that no fractions get lost in a sum.
+    const fn elapsed(self, now: Instant) -> Milliseconds {
+        (now.as_nanos() / 1_000_000).saturating_sub(self.at.as_nanos() / 1_000_000)
     }
 
-    /// Returns the time at an instant, if the clock is set.
-    pub(super) fn time(&self, at: Instant) -> Option<Milliseconds> {
-        let (read_at, since_1970) = self.reading?;
-        Some(since_1970.saturating_add(at - read_at).saturating_sub(read_at - at).as_millis() as u64)
+    /// If `time` does not continue this entry, returns one that first brings the log up to the present.
+    const fn entry_before(self, now: Instant, time: LeaderTime) -> Option<LogCommand<'static>> {
+        let elapsed = self.elapsed(now);
+        match (self.time, time) {
+            (LeaderTime::AtLeast(_), LeaderTime::Known(_)) => Some(self.time.entry(elapsed)),
+            (LeaderTime::Known(before), LeaderTime::Known(time)) if time + CLOCK_SLACK < before + elapsed => {
+                Some(LogCommand::Clock(before + elapsed))
+            }
+            _ => None,
+        }
     }
+}
 
-    /// Returns the time at an instant, if a key has expired by then.
-    #[inline]
-    pub(super) fn time_if_overdue(&self, at: Instant) -> Option<Milliseconds> {
-        let deadline = self.next_deadline?;
-        self.time(at).filter(|time| deadline <= *time)
-    }
-
+impl ClockEntries {
     /// Whether the leader of `term` has proposed no time yet.
     pub(super) fn is_unwritten_in(&self, term: Term) -> bool {
-        self.written.is_none_or(|written| written.term != term)
+        self.written_in(term).is_none()
     }
 
-    /// Returns the time that the leader of `term` must propose before other commands, unless it has just done so.
-    pub(super) fn take(&mut self, now: Instant, term: Term) -> Option<Milliseconds> {
-        let time = self.time(now)?;
-        let before = self.written.replace(WrittenTime { term, at: now, time });
-        before.is_none_or(|before| (before.term, before.time) != (term, time)).then_some(time)
+    fn written_in(&self, term: Term) -> Option<WrittenTime> {
+        self.written.filter(|written| written.term == term)
+    }
+
+    /// Returns the entries that the leader of `term` must propose before other commands.
+    pub(super) fn take(
+        &mut self,
+        now: Instant,
+        term: Term,
+        time: LeaderTime,
+    ) -> [Option<LogCommand<'static>>; 2] {
+        let before = self.written_in(term);
+        self.written = Some(WrittenTime { term, at: now, time });
+        let Some(before) = before else { return [None, Some(time.entry(0))] };
+        let elapsed = before.elapsed(now);
+        let is_news = time != before.time || elapsed > 0 && matches!(time, LeaderTime::AtLeast(_));
+        [before.entry_before(now, time), is_news.then(|| time.entry(elapsed))]
     }
 
     /// Notes that the latest proposal has not reached the log.
@@ -63,13 +104,20 @@ impl WallClock {
     }
 
     /// Returns when the leader of `term` must propose its time even if there are no commands.
-    pub(super) fn next_due(&self, now: Instant, term: Term) -> Option<Instant> {
+    pub(super) fn next_due(
+        &self,
+        now: Instant,
+        term: Term,
+        time: LeaderTime,
+        is_alone: bool,
+    ) -> Option<Instant> {
         let deadline = self.next_deadline?;
-        let time = self.time(now)?;
         // The log follows a clock that is new or was set back only once it has heard of that clock.
-        let written =
-            self.written.filter(|written| written.term == term && written.time <= time + CLOCK_SLACK);
+        let written = self.written_in(term).filter(|written| written.entry_before(now, time).is_none());
+        let Some(written) = written else { return Some(now) };
+        let LeaderTime::Known(time) = time else { return Some(written.at + ELAPSED_INTERVAL) };
         let expires_at = now + Duration::from_millis(deadline.saturating_sub(time));
-        Some(written.map_or(now, |written| expires_at.max(written.at + EXPIRY_INTERVAL)))
+        let idle_until = if is_alone { Instant::NEVER } else { written.at + IDLE_INTERVAL };
+        Some(expires_at.min(idle_until).max(written.at + EXPIRY_INTERVAL))
     }
 }

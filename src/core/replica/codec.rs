@@ -32,8 +32,18 @@ pub enum LogCommand<'a> {
     /// Sets the store's size quota, in bytes. The leader proposes this only if all members support semantics
     /// version [`LOGGED_QUOTA_FROM`](crate::state::LOGGED_QUOTA_FROM).
     Quota(u64),
-    /// The time of the leader's wall clock.
+    /// The time on which most voters' wall clocks agree. Below
+    /// [`AGREED_TIME_FROM`](crate::state::AGREED_TIME_FROM), it may be that of the leader's clock alone.
     Clock(Milliseconds),
+    /// Stands in for [`LogCommand::Clock`] while the leader knows no agreed time.
+    Elapsed {
+        /// The time since this leader's previous entry of either kind, by its monotonic clock.
+        elapsed: Milliseconds,
+        /// A time that most voters' wall clocks have reached.
+        earliest: Milliseconds,
+    },
+    /// Deletes the next slice of the keys that have expired.
+    Sweep,
     /// Gives the cluster this identity, unless it has one.
     Identify(u64),
     /// A query whose answer depends on the leader's time.
@@ -53,6 +63,8 @@ const QUOTA: u8 = 7;
 const CLOCK: u8 = 8;
 const IDENTIFY: u8 = 9;
 const QUERY: u8 = 10;
+const ELAPSED: u8 = 11;
+const SWEEP: u8 = 12;
 
 /// The maximum size of an entry's header (version, kind and stamp), in bytes. Excludes the command itself.
 pub const HEADER_BYTES: usize = 2 + 3 * 8;
@@ -80,6 +92,8 @@ impl<'a> LogCommand<'a> {
             Self::Upgrade { semantics } => write(UPGRADE, &[], &semantics.to_le_bytes()),
             Self::Quota(bytes) => write(QUOTA, &[bytes], &[]),
             Self::Clock(time) => write(CLOCK, &[time], &[]),
+            Self::Elapsed { elapsed, earliest } => write(ELAPSED, &[elapsed, earliest], &[]),
+            Self::Sweep => write(SWEEP, &[], &[]),
             Self::Identify(identity) => write(IDENTIFY, &[identity], &[]),
             Self::Query(query) => write(QUERY, &[], query),
         }
@@ -103,6 +117,10 @@ impl<'a> LogCommand<'a> {
             (UPGRADE, ([], &[low, high])) => Self::Upgrade { semantics: u16::from_le_bytes([low, high]) },
             (QUOTA, (&[bytes], [])) => Self::Quota(word(bytes)),
             (CLOCK, (&[time], [])) => Self::Clock(word(time)),
+            (ELAPSED, (&[elapsed, earliest], [])) => {
+                Self::Elapsed { elapsed: word(elapsed), earliest: word(earliest) }
+            }
+            (SWEEP, ([], [])) => Self::Sweep,
             (IDENTIFY, (&[identity], [])) => Self::Identify(word(identity)),
             (QUERY, _) => Self::Query(rest),
             _ => return None,
@@ -139,6 +157,8 @@ mod tests {
             LogCommand::Upgrade { semantics: 2 },
             LogCommand::Quota(1 << 40),
             LogCommand::Clock(1 << 41),
+            LogCommand::Elapsed { elapsed: 3, earliest: 1 << 41 },
+            LogCommand::Sweep,
             LogCommand::Identify(7),
             LogCommand::Query(b"get"),
         ] {

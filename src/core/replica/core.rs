@@ -9,7 +9,8 @@ use bytes::Bytes;
 
 use super::answers::{AnswerTracker, CommandSource, CommandWaiter, ForwardReplies};
 use super::asks::MemberStatus;
-use super::clock::WallClock;
+use super::clock::ClockEntries;
+use super::cluster_time::ClusterTime;
 use super::forward_dedup::ForwardDedup;
 use super::pending::{CommandParcel, Forwards, GatheredCommands, Leader, Proposal, Proposals};
 use super::queries::{PendingQueries, PendingQuery};
@@ -54,7 +55,10 @@ pub struct Replica {
     renewals: Renewals,
     leases: LeaseTimes,
     ages: RevisionAges,
-    clock: WallClock,
+    time: ClusterTime,
+    /// When the voters are next asked for their clocks.
+    compare_at: Instant,
+    clock: ClockEntries,
     releases: MemberReleases,
 
     forwards: Forwards,
@@ -210,6 +214,7 @@ impl Protocol for Replica {
         self.leases.heard(from);
         match message {
             ReplicaMessage::Raft(message) => {
+                self.ask_for_missing_clock(now, from, out);
                 self.raft.receive(now, from, message, &mut self.inner.0);
                 self.relay(out);
             }
@@ -230,6 +235,10 @@ impl Protocol for Replica {
             }
             // Ignore a transfer request for another term, so that a delayed request cannot depose a later leader.
             ReplicaMessage::Transfer { .. } => {}
+            ReplicaMessage::AskClock { asked } => self.tell_clock(now, from, asked, out),
+            ReplicaMessage::Clock { asked, wall, agreed } => {
+                self.take_clock(now, asked, (from, wall, agreed));
+            }
         }
     }
 
@@ -248,7 +257,7 @@ impl Protocol for Replica {
             ReplicaTimer::Retry if fires(&mut self.retry_at) => self.retry(now),
             ReplicaTimer::Lease if fires(&mut self.lease_at) => self.end_leases(now),
             ReplicaTimer::History if fires(&mut self.history_at) => self.forget_history(now),
-            // The flush that follows proposes the time.
+            // The flush that follows compares the clocks and proposes the time.
             ReplicaTimer::Clock => _ = fires(&mut self.clock_at),
             // The timer fired early or is out of date, so ignore it.
             ReplicaTimer::Deadline | ReplicaTimer::Retry | ReplicaTimer::Lease | ReplicaTimer::History => {}
@@ -331,8 +340,9 @@ impl Protocol for Replica {
             ReplicaRequest::Quota { present, wanted } => self.releases.quota = Some((present, wanted)),
             ReplicaRequest::Met { member, semantics } => _ = self.releases.known.insert(member, semantics),
             ReplicaRequest::Grace { member, grace } => _ = self.leases.graces.insert(member, grace),
-            ReplicaRequest::WallClock(since_1970) => self.clock.set(now, since_1970),
+            ReplicaRequest::WallClock(since_1970) => self.set_wall_clock(now, since_1970),
             ReplicaRequest::NextDeadline(deadline) => self.clock.next_deadline = deadline,
+            ReplicaRequest::HasOverdueKeys(has_some) => self.clock.has_overdue_keys = has_some,
             ReplicaRequest::Screened { token, query, is_overdue } => {
                 self.take_screened(token, query, is_overdue, out);
             }
@@ -372,6 +382,8 @@ impl Protocol for Replica {
         if self.halted.is_some() {
             return;
         }
+        self.compare_clocks(now, out);
+        self.propose_sweep();
         loop {
             self.update_leadership(now);
             // The leader's own commands are queued first, so that they are proposed in this batch.
@@ -824,7 +836,7 @@ impl Replica {
     fn hand_queries(&mut self, queries: Vec<PendingQuery>, out: &mut Outbox<Self>) {
         for query in queries {
             let token = self.queries.hand(&query);
-            out.notify(match self.clock.time_if_overdue(query.came) {
+            out.notify(match self.time_if_overdue(query.came) {
                 Some(time) => ReplicaEvent::Screen { token, query: query.bytes, time },
                 None => ReplicaEvent::Query { token, query: query.bytes },
             });
@@ -879,6 +891,8 @@ impl Replica {
             RaftEvent::Role { .. } => {
                 self.unblock();
                 self.reclaim_forwarded();
+                // A member whose machine was suspended must learn the time before it leads.
+                self.compare_at = Instant::ZERO;
             }
             RaftEvent::Restore(ref snapshot) => self.handed = snapshot.id.last.index,
             RaftEvent::Install(ref snapshot) => self.snapshot_installed(snapshot, out),

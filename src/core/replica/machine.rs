@@ -69,8 +69,20 @@ pub trait StateMachine {
     /// applied.
     fn identify(&mut self, _identity: u64) {}
 
-    /// Learns the time of the leader's wall clock. Like `apply`, this is called when a log entry is applied.
+    /// Learns the time of the members' wall clocks. Like `apply`, this is called when a log entry is applied.
     fn set_clock(&mut self, _now: Milliseconds) {}
+
+    /// Learns how much time has elapsed, and that the members' wall clocks show at least `earliest`. Like `apply`, this
+    /// is called when a log entry is applied.
+    fn pass_time(&mut self, _elapsed: Milliseconds, _earliest: Milliseconds) {}
+
+    /// Returns whether [`StateMachine::sweep`] has work to do.
+    fn has_overdue_keys(&self) -> bool {
+        false
+    }
+
+    /// Deletes some of the keys that have expired. Like `apply`, this is called when a log entry is applied.
+    fn sweep(&mut self) {}
 
     /// Returns the time at which [`StateMachine::set_clock`] would next change the state.
     fn next_deadline(&self) -> Option<Milliseconds> {
@@ -135,6 +147,8 @@ pub struct Machine<S> {
     announced_semantics: Option<u16>,
     /// The deadline that was last reported to the replica.
     announced_deadline: Option<Milliseconds>,
+    /// Whether there were overdue keys, as last reported to the replica.
+    announced_overdue_keys: bool,
     /// The history that should be dropped, as last reported to the replica.
     excess: HistoryExcess,
     damage: Option<&'static str>,
@@ -163,6 +177,7 @@ impl<S: StateMachine> Machine<S> {
             noted: 0,
             announced_semantics: None,
             announced_deadline: None,
+            announced_overdue_keys: false,
             excess: HistoryExcess::default(),
             damage: None,
         }
@@ -345,6 +360,8 @@ impl<S: StateMachine> Machine<S> {
             }
             LogCommand::Quota(bytes) => self.state.set_quota(bytes),
             LogCommand::Clock(now) => self.state.set_clock(now),
+            LogCommand::Elapsed { elapsed, earliest } => self.state.pass_time(elapsed, earliest),
+            LogCommand::Sweep => self.state.sweep(),
             LogCommand::Identify(identity) => self.state.identify(identity),
             LogCommand::Query(query) => return self.answer_logged(&entry.slice_ref(query)),
         }
@@ -422,11 +439,16 @@ impl<S: StateMachine> Machine<S> {
         Some(ReplicaRequest::WorksBy(semantics))
     }
 
-    /// Reports when the next key expires, if the replica does not know that yet.
-    fn report_deadline(&mut self) -> Option<ReplicaRequest> {
+    /// Reports when the next key expires and whether keys are overdue, if the replica does not know that yet.
+    fn report_deadline(&mut self) -> impl Iterator<Item = ReplicaRequest> + use<S> {
         let deadline = self.state.next_deadline();
-        let before = std::mem::replace(&mut self.announced_deadline, deadline);
-        (deadline != before).then_some(ReplicaRequest::NextDeadline(deadline))
+        let has_overdue_keys = self.state.has_overdue_keys();
+        let deadline_before = std::mem::replace(&mut self.announced_deadline, deadline);
+        let had_overdue_keys = std::mem::replace(&mut self.announced_overdue_keys, has_overdue_keys);
+        let next = (deadline != deadline_before).then_some(ReplicaRequest::NextDeadline(deadline));
+        let overdue = (has_overdue_keys != had_overdue_keys)
+            .then_some(ReplicaRequest::HasOverdueKeys(has_overdue_keys));
+        next.into_iter().chain(overdue)
     }
 
     fn make_snapshot(&mut self) -> Vec<ReplicaRequest> {

@@ -100,6 +100,23 @@ pub enum ReplicaMessage {
         /// The voter that should become the leader.
         to: NodeId,
     },
+    /// Asks a voter for its wall clock. Members below [`AGREED_TIME_FROM`](crate::state::AGREED_TIME_FROM) do not
+    /// understand this message.
+    #[tag(9)]
+    AskClock {
+        /// The sender's monotonic clock, in nanoseconds.
+        asked: u64,
+    },
+    /// The answer to [`ReplicaMessage::AskClock`].
+    #[tag(10)]
+    Clock {
+        /// As in the question.
+        asked: u64,
+        /// The time since 1970 by the sender's wall clock.
+        wall: Duration,
+        /// The time since 1970 on which most voters agree, if the sender knows it.
+        agreed: Option<Duration>,
+    },
 }
 
 impl ReplicaMessage {
@@ -218,7 +235,7 @@ pub enum ReplicaTimer {
     Lease,
     /// Fires when a part of the history is old enough to be compacted.
     History,
-    /// Fires when a key expires.
+    /// Fires when a key expires, or when the members compare their clocks.
     Clock,
 }
 
@@ -255,7 +272,7 @@ pub enum ReplicaEvent {
         token: RequestToken,
         /// The query.
         query: Bytes,
-        /// When the query arrived, by this member's wall clock.
+        /// When the query arrived, by the agreed time or else by this member's wall clock.
         time: Milliseconds,
     },
 }
@@ -394,6 +411,8 @@ pub enum ReplicaRequest {
     /// Reports when the application's next key expires. Send this before the [`ReplicaRequest::Applied`] that covers
     /// the entries that changed that time.
     NextDeadline(Option<Milliseconds>),
+    /// Reports whether the application has expired keys that it has not deleted yet.
+    HasOverdueKeys(bool),
     /// The answer to [`ReplicaEvent::Screen`].
     Screened {
         /// The token of the event.

@@ -19,8 +19,10 @@
 //! leader confirms a renewal, it makes sure that it still leads. Any future leader is therefore elected after the
 //! renewal. That leader grants the full TTL again, so the lease lasts at least as long as promised.
 //!
-//! **Time.** The leader writes the time of its wall clock into the log, so that keys expire at the same entry on all
-//! members. A query that would read an overdue key passes through the log, too.
+//! **Time.** The leader writes the time into the log, so that keys expire at the same entry on all members. It is
+//! the time on which most voters' wall clocks agree. A leader that knows no such time writes how much has elapsed on
+//! its monotonic clock. So while most wall clocks are correct, the others make no key expire more than two seconds
+//! early. A query that would read an overdue key passes through the log, too.
 //!
 //! **Releases.** The meaning of commands may change from one release to the next. A log entry switches the
 //! cluster to a new version of these semantics. The leader proposes that entry once every member, including
@@ -40,6 +42,7 @@ macro_rules! mutant {
 mod answers;
 pub mod asks;
 mod clock;
+mod cluster_time;
 mod codec;
 mod core;
 mod forward_dedup;

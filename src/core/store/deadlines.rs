@@ -1,56 +1,57 @@
 //! Keys that expire.
 //!
-//! The store reads no clock. The leader writes its time into the log, before the commands that it proposes and
+//! The store reads no clock. The leader writes the time into the log, before the commands that it proposes and
 //! whenever a key is due. A put with a time to live adds that to the log's time. The resulting deadline is part of
-//! the key's version, so no stall, election or restart changes it. The entry that moves the time past a deadline
-//! also deletes the key, and so no command sees an expired key.
+//! the key's version.
+//!
+//! The entry that moves the time past a deadline also deletes the key, unless more than a slice of keys is due. The
+//! rest are *overdue* until later entries sweep them away. Reads skip an overdue key, and a command that names one
+//! deletes it first. So no request sees an expired key.
 //!
 //! A query does not pass through the log. A member therefore asks [`Store::reads_overdue_key`] first.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use coterie_macros::Wire;
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::leases::TTL_MAX;
+use super::log_clock::LogClock;
 use super::order::KeyId;
 use super::places::QueuePlace;
+use super::versions::KeyVersion;
 use super::{
-    CommandOutcome, DEADLINES_FROM, KeyRange, LeaseChange, LeaseId, LeaseTerms, RangeQuery, ReadAt,
-    Refusable, Store, StoreQuery, StoreRefusal,
+    AGREED_TIME_FROM, CommandOutcome, DEADLINES_FROM, KeyRange, LeaseChange, LeaseId, LeaseTerms,
+    Milliseconds, RangeQuery, ReadAt, Refusable, Revision, Store, StoreCommand, StoreOperation, StoreQuery,
+    StoreRefusal,
 };
-use crate::state::{CLOCK_SLACK, Milliseconds};
 
 /// An expiring key stores its deadline in place of a lease id, with this bit set. Clients of earlier releases
 /// thus take the key for a leased one, as they expect.
 const DEADLINE_MARK: LeaseId = 1 << 62;
 
-/// The latest time that the log can have. A deadline after it still leaves room for [`DEADLINE_MARK`].
-const TIME_MAX: Milliseconds = 1 << 60;
-
-/// The maximum number of keys that expire in one revision. It bounds the size of an audit line and of the events
-/// of a revision.
+/// The number of keys that expire in one revision. It bounds the work of a log entry, the size of an audit line and
+/// that of the events of a revision.
 const EXPIRED_AT_ONCE: usize = 4096;
 
 /// The maximum number of overdue keys that are compared with the range of a query.
 const COMPARED_MAX: usize = 256;
 
-/// The time of the log, which never goes back.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Wire)]
-pub(super) struct LogClock {
-    /// 0 until a leader has written its time.
-    time: Milliseconds,
-    /// How far `time` is ahead of the leader's clock, because that clock was set back.
-    lead: Milliseconds,
-}
+/// A key's deadline, a hash of the key, and its id. Ids differ between members, so the hash orders the keys of one
+/// deadline.
+type IndexedKey = (Milliseconds, u32, KeyId);
 
 /// The time of the log, and an index of the deadlines.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Deadlines {
     pub(super) clock: LogClock,
-    keys: BTreeSet<(Milliseconds, KeyId)>,
+    keys: BTreeSet<IndexedKey>,
     /// The leases by which clients of 0.5.0 let keys expire.
     pub(super) leases: BTreeSet<(Milliseconds, LeaseId)>,
+    /// The revisions in which keys became overdue, each with the time of the log. A read of a past revision skips
+    /// the keys that were overdue then, so that all pages of a long read agree.
+    pub(super) overdue_since: VecDeque<(Revision, Milliseconds)>,
 }
 
 /// Returns the deadline that is stored in place of a lease id, if it is one.
@@ -58,93 +59,106 @@ pub(super) const fn deadline_in(lease: LeaseId) -> Option<Milliseconds> {
     if lease >> 62 == 1 { Some(lease - DEADLINE_MARK) } else { None }
 }
 
-impl LogClock {
-    /// Whether a snapshot can hold this clock.
-    pub(super) const fn is_possible(self) -> bool {
-        self.lead <= self.time && self.time <= TIME_MAX
-    }
-
-    /// Follows the leader's clock, which shows `now`.
-    fn advance(&mut self, now: Milliseconds) {
-        // Without this, one wrong clock that is a year ahead would keep all later keys for a year.
-        if self.at(now) + CLOCK_SLACK < self.time {
-            self.lead = self.time - now;
-        }
-        self.time = self.time.max(self.at(now));
-    }
-
-    /// Returns the time of the log at which the leader's clock shows `now`.
-    fn at(self, now: Milliseconds) -> Milliseconds {
-        now.saturating_add(self.lead).min(TIME_MAX)
-    }
-
-    /// Returns the deadline of something that begins now and lives for `ttl`.
-    fn after(self, ttl: Duration) -> Milliseconds {
-        self.time + ttl.min(TTL_MAX).as_nanos().div_ceil(1_000_000) as u64
-    }
-}
-
 impl Deadlines {
     /// Updates the index after the lease field of a key has changed.
     #[inline]
-    pub(super) fn move_key(&mut self, key_id: KeyId, from: LeaseId, to: LeaseId) {
+    pub(super) fn move_key(&mut self, (key_id, key): (KeyId, &[u8]), from: LeaseId, to: LeaseId) {
         if let Some(deadline) = deadline_in(from) {
-            self.keys.remove(&(deadline, key_id));
+            self.keys.remove(&(deadline, xxh3_64(key) as u32, key_id));
         }
         if let Some(deadline) = deadline_in(to) {
-            self.keys.insert((deadline, key_id));
+            self.keys.insert((deadline, xxh3_64(key) as u32, key_id));
         }
     }
 
     /// Returns the lease field for a key that expires after `ttl`.
-    pub(super) fn field_for(&self, ttl: Duration) -> LeaseId {
-        DEADLINE_MARK + self.clock.after(ttl)
+    pub(super) fn field_for(&mut self, ttl: Duration) -> LeaseId {
+        DEADLINE_MARK + self.clock.set_deadline(ttl)
     }
 
-    fn first(&self) -> Option<Milliseconds> {
-        let of_key = self.keys.first().map(|(deadline, _)| *deadline);
+    /// Whether keys have expired, and are not deleted yet.
+    #[inline]
+    pub(super) fn has_overdue_keys(&self) -> bool {
+        self.keys.first().is_some_and(|(deadline, ..)| *deadline <= self.clock.time())
+    }
+
+    /// Drops what no read from revision `compacted` on needs.
+    pub(super) fn compact(&mut self, compacted: Revision) {
+        let past = self.overdue_since.partition_point(|(revision, _)| *revision <= compacted);
+        self.overdue_since.drain(..past.saturating_sub(1));
+    }
+
+    /// Returns the keys whose deadlines are after `after`, and no later than `until`.
+    fn due_between(&self, after: Milliseconds, until: Milliseconds) -> impl Iterator<Item = &IndexedKey> {
+        self.keys.range((after + 1, 0, 0)..).take_while(move |(deadline, ..)| *deadline <= until)
+    }
+
+    /// Returns the first deadline that the log has not reached.
+    fn next(&self) -> Option<Milliseconds> {
+        let of_key = self.due_between(self.clock.time(), u64::MAX).next().map(|(deadline, ..)| *deadline);
         let of_lease = self.leases.first().map(|(deadline, _)| *deadline);
         of_key.into_iter().chain(of_lease).min()
     }
 }
 
 impl Store {
-    /// Moves the time of the log to that of the leader's clock, and deletes the keys that have expired.
+    /// Moves the time of the log to that of the members' clocks, and lets keys expire.
     pub fn set_clock(&mut self, now: Milliseconds) {
-        if self.semantics() < DEADLINES_FROM {
-            return;
+        let semantics = self.semantics();
+        if semantics >= DEADLINES_FROM {
+            self.move_time(|clock| clock.follow(now, semantics));
         }
-        let had_time = self.deadlines.clock.time > 0;
-        self.deadlines.clock.advance(now);
-        if !had_time {
+    }
+
+    /// Like [`Store::set_clock`], while the members' clocks are only known to show at least `earliest`.
+    pub fn pass_time(&mut self, elapsed: Milliseconds, earliest: Milliseconds) {
+        if self.semantics() >= AGREED_TIME_FROM {
+            self.move_time(|clock| clock.pass(elapsed, earliest));
+        }
+    }
+
+    fn move_time(&mut self, change: impl FnOnce(&mut LogClock)) {
+        let before = self.deadlines.clock.time();
+        let is_sweeping = self.deadlines.has_overdue_keys();
+        change(&mut self.deadlines.clock);
+        let time = self.deadlines.clock.time();
+        if before == 0 {
             self.adopt_leases();
         }
-        self.delete_expired_keys();
-        let time = self.deadlines.clock.time;
+        if self.semantics() < AGREED_TIME_FROM {
+            self.expire_keys(self.deadlines.due_between(0, time).map(|(.., key_id)| *key_id).collect());
+        } else if !is_sweeping {
+            // A time precedes each batch of commands. If each deleted a slice, several slices could be applied at once.
+            self.delete_slice_of_overdue_keys();
+        }
+        if self.deadlines.due_between(before, time).next().is_some() {
+            let revision = self.revision();
+            self.deadlines.overdue_since.push_back((revision, time));
+        }
         while let Some(&(_, lease)) = self.deadlines.leases.first().filter(|(deadline, _)| *deadline <= time)
         {
             self.end_lease(lease);
         }
     }
 
-    /// Returns the time on the leader's clock at which the next key expires.
+    /// Returns the time on the members' clocks at which the next key expires.
     pub fn next_deadline(&self) -> Option<Milliseconds> {
-        Some(self.deadlines.first()?.saturating_sub(self.deadlines.clock.lead))
+        Some(self.deadlines.clock.wall_time_of(self.deadlines.next()?))
     }
 
-    /// Returns whether a query may read a key whose deadline has passed when the leader's clock shows `now`.
+    /// Returns whether a query may read a key that expires before the members' clocks show `now`.
     pub fn reads_overdue_key(&self, query: &StoreQuery, now: Milliseconds) -> bool {
         let time = self.deadlines.clock.at(now);
         let StoreQuery::Range(RangeQuery { keys, past: ReadAt::Now, .. }) = query else { return false };
-        if self.deadlines.first().is_none_or(|first| first > time) {
+        if self.deadlines.next().is_none_or(|next| next > time) {
             return false;
         }
         if let KeyRange::One(key) = keys {
             let is_overdue = |key: &[u8]| self.deadline_of(key).is_some_and(|deadline| deadline <= time);
             return is_overdue(key) || self.migrated_place(key).is_some_and(|place| is_overdue(&place));
         }
-        let own = self.deadlines.keys.range(..(time + 1, 0));
-        let own = own.map(|(_, key_id)| &self.history.slot(*key_id).key[..]);
+        let own = self.deadlines.due_between(self.deadlines.clock.time(), time);
+        let own = own.map(|(.., key_id)| &self.history.slot(*key_id).key[..]);
         let leases = self.deadlines.leases.range(..(time + 1, 0));
         let leased = leases.filter_map(|(_, lease)| self.leases.get(lease)).flat_map(|lease| &lease.keys);
         let mut overdue = own.chain(leased.map(|key| &key[..]));
@@ -155,13 +169,68 @@ impl Store {
         overdue.by_ref().take(COMPARED_MAX).any(is_read) || overdue.next().is_some()
     }
 
+    /// Returns a filter for the versions that were not overdue at a past revision, or are not now.
+    #[inline]
+    pub(super) fn unexpired_at(&self, past: Option<Revision>) -> impl Fn(&KeyVersion) -> bool {
+        let since = &self.deadlines.overdue_since;
+        let known = past.map_or(since.len(), |past| since.partition_point(|(revision, _)| *revision <= past));
+        let time = known.checked_sub(1).map_or(0, |last| since[last].1);
+        move |version| {
+            time == 0
+                || deadline_in(version.lease()).is_none_or(|deadline| deadline > time)
+                // Before the upgrade, a lease may have an id that looks like a deadline.
+                || self.leases.contains_key(&version.lease())
+        }
+    }
+
+    /// Deletes the overdue keys that a command names one by one, so that it finds them absent.
+    pub(super) fn expire_keys_of(&mut self, command: &StoreCommand) {
+        fn single(keys: &KeyRange) -> Option<&Bytes> {
+            if let KeyRange::One(key) = keys { Some(key) } else { None }
+        }
+        fn changed_by(step: &StoreOperation) -> Option<&Bytes> {
+            match step {
+                StoreOperation::Put(put) => Some(&put.key),
+                StoreOperation::Delete { keys, .. } => single(keys),
+                StoreOperation::Range(_) => None,
+            }
+        }
+        let keys: BTreeSet<&Bytes> = match command {
+            StoreCommand::Put(put) => [&put.key].into(),
+            StoreCommand::CompareAndSwap { key, .. } | StoreCommand::TimeToLive(key) => [key].into(),
+            StoreCommand::Delete { keys, .. } => single(keys).into_iter().collect(),
+            StoreCommand::PutMany(items) => items.iter().map(|(key, _)| key).collect(),
+            StoreCommand::Transaction { success, failure, .. } => {
+                success.iter().chain(failure).filter_map(changed_by).collect()
+            }
+            _ => return,
+        };
+        let is_overdue = |key_id: &KeyId| !self.unexpired_at(None)(&self.history.slot(*key_id).latest);
+        let key_ids = keys.into_iter().filter_map(|key| self.history.find(key));
+        self.expire_keys(key_ids.filter(is_overdue).collect());
+    }
+
+    pub(super) fn delete_slice_of_overdue_keys(&mut self) {
+        let mut slice = Vec::new();
+        let mut last = None;
+        for &(deadline, hash, key_id) in self.deadlines.due_between(0, self.deadlines.clock.time()) {
+            // Keys that only their ids tell apart belong to the same slice, so that all members delete the same keys.
+            if last.replace((deadline, hash)) != last && slice.len() >= EXPIRED_AT_ONCE {
+                break;
+            }
+            slice.push(key_id);
+        }
+        self.expire_keys(slice);
+    }
+
     /// Refuses a time to live that is zero or too long.
     pub(super) fn admit_ttl(ttl: Duration) -> Refusable<()> {
         if ttl.is_zero() || ttl > TTL_MAX { Err(StoreRefusal::BadTtl) } else { Ok(()) }
     }
 
     pub(super) fn time_to_live(&self, key: &[u8]) -> CommandOutcome {
-        let left = |deadline: u64| Duration::from_millis(deadline.saturating_sub(self.deadlines.clock.time));
+        let left =
+            |deadline: u64| Duration::from_millis(deadline.saturating_sub(self.deadlines.clock.time()));
         let slot = self.history.get(key);
         // Only the leader knows when a lease was last renewed.
         let of_lease =
@@ -180,10 +249,10 @@ impl Store {
     /// Gives a lease [without a holder](LeaseTerms::NO_HOLDER) a deadline, and returns whether it has one now. The
     /// leader then keeps no timer for it.
     pub(super) fn adopt_lease(&mut self, id: LeaseId) -> bool {
-        let clock = self.deadlines.clock;
+        let clock = &mut self.deadlines.clock;
         let lease = self.leases.get_mut(&id).filter(|lease| lease.terms.home == LeaseTerms::NO_HOLDER);
-        let Some(lease) = lease.filter(|_| clock.time > 0) else { return false };
-        let deadline = *lease.deadline.get_or_insert(clock.after(lease.terms.ttl));
+        let Some(lease) = lease.filter(|_| clock.time() > 0) else { return false };
+        let deadline = *lease.deadline.get_or_insert_with(|| clock.set_deadline(lease.terms.ttl));
         self.deadlines.leases.insert((deadline, id));
         true
     }
@@ -197,9 +266,7 @@ impl Store {
         }
     }
 
-    fn delete_expired_keys(&mut self) {
-        let expired = self.deadlines.keys.range(..(self.deadlines.clock.time + 1, 0));
-        let mut key_ids: Vec<KeyId> = expired.map(|(_, key_id)| *key_id).collect();
+    fn expire_keys(&mut self, mut key_ids: Vec<KeyId>) {
         // Key ids differ between members, so their order must not decide which keys share a revision.
         self.history.sort(&mut key_ids);
         for part in key_ids.chunks(EXPIRED_AT_ONCE) {

@@ -203,6 +203,9 @@ impl Store {
         command: Option<StoreCommand>,
         too_large: Option<StoreRefusal>,
     ) -> Deferrable<StoreAnswer> {
+        if let Some(command) = command.as_ref().filter(|_| self.deadlines.has_overdue_keys()) {
+            self.expire_keys_of(command);
+        }
         let command = match command {
             Some(command) if command.is_too_new(self.semantics()) => None,
             Some(StoreCommand::PutMany(items)) if too_large.is_none() => {

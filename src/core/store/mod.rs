@@ -61,6 +61,7 @@ mod history;
 mod leases;
 mod limits;
 mod locks;
+mod log_clock;
 mod machine;
 mod messages;
 mod order;
@@ -111,6 +112,6 @@ pub use roles::{ROLES_KEY, Right};
 pub use snapshot::PinnedSnapshot;
 
 pub use crate::state::{
-    DEADLINES_FROM, Deferrable, HistoryExcess, LOGGED_QUOTA_FROM, LeaseChange, LeaseId, LeaseTerms,
-    Milliseconds, Revision, SEMANTICS,
+    AGREED_TIME_FROM, DEADLINES_FROM, Deferrable, HistoryExcess, LOGGED_QUOTA_FROM, LeaseChange, LeaseId,
+    LeaseTerms, Milliseconds, Revision, SEMANTICS,
 };

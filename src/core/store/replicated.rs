@@ -65,6 +65,18 @@ impl StateMachine for Store {
         Self::set_clock(self, now);
     }
 
+    fn pass_time(&mut self, elapsed: Milliseconds, earliest: Milliseconds) {
+        Self::pass_time(self, elapsed, earliest);
+    }
+
+    fn has_overdue_keys(&self) -> bool {
+        self.deadlines.has_overdue_keys()
+    }
+
+    fn sweep(&mut self) {
+        self.delete_slice_of_overdue_keys();
+    }
+
     fn next_deadline(&self) -> Option<Milliseconds> {
         Self::next_deadline(self)
     }

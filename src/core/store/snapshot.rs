@@ -8,7 +8,8 @@
 //!   header                 wire version, semantics (from wire version 2 on), revision, compacted, alarm,
 //!                          the history's digest, limits, leases, and the commands that wait for locks;
 //!                          from semantics 4 on, also the leases' owners and the head of the audit trail;
-//!                          from 8 on, also the leases' deadlines, the cluster's identity and the time of the log
+//!                          from 8 on, also the leases' deadlines, the cluster's identity and the time of the log;
+//!                          from 9 on, also the revisions in which keys became overdue
 //!   1, key, versions …     for each key, in order; the oldest version first
 //!   2, key, version        a version that a compaction removed while the snapshot was being written
 //!   0                      the end
@@ -19,14 +20,15 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::callers::UserId;
-use super::deadlines::{LogClock, deadline_in};
+use super::deadlines::deadline_in;
 use super::history::{HistoryPin, StoreHistory};
 use super::leases::StoreLease;
 use super::locks::LockQueues;
+use super::log_clock::LogClock;
 use super::versions::{KeyHistory, KeyVersion};
 use super::{
-    AuditHead, CALLERS_FROM, CommandTicket, DEADLINES_FROM, KeyRange, LeaseId, LeaseTerms, Revision,
-    SEMANTICS, Store, StoreLimits,
+    AGREED_TIME_FROM, AuditHead, CALLERS_FROM, CommandTicket, DEADLINES_FROM, KeyRange, LeaseId, LeaseTerms,
+    Revision, SEMANTICS, Store, StoreLimits,
 };
 use crate::base::wire::{Decode, Encode, Malformed, WireReader, write_count, write_range};
 use crate::replica::SnapshotPieces;
@@ -179,7 +181,10 @@ impl Store {
         }
         if self.semantics() >= DEADLINES_FROM {
             self.identity.encode(out);
-            self.deadlines.clock.encode(out);
+            self.deadlines.clock.encode(self.semantics(), out);
+        }
+        if self.semantics() >= AGREED_TIME_FROM {
+            Vec::from(self.deadlines.overdue_since.clone()).encode(out);
         }
         if self.semantics() >= CALLERS_FROM {
             self.audit.head.encode(out);
@@ -231,10 +236,10 @@ impl Store {
         }
         if semantics >= DEADLINES_FROM {
             store.identity = input.u64()?;
-            store.deadlines.clock = LogClock::decode(input)?;
-            if !store.deadlines.clock.is_possible() {
-                return Err(input.malformed("a time that can be before this"));
-            }
+            store.deadlines.clock = LogClock::decode(semantics, input)?;
+        }
+        if semantics >= AGREED_TIME_FROM {
+            store.deadlines.overdue_since = Vec::decode(input)?.into();
         }
         if semantics >= CALLERS_FROM {
             store.audit.head = AuditHead::decode(input)?;
@@ -274,7 +279,9 @@ impl Store {
             match self.leases.get_mut(&id) {
                 Some(lease) => _ = lease.keys.insert(slot.read_key()),
                 None if id == 0 => {}
-                None if has_deadlines && deadline_in(id).is_some() => self.deadlines.move_key(key_id, 0, id),
+                None if has_deadlines && deadline_in(id).is_some() => {
+                    self.deadlines.move_key((key_id, &slot.key), 0, id);
+                }
                 // With a planted bug, keys may outlive their leases.
                 #[cfg(feature = "mutants")]
                 None if self.limits.mutant.is_some() => {}

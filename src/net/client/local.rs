@@ -14,7 +14,7 @@ use super::calls::ClientInner;
 use super::now;
 use super::transport::{AnswerHandler, Transport};
 use crate::node::Member;
-use crate::system::{locked, unix_time};
+use crate::system::locked;
 
 /// A client's [`Transport`] to a member in the same process.
 pub struct Local {
@@ -35,7 +35,7 @@ impl Transport for Local {
 
     fn read(&self, query: &StoreQuery) -> Option<StoreAnswer> {
         let is_overdue = |store: &Store| {
-            store.next_deadline().is_some() && store.reads_overdue_key(query, unix_time().as_millis() as u64)
+            store.next_deadline().is_some() && store.reads_overdue_key(query, self.member.time())
         };
         self.member.lease_read(|store| (!is_overdue(store)).then(|| store.query(query)))?
     }

@@ -8,6 +8,7 @@ mod outages;
 mod quota;
 mod reads;
 mod report;
+mod wall_clock;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -37,6 +38,7 @@ use self::outages::OutageWatch;
 use self::quota::QuotaState;
 use self::reads::ReadLanes;
 use self::report::Observations;
+use self::wall_clock::WallClockState;
 use super::clients::ServedConnection;
 use super::clock::{self, ThreadAlarm};
 use super::directory::{DataDirectory, MemberIdentity};
@@ -49,7 +51,7 @@ use super::shared::{MemberPart, MemberShared, Running};
 use super::snapshots::{self, SnapshotJob};
 use super::{Config, MemberFailure};
 use crate::rpc::{Hello, Priority};
-use crate::system::{WallClockWatch, locked};
+use crate::system::locked;
 
 /// The state of a member's thread.
 pub(super) struct Driver {
@@ -112,7 +114,7 @@ pub(super) struct MemberWork {
     /// The pending read, if any, whose answer tells the member that it has caught up.
     roles_probe: Option<RequestId>,
     outages: OutageWatch,
-    wall_clock: WallClockWatch,
+    wall_clock: WallClockState,
     observations: Observations,
     quota: QuotaState,
     /// The time at which to write the pending lines of the audit trail.
@@ -179,6 +181,7 @@ impl Driver {
             self.check_disk_space();
             self.go_on_closing();
             self.note_round();
+            self.check_wall_clock();
             self.publish();
             // Let the network tasks send the queued messages before the next round. Do this after `publish`, because
             // some messages are safe to send only after other threads can see the new state of the leader's lease.
@@ -217,16 +220,6 @@ impl Driver {
         self.begin_forming();
         self.publish();
         self.start_sync();
-    }
-
-    fn follow_wall_clock(&mut self) {
-        if let Some(since_1970) = self.work.wall_clock.read_if_moved(self.work.now) {
-            self.executor.request(
-                self.work.now,
-                RequestId(INTERNAL_REQUEST),
-                ReplicaRequest::WallClock(since_1970),
-            );
-        }
     }
 
     fn take(&mut self, input: MemberInput) {

@@ -158,6 +158,12 @@ impl Member {
         if self.is_inherited() { None } else { self.shared.lease_read(read) }
     }
 
+    /// Returns the time on which most voters' clocks agree, or else that of this machine, in milliseconds since 1970.
+    pub fn time(&self) -> u64 {
+        let skew = self.shared.clock_skew.load(SeqCst);
+        (super::clock::unix_time().as_millis() as u64).saturating_add_signed(-skew)
+    }
+
     /// Returns the member's present status.
     pub fn status(&self) -> NodeStatus {
         self.shared.status()

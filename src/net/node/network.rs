@@ -22,7 +22,7 @@ use coterie_core::base::wire::frame::{self, Frame};
 use coterie_core::base::wire::{Encode, Malformed, VERSION_MIN};
 use coterie_core::raft::Membership;
 use coterie_core::replica::{ConnectionEnd, ReplicaMessage};
-use coterie_core::store::LOGGED_QUOTA_FROM;
+use coterie_core::store::{AGREED_TIME_FROM, LOGGED_QUOTA_FROM};
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
@@ -226,7 +226,13 @@ impl MemberNetwork {
         let by_id = self.by_id.borrow();
         let Some(peer) = by_id.get(&to).filter(|peer| peer.up.get() && !peer.cut.get()) else { return };
         // Do not send a message type that the peer does not support, because the peer would close the connection.
-        let is_known = peer.can_witness.get() || !matches!(message, ReplicaMessage::HalfClosed(_));
+        let is_known = match message {
+            ReplicaMessage::HalfClosed(_) => peer.can_witness.get(),
+            ReplicaMessage::AskClock { .. } | ReplicaMessage::Clock { .. } => {
+                peer.version.get() >= AGREED_TIME_FROM
+            }
+            _ => true,
+        };
         if is_known && !peer.send(priority, MESSAGE, message) {
             Counters::count(&self.shared.counters.dropped);
         }

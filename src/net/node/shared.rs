@@ -1,6 +1,6 @@
 //! The state of a member that other threads can read: its store, its lease and its status.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, Condvar, Mutex, PoisonError, RwLock};
 
 use coterie_core::base::id::NodeId;
@@ -63,6 +63,8 @@ pub(super) struct MemberShared {
     pub(super) inbox: Inbox,
     pub(super) machine: RwLock<Machine<Store>>,
     pub(super) lease: PublishedLease,
+    /// The milliseconds by which the wall clock is ahead of the time on which most voters agree.
+    pub(super) clock_skew: AtomicI64,
     pub(super) counters: Counters,
     status: Mutex<NodeStatus>,
     /// The number of pieces of this member's own snapshot that wait to be written to disk.
@@ -126,6 +128,7 @@ impl MemberShared {
             inbox: Inbox::default(),
             machine: RwLock::new(machine),
             lease: PublishedLease::default(),
+            clock_skew: AtomicI64::new(0),
             counters: Counters::default(),
             status: Mutex::new(status),
             pieces: AtomicUsize::new(0),

@@ -146,6 +146,15 @@ impl Subject for Replica {
             (3, _) => ReplicaMessage::Leases(
                 (0..random.below(4)).map(|_| (random.word(), any_lease_reply(random))).collect(),
             ),
+            (4, _) if random.below(5) == 0 => ReplicaMessage::AskClock { asked: random.word() },
+            (4, _) if random.below(4) == 0 => {
+                let wall = Duration::from_nanos(random.word());
+                ReplicaMessage::Clock {
+                    asked: random.word(),
+                    wall,
+                    agreed: (random.below(2) == 0).then_some(wall),
+                }
+            }
             (4, _) if random.below(3) == 0 => {
                 ReplicaMessage::Transfer { term: random.below(4), to: NodeId(random.below(5)) }
             }

@@ -17,7 +17,7 @@ use crate::helpers::{bytes, ms};
 
 /// The resolution of the time of the log.
 const TICK: Duration = Duration::from_millis(1);
-const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+const YEAR: i64 = 365 * 24 * 3_600_000;
 
 /// A key whose put was acknowledged. Its deadline lies between `earliest` and `latest`.
 #[derive(Clone, Debug)]
@@ -28,29 +28,29 @@ struct Expiring {
 }
 
 impl Members {
-    fn put(&mut self, node: NodeId, key: &Bytes, ttl: Duration) -> RequestId {
+    pub(super) fn put(&mut self, node: NodeId, key: &Bytes, ttl: Duration) -> RequestId {
         let put = Put { lease: PutLease::For(ttl), ..Put::new(key.clone(), Bytes::new()) };
         self.command(node, &StoreCommand::Put(put))
     }
 
-    fn read(&mut self, node: NodeId, keys: KeyRange) -> RequestId {
+    pub(super) fn read(&mut self, node: NodeId, keys: KeyRange) -> RequestId {
         let query = StoreQuery::Range(RangeQuery::of(keys)).to_bytes();
         let consistency = Consistency::Linearizable;
         self.world.request(node, ReplicaRequest::Query { query, consistency, deadline: Instant::NEVER })
     }
 
-    fn has_read(&self, read: RequestId, key: &Bytes) -> Option<bool> {
+    pub(super) fn has_read(&self, read: RequestId, key: &Bytes) -> Option<bool> {
         let CommandOutcome::Done(OperationOutcome::Range { entries, .. }) = self.reply(read)? else {
             panic!("a range")
         };
         Some(entries.iter().any(|entry| entry.key == key))
     }
 
-    fn has_key(&self, key: &Bytes) -> bool {
+    pub(super) fn has_key(&self, key: &Bytes) -> bool {
         MEMBERS.iter().filter_map(|node| self.store(*node)).any(|store| store.get(key).is_some())
     }
 
-    fn lead_by(&mut self, to: NodeId) {
+    pub(super) fn lead_by(&mut self, to: NodeId) {
         for node in MEMBERS {
             self.world.request(node, ReplicaRequest::Raft(RaftRequest::Transfer { to }));
         }
@@ -152,7 +152,7 @@ fn keys_expire_on_time_after_a_clock_was_set_back() {
     members.set_clock(MEMBERS[0], YEAR);
     members.put(MEMBERS[0], &key, ms(1_000));
     members.run(ms(100));
-    members.set_clock(MEMBERS[0], Duration::ZERO);
+    members.set_clock(MEMBERS[0], 0);
     members.run(ms(800));
     assert!(members.has_key(&key));
     members.run(ms(400));

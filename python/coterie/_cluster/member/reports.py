@@ -51,6 +51,8 @@ class Report(TypedDict, total=False):
     start: int
     process: int
     time: float
+    #: Seconds by which the member's clock is ahead of most voters'; None if it finds no majority that agrees.
+    clock_skew: float | None
     format: int
     semantics: int
     folder: str

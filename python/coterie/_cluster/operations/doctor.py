@@ -29,6 +29,8 @@ _SLOW_SYNC = 0.2
 _HANGING_SYNC = 2.0
 # Seconds by which a clock may differ from the others.
 _SKEW = 1.0
+# The first store format in which no single clock moves deadlines. See `AGREED_TIME_FROM` in `src/core/state.rs`.
+_AGREED_TIME_FROM = 9
 # The first store format in which the quota can change. See `LOGGED_QUOTA_FROM` in `src/core/state.rs`.
 _LOGGED_QUOTA_FROM = 5
 # The settings that must be equal on all members, and the risk if they differ.
@@ -428,7 +430,12 @@ def _clocks(facts: Facts) -> Iterator[Finding]:
                 "wrong clock",
                 report["name"],
                 f"the clock of {report['name']} is {abs(ahead):,.1f} s {'ahead' if ahead > 0 else 'behind'}. Locks and elections do not "
-                "depend on it, but certificates, the times in logs and in the audit trail, and delays of queues do",
+                "depend on it, but certificates, the times in logs and in the audit trail, and delays of queues do. "
+                + (
+                    "Expiring keys follow the clocks of most voters"
+                    if report["semantics"] >= _AGREED_TIME_FROM
+                    else f"Below format {_AGREED_TIME_FROM}, keys expire early if this member leads"
+                ),
                 f"timedatectl set-ntp true  # on the machine of {report['name']}",
             )
 

@@ -1,42 +1,160 @@
-//! Writes the leader's time into the log, and keeps queries from reading keys that have expired.
+//! Compares the members' clocks, writes the time into the log, and keeps queries from reading keys that have expired.
+
+use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::super::answers::{CommandSource, CommandWaiter};
-use super::super::{LogCommand, ReplicaEvent, ReplicaTimer, RequestToken};
+use super::super::clock::LeaderTime;
+use super::super::{LogCommand, ReplicaEvent, ReplicaMessage, ReplicaTimer, RequestToken};
 use super::{Replica, arm};
+use crate::base::id::NodeId;
 use crate::base::protocol::Outbox;
 use crate::base::random::mix;
 use crate::base::time::Instant;
-use crate::state::{DEADLINES_FROM, Milliseconds};
+use crate::state::{AGREED_TIME_FROM, DEADLINES_FROM, Milliseconds};
 
+/// How often a member asks the voters for their clocks.
+const COMPARE_EVERY: Duration = Duration::from_secs(1);
+
+/// A member whose wall clock moves by this much asks the voters at once, because their clocks may have moved, too.
+const JUMP_MIN: Duration = Duration::from_millis(100);
+
+/// Comparing clocks.
 impl Replica {
+    /// Returns the time since 1970 on which most voters' wall clocks agree, if this member knows it.
+    pub fn agreed_time(&self, now: Instant) -> Option<Duration> {
+        self.time.agreed(now)
+    }
+
+    /// Returns the time since 1970 by this member's own wall clock, once the driver has reported it.
+    pub fn wall_time(&self, now: Instant) -> Option<Duration> {
+        self.time.wall(now)
+    }
+
+    pub(super) fn set_wall_clock(&mut self, now: Instant, since_1970: Duration) {
+        if self.time.set_wall(now, since_1970) >= JUMP_MIN {
+            self.compare_at = now;
+        }
+        self.update_time(now);
+    }
+
+    fn update_time(&mut self, now: Instant) {
+        self.time.update(now, self.raft.id(), self.raft.membership());
+    }
+
+    /// Asks the voters for their clocks, if that is due.
+    #[inline]
+    pub(super) fn compare_clocks(&mut self, now: Instant, out: &mut Outbox<Self>) {
+        let is_due = self.compare_at <= now && self.time.wall(now).is_some();
+        if is_due {
+            self.compare_at = now + COMPARE_EVERY;
+            self.raft.membership().each_voter().for_each(|voter| self.ask_for_clock(now, voter, out));
+        }
+        // The second case lets a new membership take effect at once.
+        if is_due || self.time.is_undecided() {
+            self.update_time(now);
+        }
+    }
+
+    /// Asks a voter that was just heard for its clock, so that a member knows the time before it can win an election.
+    #[inline]
+    pub(super) fn ask_for_missing_clock(&self, now: Instant, peer: NodeId, out: &mut Outbox<Self>) {
+        if self.time.is_undecided()
+            && !self.time.has_reading_of(peer)
+            && self.raft.membership().is_voter(peer)
+        {
+            self.ask_for_clock(now, peer, out);
+        }
+    }
+
+    fn ask_for_clock(&self, now: Instant, voter: NodeId, out: &mut Outbox<Self>) {
+        let theirs = self.releases.known.get(&voter).copied().unwrap_or(0);
+        if voter != self.id() && theirs.min(self.settings.semantics) >= AGREED_TIME_FROM {
+            out.send(voter, ReplicaMessage::AskClock { asked: now.as_nanos() });
+        }
+    }
+
+    pub(super) fn tell_clock(&self, now: Instant, to: NodeId, asked: u64, out: &mut Outbox<Self>) {
+        if let Some(wall) = self.time.wall(now) {
+            out.send(to, ReplicaMessage::Clock { asked, wall, agreed: self.time.agreed(now) });
+        }
+    }
+
+    pub(super) fn take_clock(
+        &mut self,
+        now: Instant,
+        asked: u64,
+        reading: (NodeId, Duration, Option<Duration>),
+    ) {
+        if self.raft.membership().is_voter(reading.0) {
+            self.time.note_reading(reading, Instant::from_nanos(asked), now);
+            self.update_time(now);
+        }
+    }
+}
+
+/// The time of the log.
+impl Replica {
+    /// Returns what this member, as the leader, writes into the log.
+    fn leader_time(&self, now: Instant) -> Option<LeaderTime> {
+        if self.time.is_undecided() && !self.follows_own_clock() {
+            return Some(LeaderTime::AtLeast(self.time.earliest(now)));
+        }
+        self.time.best(now).map(LeaderTime::Known)
+    }
+
+    /// Whether the log is known to be in a format in which the leader's clock alone decides.
+    fn follows_own_clock(&self) -> bool {
+        if self.releases.present >= AGREED_TIME_FROM {
+            return false;
+        }
+        let membership = self.raft.membership();
+        let is_old = |member| self.releases.known.get(&member).is_some_and(|known| *known < AGREED_TIME_FROM);
+        // Until an entry of this term is applied, the log may hold an upgrade that `present` does not show.
+        let is_current = self.raft.term_at(self.applied) == Some(self.raft.term());
+        let next = self.releases.next((self.id(), self.settings.semantics), membership);
+        self.settings.semantics < AGREED_TIME_FROM
+            || membership.each().any(is_old)
+            || is_current && next < Some(AGREED_TIME_FROM)
+    }
+
     /// Returns the entries that the leader proposes before the commands of a batch.
     ///
-    /// They do not depend on the semantics in use, because an upgrade may be in the log and not yet applied. Before
-    /// the upgrade they change nothing, and earlier releases skip them.
+    /// They do not wait for the upgrade to deadlines, which may be in the log and not yet applied. Before that
+    /// upgrade they change nothing, and earlier releases skip them.
     pub(super) fn take_preamble(
         &mut self,
         now: Instant,
     ) -> impl Iterator<Item = LogCommand<'static>> + use<> {
         let term = self.raft.term();
         let is_first = self.clock.is_unwritten_in(term);
-        let time = self.clock.take(now, term).filter(|_| self.settings.semantics >= DEADLINES_FROM);
-        let identity = time.filter(|_| is_first).map(|time| self.identity(time));
-        identity.into_iter().chain(time.map(LogCommand::Clock))
+        let times = self.leader_time(now).map(|time| self.clock.take(now, term, time)).unwrap_or_default();
+        let identity = if is_first { self.identity(now) } else { None };
+        let has_time = self.settings.semantics >= DEADLINES_FROM;
+        [identity].into_iter().chain(times).flatten().filter(move |_| has_time)
     }
 
     /// Proposes the entries that follow an upgrade, so that the very next command finds a time.
     pub(super) fn propose_first_time(&mut self, now: Instant) {
-        if let Some(time) = self.clock.time(now) {
-            self.propose_own(&self.identity(time));
-            self.propose_own(&LogCommand::Clock(time));
+        if let Some((identity, time)) = self.identity(now).zip(self.leader_time(now)) {
+            self.propose_own(&identity);
+            self.propose_own(&time.entry(0));
         }
     }
 
     /// Returns the entry that gives the cluster an identity if it has none. It is as random as the member's id.
-    const fn identity(&self, time: Milliseconds) -> LogCommand<'static> {
-        LogCommand::Identify(mix(self.id().0 ^ time) | 1)
+    fn identity(&self, now: Instant) -> Option<LogCommand<'static>> {
+        Some(LogCommand::Identify(mix(self.id().0 ^ self.time.best(now)?) | 1))
+    }
+
+    /// Proposes to delete the next slice of overdue keys. One such entry is under way at a time, so that the commands
+    /// of clients get in between.
+    #[inline]
+    pub(super) fn propose_sweep(&mut self) {
+        if self.clock.has_overdue_keys && self.answers.own == 0 && self.led_term().is_some() {
+            self.propose_own(&LogCommand::Sweep);
+        }
     }
 
     /// Whether this member leads, and must propose its time even if there are no commands.
@@ -47,7 +165,9 @@ impl Replica {
 
     #[inline]
     fn clock_due_at(&self, now: Instant) -> Option<Instant> {
-        self.clock.next_due(now, self.led_term()?)
+        self.clock.next_deadline?;
+        let is_alone = self.raft.membership().voters().len() == 1;
+        self.clock.next_due(now, self.led_term()?, self.leader_time(now)?, is_alone)
     }
 
     pub(super) fn arm_clock(&mut self, now: Instant, out: &mut Outbox<Self>) {
@@ -56,10 +176,20 @@ impl Replica {
             let at = if due > now { due } else { now + self.settings.raft.heartbeat_interval };
             arm(&mut self.clock_at, ReplicaTimer::Clock, at, out);
         }
+        if self.compare_at > now && self.raft.membership().len() > 1 {
+            arm(&mut self.clock_at, ReplicaTimer::Clock, self.compare_at, out);
+        }
+    }
+
+    /// Returns the time at an instant, if a key has expired by then.
+    #[inline]
+    pub(super) fn time_if_overdue(&self, at: Instant) -> Option<Milliseconds> {
+        let deadline = self.clock.next_deadline?;
+        self.time.best(at).filter(|time| deadline <= *time)
     }
 
     /// Continues with a query that the application has screened. If it would read an overdue key, it passes through
-    /// the log, behind the leader's time. So the leader's clock alone decides, and all members agree.
+    /// the log, behind the leader's time. So the log alone decides, and all members agree.
     pub(super) fn take_screened(
         &mut self,
         token: RequestToken,

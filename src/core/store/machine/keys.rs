@@ -180,7 +180,7 @@ impl Store {
         if before != lease {
             // Before the upgrade, a lease may have an id that looks like a deadline.
             let deadline = if self.leases.contains_key(&lease) { 0 } else { lease };
-            self.deadlines.move_key(key_id, before, deadline);
+            self.deadlines.move_key((key_id, key), before, deadline);
             let before = if mutant!(self, KeyOfTwoLeases) { 0 } else { before };
             self.lease_changes.extend(move_key(&mut self.leases, key, before, lease));
         }
@@ -209,7 +209,7 @@ impl Store {
             let lease = slot.latest.lease();
             // Detach the key from its lease. Otherwise a recreated key would be deleted when the old lease ends.
             self.lease_changes.extend(move_key(&mut self.leases, &slot.key, lease, 0));
-            self.deadlines.move_key(key_id, lease, 0);
+            self.deadlines.move_key((key_id, &slot.key), lease, 0);
         }
         self.history.delete(self.revision() + 1, key_ids);
         self.changed_keys.extend(key_ids);
@@ -274,6 +274,7 @@ impl Store {
             return Err(StoreRefusal::Compacted { revision: self.compacted() });
         }
         self.history.compact(revision, mutant!(self, CompactionForgetsTheDeletion));
+        self.deadlines.compact(revision);
         // Send an empty answer to each idle watch that began at an old revision, so that its client continues from the
         // current revision. Otherwise the old revision would eventually be compacted, and every member would refuse
         // the client's next query.

@@ -37,7 +37,11 @@ impl Store {
 
     pub(super) fn present_ids(&self, keys: &KeyRange) -> impl DoubleEndedIterator<Item = KeyId> {
         let shown = self.shows(keys);
-        self.history.present(keys).filter(move |key_id| shown(self.history.slot(*key_id)))
+        let is_unexpired = self.unexpired_at(None);
+        self.history.present(keys).filter(move |key_id| {
+            let slot = self.history.slot(*key_id);
+            shown(slot) && is_unexpired(&slot.latest)
+        })
     }
 
     /// Returns the past revision to read, or `None` for the current state. Refuses a revision that has been
@@ -59,11 +63,13 @@ impl Store {
     pub(super) fn range(&self, range: &RangeQuery) -> Refusable<OperationOutcome> {
         let within =
             |bounds: Option<(u64, u64)>, at| bounds.is_none_or(|(least, most)| least <= at && at <= most);
+        let past = self.resolve_revision(range.past)?;
+        let is_unexpired = self.unexpired_at(past);
         let fits = |version: &KeyVersion| {
             within(range.modified, version.mod_revision)
                 && within(range.created, version.origin().create_revision)
+                && is_unexpired(version)
         };
-        let past = self.resolve_revision(range.past)?;
         // No access check is needed for a single key, because a caller who may not read it has already been denied.
         if let KeyRange::One(key) = &range.keys {
             let slot = self.history.slot_of(key);

@@ -121,6 +121,7 @@ impl Driver {
             "start": self.identity.life,
             "process": std::process::id(),
             "time": time,
+            "clock_skew": self.clock_skew(),
             "format": config.format_version,
             "semantics": semantics,
             "disk_free": free_bytes(&self.directory.path),

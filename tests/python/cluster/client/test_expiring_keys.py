@@ -167,7 +167,7 @@ def test_format_7_lets_keys_expire_by_leases_that_get_a_deadline_with_the_upgrad
             member.kv.ttl("long")
     with coterie.Member("a", **options) as member:
         eventually(
-            lambda: member.kv.put("color", "red") and member._core.report(0, TIMEOUT).count('"semantics":8')
+            lambda: member.kv.put("color", "red") and member._core.report(0, TIMEOUT).count('"semantics":9')
         )
         first = member.kv.ttl("long")
     with coterie.Member("a", **options) as member:

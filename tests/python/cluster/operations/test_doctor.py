@@ -288,12 +288,25 @@ def test_the_doctor_names_the_clock_that_is_wrong(shared: Members) -> None:
     for seconds, word in ((90, "ahead"), (-90, "behind")):
         with shared.faulty("c", "clock", seconds):
             diagnosis = ask(shared)
+            eventually(lambda: f"is 90.0 s {word}" in (shared.directory / "c.log").read_text())  # noqa: B023 - called at once
         assert faults(diagnosis) == [("wrong clock", "c")]
         assert f" s {word}" in diagnosis["text"]
     # The times of a member's earlier records do not jump with its clock.
     with shared.faulty("c", "clock", 100_000), contextlib.redirect_stdout(io.StringIO()) as printed:
         assert main(["logs", shared.url, "--since", "1d", "--secret-file", str(shared.secret)]) == 0
     assert "c: starts at" in printed.getvalue()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seconds", [-7200, 7200])
+def test_a_leader_with_a_wrong_clock_moves_no_deadline(shared: Members, seconds: int) -> None:
+    await_health(shared)
+    with coterie.connect(shared.url, secret=shared.secret, timeout=TIMEOUT) as client:
+        client.kv.put("session", "cart", ttl=3600)
+        with shared.faulty("c", "clock", seconds):
+            for name in "caca":
+                client.members.transfer(name)
+                assert 3600 - TIMEOUT < client.kv.ttl("session") <= 3600
 
 
 @pytest.mark.slow

@@ -75,8 +75,8 @@ class KeyValue(Requester[Core]):
         and pass both to `compare_and_swap`. That delays the deadline by about one round trip. With `put`, a key that
         has just expired would return without a limit, because its `ttl` is None.
 
-        If the leader's clock jumps ahead, or a new leader's is ahead, keys expire that much earlier. If it goes back,
-        they last longer by at most as much. An expired key stays in the history of earlier revisions.
+        Deadlines follow the clocks of most voters, so a minority of wrong clocks does not matter. An expired key stays
+        in the history of earlier revisions.
 
         Examples
         --------
