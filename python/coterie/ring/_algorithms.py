@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import operator
+import warnings
 from collections.abc import Iterable, Mapping
-from typing import Literal, Self, TypeVar
+from typing import Literal, Self, SupportsFloat, TypeVar
 
 from coterie._base.types import Key, Weights
 from coterie.exceptions import ConfigError
@@ -95,6 +96,9 @@ class Ketama(Ring[Node]):
     precision as in libmemcached. So changing one server may change the number of points of other servers, and move a
     few keys between them. Each change recomputes all points.
 
+    "ketama" and "pylibmc" place all points anew when the ring gets its first weight other than 1, or loses its last.
+    Most keys then move, and the change causes a `RuntimeWarning`.
+
     All variants except "pylibmc" hash by MD5. :doc:`/rings` lists the settings of libmemcached that match each variant.
 
     References
@@ -124,6 +128,34 @@ class Ketama(Ring[Node]):
     ) -> Self:
         variant = _choice("variant", variant, ("ketama", "ketama_weighted", "spy", "pylibmc"))
         return cls._build(nodes, weights, name, variant=variant)
+
+    def add_node(self, node: Node, weight: SupportsFloat = 1) -> None:
+        """Add a node, as `Ring.add_node` does."""
+        before = self.weights
+        super().add_node(node, weight)
+        self._warn_if_reshuffled(before)
+
+    def remove_node(self, node: Node) -> None:
+        """Remove a node, as `Ring.remove_node` does."""
+        before = self.weights
+        super().remove_node(node)
+        self._warn_if_reshuffled(before)
+
+    def _warn_if_reshuffled(self, before: dict[Node, float]) -> None:
+        after = self.weights
+        has_switched = (set(before.values()) == {1}) != (set(after.values()) == {1})
+        # With fewer than two remaining nodes, no key moves between them.
+        if (
+            has_switched
+            and self._settings["variant"] in ("ketama", "pylibmc")
+            and min(len(before), len(after)) > 1
+        ):
+            warnings.warn(
+                f"this change has moved most keys, because variant={self._settings['variant']!r} places its servers "
+                "differently while all weights are 1. If weights may differ, use variant='ketama_weighted' from the start",
+                RuntimeWarning,
+                stacklevel=3,
+            )
 
 
 class Jump(Ring[Node]):

@@ -95,6 +95,21 @@ def test_xxh3_hashes_the_same_texts() -> None:
         assert ring.get(key) == points[at % len(points)][1]
 
 
+def test_a_change_that_reshuffles_a_ketama_ring_warns() -> None:
+    servers = [f"cache-{number}" for number in range(10)]
+    plain, weighted = Ketama(servers), Ketama(servers, variant="ketama_weighted")
+    plain.add_node("small")
+    before = plain.copy()
+    with pytest.warns(RuntimeWarning, match="variant='ketama_weighted'"):
+        plain.add_node("large", weight=2)
+    assert plain.moved(before) > 0.5
+    plain.remove_node("small")
+    with pytest.warns(RuntimeWarning, match="moved most keys"):
+        plain.remove_node("large")
+    weighted.add_node("large", weight=2)
+    assert weighted.moved(Ketama(servers, variant="ketama_weighted")) < 0.3
+
+
 @pytest.mark.slow
 def test_ketama_agrees_with_libmemcached() -> None:
     vectors = json.loads((DATA / "ketama_libmemcached.json").read_text())
