@@ -57,12 +57,27 @@ def test_a_time_to_live_is_read_replaced_and_removed(etcd, client, core):
     assert client.kv["code"] == b"1234"
 
 
+@pytest.mark.ci
+def test_a_key_that_is_overwritten_or_deleted_leaves_no_lease(etcd, client):
+    kv = client.kv
+    for write in (
+        lambda: kv.put("code", "2", ttl=600),
+        lambda: kv.put("code", "2"),
+        lambda: kv.put_many({"code": "2"}),
+        lambda: kv.compare_and_swap("code", "1", "2", ttl=600),
+        lambda: kv.delete("code"),
+    ):
+        kv.put("code", "1", ttl=600)
+        assert write()
+        assert leases(etcd) == {entry.lease for entry in kv.range()} - {0}
+
+
 def test_a_key_that_is_given_a_time_counts_down_and_ends(client, core):
     client.kv.put("code", "1234")
     assert core.expire("code", 1.5, TIMEOUT)
     times = []
     eventually(lambda: times.append(core.time_to_live("code", TIMEOUT)) or times[-1] is None)
-    assert all(0 <= left <= 2 for left in times[:-1])
+    assert all(0 < left <= 2 for left in times[:-1])
     assert "code" not in client.kv
 
 

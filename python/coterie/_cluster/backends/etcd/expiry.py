@@ -26,11 +26,13 @@ from coterie._cluster.backends.renewals import CLOSE_TIMEOUT, Cleanups
 from coterie._cluster.client.cores import OUTAGES, Compare, Step, TransactionReply
 from coterie._cluster.client.keys import encoded
 from coterie._cluster.client.values import Entry, Key, Value
-from coterie.exceptions import CoterieError, QuotaError, RequestError, UnavailableError
+from coterie.exceptions import AuthError, CoterieError, QuotaError, RequestError, UnavailableError
 
 # The id of a single key's lease is a positive 64-bit integer: a random number, followed by the checksum.
 _RANDOM_BITS = 31
 _CHECKSUM_BITS = 32
+# The remaining time of a key in its last second. It is positive, so that it can be passed as a `ttl`.
+_TTL_MIN = 0.001
 
 
 @dataclass
@@ -76,7 +78,7 @@ class EtcdExpiringKeys(EtcdKeys):
             response = self.request("lease/timetolive", {"ID": str(lease)}, timeout)
             if "grantedTTL" in response:
                 # The time is negative until etcd has revoked an expired lease, and too long just after an election.
-                return max(0.0, min(float(response.get("TTL", 0)), float(response["grantedTTL"])))
+                return max(_TTL_MIN, min(float(response.get("TTL", 0)), float(response["grantedTTL"])))
             # The lease has ended since the key was read, so the key is gone or has another lease.
             if now() >= until:
                 raise UnavailableError(f"{key!r} kept changing while its time to live was read; try again")
@@ -85,18 +87,28 @@ class EtcdExpiringKeys(EtcdKeys):
     def expire(self, key: Key, ttl: float | None, timeout: float, /) -> bool:
         """Attach a key to a new lease, or to none. etcd counts this as a write, with a revision and an event."""
         name = encoded(key)
-        put = {"key": text_of(name), "ignore_value": True, "prev_kv": True}
+        put = {"key": text_of(name), "ignore_value": True}
         question = transaction_question([("create_revision", ">", name, False, 0)], [], [])
         question["success"] = [{"request_put": put}]
         groups = [] if ttl is None else [_Group("success", ceil(ttl), {name: put})]
-        response = self._write_with_leases(question, groups, timeout)
-        if not response.get("succeeded", False):
-            return False
-        [answer] = response["responses"]
-        previous = Entry(*decode_entry(answer["response_put"]["prev_kv"])).lease
-        if previous > 0 and previous == _lease_id(name, previous >> _CHECKSUM_BITS):
-            self._discard([previous], timeout)
-        return True
+        return bool(self._write_with_leases(question, groups, timeout).get("succeeded", False))
+
+    def _write(self, path: str, question: Json, timeout: float) -> Json:
+        """Send a write, and revoke the lease of each expiring key that it has replaced or deleted by name."""
+        changes = [question] if path == "kv/put" else _single_changes(question)
+        for change in changes:
+            change["prev_kv"] = True
+        try:
+            response = super()._write(path, question, timeout)
+        except AuthError:
+            if not changes:
+                raise
+            # The previous entries need the right to read. Without it, their leases end when their time is over.
+            for change in changes:
+                change["prev_kv"] = False
+            return super()._write(path, question, timeout)
+        self._discard(_unused_leases(response), timeout)
+        return response
 
     def _commit_expiring(
         self,
@@ -185,6 +197,23 @@ def _groups(question: Json, branch: str, steps: Sequence[Step]) -> Iterable[_Gro
             group = groups.setdefault(seconds, _Group(branch, seconds, {}))
             group.puts[encoded(key)] = request["request_put"]
     return groups.values()
+
+
+def _single_changes(question: Json) -> list[Json]:
+    """Return the steps of a transaction that set or delete one key."""
+    steps = [*question["success"], *question["failure"]]
+    changes = (step.get("request_put") or step.get("request_delete_range") for step in steps)
+    return [change for change in changes if change and "range_end" not in change]
+
+
+def _unused_leases(response: Json) -> Iterable[int]:
+    """Yield the leases that were granted for a single key, which a put or a transaction has replaced or deleted."""
+    for answer in response.get("responses", [{"response_put": response}]):
+        replaced = answer.get("response_put", {}).get("prev_kv")
+        for fields in [replaced] if replaced else answer.get("response_delete_range", {}).get("prev_kvs", []):
+            entry = Entry(*decode_entry(fields))
+            if entry.lease > 0 and entry.lease == _lease_id(entry.key, entry.lease >> _CHECKSUM_BITS):
+                yield entry.lease
 
 
 def _lease_id(key: bytes, number: int) -> int:
