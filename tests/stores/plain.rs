@@ -183,6 +183,7 @@ impl Plain {
                 Ok(CommandOutcome::Leases(self.leases.keys().take(fit).copied().collect()))
             }
             StoreQuery::Watch(watch) => self.watch_answer(watch),
+            StoreQuery::ClockLead => Ok(CommandOutcome::ClockLead(self.lead)),
             StoreQuery::Identity => Ok(CommandOutcome::Identity(0)),
             // The model cannot know the digest of the store.
             StoreQuery::Status => Err(StoreRefusal::Malformed),

@@ -27,8 +27,8 @@ Writes all keys at one revision to a file, while the cluster keeps serving reque
 members is lost for good, pass the data directory of a surviving member instead of a URL, and create a new
 cluster with `coterie restore`. The backup has no locks, no leases, and no keys that are attached to a lease.
 
-The backup keeps each key's value, create revision, modification revision and version. A checksum lets
-`coterie restore` and `coterie archive verify FILE` detect damage.
+The backup keeps each key's value, create revision, modification revision, version and deadline. A checksum
+lets `coterie restore` and `coterie archive verify FILE` detect damage.
 
 A differential backup reads all keys, and temporarily needs space for them next to the file.
 
@@ -215,10 +215,13 @@ def run_restore(args: argparse.Namespace) -> None:
         state = backups.state_to_restore(args.file, args.base, args.above)
     else:
         raise ConfigError("--at is for archives, and a backup has only one state")
-    revision, size = backups.restore(state, args.data_dir, args.cluster, args.name, peers, args.quota)
+    revision, expired, expiring, size = backups.restore(
+        state, args.data_dir, args.cluster, args.name, peers, args.quota
+    )
     print(
         f"{args.data_dir} is ready: start the member {args.name!r} with it. The store begins at revision {revision}"
     )
+    print(_describe_omissions(expired, expiring))
     if len(peers) > 1:
         print(
             "The new cluster serves once all its members are restored and run. This directory cannot join an existing cluster."
@@ -230,6 +233,14 @@ def run_restore(args: argparse.Namespace) -> None:
             "the store is full or nearly full from the start: start all members with a greater --quota",
         )
     _warn_of_tokens(args, backups.record_restore(args.file, args.name, revision, is_archive=is_archive))
+
+
+def _describe_omissions(expired: int, expiring: int) -> str:
+    """Return what a restore has left out, given the numbers of keys whose deadlines have and have not passed."""
+    text = "Left out: locks, leases and the keys that were attached to a lease"
+    if not expired and not expiring:
+        return f"{text}. A backup or an archive of a release before 0.7.0 also lacks the keys with a ttl."
+    return f"{text}, and {counted(expired, 'key')} whose ttl has run out. Restored with a deadline: {counted(expiring, 'key')}."
 
 
 def _state_of_archive(args: argparse.Namespace) -> bytes:

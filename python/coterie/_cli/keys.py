@@ -9,7 +9,7 @@ import json
 import os
 import sys
 
-from coterie._cli._shared import Parser, complain, counted, trust, whole_number
+from coterie._cli._shared import Parser, complain, counted, positive, trust, whole_number
 from coterie._cluster.client.values import Entry
 from coterie._cluster.connect.environment import DEFAULTS, completed
 from coterie._cluster.connect.synchronous import Client, connect
@@ -75,13 +75,15 @@ def declare_put(command: Parser) -> None:
     )
     command.add_argument("key", type=os.fsencode)
     command.add_argument("value", type=os.fsencode, help="the value, or - to read it from standard input")
+    command.add_argument("--ttl", type=positive, help="seconds until the key is deleted (default: never)")
     command.add_client()
 
 
 def run_put(args: argparse.Namespace) -> None:
     """Set the key."""
     with client_of(args) as client:
-        revision = client.kv.put(args.key, sys.stdin.buffer.read() if args.value == b"-" else args.value)
+        value = sys.stdin.buffer.read() if args.value == b"-" else args.value
+        revision = client.kv.put(args.key, value, ttl=args.ttl)
     if args.json:
         print(json.dumps({"revision": revision}))
 

@@ -276,7 +276,8 @@ impl PyStoppedMember {
     }
 }
 
-/// Create a member's directory from a backup, and return the revision at which the member begins.
+/// Create a member's directory from a backup. Return the revision at which the member begins, the number of keys
+/// that have expired, and the number that expire later.
 #[shielded]
 #[pyfunction]
 pub(crate) fn restore(
@@ -287,9 +288,10 @@ pub(crate) fn restore(
     name: String,
     peers: BTreeMap<String, String>,
     quota: u64,
-) -> PyResult<u64> {
+) -> PyResult<(u64, u64, u64)> {
     let member = node::RestoreTarget { data_dir, cluster, name, peers, quota };
-    py.detach(|| node::restore(&file, &member)).map_err(|error| start_error(py, &error))
+    let restored = py.detach(|| node::restore(&file, &member)).map_err(|error| start_error(py, &error))?;
+    Ok((restored.revision, restored.expired, restored.expiring))
 }
 
 /// Create a certificate authority, and return its certificate and its key, in PEM.

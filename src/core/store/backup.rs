@@ -5,6 +5,7 @@
 //! ```
 //!
 //! From the header on, a backup is a [snapshot](Store::snapshot) of a store that contains only these keys.
+//! Their deadlines are times of the wall clock, because the restored cluster has another log.
 //! The checksum covers the header and everything after it. A differential backup holds the differences from a
 //! full one:
 //!
@@ -21,13 +22,16 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 use super::history::fold;
 use super::locks::LockQueues;
 use super::versions::{KeyOrigin, KeyVersion};
-use super::{KeyEntry, Revision, Store, StoreLimits};
+use super::{DEADLINES_FROM, KeyEntry, Revision, Store, StoreLimits};
 use crate::base::wire::{Decode, Encode, Malformed, write_count, write_range};
 use crate::state::SNAPSHOT_LAYOUT;
 
 const MAGIC: &[u8; 8] = b"coterbak";
 const DIFFERENTIAL: &[u8; 8] = b"coterdif";
 const DAMAGED: &str = "it is damaged, or not all of it is there";
+
+/// The format version of a backup in which a key has a deadline. All other backups stay readable for earlier releases.
+pub(super) const DEADLINES_IN_BACKUPS: u16 = 9;
 
 /// How far a restored store's revision jumps ahead of its backup's revision. The jump skips the revisions and
 /// fencing tokens that may have been issued after the backup. The jump is large enough for four months of
@@ -38,15 +42,18 @@ pub const RESTORED_BY: Revision = 1_000_000_000_000;
 pub struct BackupPages {
     /// The revision of the backup.
     revision: Revision,
+    /// See [`Store::clock_lead`].
+    clock_lead: i64,
+    has_deadlines: bool,
     keys: u64,
     digest: u64,
     sum: Xxh3,
 }
 
 impl BackupPages {
-    /// Begins a backup of all keys at `revision`.
-    pub fn new(revision: Revision) -> Self {
-        Self { revision, keys: 0, digest: 0, sum: Xxh3::new() }
+    /// Begins a backup of all keys at `revision`, from a store with this [`Store::clock_lead`].
+    pub fn new(revision: Revision, clock_lead: i64) -> Self {
+        Self { revision, clock_lead, has_deadlines: false, keys: 0, digest: 0, sum: Xxh3::new() }
     }
 
     /// Returns the revision of the backup.
@@ -64,9 +71,13 @@ impl BackupPages {
         let start = out.len();
         // A lease represents a process that is connected to this cluster, so the lease's keys would mean nothing in a
         // restored cluster.
-        for entry in entries.into_iter().filter(|entry| entry.lease == 0) {
-            let KeyEntry { key, value, create_revision, mod_revision, version: count, .. } = entry;
-            let origin = KeyOrigin { create_revision, count, lease: 0 };
+        for entry in entries.into_iter().filter(|entry| entry.lease == 0 || entry.deadline().is_some()) {
+            let deadline =
+                entry.deadline().map(|it| it.saturating_add_signed(self.clock_lead.saturating_neg()));
+            self.has_deadlines |= deadline.is_some();
+            let KeyEntry { key, value, create_revision, mod_revision, version: count, lease } =
+                entry.with_deadline(deadline);
+            let origin = KeyOrigin { create_revision, count, lease };
             let version = KeyVersion::new(mod_revision, origin, &value);
             self.digest = self.digest.wrapping_add(version.digest(xxh3_64(&key)));
             self.keys += 1;
@@ -94,7 +105,10 @@ impl BackupPages {
         store.history.compacted = self.revision;
         store.history.digest = self.digest;
         let mut header = Vec::new();
-        store.encode_header(SNAPSHOT_LAYOUT, &mut header);
+        store.encode_header(
+            if self.has_deadlines { DEADLINES_IN_BACKUPS } else { SNAPSHOT_LAYOUT },
+            &mut header,
+        );
         let mut head = MAGIC.to_vec();
         // Hash the header and the pages separately, because the header comes first in the file but is
         // computed last.
@@ -111,6 +125,9 @@ impl Store {
     pub fn from_backup(backup: &Bytes, quota: u64) -> Result<Self, &'static str> {
         let mut store = Self::read_backup(backup)?;
         store.limits = StoreLimits { quota, revisions_max: 0, ..store.limits };
+        if store.next_deadline().is_some() {
+            store.locks.semantics = store.semantics().max(DEADLINES_FROM);
+        }
         let revision = store.history.revision + RESTORED_BY;
         store.history.revision = revision;
         store.history.compacted = revision;
@@ -214,7 +231,7 @@ pub fn encode_backup(revision: Revision, entries: Vec<KeyEntry>) -> Result<Vec<u
     if !entries.iter().all(is_possible) || !entries.is_sorted_by(|one, next| one.key < next.key) {
         return Err("it has an entry that no store can have");
     }
-    let mut backup = BackupPages::new(revision);
+    let mut backup = BackupPages::new(revision, 0);
     let mut pages = Vec::new();
     backup.add(entries, &mut pages);
     backup.end(&mut pages);
@@ -242,7 +259,7 @@ mod tests {
 
     fn backup(store: &Store) -> Bytes {
         let entries = read(store, KeyRange::all());
-        let mut backup = BackupPages::new(store.revision());
+        let mut backup = BackupPages::new(store.revision(), store.clock_lead());
         let mut pages = Vec::new();
         let length = backup.head().len();
         let (first, second) = entries.split_at(entries.len() / 2);
@@ -282,6 +299,31 @@ mod tests {
         }
         let again = Store::from_backup(&backup(&after), 1 << 20).expect("a backup");
         assert_eq!(again.revision(), after.revision() + RESTORED_BY);
+    }
+
+    #[test]
+    fn a_restored_key_expires_at_the_same_time_of_the_wall_clock() {
+        let mut before = store();
+        before.upgrade(crate::store::SEMANTICS);
+        let base = backup(&before);
+        // After this the log is 90 seconds ahead of the clock.
+        before.set_clock(100_000);
+        before.set_clock(10_000);
+        let lease = PutLease::For(std::time::Duration::from_secs(5));
+        before.operate(20, StoreCommand::Put(Put { lease, ..Put::new("code".into(), "v".into()) }));
+        let full = backup(&before);
+        let differential = Bytes::from(differential_backup(&base, &full).expect("backups"));
+        assert_eq!(combine_backups(&base, &differential).as_deref(), Ok(&full[..]));
+
+        let mut after = Store::default();
+        after
+            .restore(Store::from_backup(&full, 1 << 20).expect("a backup").snapshot().into())
+            .expect("a snapshot");
+        assert_eq!([14_999, 15_000].map(|now| after.count_deadlines(now)), [(0, 1), (1, 0)]);
+        after.set_clock(14_999);
+        assert!(after.get(b"code").is_some());
+        after.set_clock(15_000);
+        assert_eq!(after.get(b"code"), None);
     }
 
     #[test]

@@ -59,6 +59,11 @@ pub(super) const fn deadline_in(lease: LeaseId) -> Option<Milliseconds> {
     if lease >> 62 == 1 { Some(lease - DEADLINE_MARK) } else { None }
 }
 
+/// Returns what is stored in place of a lease id for a deadline. No key expires at 0, when the log has no time yet.
+pub(super) fn field_of(deadline: Milliseconds) -> LeaseId {
+    DEADLINE_MARK + deadline.clamp(1, DEADLINE_MARK - 1)
+}
+
 impl Deadlines {
     /// Updates the index after the lease field of a key has changed.
     #[inline]
@@ -73,7 +78,7 @@ impl Deadlines {
 
     /// Returns the lease field for a key that expires after `ttl`.
     pub(super) fn field_for(&mut self, ttl: Duration) -> LeaseId {
-        DEADLINE_MARK + self.clock.set_deadline(ttl)
+        field_of(self.clock.set_deadline(ttl))
     }
 
     /// Whether keys have expired, and are not deleted yet.
@@ -144,6 +149,17 @@ impl Store {
     /// Returns the time on the members' clocks at which the next key expires.
     pub fn next_deadline(&self) -> Option<Milliseconds> {
         Some(self.deadlines.clock.wall_time_of(self.deadlines.next()?))
+    }
+
+    /// Returns the milliseconds by which the time of the log is ahead of the members' clocks.
+    pub const fn clock_lead(&self) -> i64 {
+        self.deadlines.clock.lead()
+    }
+
+    /// Returns the number of keys that expire before the members' clocks show `now`, and the number that expire later.
+    pub fn count_deadlines(&self, now: Milliseconds) -> (u64, u64) {
+        let due = self.deadlines.due_between(0, self.deadlines.clock.at(now)).count();
+        (due as u64, (self.deadlines.keys.len() - due) as u64)
     }
 
     /// Returns whether a query may read a key that expires before the members' clocks show `now`.

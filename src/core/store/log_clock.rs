@@ -46,6 +46,10 @@ impl LogClock {
         self.time
     }
 
+    pub(super) const fn lead(self) -> i64 {
+        self.lead
+    }
+
     /// Follows the wall clocks, which show `now`.
     pub(super) fn follow(&mut self, now: Milliseconds, semantics: u16) {
         let slack = if semantics >= AGREED_TIME_FROM { CLOCK_SLACK } else { SLACK_OF_VERSION_8 };

@@ -359,6 +359,7 @@ impl Store {
                 Ok(CommandOutcome::Leases(self.leases.keys().take(fit).copied().collect()))
             }
             StoreQuery::Identity => Ok(CommandOutcome::Identity(self.identity)),
+            StoreQuery::ClockLead => Ok(CommandOutcome::ClockLead(self.clock_lead() as u64)),
             StoreQuery::Status => Ok(CommandOutcome::Status(self.status())),
             StoreQuery::Watch(watch) => self.check_continuity(watch).and_then(|()| self.read_events(watch)),
         };

@@ -7,7 +7,7 @@ use coterie_macros::Wire;
 
 use super::Right;
 use crate::base::wire::{Decode, Encode, Malformed, WireReader};
-use crate::state::{LeaseId, LeaseTerms, Revision};
+use crate::state::{LeaseId, LeaseTerms, Milliseconds, Revision};
 
 /// The log index of a blocked command, which identifies it while it waits.
 pub type CommandTicket = u64;
@@ -466,6 +466,9 @@ pub enum StoreQuery {
     /// The cluster's identity. Answered with [`CommandOutcome::Identity`].
     #[tag(7)]
     Identity,
+    /// How the time of the log relates to the wall clocks. Answered with [`CommandOutcome::ClockLead`].
+    #[tag(8)]
+    ClockLead,
 }
 
 /// The kind of lock that a lease is queued for.
@@ -739,6 +742,9 @@ pub enum CommandOutcome {
     /// The random number that tells this cluster from all others, or 0 if it has none yet.
     #[tag(21)]
     Identity(u64),
+    /// The result of [`Store::clock_lead`](super::Store::clock_lead), in two's complement.
+    #[tag(22)]
+    ClockLead(u64),
 }
 
 /// Why a put of a batch has changed nothing.
@@ -861,6 +867,19 @@ pub enum StoreRefusal {
         /// The earliest revision from which the client can watch.
         revision: Revision,
     },
+}
+
+impl KeyEntry {
+    /// Returns the time of the log at which the key expires, if it has a deadline of its own.
+    pub const fn deadline(&self) -> Option<Milliseconds> {
+        super::deadlines::deadline_in(self.lease)
+    }
+
+    /// Returns this entry with a deadline in place of its lease, or with neither.
+    #[must_use]
+    pub fn with_deadline(self, deadline: Option<Milliseconds>) -> Self {
+        Self { lease: deadline.map_or(0, super::deadlines::field_of), ..self }
+    }
 }
 
 impl KeyEvent {

@@ -19,6 +19,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
+use super::backup::DEADLINES_IN_BACKUPS;
 use super::callers::UserId;
 use super::deadlines::deadline_in;
 use super::history::{HistoryPin, StoreHistory};
@@ -272,7 +273,8 @@ impl Store {
 
     /// Rebuilds each lease's set of keys, and the index of deadlines.
     fn link_leases(&mut self, input: &WireReader) -> Result<(), Malformed> {
-        let has_deadlines = self.semantics() >= DEADLINES_FROM;
+        // The second case is that of a backup, whose semantics version is always the same.
+        let has_deadlines = self.semantics() >= DEADLINES_FROM || input.version() >= DEADLINES_IN_BACKUPS;
         for key_id in self.history.present(&KeyRange::all()) {
             let slot = self.history.slot(key_id);
             let id = slot.latest.lease();

@@ -26,6 +26,7 @@
 
 mod batches;
 mod calls;
+mod compat;
 mod failure;
 mod leases;
 mod local;

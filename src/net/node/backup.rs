@@ -40,6 +40,7 @@ pub struct BackupWriter {
     file: File,
     /// The pages so far; `None` before the first page.
     backup: Option<BackupPages>,
+    clock_lead: i64,
     length: u64,
     /// The key range to query for the next page.
     next: KeyRange,
@@ -57,15 +58,16 @@ pub struct SavedBackup {
 }
 
 impl BackupWriter {
-    /// Creates a backup. An existing file at `path` is replaced when the backup is finished.
-    pub fn create(path: &Path) -> io::Result<Self> {
+    /// Creates a backup of a store with this [`Store::clock_lead`]. An existing file at `path` is replaced when the
+    /// backup is finished.
+    pub fn create(path: &Path, clock_lead: i64) -> io::Result<Self> {
         let mut part = path.to_owned();
         part.as_mut_os_string().push(".part");
         let file = open_private(&part, IfExists::Truncate)?;
         // Fetch the roles as a separate page, because a query for all keys omits them. Reading the roles requires
         // permission to read everything, so a restricted user cannot make an incomplete backup by accident.
         let next = KeyRange::One(Bytes::from_static(ROLES_KEY));
-        Ok(Self { path: path.to_owned(), part, file, backup: None, length: 0, next })
+        Ok(Self { path: path.to_owned(), part, file, backup: None, clock_lead, length: 0, next })
     }
 
     /// Returns the query for the next page.
@@ -80,7 +82,7 @@ impl BackupWriter {
         let CommandOutcome::Done(OperationOutcome::Range { entries, more, .. }) = answer.reply else {
             return Err(io::ErrorKind::InvalidData.into());
         };
-        let backup = self.backup.get_or_insert_with(|| BackupPages::new(answer.revision));
+        let backup = self.backup.get_or_insert_with(|| BackupPages::new(answer.revision, self.clock_lead));
         if self.length == 0 {
             // Leave room for the file header. `finish` writes it once the digest and the checksum are known.
             self.length = backup.head().len() as u64;
@@ -197,7 +199,7 @@ impl StoppedMember {
 
     /// Writes all keys into a backup file.
     pub fn save(&self, file: &Path) -> io::Result<SavedBackup> {
-        let mut writer = BackupWriter::create(file)?;
+        let mut writer = BackupWriter::create(file, self.store.clock_lead())?;
         while writer.take(self.store.query(&writer.query()))? {}
         writer.finish()
     }
@@ -216,6 +218,17 @@ pub struct RestoreTarget {
     pub peers: BTreeMap<String, String>,
     /// The quota of the store, in bytes.
     pub quota: u64,
+}
+
+/// A summary of a restored directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RestoredMember {
+    /// The revision at which the member begins.
+    pub revision: u64,
+    /// The number of keys whose deadlines have passed, by this machine's clock. The new cluster deletes them.
+    pub expired: u64,
+    /// The number of keys that expire later.
+    pub expiring: u64,
 }
 
 /// Returns the fingerprint of the backup that a member was restored from. It is the upper half of an even id,
@@ -239,10 +252,10 @@ fn restored_id(backup: &[u8], member: &RestoreTarget) -> Result<NodeId, MemberFa
     Ok(NodeId(fingerprint << 32 | u64::from(u32::from_le_bytes(random).max(2) & !1)))
 }
 
-/// Creates the data directory of a member from a backup, and returns the revision at which the member begins. Members
+/// Creates the data directory of a member from a backup. Members
 /// that are restored from the same backup with the same `peers` form a new cluster once all of them are running, just
 /// as members with empty directories do.
-pub fn restore(file: &Path, member: &RestoreTarget) -> Result<u64, StartError> {
+pub fn restore(file: &Path, member: &RestoreTarget) -> Result<RestoredMember, StartError> {
     let unreadable = |what: &dyn Display| ConfigError::new("file", format!("{}: {what}", file.display()));
     let RestoreTarget { data_dir, cluster, name, peers, quota } = member;
     ensure(peers.is_empty() || peers.contains_key(name), "peers", format!("{name:?} is not among them"))?;
@@ -257,6 +270,7 @@ pub fn restore(file: &Path, member: &RestoreTarget) -> Result<u64, StartError> {
     let store = Store::from_backup(&backup, *quota).map_err(|what| unreadable(&what))?;
     let id = restored_id(&backup, member)?;
     let revision = store.revision();
+    let (expired, expiring) = store.count_deadlines(super::clock::unix_time().as_millis() as u64);
     // The snapshot lists only this member, because the ids of the others are not known yet. The first entry after the
     // snapshot will list all members. A member that is added later receives both the snapshot and that entry.
     let alone = (1, Arc::new(Membership::new([(id, WEIGHT)], [])));
@@ -292,5 +306,5 @@ pub fn restore(file: &Path, member: &RestoreTarget) -> Result<u64, StartError> {
     let initial = peers.clone().into_iter().map(without_id);
     directory.write_restored(&MemberIdentity { members: initial.collect(), ..identity.clone() })?;
     directory.write_identity(&identity, VERSION)?;
-    Ok(revision)
+    Ok(RestoredMember { revision, expired, expiring })
 }

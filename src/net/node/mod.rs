@@ -49,7 +49,7 @@ mod shared;
 mod snapshots;
 mod threads;
 
-pub use backup::{BackupWriter, RestoreTarget, SavedBackup, StoppedMember, restore};
+pub use backup::{BackupWriter, RestoreTarget, RestoredMember, SavedBackup, StoppedMember, restore};
 pub use config::{Certificates, Config, ConfigError, SecretSource};
 pub use failure::MemberFailure;
 pub use member::{Member, StartError, accept_loss};

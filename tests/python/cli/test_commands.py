@@ -78,6 +78,11 @@ def test_keys_are_put_read_listed_and_deleted(run: Run, member: coterie.Member) 
 
 
 @pytest.mark.slow
+def test_a_key_is_put_with_a_ttl(run: Run, member: coterie.Member) -> None:
+    run("put", "code", "1234", "--ttl", "3600")
+    assert 3000 < (member.kv.ttl("code") or 0) <= 3600
+
+
 def test_bytes_pass_through_pipes_and_never_reach_a_terminal_raw(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from math import inf
 from typing import Generic, TypeVar
 
 from coterie._cluster.client.arguments import refused, seconds
@@ -79,8 +80,10 @@ def checked_ttl(ttl: float, name: str = "ttl") -> float:
     return number
 
 
-def checked_key_ttl(ttl: float | timedelta) -> float:
-    """Return the seconds after which a key expires; raise `ConfigError` if `ttl` is not valid."""
+def checked_key_ttl(ttl: float | timedelta | None) -> float | None:
+    """Return the seconds after which a key expires, or None for never; raise `ConfigError` if `ttl` is not valid."""
+    if ttl is None or ttl == inf:
+        return None
     if isinstance(ttl, bool):
         raise refused("ttl", ttl, "a number of seconds or a timedelta")
     return checked_ttl(ttl.total_seconds() if isinstance(ttl, timedelta) else ttl)

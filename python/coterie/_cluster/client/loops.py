@@ -64,6 +64,7 @@ class _Requests:
     held_items = _Request(cores.Core.held_items)
     member_status = _Request(cores.Core.member_status)
     store_status = _Request(cores.Core.store_status)
+    clock_lead = _Request(cores.Core.clock_lead)
     report = _Request(cores.Core.report)
     disarm = _Request(cores.Core.disarm)
     members = _Request(cores.Core.members)

@@ -36,10 +36,10 @@ class Steps:
 
     def put(self, key: Key, value: Value, *, ttl: float | timedelta | None = None) -> Self:
         """Set a key. With `ttl`, it is deleted after that many seconds."""
-        if ttl is None:
+        if (seconds := checked_key_ttl(ttl)) is None:
             self._steps.append(("put", key, frozen(value)))
         else:
-            self._steps.append(("put", key, frozen(value), checked_key_ttl(ttl)))
+            self._steps.append(("put", key, frozen(value), seconds))
         return self
 
     def delete(self, key: Key | None = None, *, prefix: Key | bool = False) -> Self:

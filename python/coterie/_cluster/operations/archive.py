@@ -74,6 +74,8 @@ TIMEOUT = 30.0
 # A marker file that the archiver writes when it refuses to continue because the cluster has lost writes. The
 # marker makes it keep refusing, even after compaction has removed the evidence of the loss.
 _DIVERGED = ".diverged"
+# The lease field of an expiring key is its deadline plus this number. See `src/core/store/deadlines.rs`.
+_DEADLINE_MARK = 1 << 62
 # Transient errors. `CompactedError` occurs if a compaction discards the revision that a full copy is reading.
 _OUTAGES = (CompactedError, LockLostError, OverloadedError, UnavailableError, UnknownOutcomeError)
 
@@ -227,7 +229,8 @@ class _Samples:
     def add(self, changes: Iterable[Change], copied: int = 0) -> None:
         """Sample the latest of `changes`. If they come from a full copy, `copied` is its revision."""
         # A transaction may change a key twice, so keep only the key's last change in each revision.
-        last = {(change.revision, change.key): change for change in changes}
+        # A key that expires counts as deleted, as in `are_in`, because reads may hide it once it is overdue.
+        last = {(it.revision, it.key): it._replace(value=None) if it.deadline else it for it in changes}
         for samples, is_deletion in ((self._writes, False), (self._deletions, True)):
             new = (it for it in last.values() if (it.value is None) == is_deletion)
             samples += [(max(it.revision, copied), it) for it in heapq.nlargest(_SAMPLES, new)]
@@ -417,7 +420,9 @@ class Archiver:
             return  # a damaged archive needs a new copy, and `verify` reports the damage
         for key, change in decode_state(content)[1].items():
             # Compare only revision, key and value, because files of earlier releases lack the other fields.
-            if change.revision <= self._identity.revision and archived.get(key, ())[:3] != change[:3]:
+            # They also lack the keys that expire.
+            is_archived = change.revision <= self._identity.revision and not change.deadline
+            if is_archived and archived.get(key, ())[:3] != change[:3]:
                 self._refuse()
 
     def _refuse(self) -> NoReturn:
@@ -553,7 +558,9 @@ class Archiver:
     def _add(self, events: list[Event], roles: _RoleChanges) -> None:
         """Write a file with these events, and with the role changes up to the last event's revision."""
         revision = events[-1].revision
-        changes = [*roles.take(revision), *map(_change, events)]
+        expires = any(event.entry.lease >= _DEADLINE_MARK for event in events)
+        clock_lead = context_of(self._client).core.clock_lead(TIMEOUT) if expires else 0
+        changes = [*roles.take(revision), *(_change(event, clock_lead) for event in events)]
         # Check the history before writing each file. The watch would not notice if the cluster lost writes and
         # then advanced to the watch's revision again.
         self._check_history(revision)
@@ -628,12 +635,13 @@ class Archiver:
                 self._location.delete(piece.name)
 
 
-def _change(event: Event) -> Change:
+def _change(event: Event, clock_lead: int = 0) -> Change:
     entry = event.entry
     # Keys with a lease vanish with their owners, so they are not archived.
-    if event.kind == "delete" or entry.lease:
+    if event.kind == "delete" or 0 < entry.lease < _DEADLINE_MARK:
         return Change(entry.mod_revision, entry.key, None)
-    return Change(entry.mod_revision, entry.key, entry.value, entry.create_revision, entry.version)
+    deadline = entry.lease and max(1, entry.lease - _DEADLINE_MARK - clock_lead)
+    return Change(entry.mod_revision, entry.key, entry.value, entry.create_revision, entry.version, deadline)
 
 
 def _is_refusal(error: StorageError) -> bool:

@@ -12,7 +12,7 @@ content. So a file's name reveals damaged or swapped content. A missing file lea
 neighbors, or before the revision in `identity`. Files with other names are ignored.
 
 In a file of changes, the first line has the `Reading`s since the previous file, and each other line has a `Change`.
-Files of earlier releases have no readings, no create revisions and no versions.
+Files of earlier releases have no readings, no create revisions and no versions, or no keys that expire.
 """
 
 from __future__ import annotations
@@ -84,6 +84,8 @@ class Change(NamedTuple):
     # `create_revision` and `version` are 0 if there is no value, and in the files of earlier releases.
     create_revision: int = 0
     version: int = 0
+    # When the key expires, in milliseconds since 1970; 0 if it does not.
+    deadline: int = 0
 
 
 class Reading(NamedTuple):
@@ -393,15 +395,15 @@ def decode_state(backup: bytes) -> tuple[int, dict[bytes, Change]]:
     """Return the revision of a full backup, and the last change of each key."""
     revision, entries = _coterie.decode_backup(backup)
     return revision, {
-        key: Change(modified, key, value, created, version)
-        for key, value, created, modified, version in entries
+        key: Change(modified, key, value, created, version, deadline)
+        for key, value, created, modified, version, deadline in entries
     }
 
 
 def encode_state(revision: int, state: dict[bytes, Change]) -> bytes:
     """Return the full backup from which a new cluster begins with these keys."""
     entries = [
-        (key, change.value, change.create_revision, change.revision, change.version)
+        (key, change.value, change.create_revision, change.revision, change.version, change.deadline)
         for key, change in sorted(state.items())
         if change.value is not None and key not in OWN_KEYS
     ]
@@ -410,7 +412,9 @@ def encode_state(revision: int, state: dict[bytes, Change]) -> bytes:
 
 def _line(change: Change) -> str:
     key, value = (None if it is None else base64.b64encode(it).decode() for it in (change.key, change.value))
-    return json.dumps([change.revision, key, value, change.create_revision, change.version])
+    # Only a key that expires has the last field, which earlier releases cannot read.
+    deadline = [change.deadline] if change.deadline else []
+    return json.dumps([change.revision, key, value, change.create_revision, change.version, *deadline])
 
 
 def _change(revision: int, key: str, value: str | None, *numbers: int) -> Change:

@@ -7,6 +7,7 @@ import json
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
+from typing import NamedTuple
 
 from coterie import _coterie
 from coterie._base.durable import write_durably
@@ -18,6 +19,20 @@ from coterie.exceptions import AuthError, ConfigError, StorageError, Unavailable
 
 # The amount that a restore adds to the revision: `RESTORED_BY` in `src/core/store/backup.rs`.
 _RESTORED_BY = 10**12
+# The first bytes of a differential backup: `DIFFERENTIAL` in the same file.
+_DIFFERENTIAL = b"coterdif"
+
+
+class Restored(NamedTuple):
+    """A summary of a restored directory."""
+
+    #: The revision at which the member begins.
+    revision: int
+    #: The number of keys whose deadlines have passed, and the number that expire later.
+    expired: int
+    expiring: int
+    #: The size of the backup in bytes.
+    size: int
 
 
 def back_up(url: str, file: str, dialer: Dialer) -> tuple[int, int, int]:
@@ -83,10 +98,11 @@ def back_up_difference(
 
 def verify(file: str) -> tuple[int, int]:
     """Read a full backup as a restore does. Return its revision and the number of its keys."""
+    content = Path(file).read_bytes()
     try:
-        revision, entries = _coterie.decode_backup(Path(file).read_bytes())
+        revision, entries = _coterie.decode_backup(content)
     except ConfigError as error:
-        remedy = " to `coterie restore`, which checks both" if "--base" in str(error) else ""
+        remedy = " to `coterie restore`, which checks both" if content.startswith(_DIFFERENTIAL) else ""
         raise ConfigError(f"{file}: {error}{remedy}") from None
     return revision, len(entries)
 
@@ -107,13 +123,15 @@ def state_to_restore(file: str, base: str | None, above: int | None) -> bytes | 
 
 def restore(
     backup: bytes | str, data_dir: str, cluster: str, name: str, peers: dict[str, str], quota: int
-) -> tuple[int, int]:
-    """Create a member's data directory from a full backup. Return its first revision, and the backup's size in bytes."""
+) -> Restored:
+    """Create a member's data directory from a full backup."""
     with tempfile.TemporaryDirectory(prefix="coterie-") as directory:
         file = backup if isinstance(backup, str) else Path(directory, "full")
         if isinstance(backup, bytes):
             Path(file).write_bytes(backup)
-        return _coterie.restore(file, data_dir, cluster, name, peers, quota), Path(file).stat().st_size
+        return Restored(
+            *_coterie.restore(file, data_dir, cluster, name, peers, quota), Path(file).stat().st_size
+        )
 
 
 def record_restore(source: str, member: str, revision: int, *, is_archive: bool) -> int | None:

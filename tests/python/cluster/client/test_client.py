@@ -110,7 +110,7 @@ def test_a_ttl_may_be_a_timedelta() -> None:
         eventually(lambda: list(client.kv) == [b"long"])
 
 
-@pytest.mark.parametrize("ttl", [0, -1, float("nan"), float("inf"), "soon", True, timedelta()])
+@pytest.mark.parametrize("ttl", [0, -1, float("nan"), 1e10, "soon", True, timedelta()])
 def test_a_wrong_ttl_sets_no_key(ttl: Any) -> None:
     with coterie.connect("memory:") as client:
         with pytest.raises(coterie.ConfigError, match="ttl is"):

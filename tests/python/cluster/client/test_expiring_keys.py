@@ -70,6 +70,21 @@ def test_a_swap_with_the_remaining_time_keeps_the_limit_and_revives_no_key(kv):
     assert "cart" not in kv
 
 
+@pytest.mark.parametrize("limit", [None, HOUR])
+def test_each_remaining_time_can_be_passed_as_a_ttl(kv, limit):
+    kv.put("cart", "", ttl=limit)
+    left = kv.ttl("cart")
+    for write in (
+        lambda: kv.put("cart", "", ttl=left),
+        lambda: kv.expire("cart", left),
+        lambda: kv.compare_and_swap("cart", "", "", ttl=left),
+        lambda: kv.transaction().put("cart", "", ttl=left).commit(),
+    ):
+        kv.put("cart", "", ttl=9 * HOUR)
+        write()
+        assert kv.ttl("cart") == pytest.approx(left, abs=TIMEOUT)
+
+
 def test_both_branches_of_a_transaction_take_a_ttl(kv):
     for _ in range(2):
         steps = kv.transaction().require("first", exists=False).put("first", "", ttl=HOUR)

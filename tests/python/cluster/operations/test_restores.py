@@ -73,6 +73,9 @@ class History:
         # On the keys that are also set without a lease, before and after.
         self.lease.put(self.key(), str(number))
 
+    def use_ttl(self, number: int) -> None:
+        self.member.kv.put(self.key(), str(number), ttl=3600)
+
     def use_roles(self, number: int) -> None:
         if number % 4:
             self.member.roles.grant(f"user{number}", read="")
@@ -153,6 +156,44 @@ def restored(source: Path, directory: Path, *options: str) -> Iterator[coterie.M
     assert main(["restore", str(source), "--data-dir", str(directory), "--name", "new", *options]) == 0
     with coterie.Member("new", listen="127.0.0.1:0", data_dir=directory, secret=SECRET, timeout=60) as member:
         yield member
+
+
+@pytest.mark.parametrize("source", ["backup", "directory", pytest.param("archive", marks=pytest.mark.slow)])
+def test_a_restore_keeps_deadlines_and_says_what_it_leaves_out(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], source: str
+) -> None:
+    (tmp_path / "secret").write_bytes(SECRET)
+    with coterie.Member(
+        "a", listen="127.0.0.1:0", data_dir=tmp_path / "a", secret=SECRET, timeout=60
+    ) as member:
+        member.kv.put("copied", "", ttl=3600)
+        with archiving(member, tmp_path) if source == "archive" else contextlib.nullcontext():
+            member.kv.put("changed", "", ttl=7200)
+            written = time.monotonic()
+        if source == "backup":
+            assert (
+                main(
+                    ["backup", member.url, str(tmp_path / source), "--secret-file", str(tmp_path / "secret")]
+                )
+                == 0
+            )
+    if source == "directory":
+        assert main(["backup", str(tmp_path / "a"), str(tmp_path / source)]) == 0
+    with restored(tmp_path / source, tmp_path / "new") as member:
+        passed = time.monotonic() - written
+        assert 3400 < (member.kv.ttl("copied") or 0) <= 3600 - passed + 0.01
+        assert 7000 < (member.kv.ttl("changed") or 0) <= 7200 - passed + 0.01
+    assert "0 keys whose ttl has run out. Restored with a deadline: 2 keys." in capsys.readouterr().out
+
+
+def test_a_key_that_has_expired_since_its_backup_is_never_seen(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    yesterday = int((time.time() - 86400) * 1000)
+    (tmp_path / "backup").write_bytes(encode_state(2, {b"code": Change(2, b"code", b"1", 2, 1, yesterday)}))
+    with restored(tmp_path / "backup", tmp_path / "new") as member:
+        assert "code" not in member.kv
+    assert "1 key whose ttl has run out" in capsys.readouterr().out
 
 
 def assert_equal_to_backup(archive: Path, backup: bytes) -> None:

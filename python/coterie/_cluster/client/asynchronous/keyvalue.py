@@ -62,8 +62,8 @@ class KeyValue(Requester[Core]):
             The key and its new value.
         ttl
             Seconds, or a `timedelta`, after which the key is deleted, whether this client still runs or not. The next
-            write of the key replaces that limit. None: the key stays. ZooKeeper and Redis refuse it with
-            `RequestError`.
+            write of the key replaces that limit. None or `math.inf`: the key stays. ZooKeeper and Redis refuse a
+            limit with `RequestError`.
         timeout
             Seconds.
 
@@ -90,9 +90,8 @@ class KeyValue(Requester[Core]):
         b'1234'
         """
         wait = self._wait(timeout)
-        if ttl is None:
+        if (seconds := checked_key_ttl(ttl)) is None:
             return await self._core.put(key, value, 0, wait)
-        seconds = checked_key_ttl(ttl)
         try:
             return await self._core.put_expiring(key, value, seconds, wait)
         except RequestError as error:
@@ -151,9 +150,7 @@ class KeyValue(Requester[Core]):
         >>> asyncio.run(main())
         True True
         """
-        return await self._core.expire(
-            key, None if ttl is None else checked_key_ttl(ttl), self._wait(timeout)
-        )
+        return await self._core.expire(key, checked_key_ttl(ttl), self._wait(timeout))
 
     async def put_many(
         self, items: Mapping[Any, Value] | Iterable[tuple[Key, Value]], *, timeout: float | None = None
@@ -294,11 +291,11 @@ class KeyValue(Requester[Core]):
         known = None if isinstance(expected, Entry) else expected
         revision = expected.mod_revision if isinstance(expected, Entry) else None
         wait = self._wait(timeout)
-        if ttl is None:
+        if (seconds := checked_key_ttl(ttl)) is None:
             return await self._core.compare_and_swap(key, known, revision, value, wait)
         if value is None:
             raise ConfigError("a key that is deleted cannot expire: give a value, or no ttl")
-        put: Step = ("put", key, value, checked_key_ttl(ttl))
+        put: Step = ("put", key, value, seconds)
         succeeded, _, _ = await self._core.transaction(
             [swap_condition(key, known, revision)], [put], [], wait
         )
