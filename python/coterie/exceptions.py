@@ -310,6 +310,22 @@ class _MembersFullError(OverloadedError, UnavailableError):
     """No member has room for a new client. Code for release 0.3 and earlier catches this as `UnavailableError`."""
 
 
+class _LockUnansweredError(UnavailableError):
+    """The wait for a lock is over, and no member has said whether the lock is held."""
+
+
+class _UnsupportedError(RequestError):
+    """The members run an earlier release, or use an earlier format, than the request needs."""
+
+
+class _LeaseNotFoundError(RequestError):
+    """The lease of a request has ended."""
+
+
+class _ClusterReplacedError(StoppedError):
+    """The client has closed itself, because its cluster was restored or replaced."""
+
+
 class StorageError(CoterieError, OSError):
     """A disk could not store data, or its data is damaged. The member that uses the disk has stopped.
 

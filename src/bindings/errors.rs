@@ -24,7 +24,8 @@ macro_rules! import_exceptions {
     };
 }
 import_exceptions!(
-    _MembersFullError AuthError CompactedError ConfigError EmptyRingError InternalError InvariantViolated
+    _ClusterReplacedError _LeaseNotFoundError _LockUnansweredError _MembersFullError _UnsupportedError
+    AuthError CompactedError ConfigError EmptyRingError InternalError InvariantViolated
     LockLostError NoBackendError NotLeaderError OverloadedError QuotaError RequestError StorageError
     StoppedError UnavailableError UnknownNodeError UnknownOutcomeError
 );
@@ -65,6 +66,10 @@ pub(super) fn failure(py: Python<'_>, failure: &ClientFailure) -> PyErr {
     let message = failure.to_string();
     match failure {
         ClientFailure::Unavailable(_) => UnavailableError::new_err(message),
+        ClientFailure::Unanswered(_) => _LockUnansweredError::new_err(message),
+        ClientFailure::Replaced(_) => _ClusterReplacedError::new_err(message),
+        ClientFailure::Unsupported => _UnsupportedError::new_err(message),
+        ClientFailure::Refused(StoreRefusal::LeaseNotFound) => _LeaseNotFoundError::new_err(message),
         ClientFailure::Unknown => UnknownOutcomeError::new_err(message),
         ClientFailure::Stopped(_) => StoppedError::new_err(message),
         ClientFailure::LeaseLost => LockLostError::new_err(message),
@@ -84,7 +89,7 @@ pub(super) fn failure(py: Python<'_>, failure: &ClientFailure) -> PyErr {
         ClientFailure::Refused(
             StoreRefusal::Compacted { revision } | StoreRefusal::RightsChanged { revision },
         ) => with_fields::<CompactedError>(py, &message, |fields| fields.set_item("revision", revision)),
-        ClientFailure::Refused(StoreRefusal::Malformed) => RequestError::new_err(format!(
+        ClientFailure::Refused(StoreRefusal::Malformed) => _UnsupportedError::new_err(format!(
             "{message} for the members, or needs a later format: upgrade those that run an earlier release, and start \
              none with a lower `format_version`"
         )),

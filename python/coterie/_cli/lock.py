@@ -9,7 +9,7 @@ from functools import partial
 from coterie._base.system import supervision
 from coterie._cli._shared import Parser, complain, positive, with_variables
 from coterie._cli.keys import client_of
-from coterie._cluster.client.synchronous.contexts import context_of
+from coterie._cluster.client.synchronous.locks import why_unanswered
 from coterie.exceptions import ConfigError, CoterieError, LockLostError
 
 # The exit statuses: `_BUSY` if another client holds the lock, and `_LOST` if the lock was lost.
@@ -72,7 +72,7 @@ def run_lock(args: argparse.Namespace) -> int:
     with client_of(args) as client:
         lock = client.lock(os.fsencode(args.name), ttl=args.ttl)
         if not lock.acquire(not args.no_wait, args.wait):
-            if (trouble := context_of(client).core.trouble()) is not None:
+            if (trouble := why_unanswered(lock)) is not None:
                 complain(args, f"{args.name!r} could not be acquired: {with_variables(trouble, args)}")
                 return 1
             complain(args, f"{args.name!r} is held by another client, so the command was not run")

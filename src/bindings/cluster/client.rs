@@ -23,8 +23,8 @@ use coterie_core::base::id::NodeId;
 use coterie_core::base::time::Instant;
 use coterie_core::replica::asks::{MemberChange, MemberRequest};
 use coterie_core::store::{
-    Compare, ComparedValue, Comparison, EntryField, ItemRequest, KeyRange, LeaseId, LeaseTerms, Put,
-    PutLease, QueuePurpose, RangeQuery, ReadAt, Revision, Sort, SortDirection, StoreAnswer, StoreCommand,
+    Compare, ComparedValue, Comparison, EntryField, ItemRequest, KeyRange, LeaseId, Put, PutLease,
+    QueuePurpose, RangeQuery, ReadAt, Revision, Sort, SortDirection, StoreAnswer, StoreCommand,
     StoreOperation, StoreQuery,
 };
 use coterie_macros::shielded;
@@ -359,8 +359,11 @@ impl ClientCore {
         ttl: f64,
         how: CallMode<'_>,
     ) -> PyResult<Py<PyAny>> {
-        let put = Put { lease: convert::expiry(Some(ttl)), ..Put::new(text(key)?, bytes(value)?) };
-        self.command(how, &StoreCommand::Put(put), convert::revision)
+        let client = self.usable()?;
+        let put = Put::new(text(key)?, bytes(value)?);
+        call(how.py, Some(client), how.to, convert::revision, |waiter| {
+            client.put_expiring(put, duration(ttl), how.timeout, |answer| waiter.finish(answer));
+        })
     }
 
     /// Return the seconds until a key expires: infinity if it never does, and None if it does not exist.
@@ -579,12 +582,6 @@ impl ClientCore {
         self.command(how, &StoreCommand::Disarm, convert::nothing)
     }
 
-    /// Create a lease that is neither renewed automatically nor tied to a connection, and return its id.
-    fn grant(&self, ttl: f64, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
-        let grant = StoreCommand::Grant { lease: 0, ttl: duration(ttl), home: LeaseTerms::NO_HOLDER };
-        self.command(how, &grant, convert::lease)
-    }
-
     /// End a lease, and release everything that depends on it.
     fn revoke(&self, lease: LeaseId, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
         self.command(how, &StoreCommand::Revoke { lease }, convert::nothing)
@@ -629,7 +626,9 @@ impl ClientCore {
         let until = deadline(wait.filter(|wait| *wait > 0.0));
         let (mut blocked, waiter) = BlockedCall::new();
         let under_way = client.acquire(acquire, |held| waiter.finish(held));
-        convert::held(py, blocked.wait_or_cancel(py, client, until, || under_way.cancel())?.flatten())
+        // A wait that ends early was interrupted by a signal.
+        let end_wait = || if client::now() < until { under_way.cancel() } else { under_way.time_out() };
+        convert::held(py, blocked.wait_or_cancel(py, client, until, end_wait)?.flatten())
     }
 
     /// Watch keys, starting at a given revision or at the current one.

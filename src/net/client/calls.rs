@@ -14,7 +14,7 @@ use coterie_core::replica::{Consistency, SessionId, SessionStamp};
 use coterie_core::store::{self, Put, Revision, StoreAnswer, StoreCommand, StoreQuery};
 
 use super::batches::{self, BatchSupport};
-use super::failure::is_denial;
+use super::compat::is_denial;
 use super::leases::LeaseRenewer;
 use super::stamps::Stamps;
 use super::transport::Transport;
@@ -50,7 +50,7 @@ pub struct ClientInner {
     pub(super) leases: Arc<LeaseRenewer>,
     closed: AtomicBool,
     /// The latest member that did not support the request types that are newer than Coterie's first release.
-    first_release: Mutex<Option<NodeId>>,
+    pub(super) first_release: Mutex<Option<NodeId>>,
     pub(super) batches: Mutex<BatchSupport>,
     /// The latest revision in any answer so far.
     seen: AtomicU64,
@@ -275,7 +275,8 @@ impl ClientInner {
 
     /// Returns the failure that each call to a closed client gets.
     pub(super) fn stopped(&self) -> ClientFailure {
-        ClientFailure::Stopped(self.why.get().map_or("the client is closed", |why| why).to_owned())
+        let closed = || ClientFailure::Stopped("the client is closed".to_owned());
+        self.why.get().cloned().map_or_else(closed, ClientFailure::Replaced)
     }
 
     /// Decodes an answer of the store. Returns an error if the store has refused the request.
@@ -285,19 +286,6 @@ impl ClientInner {
         // Keep the maximum, because answers arrive in any order and may come from members that lag behind.
         self.seen.fetch_max(answer.revision, Ordering::AcqRel);
         answer.refusal().map_or(Ok(answer), |refusal| Err(ClientFailure::Refused(refusal)))
-    }
-
-    /// Whether to send only the request types that Coterie's first release supports.
-    pub(super) fn is_of_first_release(&self) -> bool {
-        // Another member may run a later release.
-        let member = *locked(&self.first_release);
-        member.is_some() && member == self.transport.member()
-    }
-
-    /// Restricts the client to the request types of Coterie's first release. Called when the connected member
-    /// does not understand a newer request, or is not yet allowed to serve it.
-    pub(super) fn assume_first_release(&self) {
-        *locked(&self.first_release) = self.transport.member();
     }
 
     /// Submits a request, and keeps the client alive until `respond` has received the reply.
@@ -572,7 +560,11 @@ impl ClientInner {
         match (error, self.transport.trouble()) {
             // If the client has closed itself, report the client's reason, which the transport does not know.
             (ReplicaError::Stopped(_), _) if self.why.get().is_some() => self.stopped(),
-            (ReplicaError::TimedOut, Some(trouble)) => ClientFailure::Unavailable(trouble),
+            // If no member could be reached, there is no need to add that no majority answered.
+            (ReplicaError::TimedOut, Some(trouble)) if self.transport.member().is_none() => {
+                ClientFailure::Unavailable(trouble)
+            }
+            (ReplicaError::TimedOut, Some(trouble)) => ClientFailure::no_majority(&trouble),
             (error, _) => error.into(),
         }
     }

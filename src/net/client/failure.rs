@@ -4,31 +4,15 @@ use coterie_core::base::id::NodeId;
 use coterie_core::replica::asks::{ReplicaError, is_transient};
 use coterie_core::store::StoreRefusal;
 
-fn unavailable(why: &str) -> String {
-    // If no member could be reached, there is no need to add that no majority answered.
-    if why.starts_with("no member could be reached") {
-        why.to_owned()
-    } else {
-        format!("no majority of the members answered in time: {why}")
-    }
-}
-
-/// Returns whether the caller's roles forbid a request. For a command, that is the result which its session has
-/// stored, so it holds for every attempt.
-///
-/// Refused credentials say nothing about earlier attempts. Released members tell the two apart only by their text.
-pub(super) fn is_denial(error: &ReplicaError) -> bool {
-    let ReplicaError::Unauthorized(why) = error else { return false };
-    let Some((caller, _)) = why.split_once(" may not ") else { return false };
-    caller.starts_with("the client ") || caller.starts_with("a client ")
-}
-
 /// Why a call failed. Unless the failure is [`ClientFailure::Unknown`], the request had no effect and never will.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ClientFailure {
     /// The call timed out because no member was reachable or there was no leader.
-    #[error("{}", unavailable(.0))]
+    #[error("{0}")]
     Unavailable(String),
+    /// The wait for a lock is over, and no member has said whether the lock is held.
+    #[error("{0}")]
+    Unanswered(String),
     /// The request may have taken effect, or may still do so.
     #[error("the outcome is unknown: no answer came in time, and the request may have taken effect")]
     Unknown,
@@ -52,12 +36,18 @@ pub enum ClientFailure {
     /// A member has refused the request. The string gives the reason.
     #[error("{0}")]
     Rejected(String),
+    /// The member is of a release that does not know the request.
+    #[error("the member does not understand the request")]
+    Unsupported,
     /// The lease has expired, or a member has detected that the lease's holder is gone.
     #[error("the lease has expired")]
     LeaseLost,
     /// This client, or the member that it is connected to, was closed.
     #[error("stopped: {0}")]
     Stopped(String),
+    /// The client has closed itself, because its cluster was restored or replaced.
+    #[error("stopped: {0}")]
+    Replaced(String),
     /// The client could not authenticate to the members.
     #[error("{0}")]
     Auth(String),
@@ -67,6 +57,16 @@ pub enum ClientFailure {
 }
 
 impl ClientFailure {
+    /// Returns the failure of a request that has reached a member, but no majority.
+    pub(super) fn no_majority(why: &str) -> Self {
+        Self::Unavailable(format!("no majority of the members answered in time: {why}"))
+    }
+
+    /// Whether the members do not know the request. A store reports an unknown command or query as malformed.
+    pub const fn is_unsupported(&self) -> bool {
+        matches!(self, Self::Unsupported | Self::Refused(StoreRefusal::Malformed))
+    }
+
     /// Whether a member is overloaded, but may have room for the request in a moment.
     pub(super) fn is_brief_overload(&self) -> bool {
         matches!(self, Self::Overloaded { limit } if is_transient(limit))
@@ -80,12 +80,10 @@ impl From<ReplicaError> for ClientFailure {
             ReplicaError::Overloaded { limit } => Self::Overloaded { limit: limit.into_owned() },
             ReplicaError::TooLarge { bytes, limit } => Self::Refused(StoreRefusal::TooLarge { bytes, limit }),
             ReplicaError::TimedOut => {
-                Self::Unavailable("there was no leader, or the member that was asked was cut off".to_owned())
+                Self::no_majority("there was no leader, or the member that was asked was cut off")
             }
             ReplicaError::LeaseNotFound => Self::LeaseLost,
-            ReplicaError::Malformed => {
-                Self::Rejected("the member does not understand the request".to_owned())
-            }
+            ReplicaError::Malformed => Self::Unsupported,
             ReplicaError::Refused(why) => Self::Rejected(why.to_string()),
             ReplicaError::Stopped(why) => Self::Stopped(why.into_owned()),
             ReplicaError::Unauthorized(why) => Self::Auth(why),

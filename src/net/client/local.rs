@@ -61,6 +61,10 @@ impl Transport for Local {
         })
     }
 
+    fn is_unavailable(&self) -> bool {
+        self.member.status().member.leader.is_none()
+    }
+
     fn listen(&self, observer: Weak<ClientInner>) {
         *locked(&self.observer) = Some(observer);
     }

@@ -11,6 +11,7 @@ use coterie_core::base::time::Instant;
 use coterie_core::store::{CommandOutcome, LeaseId, QueuePurpose, Revision, StoreCommand, StoreRefusal};
 
 use super::calls::{CallHandler, CallResult, ClientInner};
+use super::compat::{first_release_acquire, is_unsupported};
 use super::leases::{LeaseClaim, LeaseKind};
 use super::{Client, ClientFailure, Lost, OnDone};
 use crate::system::locked;
@@ -32,7 +33,7 @@ pub struct AcquireOptions {
     pub outlasts_outages: bool,
     /// Whether to wait in the queue until the lock is granted or the acquisition is [cancelled](Acquisition::cancel).
     pub wait: bool,
-    /// How long to wait for a member's answer. Applies only if `wait` is false.
+    /// How long to wait for a member's answer. If `wait` is true, this applies only after [`Acquisition::time_out`].
     pub timeout: Duration,
 }
 
@@ -60,6 +61,10 @@ struct AcquireState {
     /// When the client most recently joined the queue.
     since: Instant,
     tries: u32,
+    /// Whether the caller's wait is over. From then on, the client only asks whether the lock is free.
+    is_timed_out: bool,
+    /// Whether the client has asked to leave the queue, while its acquire command for `lease` is still pending.
+    is_leaving: bool,
 }
 
 /// The maximum number of attempts to join a lock's queue, if the position is lost soon after each attempt.
@@ -74,6 +79,9 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay before retrying a failed acquisition or release, or a command that the members do not support yet.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// The longest time that the client waits for a member's answer after the caller's own wait is over.
+const LAST_ANSWER_MAX: Duration = Duration::from_secs(5);
+
 /// How long the client retries a command that the members do not recognize, before it reports an error. A new
 /// cluster takes a moment to learn that all its members support the command.
 const UNKNOWN_FOR: Duration = Duration::from_secs(1);
@@ -82,8 +90,14 @@ impl Client {
     /// Acquires a lock. `done` receives the held lock, or `None` if the lock is held elsewhere and `wait` is
     /// false.
     pub fn acquire(&self, acquire: AcquireOptions, done: impl OnDone<Option<HeldLock>>) -> Arc<Acquisition> {
-        let progress =
-            AcquireState { done: Some(Box::new(done)), lease: None, since: self.inner.now(), tries: 0 };
+        let progress = AcquireState {
+            done: Some(Box::new(done)),
+            lease: None,
+            since: self.inner.now(),
+            tries: 0,
+            is_timed_out: false,
+            is_leaving: false,
+        };
         let acquisition = Arc::new(Acquisition {
             inner: Arc::clone(&self.inner),
             // A waiting client has no deadline. It leaves the queue only by an explicit request, never because a
@@ -102,15 +116,62 @@ impl Acquisition {
     /// Cancels the acquisition: gives up the place in the queue, or the lock if it was granted already, and
     /// never calls `done`. Returns `false`, and does nothing, if `done` was called before.
     pub fn cancel(&self) -> bool {
+        self.withdraw().is_some()
+    }
+
+    /// Ends the wait for the lock. `done` receives `None` only once a member has said that the lock is held, because the
+    /// time may have gone into connecting. It receives a free lock, and [`ClientFailure::Unanswered`] if no member answers.
+    ///
+    /// A simulated client [cancels](Self::cancel) instead, so that seeds keep their runs. Returns whether it has done so.
+    pub fn time_out(self: &Arc<Self>) -> bool {
+        if self.inner.transport.is_simulated() {
+            return self.cancel();
+        }
         let mut progress = locked(&self.progress);
-        // `cancel` and `finish` race to take the callback. The one that gets it decides the outcome.
-        let pending = progress.done.take();
-        let lease = progress.lease;
+        let lease = progress.lease.filter(|_| progress.done.is_some());
+        progress.is_timed_out = true;
+        progress.is_leaving = lease.is_some();
         drop(progress);
-        if let (Some(_), Some(lease)) = (&pending, lease) {
+        // The answer to the pending acquire command then tells whether the client had to queue.
+        if let Some(lease) = lease {
             self.claim(lease).leave_queue();
         }
-        pending.is_some()
+        self.await_last_answer(self.inner.now() + self.acquire.timeout.min(LAST_ANSWER_MAX));
+        false
+    }
+
+    fn await_last_answer(self: &Arc<Self>, until: Instant) {
+        let transport = &self.inner.transport;
+        let failure = if self.inner.is_closed() {
+            self.inner.stopped()
+        } else if transport.is_unavailable() || until <= self.inner.now() {
+            let silent = || "no majority of the members answered in time".to_owned();
+            ClientFailure::Unanswered(transport.trouble().unwrap_or_else(silent))
+        } else {
+            // The task must not keep a dropped client alive. A pending request keeps the acquisition alive.
+            let this = Arc::downgrade(self);
+            return self.inner.run_later(RETRY_DELAY.min(until - self.inner.now()), move |_| {
+                if let Some(this) = this.upgrade().filter(|this| locked(&this.progress).done.is_some()) {
+                    this.await_last_answer(until);
+                }
+            });
+        };
+        if let Some(done) = self.withdraw() {
+            done(Err(failure));
+        }
+    }
+
+    /// Takes the callback and leaves the queue, unless the callback was taken before.
+    fn withdraw(&self) -> Option<CallHandler<Option<HeldLock>>> {
+        let mut progress = locked(&self.progress);
+        // This and `finish` race to take the callback. The one that gets it decides the outcome.
+        let done = progress.done.take()?;
+        let lease = progress.lease.filter(|_| !progress.is_leaving);
+        drop(progress);
+        if let Some(lease) = lease {
+            self.claim(lease).leave_queue();
+        }
+        Some(done)
     }
 
     fn claim(&self, lease: LeaseId) -> LeaseClaim {
@@ -131,6 +192,7 @@ impl Acquisition {
     fn begin_again(self: &Arc<Self>) {
         let mut progress = locked(&self.progress);
         progress.lease = None;
+        progress.is_leaving = false;
         // A client that waits a long time may lose its position now and then, so only losses in quick succession are
         // counted.
         if self.inner.now() - progress.since > TRIES_RESET_AFTER {
@@ -142,7 +204,7 @@ impl Acquisition {
     }
 
     fn queue(self: &Arc<Self>, lease: LeaseId) {
-        let AcquireOptions { purpose, name, value, wait, .. } = self.acquire.clone();
+        let AcquireOptions { purpose, name, value, .. } = self.acquire.clone();
         let mut progress = locked(&self.progress);
         // The acquisition was cancelled while the lease was being requested, so give the lease back unused.
         if progress.done.is_none() {
@@ -152,24 +214,18 @@ impl Acquisition {
         progress.lease = Some(lease);
         progress.since = self.inner.now();
         progress.tries += 1;
+        let wait = self.acquire.wait && !progress.is_timed_out;
         drop(progress);
-        // Members of Coterie's first release know only `Acquire`. That command takes an exclusive lock, so
-        // read-write locks and semaphores cannot fall back to it.
-        let has_fallback = matches!(purpose, QueuePurpose::Any | QueuePurpose::Lock | QueuePurpose::Election);
-        let is_of_first_release = self.inner.is_of_first_release() && has_fallback;
-        let command = if is_of_first_release {
-            StoreCommand::Acquire { name, lease, value, wait }
-        } else {
-            StoreCommand::AcquireFor { purpose, name, lease, value, wait }
-        };
+        let fallback = first_release_acquire(&self.acquire, lease, wait);
+        let has_fallback = fallback.is_some();
+        let fallback = fallback.filter(|_| self.inner.is_of_first_release());
+        let is_fallback = fallback.is_some();
+        let command = fallback.unwrap_or(StoreCommand::AcquireFor { purpose, name, lease, value, wait });
         let this = Arc::clone(self);
         self.inner.command(&command, self.deadline, move |answer| {
-            // A store reports an unknown command as malformed.
-            let is_unknown = answer == Err(ClientFailure::Refused(StoreRefusal::Malformed));
-            if is_unknown && !has_fallback {
+            if is_unsupported(&answer) && !has_fallback {
                 this.await_upgrade(lease);
-            } else if is_unknown && !is_of_first_release {
-                // Fall back to `Acquire`, which Coterie's first release uses for both locks and elections.
+            } else if is_unsupported(&answer) && !is_fallback {
                 this.inner.assume_first_release();
                 this.queue(lease);
             } else {
@@ -196,6 +252,11 @@ impl Acquisition {
         let claim = self.claim(lease);
         match answer.map(|answer| answer.reply) {
             Ok(CommandOutcome::Locked { key, token }) => self.granted(claim, key, token),
+            // The client has left the queue, in which it had to wait.
+            Ok(CommandOutcome::Released { .. }) if locked(&self.progress).is_leaving => {
+                claim.leave();
+                self.finish(Ok(None));
+            }
             // An operator has deleted the key of this client's queue entry, so the client joins the queue again.
             Ok(CommandOutcome::Released { .. }) => {
                 claim.leave();
@@ -232,12 +293,23 @@ impl Acquisition {
     /// Handles a lock that the members have granted to this lease. The lock is held only if the lease is still valid.
     fn granted(self: &Arc<Self>, claim: LeaseClaim, key: Bytes, token: Revision) {
         let lost = Arc::new(Lost::new(&self.inner, claim.lease, key, token));
-        if claim.confirm(&lost) {
-            // If the acquisition was cancelled meanwhile, the lock is dropped here, which releases it.
-            self.finish(Ok(Some(HeldLock { claim, lost, kept: false })));
-        } else {
+        if !claim.confirm(&lost) {
             claim.give_back();
-            self.begin_again();
+            return self.begin_again();
+        }
+        // A lock that is not handed to the caller is dropped, which releases it.
+        let held = HeldLock { claim, lost, kept: false };
+        let mut progress = locked(&self.progress);
+        if progress.is_leaving {
+            // The lock was free, but the command to leave the queue is on its way.
+            drop(progress);
+            drop(held);
+            return self.begin_again();
+        }
+        let done = progress.done.take();
+        drop(progress);
+        if let Some(done) = done {
+            done(Ok(Some(held)));
         }
     }
 
@@ -248,7 +320,10 @@ impl Acquisition {
             self.finish(Err(self.inner.stopped()));
         } else if is_outage && self.acquire.wait && locked(&self.progress).done.is_some() {
             let this = Arc::clone(self);
-            locked(&self.progress).lease = None;
+            let mut progress = locked(&self.progress);
+            progress.lease = None;
+            progress.is_leaving = false;
+            drop(progress);
             self.inner.run_later(RETRY_DELAY, move |_| this.begin());
         } else {
             self.finish(Err(failure));

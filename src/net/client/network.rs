@@ -170,6 +170,11 @@ impl Transport for ClientNetwork {
         locked(&self.shared.trouble).describe()
     }
 
+    fn is_unavailable(&self) -> bool {
+        let trouble = locked(&self.shared.trouble);
+        if trouble.is_connected { trouble.leaderless.is_some() } else { trouble.has_tried_all }
+    }
+
     fn listen(&self, observer: Weak<ClientInner>) {
         *locked(&self.shared.observer) = Some(observer);
     }

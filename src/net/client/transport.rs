@@ -83,6 +83,11 @@ pub trait Transport: Send + Sync {
         None
     }
 
+    /// Whether the transport has found that no member can be reached, or that its member has no leader.
+    fn is_unavailable(&self) -> bool {
+        false
+    }
+
     /// Sets the observer: the client that uses the transport. The default implementation does nothing.
     fn listen(&self, _observer: std::sync::Weak<ClientInner>) {}
 

@@ -13,10 +13,11 @@ use coterie_core::base::time::Instant;
 use coterie_core::replica::Consistency;
 use coterie_core::replica::asks::MemberResult;
 use coterie_core::store::{
-    CommandOutcome, KeyEvent, KeyRange, Revision, StoreAnswer, StoreQuery, StoreRefusal, WatchQuery,
+    CommandOutcome, KeyEvent, KeyRange, Revision, StoreAnswer, StoreQuery, WatchQuery,
 };
 
 use super::calls::{CallHandler, CallResult, ClientInner};
+use super::compat::is_unsupported;
 use super::{Client, ClientFailure, OnDone};
 use crate::system::locked;
 
@@ -219,7 +220,7 @@ impl Watcher {
         self.inner.query(&StoreQuery::Watch(watch), consistency, deadline, move |answer| {
             let Some(this) = this.upgrade() else { return };
             // Even Coterie's first release supports requests with `places` set. If one is refused, the error is real.
-            if is_unknown(&answer) && !places {
+            if is_unsupported(&answer) && !places {
                 this.inner.assume_first_release();
                 this.ask(wait);
             } else if let Some(wait) = this.answered(wait, answer) {
@@ -248,7 +249,7 @@ impl Watcher {
                 }
                 *events = std::mem::take(&mut pieces);
             }
-            if is_unknown(&answer) {
+            if is_unsupported(&answer) {
                 this.inner.assume_first_release();
                 this.ask(true);
                 return false;
@@ -324,11 +325,6 @@ impl Drop for Watcher {
     fn drop(&mut self) {
         self.inner.transport.unwatch(self.number);
     }
-}
-
-/// Whether the answer says that the request is unknown, which means that the member runs Coterie's first release.
-const fn is_unknown(answer: &CallResult) -> bool {
-    matches!(answer, Err(ClientFailure::Refused(StoreRefusal::Malformed) | ClientFailure::Rejected(_)))
 }
 
 impl WatchState {

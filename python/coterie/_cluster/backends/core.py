@@ -87,9 +87,6 @@ class Backend(StoppableCore):
             self.refuse("range")
         return [], False, 0, 0
 
-    def grant(self, _ttl: float, _timeout: float, /) -> int:
-        self.refuse(EXPIRING_KEYS)
-
     def put_expiring(self, _key: Key, _value: Value, _ttl: float, _timeout: float, /) -> int:
         self.refuse(EXPIRING_KEYS)
 

@@ -44,11 +44,6 @@ STEPS_MAX = 128
 OUTAGES = (OverloadedError, UnavailableError, UnknownOutcomeError)
 
 
-def needs_later_format(error: RequestError) -> bool:
-    """Return whether the members have refused a request that they do not know."""
-    return str(error).startswith("the request is malformed")
-
-
 def swap_condition(key: Key, expected: Value | None, revision: int | None) -> Compare:
     """Return the condition of `Core.compare_and_swap`."""
     if expected is not None:
@@ -199,9 +194,6 @@ class Core(Protocol):
 
     # Leases, locks and elections
 
-    def grant(self, ttl: float, timeout: float, /) -> int:
-        """Return a new lease that ends after `ttl` seconds, even if this client is closed earlier."""
-
     def revoke(self, lease: int, timeout: float, /) -> object:
         """End a lease, which deletes its keys."""
 
@@ -216,7 +208,10 @@ class Core(Protocol):
         *,
         purpose: str = "lock",
     ) -> Hold | None:
-        """Acquire a lock; return None if it was held elsewhere for `wait` seconds."""
+        """Acquire a lock; return None if it was held elsewhere for `wait` seconds.
+
+        The compiled client raises `_LockUnansweredError` if that time is over, and no member has said so.
+        """
 
     def holder(self, name: Key, timeout: float, /) -> RawEntry | None:
         """Return the entry of the key that an election's leader holds; None if there is no leader."""

@@ -26,33 +26,18 @@ PURPOSES: dict[str, tuple[LockKind, tuple[str, ...]]] = {
 }
 # A name may contain zero bytes, so the pattern treats the last zero byte as the end of the name.
 _PLACE = re.compile(b"%s(%s)/(.*)\0" % (PLACES, "|".join(PURPOSES).encode()), re.DOTALL)
-_LABELED = tuple(PLACES + purpose for purpose in (b"lock/", b"reader/", b"writer/"))
 _LABEL = re.compile(rb"(\d{1,10}\.\d+) (\d{1,10}) (.*)")
 
 
 class Labels:
-    """Creates the labels of one client's lock requests. A label contains the time, the process id and the host.
-
-    Members in format 1 have one command for both locks and elections, and the core falls back to that command. Such
-    members treat a request with a value as an election, which would not exclude other locks after an upgrade. So
-    requests to them carry no label.
-    """
+    """Creates the labels of one client's lock requests. A label contains the time, the process id and the host."""
 
     def __init__(self) -> None:
         self._host = os.fsencode(socket.gethostname())
-        self._are_understood = True
 
     def new(self) -> bytes:
         """Return the value for a request that is sent now."""
-        return b"%.3f %d %s" % (time.time(), os.getpid(), self._host) if self._are_understood else b""
-
-    def is_valid(self, key: bytes, label: bytes) -> bool:
-        """Return whether the lock with this key, granted for a request with this label, may be used."""
-        # Only members that understand labels create keys with these prefixes. Compute the result from a local
-        # variable, because another thread may overwrite `_are_understood`.
-        is_lock = key.startswith(_LABELED)
-        self._are_understood = is_lock
-        return is_lock or not label
+        return b"%.3f %d %s" % (time.time(), os.getpid(), self._host)
 
 
 def lock_infos(entries: Iterable[Entry], prefix: bytes = b"") -> list[LockInfo]:

@@ -27,6 +27,8 @@ class Holds(Generic[_H]):
         self._latest: _H | None = None
         #: Whether any `acquire` has returned False.
         self.was_refused = False
+        #: Why no member answered the latest such `acquire`; None if one did.
+        self.silence: str | None = None
 
     def add(self, owner: object, hold: _H) -> None:
         """Record that `owner` has acquired the lock."""

@@ -56,7 +56,6 @@ class _Requests:
     compare_and_swap = _Request(cores.Core.compare_and_swap)
     transaction = _Request(cores.Core.transaction)
     compact = _Request(cores.Core.compact)
-    grant = _Request(cores.Core.grant)
     revoke = _Request(cores.Core.revoke)
     holder = _Request(cores.Core.holder)
     take_item = _Request(cores.Core.take_item)
@@ -147,10 +146,10 @@ class ClientCore(_Requests):
         queueing = self.compiled.acquire(name, value, ttl, wait, (timeout, *to), purpose=purpose)
         try:
             if wait is not None and wait > 0:
-                # Use `asyncio.wait`, because `wait_for` would cancel the future on timeout. By then it may be
-                # too late to leave the queue. In that case the result is on its way and must not be dropped.
+                # Use `asyncio.wait`, because `wait_for` would cancel the future on timeout. The result is
+                # still to come then, and must not be dropped.
                 done, _ = await asyncio.wait([future], timeout=wait)
-                if not done and queueing.cancel():
+                if not done and queueing.time_out():
                     return None
             hold: _coterie.ClientHold | None = await future
         except asyncio.CancelledError:

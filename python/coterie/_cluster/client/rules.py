@@ -14,8 +14,6 @@ from coterie.exceptions import ConfigError
 ROLES_KEY = b"\0queue/roles"
 #: Pass this as the first log record's number to get a member's report without any log records.
 NO_RECORDS = (1 << 64) - 1
-#: A substring of the error that a member returns if it is too old to support reports.
-NO_REPORT = "does not understand the request"
 
 #: One prefix, or several.
 Prefixes = Key | Iterable[Key]

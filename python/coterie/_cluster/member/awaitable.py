@@ -103,10 +103,10 @@ class Member(Client):
         until = time.monotonic() + seconds("timeout", timeout, or_zero=True)
         while True:
             try:
-                return self._started().wait_for_leader(0)
-            except UnavailableError as error:
+                return self._started()._await_leader(0, timeout)  # noqa: SLF001 - this class wraps that one
+            except UnavailableError:
                 if time.monotonic() > until:
-                    raise UnavailableError(str(error).replace("after 0 s", f"after {timeout:g} s")) from None
+                    raise
             await asyncio.sleep(POLL_INTERVAL)
 
     async def wait_closed(self) -> None:

@@ -363,7 +363,10 @@ class Member(Client):
             The member cannot join and has stopped. The cluster refused it, a member with the same name is running,
             or the directory belongs to another cluster.
         """
-        until = time.monotonic() + seconds("timeout", timeout, or_zero=True)
+        return self._await_leader(time.monotonic() + seconds("timeout", timeout, or_zero=True), timeout)
+
+    def _await_leader(self, until: float, timeout: float) -> str:
+        """Wait for a leader until a time. `timeout` is the caller's whole wait, for the error message."""
         while True:
             status = self._status()
             joining = self._runtime.joining

@@ -8,10 +8,10 @@ from collections.abc import Iterable
 from typing import NamedTuple, TypedDict
 
 from coterie._cluster.client.cores import Core
-from coterie._cluster.client.rules import NO_RECORDS, NO_REPORT
+from coterie._cluster.client.rules import NO_RECORDS
 from coterie._cluster.client.values import MemberInfo, members_of
 from coterie._coterie import ClientCore
-from coterie.exceptions import AuthError, RequestError
+from coterie.exceptions import AuthError, _UnsupportedError
 
 #: The prefix of the keys and the lock name that `coterie archive` uses.
 ARCHIVE = "coterie/archive/"
@@ -141,10 +141,8 @@ def report(core: ClientCore, timeout: float, first_record: int = NO_RECORDS) -> 
     asked = time.time()
     try:
         fields: Report = json.loads(core.report(first_record, timeout))
-    except RequestError as error:
-        if NO_REPORT in str(error):
-            return None
-        raise
+    except _UnsupportedError:
+        return None
     # The member read its clock between `asked` and now. The offset is how far its time lies outside that interval.
     fields["ahead"] = fields["time"] - min(max(fields["time"], asked), time.time())
     return fields

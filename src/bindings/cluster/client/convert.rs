@@ -102,12 +102,6 @@ fn unexpected() -> PyErr {
     errors::internal("the answer to a request has the wrong type")
 }
 
-/// Extracts the lease id from the answer to a `Grant` command.
-pub(super) fn lease(py: Python<'_>, answer: StoreAnswer) -> PyReply {
-    let CommandOutcome::Granted { lease, .. } = answer.reply else { return Err(unexpected()) };
-    lease.into_py_any(py)
-}
-
 /// Converts an answer with the standard `PyO3` conversion for its type.
 pub(super) fn plain<T: for<'py> IntoPyObject<'py>>(py: Python<'_>, answer: T) -> PyReply {
     answer.into_py_any(py)

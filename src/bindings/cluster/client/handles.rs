@@ -93,6 +93,11 @@ impl ClientAcquisition {
     fn cancel(&self) -> PyResult<bool> {
         Ok(self.under_way.get()?.cancel())
     }
+
+    /// End the wait, and return whether that has canceled the acquisition. If not, its result follows shortly.
+    fn time_out(&self) -> PyResult<bool> {
+        Ok(self.under_way.get()?.time_out())
+    }
 }
 
 /// A watch.

@@ -110,6 +110,8 @@ impl NetworkTask {
                     }
                 }
             }
+            // A distant member may still be in its handshake.
+            locked(&self.shared.trouble).has_tried_all |= attempts.0.is_empty();
             self.report_unreached(&errors, is_first);
             // Add jitter, so that the clients of a failed member do not all dial at the same moment.
             let wait = pause / 2 + Duration::from_nanos(self.random.below(pause.as_nanos() as u64));

@@ -41,6 +41,8 @@ pub(super) struct ConnectionTrouble {
     pub(super) is_connected: bool,
     /// For each address, why the last attempt to connect to it failed.
     pub(super) unreached: BTreeMap<String, String>,
+    /// Whether all addresses have failed since the last connection.
+    pub(super) has_tried_all: bool,
     /// A message for the user, set while the connected member knows of no leader.
     pub(super) leaderless: Option<String>,
     /// The addresses about which a warning was logged already.
@@ -105,6 +107,7 @@ impl ConnectionTrouble {
     /// Records a new connection, and clears the earlier errors.
     pub(super) fn connect(&mut self) {
         self.unreached.clear();
+        self.has_tried_all = false;
         self.is_connected = true;
         self.leaderless = None;
     }

@@ -127,7 +127,7 @@ impl Driver {
             _ if key.is_empty() => format!("{word} all keys: {grant} PREFIX`"),
             _ => format!("{word} {key:?}: {grant} PREFIX`"),
         };
-        // Clients recognize a denial by these words; see `is_denial`.
+        // Clients recognize a denial by these words; see `is_denial` in `client/compat.rs`.
         let text = format!("{} may not {what}", caller.described());
         self.network.log.once(LogLevel::Warning, format!("refused a request, because {text}"));
         text

@@ -14,7 +14,7 @@ from coterie._cluster.client.holds import lost_error, shown
 from coterie._cluster.client.loops import Core, Hold
 from coterie._cluster.client.tasks import first_revision, owner
 from coterie._cluster.client.values import Leader, Value, leader_of
-from coterie.exceptions import UnavailableError
+from coterie.exceptions import UnavailableError, _LockUnansweredError
 
 
 @public("coterie.aio")
@@ -59,7 +59,11 @@ class Election(BaseElection[Core, Hold]):
         if self._holds.is_held():
             raise RuntimeError(f"this object is already the leader of {shown(self._name)}")
         wait = wait_timeout(timeout)
-        hold = await self._core.acquire(self._name, value, self._ttl, wait, self._timeout, purpose="election")
+        hold = None
+        with contextlib.suppress(_LockUnansweredError):
+            hold = await self._core.acquire(
+                self._name, value, self._ttl, wait, self._timeout, purpose="election"
+            )
         if hold is None:
             return None
         self._holds.add(owner(), hold)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import time
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from typing import Any, SupportsIndex, TypeVar, overload
@@ -13,12 +11,12 @@ from coterie._cluster.client.arguments import whole_number
 from coterie._cluster.client.asynchronous.transactions import Transaction
 from coterie._cluster.client.bases import Requester
 from coterie._cluster.client.connections import Origin, origin_of
-from coterie._cluster.client.cores import Step, needs_later_format, swap_condition
+from coterie._cluster.client.cores import Step, swap_condition
 from coterie._cluster.client.holds import checked_key_ttl
 from coterie._cluster.client.keys import chosen_keys, keys_after, pairs_of, range_arguments
 from coterie._cluster.client.loops import Core
 from coterie._cluster.client.values import Entries, Entry, Key, Value
-from coterie.exceptions import ConfigError, CoterieError, RequestError
+from coterie.exceptions import ConfigError
 
 _T = TypeVar("_T")
 
@@ -92,28 +90,7 @@ class KeyValue(Requester[Core]):
         wait = self._wait(timeout)
         if (seconds := checked_key_ttl(ttl)) is None:
             return await self._core.put(key, value, 0, wait)
-        try:
-            return await self._core.put_expiring(key, value, seconds, wait)
-        except RequestError as error:
-            if not needs_later_format(error):
-                raise
-        return await self._put_with_lease(key, value, seconds, wait)
-
-    async def _put_with_lease(self, key: Key, value: Value, ttl: float, wait: float) -> int:
-        """Let a key expire on members below format 8: by a lease of its own, which is never renewed."""
-        began = time.monotonic()
-        lease = await self._core.grant(ttl, wait)
-        try:
-            return await self._core.put(key, value, lease, wait)
-        except (RequestError, TypeError, ValueError):  # the key was not set
-            spent = time.monotonic() - began
-            with contextlib.suppress(CoterieError):
-                await self._core.revoke(lease, wait)
-            if spent < ttl:
-                raise
-            return await self._put_with_lease(
-                key, value, 2 * spent, wait
-            )  # retry: the lease may have expired
+        return await self._core.put_expiring(key, value, seconds, wait)
 
     async def ttl(self, key: Key, *, timeout: float | None = None) -> float | None:
         """Return the seconds until a key expires: `math.inf` if it never does, and None if it does not exist.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import uuid
 from typing import Self, TypeVar
 
@@ -11,7 +12,7 @@ from coterie._cluster.client.bases import BaseLease
 from coterie._cluster.client.holds import checked_ttl, lost_error
 from coterie._cluster.client.loops import Core, Hold
 from coterie._cluster.client.values import Key, Value
-from coterie.exceptions import RequestError, UnavailableError
+from coterie.exceptions import RequestError, UnavailableError, _LeaseNotFoundError, _LockUnansweredError
 
 _L = TypeVar("_L", bound="KeyLease")
 
@@ -60,11 +61,8 @@ class KeyLease(BaseLease[Core, Hold]):
             raise lost_error(self._name, self._hold.token)
         try:
             revision = await self._core.put(key, value, self._hold.lease, self._wait(timeout))
-        except RequestError as error:
-            # The lease has expired, although no renewal has reported that yet.
-            if "the lease does not exist" in str(error):
-                raise lost_error(self._name, self._hold.token) from None
-            raise
+        except _LeaseNotFoundError:  # although no renewal has reported that yet
+            raise lost_error(self._name, self._hold.token) from None
         self._revisions[key] = revision
         return revision
 
@@ -112,7 +110,9 @@ async def open_lease(
     # Acquire a lock with a unique name. The lock keeps the lease alive, and reports if the lease is lost.
     name = f"coterie/lease/{uuid.uuid4().hex}"
     purpose = "lease" if outlasts_outages else "lock"
-    hold = await core.acquire(name, b"", checked_ttl(ttl), timeout, timeout, purpose=purpose)
+    hold = None
+    with contextlib.suppress(_LockUnansweredError):
+        hold = await core.acquire(name, b"", checked_ttl(ttl), timeout, timeout, purpose=purpose)
     if hold is None:
         why = core.trouble() or "the cluster is slow"
         raise UnavailableError(f"no lease within {timeout:g} seconds: {why}")

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import time
 from types import TracebackType
 from typing import TYPE_CHECKING, NoReturn, Self
 
@@ -15,7 +13,7 @@ from coterie._cluster.client.holds import checked_ttl, lock_timeout, lost_error,
 from coterie._cluster.client.loops import Core, Hold
 from coterie._cluster.client.tasks import Scopes, owner
 from coterie._cluster.client.values import Key
-from coterie.exceptions import CoterieError, RequestError
+from coterie.exceptions import CoterieError, RequestError, _LockUnansweredError
 
 
 @public("coterie.aio")
@@ -80,7 +78,8 @@ class _Lock(BaseLock[Core, Hold]):
             Whether to wait while the lock is held elsewhere.
         timeout
             Seconds to wait; None, or -1 as in the module `threading`: no limit.
-            A canceled task gives up its place in the queue.
+            A canceled task gives up its place in the queue. A free lock is acquired even if reaching the
+            members takes longer, by up to five seconds.
 
         Raises
         ------
@@ -88,23 +87,20 @@ class _Lock(BaseLock[Core, Hold]):
             If `blocking` is false and no quorum answered.
         """
         wait = lock_timeout(timeout, blocking=blocking)
-        labels = self._labels
-        began = time.monotonic()
-        value = self._value if labels is None else labels.new()
-        while hold := await self._core.acquire(
-            self._name, value, self._ttl, wait, self._timeout, purpose=self._purpose
-        ):
-            if labels is None or labels.is_valid(hold.key, value):
-                self._holds.add(owner(), hold)
-                return True
-            # The members are too old to support lock labels (see `Labels`), so release the lock and request
-            # it again without a label. If the release fails, the client retries it in the background.
-            with contextlib.suppress(CoterieError):
-                await hold.release(self._timeout)
-            value = b""
-            wait = wait and max(began + wait - time.monotonic(), 0.0)
-        self._holds.was_refused = True
-        return False
+        value = self._value if self._labels is None else self._labels.new()
+        hold = silence = None
+        try:
+            hold = await self._core.acquire(
+                self._name, value, self._ttl, wait, self._timeout, purpose=self._purpose
+            )
+        except _LockUnansweredError as error:
+            silence = str(error)
+        if hold is None:
+            self._holds.was_refused = True
+            self._holds.silence = silence
+            return False
+        self._holds.add(owner(), hold)
+        return True
 
     async def release(self) -> None:
         """Release the lock, so that the next client in the queue gets it.
@@ -127,7 +123,7 @@ class _Lock(BaseLock[Core, Hold]):
         if self._block_timeout is None:
             await self.acquire()
         elif not await self.acquire(timeout=self._block_timeout):
-            raise timeout_error(self._name, self._block_timeout, self._core.trouble())
+            raise timeout_error(self._name, self._block_timeout, why_unanswered(self))
         # If an `RLock` is entered several times, losing the lock cancels only the outermost block.
         if self._state is None or self._state.counts.get(owner()) == 1:
             self._scopes.enter(self._acquired())
@@ -152,6 +148,11 @@ class _Lock(BaseLock[Core, Hold]):
             error.add_note(f"releasing the lock failed, too: {problem}")
         if was_cancelled:
             raise lost_error(self._name, token)
+
+
+def why_unanswered(lock: _Lock) -> str | None:
+    """Return why no server answered a lock's latest unsuccessful `acquire`; None if one said that the lock is held."""
+    return lock._holds.silence or lock._core.trouble()  # noqa: SLF001 - a method would be public
 
 
 @public("coterie.aio")

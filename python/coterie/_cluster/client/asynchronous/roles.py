@@ -9,9 +9,9 @@ from coterie._base.exports import public
 from coterie._cluster.client.asynchronous.keyvalue import KeyValue
 from coterie._cluster.client.cores import Capabilities
 from coterie._cluster.client.loops import Core
-from coterie._cluster.client.rules import NO_RECORDS, NO_REPORT, ROLES_KEY, Prefixes, Rights, Rules, rules_for
+from coterie._cluster.client.rules import NO_RECORDS, ROLES_KEY, Prefixes, Rights, Rules, rules_for
 from coterie._cluster.client.tasks import sleep
-from coterie.exceptions import ConfigError, RequestError
+from coterie.exceptions import ConfigError, RequestError, _UnsupportedError
 
 # The first version of the store's semantics that supports roles.
 _ROLES_FROM = 4
@@ -142,9 +142,7 @@ class Roles:
             await sleep(0.05 if version else 0)
             try:
                 version = json.loads(await self._core.report(NO_RECORDS, self._timeout))["semantics"]
-            except RequestError as error:
-                if NO_REPORT not in str(error):
-                    raise
+            except _UnsupportedError:
                 break
             if version >= _ROLES_FROM:
                 return

@@ -15,7 +15,7 @@ from coterie._cluster.client.synchronous.locks import Lost
 from coterie._cluster.client.synchronous.watches import Watch
 from coterie._cluster.client.threads import first_revision, owner
 from coterie._cluster.client.values import Leader, Value, leader_of
-from coterie.exceptions import UnavailableError
+from coterie.exceptions import UnavailableError, _LockUnansweredError
 
 
 @public("coterie.client")
@@ -57,7 +57,9 @@ class Election(BaseElection[Core, Hold]):
         if self._holds.is_held():
             raise RuntimeError(f"this object is already the leader of {shown(self._name)}")
         wait = wait_timeout(timeout)
-        hold = self._core.acquire(self._name, value, self._ttl, wait, self._timeout, purpose="election")
+        hold = None
+        with contextlib.suppress(_LockUnansweredError):
+            hold = self._core.acquire(self._name, value, self._ttl, wait, self._timeout, purpose="election")
         if hold is None:
             return None
         self._holds.add(owner(), hold)

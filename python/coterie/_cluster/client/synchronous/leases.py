@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import uuid
 from typing import Self, TypeVar
 
@@ -12,7 +13,7 @@ from coterie._cluster.client.cores import Core, Hold
 from coterie._cluster.client.holds import checked_ttl, lost_error
 from coterie._cluster.client.synchronous.locks import Lost
 from coterie._cluster.client.values import Key, Value
-from coterie.exceptions import RequestError, UnavailableError
+from coterie.exceptions import RequestError, UnavailableError, _LeaseNotFoundError, _LockUnansweredError
 
 _L = TypeVar("_L", bound="KeyLease")
 
@@ -58,11 +59,8 @@ class KeyLease(BaseLease[Core, Hold]):
             raise lost_error(self._name, self._hold.token)
         try:
             revision = self._core.put(key, value, self._hold.lease, self._wait(timeout))
-        except RequestError as error:
-            # The lease has expired, although no renewal has reported that yet.
-            if "the lease does not exist" in str(error):
-                raise lost_error(self._name, self._hold.token) from None
-            raise
+        except _LeaseNotFoundError:  # although no renewal has reported that yet
+            raise lost_error(self._name, self._hold.token) from None
         self._revisions[key] = revision
         return revision
 
@@ -110,7 +108,9 @@ def open_lease(
     # Acquire a lock with a unique name. The lock keeps the lease alive, and reports if the lease is lost.
     name = f"coterie/lease/{uuid.uuid4().hex}"
     purpose = "lease" if outlasts_outages else "lock"
-    hold = core.acquire(name, b"", checked_ttl(ttl), timeout, timeout, purpose=purpose)
+    hold = None
+    with contextlib.suppress(_LockUnansweredError):
+        hold = core.acquire(name, b"", checked_ttl(ttl), timeout, timeout, purpose=purpose)
     if hold is None:
         why = core.trouble() or "the cluster is slow"
         raise UnavailableError(f"no lease within {timeout:g} seconds: {why}")

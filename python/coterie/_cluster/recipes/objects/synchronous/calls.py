@@ -27,6 +27,7 @@ from coterie.exceptions import (
     StoppedError,
     UnavailableError,
     UnknownOutcomeError,
+    _LockUnansweredError,
 )
 
 # Seconds by which this process delays its snapshot when it applies another process's call and gets an
@@ -219,7 +220,7 @@ class ObjectFollower(ObjectCopy, Follower):
         """Stop the callers that run different code, and append calls as `_put_calls` does."""
         hold = None
         # The lock is optional. It only makes the processes take turns, so that they need fewer attempts.
-        with contextlib.suppress(AuthError):
+        with contextlib.suppress(AuthError, _LockUnansweredError):
             name = f"coterie/lease/{self._home}"
             hold = self.core.acquire(name, b"", 10.0, self.timeout / 2, self.timeout)
         try:

@@ -1,0 +1,92 @@
+"""A lock is called held only if a member has said so, however slow the network is."""
+
+import asyncio
+import contextlib
+import socket
+import threading
+import time
+
+import pytest
+from waiting import TIMEOUT
+
+import coterie
+import coterie.aio
+
+SECRET = b"s" * 32
+# Shorter than the handshake alone.
+WAIT = 0.01
+
+
+class Forwarder:
+    """Forwards connections to a port, and delays all data by 10 ms. It drops the data while `is_silent` is set."""
+
+    def __init__(self, stack, port):
+        self.is_silent = False
+        self._stack = stack
+        listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        self.url = f"coterie://127.0.0.1:{listener.getsockname()[1]}"
+        threading.Thread(target=self._accept, args=(listener, port), daemon=True).start()
+
+    def _accept(self, listener, port):
+        with contextlib.suppress(OSError):
+            while True:
+                near = self._stack.enter_context(listener.accept()[0])
+                far = self._stack.enter_context(socket.create_connection(("127.0.0.1", port)))
+                for pair in ((near, far), (far, near)):
+                    threading.Thread(target=self._copy, args=pair, daemon=True).start()
+
+    def _copy(self, source, target):
+        with contextlib.suppress(OSError):
+            while data := source.recv(65536):
+                time.sleep(0.01)
+                if not self.is_silent:
+                    target.sendall(data)
+
+
+@pytest.fixture
+def member(tmp_path):
+    with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path / "a", secret=SECRET) as member:
+        member.wait_for_leader(TIMEOUT)
+        yield member
+
+
+@pytest.fixture
+def forwarder(member):
+    with contextlib.ExitStack() as stack:
+        yield Forwarder(stack, int(member.address.rpartition(":")[2]))
+
+
+def test_a_timed_acquire_gets_a_free_lock_and_leaves_the_queue_of_a_held_one(member, forwarder):
+    with coterie.connect(forwarder.url, secret=SECRET, timeout=TIMEOUT) as client, member.lock("held"):
+        with (
+            pytest.raises(coterie.LockTimeoutError, match="held by another"),
+            client.lock("held", timeout=WAIT),
+        ):
+            pass
+        # The client has a lease now, so these requests are under way when their time is over.
+        assert not client.lock("held").acquire(timeout=WAIT)
+        with client.lock("free", timeout=WAIT) as lock:
+            assert [(it.name, it.token) for it in client.locks() if it.name == b"free"] == [
+                (b"free", lock.token)
+            ]
+        assert [it.name for it in client.locks()] == [b"held"]
+
+
+def test_a_new_client_gets_a_free_lock_in_an_event_loop(forwarder):
+    async def acquire():
+        async with coterie.aio.connect(forwarder.url, secret=SECRET, timeout=TIMEOUT) as client:
+            return await client.lock("free").acquire(timeout=WAIT)
+
+    assert asyncio.run(acquire())
+
+
+def test_a_lock_is_not_called_held_if_no_member_answers(forwarder):
+    with coterie.connect(forwarder.url, secret=SECRET, timeout=0.1) as client:
+        client.kv.put("connected", "", timeout=TIMEOUT)
+        forwarder.is_silent = True
+        with (
+            pytest.raises(coterie.LockTimeoutError, match="answered in time"),
+            client.lock("free", timeout=WAIT),
+        ):
+            pass
+        forwarder.is_silent = False
