@@ -9,16 +9,18 @@
 //!
 //! Any member accepts requests, but only the leader can serve them without forwarding. So the client
 //! regularly asks the connected member who the leader is, and reconnects to the leader. The client also
-//! leaves a member that does not answer this leader query.
+//! leaves a member that does not answer this leader query. A client that was given only observers stays with them.
 //!
 //! No lease depends on a connection. A client that has leases keeps a second, idle one ([`lifeline`]) only so that
 //! the member notices when this process exits.
 
+mod choice;
 mod connection;
 mod dialling;
 mod identity;
 mod lifeline;
 mod requests;
+mod routing;
 mod search;
 mod shared;
 
@@ -39,6 +41,7 @@ use tokio::runtime::{Handle, Runtime};
 use self::connection::Disconnect;
 use self::identity::KnownCluster;
 use self::requests::{AnswerListener, WaitingRequest, weight};
+use self::routing::{Outage, Preference};
 use self::shared::SharedConnection;
 use super::calls::ClientInner;
 use super::transport::{AnswerHandler, Transport, WatchHandler};
@@ -223,6 +226,8 @@ struct NetworkTask {
     members: Vec<NodeId>,
     /// How many times in a row the member has reported that it knows of no leader.
     leaderless: u32,
+    outage: Option<Outage>,
+    preference: Preference,
     /// The recent response time of the connected member. If it is high, the client asks for the leader less often
     /// and waits longer before switching members. Switching would resend all watches to a busy leader.
     lag: Duration,
@@ -246,6 +251,8 @@ impl NetworkTask {
             cluster: KnownCluster::default(),
             members: Vec::new(),
             leaderless: 0,
+            outage: None,
+            preference: Preference::Unknown,
             lag: Duration::ZERO,
             // Seed from the clock, so that the clients on one machine do not all back off for the same time.
             random: Random::new(now().as_nanos()),

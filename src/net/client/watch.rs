@@ -89,11 +89,29 @@ impl Client {
         let progress = Mutex::new(WatchState { next: from, ..WatchState::default() });
         let watcher = Arc::new(Watcher { inner, query, number, progress });
         watcher.ask_if_idle();
+        // A simulated cluster is never restored, and its seeds depend on the number of requests.
+        if let Some(from) = from.filter(|from| *from > self.inner.seen() + 1 && !self.is_simulated()) {
+            watcher.warn_if_ahead(from);
+        }
         watcher
     }
 }
 
 impl Watcher {
+    /// Logs a warning if the cluster has not reached the revision before `from`. The caller may have saved it with
+    /// another cluster, or before a rollback.
+    fn warn_if_ahead(&self, from: Revision) {
+        let present = StoreQuery::Watch(WatchQuery { from: 0, wait: false, ..self.query.clone() });
+        self.inner.query(&present, Consistency::Lease, self.inner.now() + POLL, move |answer| {
+            if let Some(revision) = answer.ok().map(|answer| answer.revision).filter(|it| it + 1 < from) {
+                tracing::warn!(
+                    "a watch begins at revision {from}, but the cluster is only at revision {revision}, so the watch \
+                     skips the changes until then. If that revision is of another cluster, read the keys anew"
+                );
+            }
+        });
+    }
+
     /// Returns the client that the watch belongs to.
     pub fn client(&self) -> Client {
         Client { inner: Arc::clone(&self.inner) }

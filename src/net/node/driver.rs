@@ -552,6 +552,7 @@ impl Driver {
         let (asked, bytes, quota, is_full, has_roles, has_lines) = self.with_machine(|machine| {
             let asked = change(machine);
             let store = machine.state();
+            self.network.identity.set(store.identity());
             let quota = store.limits().quota;
             (asked, store.bytes(), quota, store.is_full(), store.has_roles(), store.has_audit_lines())
         });

@@ -57,6 +57,8 @@ pub(super) struct MemberNetwork {
     versions: RefCell<BTreeMap<NodeId, (u16, Instant)>>,
     /// The oldest protocol version that a peer may speak. It rises with the log's semantics version.
     pub(super) version_min: Cell<u16>,
+    /// The cluster's identity, or 0 while the store has none.
+    pub(super) identity: Cell<u64>,
     secret: Option<Secret>,
     tls: Option<Tls>,
     secret_tls: Option<SecretTls>,
@@ -196,6 +198,7 @@ impl MemberNetwork {
             config: config.clone(),
             versions: RefCell::default(),
             version_min: Cell::new(VERSION_MIN),
+            identity: Cell::new(0),
             secret,
             tls,
             secret_tls,
@@ -634,7 +637,9 @@ impl MemberNetwork {
 
     /// Counts and logs an incoming connection whose handshake has failed.
     fn note_refusal(&self, error: &HandshakeError, from: SocketAddr) {
-        use HandshakeError::{ByPeer, Encrypted, Garbage, Here, Network, NoCertificate, TooSlow};
+        use HandshakeError::{
+            ByPeer, Encrypted, Garbage, Here, Network, NoCertificate, OtherIdentity, TooSlow,
+        };
         use HandshakeRefusal::{Full, NameTaken, NoMember, OtherCluster, Secret, Stopping, Version};
         let counters = &self.shared.counters;
         let (counter, level) = match error {
@@ -642,7 +647,7 @@ impl MemberNetwork {
             TooSlow => (&counters.too_slow, LogLevel::Info),
             Garbage(_) => (&counters.garbage, LogLevel::Info),
             Encrypted | NoCertificate => (&counters.garbage, LogLevel::Warning),
-            Here(OtherCluster) => (&counters.other_clusters, LogLevel::Warning),
+            Here(OtherCluster) | OtherIdentity => (&counters.other_clusters, LogLevel::Warning),
             Here(Version { .. }) => (&counters.other_versions, LogLevel::Warning),
             Here(NameTaken { .. }) => (&counters.names_taken, LogLevel::Warning),
             Here(Full) => (&counters.too_many, LogLevel::Warning),
@@ -692,7 +697,8 @@ impl MemberNetwork {
             ConnectionParty::Peer if !may_be_member => Some(HandshakeRefusal::NoMember),
             _ => self.refusal_for(hello, version, room),
         };
-        let accepting = accept(&mut stream, &own, self.config.format_version, secret, check);
+        let accepting =
+            accept(&mut stream, (&own, self.identity.get()), self.config.format_version, secret, check);
         let agreement = in_time(HANDSHAKE_TIMEOUT, accepting).await?;
         Ok(AgreedConnection::new(socket, stream, agreement))
     }

@@ -66,6 +66,9 @@ pub struct Agreement {
     pub can_witness: bool,
     /// What the end of the connection says about a client.
     pub terms: ConnectionTerms,
+    /// The [identity](coterie_core::store::Store::identity) of the accepting end's cluster. It is 0 if that member has
+    /// not learned it yet, or is of an earlier release.
+    pub identity: u64,
 }
 
 impl Agreement {
@@ -158,6 +161,9 @@ pub enum HandshakeError {
     /// The other end requires certificates, and this end has only a secret.
     #[error("the other end requires TLS: give `tls`")]
     NoCertificate,
+    /// The other end belongs to a cluster that has the expected name, but another identity.
+    #[error("another cluster answers there")]
+    OtherIdentity,
     /// The other end refuses the connection.
     #[error("the other end refused the connection: {0}")]
     ByPeer(HandshakeRefusal),
@@ -179,7 +185,7 @@ impl HandshakeError {
                 matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidData)
             }
             Self::Encrypted | Self::NoCertificate => true,
-            Self::TooSlow | Self::Garbage(_) => false,
+            Self::TooSlow | Self::Garbage(_) | Self::OtherIdentity => false,
         }
     }
 }
@@ -214,6 +220,7 @@ struct WireHello {
     /// See [`NetworkStream::route`].
     route: LaterField<Option<u32>>,
     resets_while_running: LaterField<bool>,
+    identity: LaterField<u64>,
 }
 
 /// A field that earlier releases do not send. If it is missing, it decodes as its default.
@@ -293,7 +300,7 @@ pub async fn dial_in(
 /// return a reason to refuse the connection.
 pub(crate) async fn accept(
     stream: &mut NetworkStream,
-    hello: &Hello,
+    (hello, identity): (&Hello, u64),
     version: u16,
     secret: Option<&Secret>,
     judge: impl FnOnce(&Hello, u16) -> Option<HandshakeRefusal>,
@@ -311,7 +318,8 @@ pub(crate) async fn accept(
     // with the wrong secret still receives that list, because its proof arrives only after this reply.
     let shown = if hello_refusal.is_some() { hello.anonymous() } else { hello.clone() };
     let route = stream.route();
-    let ours = WireHello::new(shown, version, secret, route)?.to_bytes();
+    let ours = WireHello { identity: LaterField(identity), ..WireHello::new(shown, version, secret, route)? }
+        .to_bytes();
     send(stream.io(), &ours).await?;
     let binding = stream.binding()?;
     let said = &transcript(&theirs, &ours, binding.as_ref());
@@ -356,6 +364,7 @@ impl WireHello {
             can_witness: LaterField(true),
             route: LaterField(route),
             resets_while_running: LaterField(true),
+            identity: LaterField(0),
         })
     }
 
@@ -379,6 +388,7 @@ impl WireHello {
             reads_parts: self.reads_parts.0,
             reads_large_replies: self.reads_large_replies.0,
             can_witness: self.can_witness.0,
+            identity: self.identity.0,
             terms: ConnectionTerms {
                 is_direct: route.is_some() && route == self.route.0,
                 resets_while_running: self.resets_while_running.0,
@@ -491,7 +501,7 @@ mod tests {
         let (mut left, mut right) = connection().await;
         let acceptor = hello("b");
         let dialling = dial_in(&mut left, dialler, versions[0], dials.as_ref());
-        let accepting = accept(&mut right, &acceptor, versions[1], accepts.as_ref(), |_, _| refusal);
+        let accepting = accept(&mut right, (&acceptor, 7), versions[1], accepts.as_ref(), |_, _| refusal);
         tokio::join!(dialling, accepting).into()
     }
 
@@ -503,8 +513,9 @@ mod tests {
     async fn ends_with_the_same_cluster_and_secret_exchange_hellos() {
         for secret in [None, Some("a secret")] {
             let ends = meet(&hello("a"), [VERSION; 2], [secret; 2], None).await;
-            for (end, other) in ends.into_iter().zip(["b", "a"]) {
+            for (end, (other, identity)) in ends.into_iter().zip([("b", 7), ("a", 0)]) {
                 let agreed = end.expect("welcome");
+                assert_eq!(agreed.identity, identity);
                 assert!(agreed.reads_parts && agreed.reads_large_replies && agreed.can_witness);
                 assert_eq!(
                     (agreed.hello, agreed.version, agreed.terms.may_hold()),
@@ -563,7 +574,8 @@ mod tests {
                 left.io().shutdown().await.expect("an end");
             }
             let own = hello("b");
-            in_time(Duration::from_millis(100), accept(&mut right, &own, VERSION, None, |_, _| None)).await
+            in_time(Duration::from_millis(100), accept(&mut right, (&own, 7), VERSION, None, |_, _| None))
+                .await
         };
         assert!(matches!(outcome(b"GET / HTTP/1.1\r\n\r\n", false).await, Err(Garbage(_))));
         assert!(matches!(outcome(b"coterie\x01\xff\xff\xff\xff\0\0\0\0", false).await, Err(Garbage(_))));
@@ -577,6 +589,7 @@ mod tests {
     fn ends_of_earlier_releases_say_nothing_about_parts_and_get_none() {
         let mut sent = WireHello::new(hello("a"), VERSION, None, Some(7)).expect("random bytes").to_bytes();
         let read = |part| decode::<WireHello>(part).expect("a hello").agree(VERSION, Some(7));
+        sent.truncate(sent.len() - 8);
         assert!(read(sent.clone()).terms.may_hold());
         sent.truncate(sent.len() - 1);
         assert!(read(sent.clone()).terms.is_direct && !read(sent.clone()).terms.may_hold());

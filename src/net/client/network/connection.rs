@@ -7,17 +7,16 @@ use std::time::Duration;
 use coterie_core::base::time::Instant;
 use coterie_core::base::wire::{Decode, Encode, WireReader, frame};
 use coterie_core::replica::asks::{
-    ASKS, AnswerEnvelope, MEMBERS_REQUEST_ID, MemberAnswer, MemberRequest, MemberResult, REPLIES,
-    RequestEnvelope,
+    ASKS, AnswerEnvelope, MEMBERS_REQUEST_ID, MemberRequest, MemberResult, REPLIES, RequestEnvelope,
 };
 
-use super::dialling::OpenConnection;
+use super::dialling::{OpenConnection, ROUND, jittered};
 use super::identity::{ClusterCheck, IDENTITY_REQUEST_ID};
 use super::lifeline::Lifeline;
 use super::search::{MemberSearch, Wanted};
 use super::{NetworkTask, SLACK, sleep_until};
-use crate::rpc::{self, Counters, FrameReader, Hello, OutgoingBytes, Priority, Sending};
-use crate::system::{locked, now};
+use crate::rpc::{self, Counters, FrameReader, OutgoingBytes, Priority, Sending};
+use crate::system::now;
 
 /// How often the client sends a leader query (a request for the member list) while other requests are
 /// pending. The query also checks that the member is still responsive.
@@ -63,6 +62,8 @@ impl NetworkTask {
     )]
     pub(super) async fn serve_connection(&mut self, line: &mut OpenConnection) -> Disconnect {
         self.lag = line.handshake.min(LAG_MAX);
+        let has_leases = self.shared.has_leases.load(Relaxed);
+        let handshake_backoff = if has_leases { (line.handshake * 8).min(LAG_MAX) } else { Duration::ZERO };
         let OpenConnection { address: here, agreement, socket, receiving, sending, .. } = line;
         let hello = &agreement.hello;
         let out = Arc::new(ConnectionWriter::new(agreement.version));
@@ -70,7 +71,7 @@ impl NetworkTask {
         let writing = out.run(sending, agreement.parts(), &shared.counters);
         tokio::pin!(writing);
         let mut frames = FrameReader::new(receiving, rpc::REPLY_PAYLOAD_MAX, agreement.version);
-        self.cluster.connect(shared.seen());
+        self.cluster.connect(here, agreement.identity, shared.seen());
         if !self.cluster.is_doubted {
             self.send_all(&out);
         }
@@ -107,8 +108,11 @@ impl NetworkTask {
                 && agreement.terms.may_hold()
                 && !self.cluster.is_doubted
             {
+                // A slow handshake suggests that a crowd is reconnecting, whose renewals must come first.
+                let delay = jittered(handshake_backoff, &mut self.random);
+                let member = (here.clone(), hello.id);
                 let lifeline =
-                    Lifeline::start(Arc::clone(&self.endpoints), here.clone(), hello.id, Arc::clone(&shared));
+                    Lifeline::start(Arc::clone(&self.endpoints), member, delay, Arc::clone(&shared));
                 tied = Some((shared.tie(*socket, &out), lifeline));
             }
             if ping <= time {
@@ -155,7 +159,7 @@ impl NetworkTask {
                 }
                 () = shared.wakeup.notified() => fresh = true,
                 () = sleep_until(wake) => {}
-                line = search.found(), if search.wanted.is_some() => {
+                line = search.found(|line| self.cluster.affiliation(line, &self.endpoints.addresses, shared.seen())), if search.wanted.is_some() => {
                     if self.may_move() {
                         // A member that the present one has just listed belongs to the same cluster.
                         let is_listed = search.wanted != Some(Wanted::Any) && self.members.contains(&line.agreement.hello.id);
@@ -182,7 +186,7 @@ impl NetworkTask {
                                 }
                                 // A move would resend a large value that is in flight, so during an upload the
                                 // client moves only if the member is shutting down.
-                                let better = self.better_member(here, hello, reply);
+                                let better = self.better_member((here, hello), reply, search.is_due());
                                 match better.filter(|_| is_closing || self.uploading_since().is_none()) {
                                     Some((wanted, addresses)) => {
                                         search.look_for(wanted, &self.endpoints, &addresses);
@@ -241,48 +245,12 @@ impl NetworkTask {
     /// Returns the interval between two leader queries. The interval is longer when all requests have been
     /// pending for a long time, for example because they are queued for a lock.
     fn look_every(&self, soon: bool, time: Instant) -> Duration {
+        if let Some(outage) = self.outage.as_ref().filter(|_| self.leaderless > 1) {
+            return ((time - outage.since) / 8).clamp(LOOK_EVERY, ROUND);
+        }
         let latest = self.waiting.last_key_value().map(|(_, pending)| time - pending.asked);
         let waited = latest.filter(|_| !soon && self.leaderless == 0).unwrap_or_default();
         (waited.max(self.lag) / 2).clamp(LOOK_EVERY, LOOK_MAX)
-    }
-
-    /// Learns the members from the `reply` of the member at `address`. If the client should move, returns to which
-    /// member, and where to look for it.
-    fn better_member(
-        &mut self,
-        address: &str,
-        here: &Hello,
-        reply: MemberResult,
-    ) -> Option<(Wanted, Vec<String>)> {
-        let Ok(MemberAnswer::Members { leader, members, .. }) = reply else { return None };
-        if self.endpoints.stays {
-            return None;
-        }
-        self.members = members.iter().map(|member| member.id).collect();
-        let known = members.iter().filter(|member| !member.address.is_empty());
-        let addresses: Vec<String> = known.map(|member| member.address.clone()).collect();
-        // On its first start, a member lists no members while it waits for the others. Keep the known addresses in that
-        // case.
-        if !addresses.is_empty() {
-            self.learn_addresses(addresses);
-        }
-        let Some(leader) = leader else {
-            self.leaderless += 1;
-            let missing = if members.is_empty() {
-                "waits for the other members: at the first start all of them must run"
-            } else {
-                "knows of no leader: a majority of the members must run"
-            };
-            locked(&self.shared.trouble).leaderless = Some(format!("{} {missing}", here.address));
-            // The first report of no leader may mean that an election is in progress. A second report may
-            // mean that the majority has a leader, but this member is cut off from it.
-            return (self.leaderless > 1)
-                .then(|| (Wanted::OtherThan(here.id), self.addresses_to_leave(address)));
-        };
-        self.leaderless = 0;
-        locked(&self.shared.trouble).leaderless = None;
-        let leader = members.into_iter().find(|member| member.id == leader && member.id != here.id)?;
-        (!leader.address.is_empty()).then(|| (Wanted::Leader(leader.id), vec![leader.address]))
     }
 
     /// Returns how long the current member may stay silent before the client looks for another one. `heard`

@@ -1,15 +1,18 @@
-//! Connects to a member: dials all endpoints at once, and backs off while none answers.
+//! Connects to a member: dials the endpoints in quick succession, and backs off while none answers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::base::id::NodeId;
+use coterie_core::base::random::Random;
 use coterie_core::base::time::Instant;
 use coterie_core::base::wire::VERSION;
 use coterie_core::replica::asks::{CLIENTS_LIMIT, ReplicaError};
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
+use super::choice::{Affiliation, Candidates};
 use super::{Endpoints, NetworkTask, sleep_until};
 use crate::rpc::{
     self, Agreement, ConnectionParty, HandshakeError, HandshakeRefusal, Hello, MarkedDescriptor, Protection,
@@ -23,8 +26,13 @@ use crate::system::{locked, now};
 pub(super) const ROUND: Duration = Duration::from_secs(1);
 /// The timeout of an attempt to connect, including the handshake.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(8);
-/// The delay between dialling one endpoint and dialling the next.
-const STAGGER: Duration = Duration::from_millis(4);
+/// The delay between dialling one endpoint and dialling the next, unless an attempt fails earlier. It is longer than most
+/// handshakes, so that the clients of a failed member do not each cost all other members one.
+pub(super) const STAGGER: Duration = Duration::from_millis(50);
+/// The same for a client's first connection, whose first address may be out of date.
+const FIRST_STAGGER: Duration = Duration::from_millis(4);
+/// How long the client waits for its other addresses after an answer that may be of the wrong cluster.
+pub(super) const RIVALS_WAIT: Duration = Duration::from_millis(250);
 /// The initial and the maximum back-off after all endpoints have failed.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(250);
@@ -60,15 +68,18 @@ type Dialled = Result<OpenConnection, (String, HandshakeError)>;
 pub(super) struct Attempts(JoinSet<Dialled>);
 
 impl Attempts {
-    /// Dials these addresses, each [`STAGGER`] after the previous one.
-    pub(super) fn start(&mut self, endpoints: &Arc<Endpoints>, addresses: &[String]) {
+    /// Dials these addresses, each `stagger` after the previous one. Each failure lets one of them begin early.
+    pub(super) fn start(&mut self, endpoints: &Arc<Endpoints>, addresses: &[String], stagger: Duration) {
+        let failure = Arc::new(Notify::new());
         for (position, address) in addresses.iter().cloned().enumerate() {
             let endpoints = Arc::clone(endpoints);
+            let failure = Arc::clone(&failure);
             self.0.spawn(async move {
                 if position > 0 {
-                    tokio::time::sleep(STAGGER * position as u32).await;
+                    let _ = tokio::time::timeout(stagger * position as u32, failure.notified()).await;
                 }
-                dial(&endpoints, &address, Purpose::Requests).await.map_err(|error| (address, error))
+                let dialled = dial(&endpoints, &address, Purpose::Requests).await;
+                dialled.inspect_err(|_| failure.notify_one()).map_err(|error| (address, error))
             });
         }
     }
@@ -84,40 +95,92 @@ impl Attempts {
     }
 }
 
+/// Returns a random 50 to 150 % of a pause, so that the clients of a failed member do not all dial at the same moment.
+pub(super) fn jittered(pause: Duration, random: &mut Random) -> Duration {
+    pause / 2 + Duration::from_nanos(random.below((pause.as_nanos() as u64).max(1)))
+}
+
+/// The outcome of dialling all addresses once.
+#[derive(Default)]
+struct DialRound {
+    /// A connection that needs no comparison with others.
+    own: Option<OpenConnection>,
+    /// The clusters among which a new client chooses.
+    candidates: Candidates,
+    successor: Option<OpenConnection>,
+    errors: Vec<HandshakeError>,
+}
+
 impl NetworkTask {
-    /// Dials all addresses until one answers. Returns `None` if the client is closed.
+    /// Dials all addresses until the client's cluster answers. Returns `None` if the client is closed.
     pub(super) async fn find_member(&mut self, is_first: bool) -> Option<OpenConnection> {
         let mut attempts = Attempts::default();
         let mut pause = PAUSE_MIN;
         loop {
-            attempts.start(&self.endpoints, &self.addresses);
-            let until = tokio::time::Instant::now() + ROUND;
-            let mut silent: BTreeSet<String> = self.addresses.iter().cloned().collect();
-            let mut errors = Vec::new();
-            while !silent.is_empty() {
-                match self.await_offline(tokio::time::timeout_at(until, attempts.next())).await? {
-                    Ok(Ok(line)) => return Some(line),
-                    Ok(Err((address, error))) if silent.remove(&address) => {
-                        locked(&self.shared.trouble).unreached.insert(address, error.to_string());
-                        errors.push(error);
-                    }
-                    Ok(Err(_)) => {}
-                    Err(_) => {
-                        let late = std::mem::take(&mut silent).into_iter();
-                        let late = late.map(|address| (address, HandshakeError::TooSlow.to_string()));
-                        locked(&self.shared.trouble).unreached.extend(late);
-                        errors.push(HandshakeError::TooSlow);
-                    }
+            attempts.start(&self.endpoints, &self.addresses, if is_first { FIRST_STAGGER } else { STAGGER });
+            let round = self.await_round(&mut attempts, is_first).await?;
+            if let Some(line) = round.own.or(round.successor) {
+                return Some(line);
+            }
+            // The clients that do not wait are those of tools such as `coterie status`, which must work with such a URL.
+            match round.candidates.choose(!self.waits) {
+                Some(Ok((line, addresses))) => {
+                    self.cluster.addresses = addresses;
+                    return Some(line);
+                }
+                Some(Err(why)) => self.give_up_all(&ReplicaError::Refused(why.into())),
+                None => {
+                    // A distant member may still be in its handshake.
+                    locked(&self.shared.trouble).has_tried_all |= attempts.0.is_empty();
+                    self.report_unreached(&round.errors, is_first);
                 }
             }
-            // A distant member may still be in its handshake.
-            locked(&self.shared.trouble).has_tried_all |= attempts.0.is_empty();
-            self.report_unreached(&errors, is_first);
-            // Add jitter, so that the clients of a failed member do not all dial at the same moment.
-            let wait = pause / 2 + Duration::from_nanos(self.random.below(pause.as_nanos() as u64));
+            let wait = jittered(pause, &mut self.random);
             pause = (pause * 2).min(PAUSE_MAX);
             self.await_offline(tokio::time::sleep(wait)).await?;
         }
+    }
+
+    /// Waits until the client's cluster has answered, or all addresses have had their time.
+    async fn await_round(&mut self, attempts: &mut Attempts, is_first: bool) -> Option<DialRound> {
+        let mut until = tokio::time::Instant::now() + ROUND;
+        let mut silent: BTreeSet<String> = self.addresses.iter().cloned().collect();
+        let mut round = DialRound::default();
+        while !silent.is_empty() {
+            let Ok(dialled) = self.await_offline(tokio::time::timeout_at(until, attempts.next())).await?
+            else {
+                break;
+            };
+            let (address, error) = match dialled {
+                Err(failure) => failure,
+                Ok(line) => {
+                    match self.cluster.affiliation(&line, &self.endpoints.addresses, self.shared.seen()) {
+                        Affiliation::Own if !is_first || line.agreement.identity == 0 => {
+                            return Some(DialRound { own: Some(line), ..round });
+                        }
+                        Affiliation::Stranger => (line.address, HandshakeError::OtherIdentity),
+                        affiliation => {
+                            silent.remove(&line.address);
+                            until = until.min(tokio::time::Instant::now() + RIVALS_WAIT.max(line.handshake));
+                            if affiliation == Affiliation::Successor {
+                                round.successor = Some(line);
+                            } else if round.candidates.add(line, &self.endpoints.addresses) {
+                                return Some(round);
+                            }
+                            continue;
+                        }
+                    }
+                }
+            };
+            if silent.remove(&address) {
+                locked(&self.shared.trouble).unreached.insert(address, error.to_string());
+                round.errors.push(error);
+            }
+        }
+        round.errors.extend((!silent.is_empty()).then_some(HandshakeError::TooSlow));
+        let late = silent.into_iter().map(|address| (address, HandshakeError::TooSlow.to_string()));
+        locked(&self.shared.trouble).unreached.extend(late);
+        Some(round)
     }
 
     /// Fails the waiting requests if it is no use dialling again, after all addresses have failed with these errors.
@@ -161,6 +224,7 @@ impl NetworkTask {
     /// Replaces the addresses that the members advertise. Those that the user gave stay, because the client may be able
     /// to reach no others.
     pub(super) fn learn_addresses(&mut self, mut advertised: Vec<String>) {
+        self.cluster.addresses.extend(advertised.iter().cloned());
         for given in &self.endpoints.addresses {
             if !advertised.contains(given) {
                 advertised.push(given.clone());

@@ -4,6 +4,7 @@
 //! would answer as usual, but watches would miss events, and the ids of the client's sessions and leases could belong
 //! to other clients. So the client sends nothing else until it has compared the identity and the revision.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -26,6 +27,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct KnownCluster {
     /// The cluster's identity, or 0 while the client has learned none.
     identity: u64,
+    /// The addresses at which the cluster has answered, or that its members have advertised.
+    pub(super) addresses: BTreeSet<String>,
     /// Whether the present connection may lead to another cluster.
     pub(super) is_doubted: bool,
     /// The client asks once it has seen this revision. Each new connection and each ping reset it.
@@ -43,8 +46,18 @@ pub(super) enum ClusterCheck {
 }
 
 impl KnownCluster {
-    /// Notes a new connection. `seen` is the latest revision that the client has seen, or 0 if it knows nothing yet.
-    pub(super) fn connect(&mut self, seen: Revision) {
+    /// Whether a member that names this identity may belong to the cluster. 0 stands for an unknown identity.
+    pub(super) fn may_have(&self, identity: u64) -> bool {
+        identity == 0 || [0, identity].contains(&self.identity)
+    }
+
+    /// Notes a new connection, with the identity in its handshake. `seen` is the latest revision that the client has
+    /// seen, or 0 if it knows nothing yet.
+    pub(super) fn connect(&mut self, address: &str, identity: u64, seen: Revision) {
+        if seen == 0 {
+            self.identity = identity;
+        }
+        self.addresses.insert(address.to_owned());
         self.is_doubted &= seen > 0;
         self.ask_again();
     }

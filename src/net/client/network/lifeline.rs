@@ -10,6 +10,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use coterie_core::base::id::NodeId;
+use coterie_core::base::random::Random;
 use coterie_core::replica::asks::MemberRequest;
 use coterie_core::store::LeaseId;
 use tokio::io::AsyncReadExt;
@@ -17,12 +18,12 @@ use tokio::task::JoinHandle;
 
 use super::Endpoints;
 use super::connection::ConnectionWriter;
-use super::dialling::{OpenConnection, Purpose, dial};
+use super::dialling::{OpenConnection, Purpose, dial, jittered};
 use super::requests::UNAWAITED;
 use super::shared::SharedConnection;
 use crate::rpc;
-use crate::system::locked;
 use crate::system::sockets::{RawSocket, reset_on_close};
+use crate::system::{locked, now};
 
 /// The initial and the maximum back-off before a lifeline is dialled again.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
@@ -85,15 +86,19 @@ impl Drop for ResetWhileRunning {
 }
 
 impl Lifeline {
-    /// Connects to the member `member` at `address`, and does so again whenever that connection ends.
+    /// Connects to a member after `delay`, and does so again whenever that connection ends.
     pub(super) fn start(
         endpoints: Arc<Endpoints>,
-        address: String,
-        member: NodeId,
+        (address, member): (String, NodeId),
+        delay: Duration,
         shared: Arc<SharedConnection>,
     ) -> Self {
         Self(tokio::spawn(async move {
+            let mut random = Random::new(now().as_nanos());
             let mut pause = PAUSE_MIN;
+            if !delay.is_zero() {
+                tokio::time::sleep(delay).await;
+            }
             loop {
                 // Another member may belong to another cluster, where the ids of the leases mean something else.
                 if let Ok(mut line) = dial(&endpoints, &address, Purpose::Lifeline).await
@@ -102,7 +107,7 @@ impl Lifeline {
                 {
                     keep_open(&mut line, &shared).await;
                 }
-                tokio::time::sleep(pause).await;
+                tokio::time::sleep(jittered(pause, &mut random)).await;
                 pause = (pause * 2).min(PAUSE_MAX);
             }
         }))

@@ -6,6 +6,7 @@ use coterie_core::base::time::Instant;
 use coterie_core::replica::asks::{MemberRequest, MemberResult, ReplicaError, RequestEnvelope};
 
 use super::connection::ConnectionWriter;
+use super::routing::Preference;
 use super::{NetworkTask, SLACK};
 use crate::client::transport::{AnswerHandler, WatchHandler};
 use crate::rpc::Priority;
@@ -103,6 +104,10 @@ impl NetworkTask {
                 let limit = "the limit of waiting requests".into();
                 pending.finish(0, Err(ReplicaError::Overloaded { limit }));
                 continue;
+            }
+            // Only the leader changes the membership.
+            if matches!(pending.ask, MemberRequest::Change(_) | MemberRequest::Transfer(_)) {
+                self.preference = Preference::Leader;
             }
             if let AnswerListener::Each(number, _) = pending.hears {
                 self.watches.insert(number, self.next);

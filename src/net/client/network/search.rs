@@ -5,8 +5,9 @@ use std::sync::Arc;
 use coterie_core::base::id::NodeId;
 use coterie_core::base::time::Instant;
 
-use super::Endpoints;
-use super::dialling::{Attempts, OpenConnection, ROUND};
+use super::choice::Affiliation;
+use super::dialling::{Attempts, OpenConnection, RIVALS_WAIT, ROUND, STAGGER};
+use super::{Endpoints, sleep_until};
 use crate::system::now;
 
 /// The member that a client wants to move to.
@@ -14,6 +15,8 @@ use crate::system::now;
 pub(super) enum Wanted {
     /// The leader.
     Leader(NodeId),
+    /// Any member at the addresses that the user gave.
+    Given,
     /// Any member but this one, which knows of no leader.
     OtherThan(NodeId),
     /// Any member that answers, because the connection is silent. It may be the same member, if only the connection
@@ -28,6 +31,8 @@ pub(super) struct MemberSearch {
     attempts: Attempts,
     /// The earliest time at which the same member is dialled again.
     again_at: Instant,
+    /// A connection to a [successor](Affiliation::Successor), and until when the client's own cluster may still answer.
+    successor: Option<(OpenConnection, Instant)>,
 }
 
 impl MemberSearch {
@@ -36,10 +41,15 @@ impl MemberSearch {
         if self.wanted != Some(wanted) {
             *self = Self { wanted: Some(wanted), ..Self::default() };
         }
-        if self.again_at <= now() {
+        if self.is_due() && !addresses.is_empty() {
             self.again_at = now() + ROUND;
-            self.attempts.start(endpoints, addresses);
+            self.attempts.start(endpoints, addresses, STAGGER);
         }
+    }
+
+    /// Whether [`MemberSearch::look_for`] would dial now.
+    pub(super) fn is_due(&self) -> bool {
+        self.again_at <= now()
     }
 
     /// Ends all attempts.
@@ -50,14 +60,28 @@ impl MemberSearch {
     }
 
     /// Waits for a connection to the wanted member.
-    pub(super) async fn found(&mut self) -> OpenConnection {
+    pub(super) async fn found(
+        &mut self,
+        affiliation: impl Fn(&OpenConnection) -> Affiliation,
+    ) -> OpenConnection {
         loop {
-            let Ok(line) = self.attempts.next().await else { continue };
+            if let Some((line, _)) = self.successor.take_if(|(_, until)| *until <= now()) {
+                return line;
+            }
+            let until = self.successor.as_ref().map_or(Instant::NEVER, |(_, until)| *until);
+            let line = tokio::select! {
+                dialled = self.attempts.next() => dialled.ok(),
+                () = sleep_until(until) => None,
+            };
+            let Some(line) = line else { continue };
             let id = line.agreement.hello.id;
-            match self.wanted {
-                Some(Wanted::Leader(leader)) if id != leader => {}
-                Some(Wanted::OtherThan(here)) if id == here => {}
-                _ => return line,
+            match (self.wanted, affiliation(&line)) {
+                (Some(Wanted::Leader(leader)), _) if id != leader => {}
+                (Some(Wanted::OtherThan(here)), _) if id == here => {}
+                (_, Affiliation::Own) => return line,
+                // The present member serves the client, so its cluster has not been replaced.
+                (Some(Wanted::Given), _) | (_, Affiliation::Stranger) => {}
+                (_, Affiliation::Successor) => _ = self.successor.get_or_insert((line, now() + RIVALS_WAIT)),
             }
         }
     }

@@ -162,7 +162,7 @@ impl Driver {
 
     fn status(&self) -> MemberStatus {
         let status = self.replica().status(&self.config.name);
-        let identity = self.with_machine(|machine| machine.state().identity());
+        let identity = self.network.identity.get();
         MemberStatus { cluster: if identity == 0 { status.cluster } else { identity }, ..status }
     }
 

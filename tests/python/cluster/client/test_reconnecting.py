@@ -1,6 +1,7 @@
 """A client finds its cluster again, and never takes another cluster for it."""
 
 import threading
+import time
 
 import pytest
 from ports import free_ports
@@ -46,6 +47,69 @@ def test_a_cluster_keeps_its_identity_and_its_clients_through_a_restart(start):
         identity = client.status().cluster
     with start("data"), client:
         assert (client.kv["color"], client.status().cluster) == (b"red", identity)
+
+
+def test_a_client_takes_the_cluster_to_which_most_addresses_belong(cluster, tmp_path):
+    settings = {"secret": cluster.secret, "timeout": TIMEOUT}
+    with coterie.Member("trial", listen="127.0.0.1:0", data_dir=tmp_path, **settings) as trial:
+        trial.kv["trial"] = ""
+        with coterie.connect(cluster.url.replace("://", f"://{trial.address},"), **settings) as client:
+            assert "trial" not in client.kv
+
+
+def test_a_client_refuses_a_tie_between_two_clusters_and_later_skips_the_other_one(start, tmp_path):
+    [port] = free_ports(1)
+    settings = {"secret": SECRET, "timeout": TIMEOUT}
+    with start("data") as member:
+        url = f"coterie://127.0.0.1:{port},{member.address}"
+        client = coterie.connect(url, **settings)
+        client.kv["color"] = "red"
+        trial = coterie.Member("trial", listen=f"127.0.0.1:{port}", data_dir=tmp_path / "trial", **settings)
+        trial.kv["color"] = "blue"
+        with (
+            pytest.raises(coterie.RequestError, match="names two clusters"),
+            coterie.connect(url, **settings) as new,
+        ):
+            new.kv.get("color")
+    with trial, client:
+
+        def trouble():
+            with pytest.raises(coterie.UnavailableError) as raised:
+                client.kv.get("color", timeout=0.1)
+            return str(raised.value)
+
+        eventually(lambda: f"{trial.address}: another cluster answers there" in trouble())
+        with start("data"):
+            assert client.kv["color"] == b"red"
+
+
+def test_a_watch_from_a_revision_that_the_cluster_has_not_reached_warns(start, caplog):
+    with start("data") as member, coterie.connect(member.url, secret=SECRET, timeout=TIMEOUT) as client:
+        revision = member.kv.put("color", "red")
+        with client.watch("", revision + 1), client.watch("", revision + 1000):
+            eventually(lambda: f"a watch begins at revision {revision + 1000}" in caplog.text)
+    assert caplog.text.count("a watch begins") == 1
+
+
+@pytest.mark.slow
+def test_a_client_of_an_observer_reads_there_fails_over_and_can_change_the_members(start, tmp_path):
+    [port] = free_ports(1)
+    settings = {"secret": SECRET, "timeout": TIMEOUT}
+    options = {"listen": f"127.0.0.1:{port}", "data_dir": tmp_path / "reader", "role": "observer", **settings}
+    with start("data") as leader, coterie.connect(f"coterie://127.0.0.1:{port}", **settings) as client:
+        with coterie.Member("reader", join=leader.url, **options) as observer:
+            observer.wait_for_leader(TIMEOUT)
+            # A client that follows the leader moves within two of its queries, which are 150 ms apart.
+            until = time.monotonic() + 0.4
+            while time.monotonic() < until:
+                revision = leader.kv.put("color", "red")
+                assert client.kv.entry("color").mod_revision == revision
+            assert client.status().name == "reader"
+        assert (client.kv["color"], client.status().name) == (b"red", "a")
+        with coterie.Member("reader", join=leader.url, **options):
+            eventually(lambda: client.status().name == "reader")
+            client.members.promote("reader")
+            assert all(member.vote for member in client.members)
 
 
 @pytest.mark.slow

@@ -1,0 +1,150 @@
+//! Decides from a member's list of the members whether the client should move to another one.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use coterie_core::base::id::NodeId;
+use coterie_core::base::time::Instant;
+use coterie_core::replica::asks::{MemberAnswer, MemberInfo, MemberResult};
+
+use super::NetworkTask;
+use super::dialling::{ROUND, jittered};
+use super::search::Wanted;
+use crate::rpc::Hello;
+use crate::system::{locked, now};
+
+/// The longest pause before the client dials a member again that has had no leader.
+const LEADERLESS_PAUSE_MAX: Duration = Duration::from_secs(10);
+/// The initial and the maximum pause between two attempts to return to an observer.
+const RETURN_PAUSE_MIN: Duration = Duration::from_secs(2);
+const RETURN_PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// A member that the client should move to, and the addresses at which to look for it.
+type Move = (Wanted, Vec<String>);
+
+/// A period in which the client has found no member with a leader.
+pub(super) struct Outage {
+    pub(super) since: Instant,
+    /// For each member that has had no leader, when it may be dialled again. The pauses grow with the outage, so that a
+    /// member without a majority is not kept busy with handshakes.
+    dial_at: BTreeMap<String, Instant>,
+}
+
+/// Which members a client prefers.
+#[derive(Clone, Copy, Default)]
+pub(super) enum Preference {
+    /// It has not reached a member by a given address yet.
+    #[default]
+    Unknown,
+    /// The leader, which serves all requests without forwarding them.
+    Leader,
+    /// The observers at the given addresses, because it was given no others.
+    Observers {
+        /// When the client has left them, or has last tried to return. `None` while it is there.
+        tried_at: Option<Instant>,
+        pause: Duration,
+    },
+}
+
+impl NetworkTask {
+    /// Learns the members from the `reply` of the member at `address`, and returns where the client should move.
+    /// `may_dial` is whether the client would dial the result now.
+    pub(super) fn better_member(
+        &mut self,
+        (address, here): (&str, &Hello),
+        reply: MemberResult,
+        may_dial: bool,
+    ) -> Option<Move> {
+        let Ok(MemberAnswer::Members { leader, members, .. }) = reply else { return None };
+        if self.endpoints.stays {
+            return None;
+        }
+        self.members = members.iter().map(|member| member.id).collect();
+        let known = members.iter().filter(|member| !member.address.is_empty());
+        let addresses: Vec<String> = known.map(|member| member.address.clone()).collect();
+        // On its first start, a member lists no members while it waits for the others. Keep the known addresses in that
+        // case.
+        if !addresses.is_empty() {
+            self.learn_addresses(addresses);
+        }
+        let Some(leader) = leader else {
+            return self.leave_leaderless((address, here), members.is_empty(), may_dial);
+        };
+        self.leaderless = 0;
+        self.outage = None;
+        locked(&self.shared.trouble).leaderless = None;
+        if self.stays_with_observer(address, here.id, &members) {
+            return None;
+        }
+        if let Some(back) = self.return_to_observers() {
+            return Some(back);
+        }
+        let leader = members.into_iter().find(|member| member.id == leader && member.id != here.id)?;
+        (!leader.address.is_empty()).then(|| (Wanted::Leader(leader.id), vec![leader.address]))
+    }
+
+    fn leave_leaderless(
+        &mut self,
+        (address, here): (&str, &Hello),
+        is_forming: bool,
+        may_dial: bool,
+    ) -> Option<Move> {
+        self.leaderless += 1;
+        let missing = if is_forming {
+            "waits for the other members: at the first start all of them must run"
+        } else {
+            "knows of no leader: a majority of the members must run"
+        };
+        locked(&self.shared.trouble).leaderless = Some(format!("{} {missing}", here.address));
+        let time = now();
+        let mut addresses = self.addresses_to_leave(address);
+        let outage = self.outage.get_or_insert_with(|| Outage { since: time, dial_at: BTreeMap::new() });
+        let next = time + jittered(((time - outage.since) / 3).min(LEADERLESS_PAUSE_MAX), &mut self.random);
+        // Behind a load balancer, the same address may lead to another member next time.
+        addresses.retain(|other| {
+            let is_due = outage.dial_at.get(other).is_none_or(|at| *at <= time);
+            is_due && *other != here.address
+        });
+        let dial_at = outage.dial_at.entry(address.to_owned()).or_insert(next);
+        if *dial_at <= time && may_dial && self.leaderless > 1 {
+            *dial_at = next;
+        }
+        // The first report of no leader may mean that an election is in progress. A second report may
+        // mean that the majority has a leader, but this member is cut off from it.
+        (self.leaderless > 1).then_some((Wanted::OtherThan(here.id), addresses))
+    }
+
+    /// Whether the client is at an observer that it was given, and was given no voter.
+    fn stays_with_observer(&mut self, address: &str, here: NodeId, members: &[MemberInfo]) -> bool {
+        let given = &self.endpoints.addresses;
+        if matches!(self.preference, Preference::Leader) || !given.iter().any(|it| it == address) {
+            return false;
+        }
+        let is_given = |member: &&MemberInfo| member.id == here || given.contains(&member.address);
+        let stays =
+            self.members.contains(&here) && members.iter().filter(is_given).all(|it| it.vote.is_none());
+        self.preference = if stays {
+            Preference::Observers { tried_at: None, pause: RETURN_PAUSE_MIN }
+        } else {
+            Preference::Leader
+        };
+        stays
+    }
+
+    /// Looks for the given observers for one round, with growing pauses. They may be down or cut off for long.
+    fn return_to_observers(&mut self) -> Option<Move> {
+        let Preference::Observers { tried_at, pause } = &mut self.preference else { return None };
+        let time = now();
+        let Some(last) = tried_at else {
+            // The client has only just left, so the first pause begins.
+            *tried_at = Some(time);
+            return None;
+        };
+        if *last + *pause <= time {
+            *last = time;
+            *pause = (*pause * 2).min(RETURN_PAUSE_MAX);
+        }
+        let is_trying = *pause > RETURN_PAUSE_MIN && time < *last + ROUND;
+        is_trying.then(|| (Wanted::Given, self.endpoints.addresses.clone()))
+    }
+}
