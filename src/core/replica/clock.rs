@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::LogCommand;
 use crate::base::time::Instant;
-use crate::raft::Term;
+use crate::raft::{Index, Term};
 use crate::state::{CLOCK_SLACK, Milliseconds};
 
 /// The minimum interval between two entries that only let keys expire. Each costs a sync of all disks.
@@ -31,8 +31,8 @@ pub(super) enum LeaderTime {
 pub(super) struct ClockEntries {
     /// The time at which the application's next key expires.
     pub(super) next_deadline: Option<Milliseconds>,
-    /// Whether the application has expired keys that it has not deleted yet.
-    pub(super) has_overdue_keys: bool,
+    /// While the application has overdue keys, the last index of the log when they were noticed or last swept.
+    pub(super) swept_at: Option<Index>,
     written: Option<WrittenTime>,
 }
 

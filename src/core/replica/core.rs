@@ -342,7 +342,9 @@ impl Protocol for Replica {
             ReplicaRequest::Grace { member, grace } => _ = self.leases.graces.insert(member, grace),
             ReplicaRequest::WallClock(since_1970) => self.set_wall_clock(now, since_1970),
             ReplicaRequest::NextDeadline(deadline) => self.clock.next_deadline = deadline,
-            ReplicaRequest::HasOverdueKeys(has_some) => self.clock.has_overdue_keys = has_some,
+            ReplicaRequest::HasOverdueKeys(has_some) => {
+                self.clock.swept_at = has_some.then(|| self.raft.last().index);
+            }
             ReplicaRequest::Screened { token, query, is_overdue } => {
                 self.take_screened(token, query, is_overdue, out);
             }

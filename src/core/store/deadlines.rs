@@ -31,9 +31,12 @@ use super::{
 /// thus take the key for a leased one, as they expect.
 const DEADLINE_MARK: LeaseId = 1 << 62;
 
-/// The number of keys that expire in one revision. It bounds the work of a log entry, the size of an audit line and
-/// that of the events of a revision.
+/// The maximum number of keys that expire in one revision. It bounds the size of an audit line and of the events
+/// of a revision.
 const EXPIRED_AT_ONCE: usize = 4096;
+
+/// The number of overdue keys that one log entry deletes, which takes a few milliseconds.
+const SLICE: usize = 1024;
 
 /// The maximum number of overdue keys that are compared with the range of a query.
 const COMPARED_MAX: usize = 256;
@@ -94,7 +97,11 @@ impl Deadlines {
     }
 
     /// Returns the keys whose deadlines are after `after`, and no later than `until`.
-    fn due_between(&self, after: Milliseconds, until: Milliseconds) -> impl Iterator<Item = &IndexedKey> {
+    pub(super) fn due_between(
+        &self,
+        after: Milliseconds,
+        until: Milliseconds,
+    ) -> impl Iterator<Item = &IndexedKey> {
         self.keys.range((after + 1, 0, 0)..).take_while(move |(deadline, ..)| *deadline <= until)
     }
 
@@ -231,7 +238,7 @@ impl Store {
         let mut last = None;
         for &(deadline, hash, key_id) in self.deadlines.due_between(0, self.deadlines.clock.time()) {
             // Keys that only their ids tell apart belong to the same slice, so that all members delete the same keys.
-            if last.replace((deadline, hash)) != last && slice.len() >= EXPIRED_AT_ONCE {
+            if last.replace((deadline, hash)) != last && slice.len() >= SLICE {
                 break;
             }
             slice.push(key_id);

@@ -19,6 +19,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::order::{KeyId, KeyOrder};
 use super::versions::{KeyBytes, KeyHistory, KeyOrigin, KeyVersion};
+use super::workload::KEYS_MANY;
 use super::{KeyRange, LeaseId, Revision};
 
 /// Limits the work that `changes_by_key` wastes on a range with many keys. It gives up after
@@ -47,6 +48,8 @@ pub(super) struct StoreHistory {
     /// The revision up to which history was compacted, or 0 if it was never compacted. Earlier revisions
     /// cannot be read.
     pub(super) compacted: Revision,
+    /// The latest revision that has changed very many keys, since this store was created or loaded.
+    pub(super) large_revision: Revision,
     slots: Vec<KeyHistory>,
     free: Vec<KeyId>,
     /// Maps a key to its slot. Most commands name a single key, and this saves them a search in `keys`.
@@ -209,9 +212,21 @@ impl StoreHistory {
             // Snapshots do not store the order of a revision's changes. Sort the changes by key, so that their order
             // is the same on every member and after a restart.
             self.sort(key_ids);
+            if key_ids.len() >= KEYS_MANY {
+                self.large_revision = revision;
+            }
         }
         self.log.extend(key_ids.iter().map(|&key_id| KeyChange { revision, key_id }));
         self.revision = revision;
+    }
+
+    /// Returns the number of changes that history has, up to and including a revision.
+    pub(super) fn changes_through(&self, revision: Revision) -> usize {
+        if revision >= self.revision {
+            self.log.len()
+        } else {
+            self.log.partition_point(|change| change.revision <= revision)
+        }
     }
 
     /// Sorts ids in the order of their keys.
@@ -225,7 +240,7 @@ impl StoreHistory {
         self.compacted = revision;
         // A change at or before `revision` makes the earlier versions of its key unreadable. Other keys are
         // unaffected, so the cost is proportional to the number of changes, not to the size of the store.
-        let within = self.log.partition_point(|change| change.revision <= revision);
+        let within = self.changes_through(revision);
         for at in 0..within {
             let KeyChange { revision: changed, key_id } = self.log[at];
             let is_before = |first: &KeyVersion| first.mod_revision < changed;

@@ -929,6 +929,11 @@ impl StoreCommand {
         }
     }
 
+    /// Returns whether an encoded command is a deletion, a transaction, a revocation or a compaction. Reads only its tag.
+    pub(super) const fn may_touch_many_keys(command: &[u8]) -> bool {
+        matches!(command, [2 | 3 | 6 | 8, ..])
+    }
+
     /// Returns whether an encoded command queues for a lock. Reads only the command's tag.
     pub const fn is_acquire(command: &[u8]) -> bool {
         matches!(command, [9 | 12, ..])

@@ -73,6 +73,7 @@ mod snapshot;
 mod versions;
 mod watches;
 mod work;
+mod workload;
 
 /// The encoding version of commands, queries and answers. These messages are stored in logs and pass through
 /// members that run other releases. So new tags may be added, but nothing else may change. The frames and

@@ -102,6 +102,11 @@ impl WaitingWatches {
         self.waiting.is_empty()
     }
 
+    /// Returns the first revision that may have an event for a watch, if the watch is ready.
+    pub(super) fn ready_from(&self, token: WatchToken) -> Option<Revision> {
+        self.ready.get(&token).copied()
+    }
+
     /// Marks the watches of a changed key as ready.
     pub(super) fn changed(&mut self, key: &[u8], revision: Revision) {
         let mut concerned: Vec<WatchToken> = Vec::new();
@@ -221,7 +226,7 @@ impl Store {
 
     /// Answers a woken watch. Returns `None` if the watch was removed, or if it has no events and keeps waiting.
     pub fn answer_watch(&mut self, token: WatchToken) -> Option<StoreAnswer> {
-        let from = *self.watches.ready.get(&token)?;
+        let from = self.watches.ready_from(token)?;
         let (watch, user) = self.watches.remove(token)?;
         let answer = self.query_events(&watch, user, from);
         if matches!(&answer.reply, CommandOutcome::Events { events, .. } if events.is_empty()) {

@@ -1,6 +1,7 @@
 //! The driver: passes inputs to the replica and performs the effects that the replica asks for, in order.
 
 mod asks;
+mod background;
 mod callers;
 mod closing;
 mod forming;
@@ -32,6 +33,7 @@ use crossbeam_channel::Sender;
 use tokio::net::TcpListener;
 use tokio::task::spawn_local;
 
+use self::background::BackgroundJob;
 use self::callers::{HeldRequests, HoldReason};
 use self::closing::ClosingStage;
 use self::outages::OutageWatch;
@@ -107,7 +109,8 @@ pub(super) struct MemberWork {
     /// The identity of callers in this process.
     own_caller: Caller,
     /// Requests that the member cannot handle yet, indexed by their [`HoldReason`].
-    held: [HeldRequests; 2],
+    held: [HeldRequests; 3],
+    background: BackgroundJob,
     /// Whether the member has caught up with a majority since its start. If certificates and roles are both
     /// in use, this flag is reset whenever the member has no leader.
     has_caught_up: bool,
@@ -171,13 +174,18 @@ impl Driver {
             self.advance_watches();
             self.run_effects();
             // Retry the held requests, because the member may now know the current access roles or semantics version.
-            if self.release(HoldReason::Roles) | self.release(HoldReason::Semantics) {
+            if self.release(HoldReason::Roles)
+                | self.release(HoldReason::Semantics)
+                | self.release(HoldReason::Store)
+            {
                 self.run_effects();
             }
-            if self.work.audit_at.is_some_and(|at| at <= self.work.now) {
-                self.write_audit();
+            if !self.work.background.has_store() {
+                if self.work.audit_at.is_some_and(|at| at <= self.work.now) {
+                    self.write_audit();
+                }
+                self.write_snapshot();
             }
-            self.write_snapshot();
             self.check_disk_space();
             self.go_on_closing();
             self.note_round();
@@ -201,8 +209,11 @@ impl Driver {
     fn next_alarm(&self) -> Instant {
         let MemberWork { reads, closing, held, audit_at, .. } = &self.work;
         let closing = closing.as_ref().map(ClosingStage::next);
-        let optional = [closing, held[0].until, held[1].until, *audit_at, self.next_pause_check()];
-        optional.into_iter().flatten().fold(self.executor.next_alarm().min(reads.next_alarm()), Instant::min)
+        let of_store = (!self.work.background.has_store())
+            .then(|| reads.next_alarm().min(audit_at.unwrap_or(Instant::NEVER)));
+        let optional =
+            [closing, held[0].until, held[1].until, held[2].until, of_store, self.next_pause_check()];
+        optional.into_iter().flatten().fold(self.executor.next_alarm(), Instant::min)
     }
 
     fn begin(&mut self, random: Random, records: Vec<RaftRecord>) {
@@ -267,6 +278,7 @@ impl Driver {
             },
             MemberInput::Snapshots(Ok(request)) => self.ask([ReplicaRequest::Raft(request)]),
             MemberInput::Snapshots(Err(failure)) => self.fail(failure),
+            MemberInput::JobEnded => self.end_background_job(),
             MemberInput::TooNew(snapshot, to) => self.warn_too_new(snapshot, to),
             MemberInput::Gone { connection, has_exited } => self.lose_client(connection, has_exited),
             MemberInput::Partition(peer) => self.network.cut(&peer),
@@ -291,7 +303,7 @@ impl Driver {
                 break;
             }
         }
-        if self.work.reads.has_work() {
+        if self.work.reads.has_work() && !self.work.background.has_store() {
             // Handle the remaining reads in the next round, even if no input arrives.
             self.shared.inbox.wake();
         }
@@ -444,6 +456,7 @@ impl Driver {
         // Withdraw the leader's lease. Other threads can still reach the store after the member has ended,
         // and the lease would let them read it.
         self.shared.lease.publish(None, 0);
+        self.work.background.join();
         if self.work.killed || self.work.failure.is_some() {
             self.network.reset();
         }
@@ -475,8 +488,15 @@ impl Driver {
 /// Methods that manage the store, its snapshots, and the state that other threads read.
 impl Driver {
     fn notify(&mut self, event: ReplicaEvent) {
+        let Some(event) = self.work.background.defer(event) else { return };
         let event = match event {
             ReplicaEvent::Raft(event) => event,
+            ReplicaEvent::Apply { ref entries, .. }
+                if self.with_machine(|it| it.state().is_slow_to_apply(entries)) =>
+            {
+                let complete = |driver: &mut Self, asked| driver.change_store(|_| asked);
+                return self.in_background(|machine| machine.hear(event), complete);
+            }
             ReplicaEvent::Query { token, query } => return self.take_query(token, query),
             event => return self.change_store(|machine| machine.hear(event)),
         };

@@ -65,6 +65,8 @@ pub(super) enum MemberInput {
     Change(RequestSource, Result<RaftRequest, String>),
     /// A job of the snapshot thread is done or has failed.
     Snapshots(Result<RaftRequest, MemberFailure>),
+    /// The job that had the store on another thread has ended.
+    JobEnded,
     /// A member needs this snapshot but cannot read its version.
     TooNew(SnapshotId, NodeId),
     /// A client's connection has ended. Unless `has_exited` is true, the client may still be running.

@@ -10,7 +10,7 @@ use coterie_core::store::{
 use super::{MEMBERS, Members};
 use crate::helpers::{bytes, ms};
 
-const SLICE: u64 = 4_096;
+const SLICE: u64 = 1_024;
 const KEYS: u64 = 2 * SLICE + 128;
 
 fn key(number: u64) -> Bytes {

@@ -20,6 +20,9 @@ const COMPARE_EVERY: Duration = Duration::from_secs(1);
 /// A member whose wall clock moves by this much asks the voters at once, because their clocks may have moved, too.
 const JUMP_MIN: Duration = Duration::from_millis(100);
 
+/// The leader sweeps one more slice for this many entries, so that clients cannot set keys faster than they expire.
+const ENTRIES_PER_SWEEP: u64 = 512;
+
 /// Comparing clocks.
 impl Replica {
     /// Returns the time since 1970 on which most voters' wall clocks agree, if this member knows it.
@@ -148,12 +151,17 @@ impl Replica {
         Some(LogCommand::Identify(mix(self.id().0 ^ self.time.best(now)?) | 1))
     }
 
-    /// Proposes to delete the next slice of overdue keys. One such entry is under way at a time, so that the commands
-    /// of clients get in between.
+    /// Proposes to delete the next slice of overdue keys once the previous one is gone, so that the commands of clients
+    /// get in between.
     #[inline]
     pub(super) fn propose_sweep(&mut self) {
-        if self.clock.has_overdue_keys && self.answers.own == 0 && self.led_term().is_some() {
-            self.propose_own(&LogCommand::Sweep);
+        let Some(swept_at) = self.clock.swept_at.filter(|_| self.answers.own == 0) else { return };
+        let last = self.raft.last().index;
+        self.clock.swept_at = Some(last);
+        if self.led_term().is_some() {
+            for _ in 0..=last.saturating_sub(swept_at) / ENTRIES_PER_SWEEP {
+                self.propose_own(&LogCommand::Sweep);
+            }
         }
     }
 

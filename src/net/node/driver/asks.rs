@@ -43,6 +43,9 @@ impl Driver {
         {
             self.work.abandoned.extend(locked(&connection.watches).remove(&watch));
         }
+        if self.must_await_store(&ask) {
+            return self.hold(HoldReason::Store, (asker, deadline, ask));
+        }
         if self.must_await_roles(&asker, &ask) {
             return self.hold(HoldReason::Roles, (asker, deadline, ask));
         }

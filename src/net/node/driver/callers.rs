@@ -35,6 +35,8 @@ pub(super) enum HoldReason {
     Semantics,
     /// See [`Driver::must_await_roles`].
     Roles,
+    /// See [`Driver::must_await_store`].
+    Store,
 }
 
 const HELD_BYTES_MAX: usize = 64 << 20;
@@ -223,6 +225,14 @@ impl Driver {
         }
     }
 
+    /// Returns whether a request must wait for the job that has the store. Clients still learn that the member is alive.
+    #[inline]
+    pub(super) fn must_await_store(&self, ask: &MemberRequest) -> bool {
+        let held = &self.work.held[HoldReason::Store as usize];
+        (self.work.background.has_store() || !held.requests.is_empty())
+            && !matches!(ask, MemberRequest::Members | MemberRequest::Status)
+    }
+
     /// Holds a request until [`Driver::release`] retries it, or refuses it if too many are held.
     pub(super) fn hold(&mut self, reason: HoldReason, (asker, deadline, ask): HeldRequest) {
         let held = &mut self.work.held[reason as usize];
@@ -242,6 +252,7 @@ impl Driver {
         let is_settled = match reason {
             HoldReason::Semantics => self.knows_semantics() && !self.awaits_quota(),
             HoldReason::Roles => self.work.has_caught_up,
+            HoldReason::Store => !self.work.background.has_store(),
         };
         if !is_settled && now < until {
             return false;

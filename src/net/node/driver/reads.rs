@@ -75,6 +75,8 @@ enum ReadJob {
     Events,
     /// Report the current revision to a watch that has no events.
     Progress,
+    /// Send an answer that was built in the background.
+    Built(Box<StoreAnswer>),
     /// Send the next piece of an answer.
     Pieces(Box<UnsentEvents>),
 }
@@ -138,6 +140,9 @@ impl Driver {
     /// Periodically advances idle watches to the current revision, so that they have little to catch up on
     /// when their clients reconnect.
     pub(super) fn advance_watches(&mut self) {
+        if self.work.background.has_store() {
+            return;
+        }
         let now = self.work.now;
         if self.work.reads.lagging.is_empty() && self.work.reads.progress_at <= now {
             self.work.reads.progress_at = now + PROGRESS_EVERY;
@@ -172,6 +177,9 @@ impl Driver {
 
     /// Puts the watches that may have events into their lanes.
     pub(super) fn queue_woken_watches(&mut self) {
+        if self.work.background.has_store() {
+            return;
+        }
         for token in self.with_machine(|machine| machine.state_mut().take_woken_watches()) {
             self.queue_read(token, ReadJob::Events);
         }
@@ -185,6 +193,7 @@ impl Driver {
         let mut has_served = false;
         while passed_over < self.work.reads.turns.len()
             && bytes < PASS_BYTES
+            && !self.work.background.has_store()
             && !(has_served && until <= clock::now())
         {
             let reads = &mut self.work.reads;
@@ -235,6 +244,18 @@ impl Driver {
         let answer = match job {
             ReadJob::Query(query) => return self.run_query(token, query),
             ReadJob::Pieces(unsent) => return self.send_piece(lane, token, unsent),
+            ReadJob::Built(answer) => Some(*answer),
+            ReadJob::Events if self.with_machine(|machine| machine.state().is_slow_to_answer(token)) => {
+                self.in_background(
+                    move |machine| machine.state_mut().answer_watch(token),
+                    move |driver, answer| {
+                        if let Some(answer) = answer {
+                            driver.queue_read(token, ReadJob::Built(Box::new(answer)));
+                        }
+                    },
+                );
+                None
+            }
             ReadJob::Events => self.with_machine(|machine| machine.state_mut().answer_watch(token)),
             ReadJob::Progress => self.with_machine(|machine| machine.state_mut().advance_watch(token)),
         };
