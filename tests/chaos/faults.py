@@ -1,4 +1,4 @@
-"""Faults of processes, networks and disks. Each is a context, and everything works again when it ends."""
+"""Faults of processes, clocks, networks and disks. Each is a context, and everything works again when it ends."""
 
 from __future__ import annotations
 
@@ -49,6 +49,7 @@ class Faults:
             "end in order": self.end_in_order,
             "fork, then kill": self.fork,
             "transfer": self.transfer,
+            "wrong clock": self.wrong_clock,
             "isolate": self.isolate,
             "split": self.split,
             "one way": self.one_way,
@@ -176,6 +177,21 @@ class Faults:
             with contextlib.suppress(TimeoutError):
                 leader.ask(f"transfer {other.name}")
         yield 0.1
+
+    @contextlib.contextmanager
+    def wrong_clock(self) -> Iterator[float]:
+        """Set a member's wall clock wrong, and let that member lead."""
+        leader = self._group.leader()
+        can_transfer = leader is not None and leader.name in self._free
+        victims = self._victims(1)
+        for machine in victims:
+            machine.clock_file.write_text(str(self._random.choice([-7200, -5, 5, 7200])))
+            if leader is not None and can_transfer and leader is not machine:
+                with contextlib.suppress(TimeoutError):
+                    leader.ask(f"transfer {machine.name}")
+        yield self._random.uniform(0.5, 2.0)
+        for machine in victims:
+            machine.clock_file.unlink()
 
     # The network
 

@@ -27,6 +27,7 @@ from records import Records
 from workload import Plan
 
 PROGRAM = Path(__file__).with_name("program.py")
+FAULTY_MACHINE = Path(__file__).parents[1] / "python/cluster/operations/faulty_machine.c"
 # Seconds to wait for an answer of a process, because the machine may be busy.
 TIMEOUT = 30.0
 
@@ -57,6 +58,11 @@ class Machine:
     @property
     def directory(self) -> Path:
         return self._group.directory / self.name
+
+    @property
+    def clock_file(self) -> Path:
+        """The file with the seconds by which the wall clock is ahead, if the process has `with_faulty_clocks`."""
+        return self._group.directory / f"{self.name}.faults" / "clock"
 
     def start(self) -> None:
         """Start the process, without waiting until it is up."""
@@ -355,6 +361,19 @@ class Group:
         for machine in self.machines:
             machine.bury()
         self.proxy.close()
+
+
+def with_faulty_clocks(directory: Path, members: int) -> dict[str, dict[str, str]]:
+    """Return the environments in which the members of a `Group` obey their `Machine.clock_file`."""
+    library = directory / "faulty_machine.so"
+    subprocess.run(
+        [shutil.which("cc") or "cc", "-shared", "-fPIC", "-o", library, FAULTY_MACHINE, "-ldl"], check=True
+    )
+    environments = {}
+    for number in range(members):
+        (faults := directory / f"n{number}.faults").mkdir()
+        environments[f"n{number}"] = {"LD_PRELOAD": str(library), "FAULTY_MACHINE": str(faults)}
+    return environments
 
 
 def _certificates(directory: Path) -> tuple[str, str, str]:

@@ -1,4 +1,4 @@
-"""Members keep their promises, whatever faults hit their processes, networks and disks.
+"""Members keep their promises, whatever faults hit their processes, clocks, networks and disks.
 
 The seed is printed, and ``COTERIE_CHAOS_SEED`` sets it. ``COTERIE_CHAOS_SECONDS`` sets the duration,
 ``COTERIE_CHAOS_FAULTS`` the kinds of faults (``kill;pause``), and ``COTERIE_CHAOS_FEATURES`` the features
@@ -25,7 +25,7 @@ import pytest
 
 from faults import Faults, small_disk
 from judgement import Judgement, await_watches, judge, kept_below_log
-from machines import Group
+from machines import Group, with_faulty_clocks
 from operations import archived
 from proxy import CLIENT, Link
 from workload import Plan
@@ -35,6 +35,8 @@ SEED = int(os.environ.get("COTERIE_CHAOS_SEED") or secrets.randbelow(1 << 32))
 # Optional features. Each run has some of them. "operations" are roles, audit files and an archive.
 FEATURES = ("grace", "read lease", "tls", "operations")
 READ_LEASE = 0.03
+# Seconds by which a minority of wrong clocks may move a deadline.
+CLOCK_BOUND = 2.0
 # New journal files and snapshots come every few seconds, so that crashes hit those moments, too.
 # No member lives long enough to discard history by its age, so in a long run the quota has to bound the snapshots.
 SETTINGS = {"segment_bytes": 1 << 20, "snapshot_entries": 500, "history": 60.0, "quota": 160 << 20}
@@ -63,6 +65,7 @@ def test_no_fault_causes_a_lost_write_a_stale_read_or_two_lock_holders(
             settings=settings,
             certificates="tls" in features,
             operations="operations" in features,
+            environments=with_faulty_clocks(tmp_path, 5),
         )
         try:
             group.start()
@@ -192,16 +195,33 @@ def run(group: Group, seconds: float, disk: str | None) -> tuple[Faults, Judgeme
     only = os.environ.get("COTERIE_CHAOS_FAULTS", "")
     faults = Faults(group, group.seed, small_disk=disk, only=only)
     group.write()
+    with group.connect() as client:
+        client.kv.put("session", "", ttl=seconds + 3600)
     until = time.monotonic() + seconds
     try:
         while time.monotonic() < until:
-            faults.round()
+            before = deadline_bounds(group)
+            begun = time.monotonic()
+            names = faults.round()
             group.check()
             group.write()
+            # Members that have all restarted may not agree on the time at once.
+            delay = time.monotonic() - begun if "kill all" in names else 0.0
+            after = deadline_bounds(group)
+            assert after[1] >= before[0] - CLOCK_BOUND, f"a key expires earlier after {names}"
+            assert after[0] <= before[1] + CLOCK_BOUND + delay, f"a key expires later after {names}"
     except Exception as error:
         error.add_note(f"COTERIE_CHAOS_SEED={group.seed}, after {dict(faults.counts)}")
         raise
     return faults, end(group)
+
+
+def deadline_bounds(group: Group) -> tuple[float, float]:
+    """Return the earliest and the latest monotonic time at which the key "session" may expire."""
+    with group.connect() as client:
+        asked = time.monotonic()
+        left = client.kv.ttl("session") or 0.0
+        return asked + left, time.monotonic() + left
 
 
 def end(group: Group) -> Judgement:
