@@ -147,7 +147,8 @@ impl Plain {
         if self.semantics < 8 {
             return;
         }
-        if now + self.lead + 500 < self.time {
+        let slack = if self.semantics < 9 { 500 } else { 2_000 };
+        if now + self.lead + slack < self.time {
             self.lead = self.time - now;
         }
         let is_first = self.time == 0;
@@ -182,6 +183,7 @@ impl Plain {
                 Ok(CommandOutcome::Leases(self.leases.keys().take(fit).copied().collect()))
             }
             StoreQuery::Watch(watch) => self.watch_answer(watch),
+            StoreQuery::ClockLead => Ok(CommandOutcome::ClockLead(self.lead)),
             StoreQuery::Identity => Ok(CommandOutcome::Identity(0)),
             // The model cannot know the digest of the store.
             StoreQuery::Status => Err(StoreRefusal::Malformed),

@@ -23,8 +23,8 @@ use coterie_core::base::id::NodeId;
 use coterie_core::base::time::Instant;
 use coterie_core::replica::asks::{MemberChange, MemberRequest};
 use coterie_core::store::{
-    Compare, ComparedValue, Comparison, EntryField, ItemRequest, KeyRange, LeaseId, LeaseTerms, Put,
-    PutLease, QueuePurpose, RangeQuery, ReadAt, Revision, Sort, SortDirection, StoreAnswer, StoreCommand,
+    Compare, ComparedValue, Comparison, EntryField, ItemRequest, KeyRange, LeaseId, Put, PutLease,
+    QueuePurpose, RangeQuery, ReadAt, Revision, Sort, SortDirection, StoreAnswer, StoreCommand,
     StoreOperation, StoreQuery,
 };
 use coterie_macros::shielded;
@@ -359,8 +359,11 @@ impl ClientCore {
         ttl: f64,
         how: CallMode<'_>,
     ) -> PyResult<Py<PyAny>> {
-        let put = Put { lease: convert::expiry(Some(ttl)), ..Put::new(text(key)?, bytes(value)?) };
-        self.command(how, &StoreCommand::Put(put), convert::revision)
+        let client = self.usable()?;
+        let put = Put::new(text(key)?, bytes(value)?);
+        call(how.py, Some(client), how.to, convert::revision, |waiter| {
+            client.put_expiring(put, duration(ttl), how.timeout, |answer| waiter.finish(answer));
+        })
     }
 
     /// Return the seconds until a key expires: infinity if it never does, and None if it does not exist.
@@ -518,6 +521,14 @@ impl ClientCore {
         self.query(how, &StoreQuery::Status, convert::status)
     }
 
+    /// Return the milliseconds by which the time of the log is ahead of the members' wall clocks.
+    fn clock_lead(&self, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
+        let client = self.usable()?;
+        call(how.py, Some(client), how.to, convert::plain, |waiter| {
+            client.clock_lead(how.timeout, |lead| waiter.finish(lead));
+        })
+    }
+
     /// Return the status of the member to which this client is connected.
     fn member_status(&self, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
         self.ask(how, MemberRequest::Status)
@@ -571,12 +582,6 @@ impl ClientCore {
         self.command(how, &StoreCommand::Disarm, convert::nothing)
     }
 
-    /// Create a lease that is neither renewed automatically nor tied to a connection, and return its id.
-    fn grant(&self, ttl: f64, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
-        let grant = StoreCommand::Grant { lease: 0, ttl: duration(ttl), home: LeaseTerms::NO_HOLDER };
-        self.command(how, &grant, convert::lease)
-    }
-
     /// End a lease, and release everything that depends on it.
     fn revoke(&self, lease: LeaseId, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
         self.command(how, &StoreCommand::Revoke { lease }, convert::nothing)
@@ -621,7 +626,9 @@ impl ClientCore {
         let until = deadline(wait.filter(|wait| *wait > 0.0));
         let (mut blocked, waiter) = BlockedCall::new();
         let under_way = client.acquire(acquire, |held| waiter.finish(held));
-        convert::held(py, blocked.wait_or_cancel(py, client, until, || under_way.cancel())?.flatten())
+        // A wait that ends early was interrupted by a signal.
+        let end_wait = || if client::now() < until { under_way.cancel() } else { under_way.time_out() };
+        convert::held(py, blocked.wait_or_cancel(py, client, until, end_wait)?.flatten())
     }
 
     /// Watch keys, starting at a given revision or at the current one.
@@ -646,7 +653,9 @@ impl ClientCore {
     fn backup(&self, py: Python<'_>, path: PathBuf, timeout: f64) -> PyResult<(Revision, u64, u64)> {
         let client = self.usable()?;
         let failed = |error: std::io::Error| errors::unwritable(py, &path, &error);
-        let mut writer = BackupWriter::create(&path).map_err(failed)?;
+        let start = |waiter: CallWaiter<_>| client.clock_lead(duration(timeout), |lead| waiter.finish(lead));
+        let clock_lead = call_blocking(py, None, start)?.map_err(|failure| errors::failure(py, &failure))?;
+        let mut writer = BackupWriter::create(&path, clock_lead).map_err(failed)?;
         loop {
             let query = writer.query();
             let start =

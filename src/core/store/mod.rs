@@ -61,6 +61,7 @@ mod history;
 mod leases;
 mod limits;
 mod locks;
+mod log_clock;
 mod machine;
 mod messages;
 mod order;
@@ -72,6 +73,7 @@ mod snapshot;
 mod versions;
 mod watches;
 mod work;
+mod workload;
 
 /// The encoding version of commands, queries and answers. These messages are stored in logs and pass through
 /// members that run other releases. So new tags may be added, but nothing else may change. The frames and
@@ -111,6 +113,6 @@ pub use roles::{ROLES_KEY, Right};
 pub use snapshot::PinnedSnapshot;
 
 pub use crate::state::{
-    DEADLINES_FROM, Deferrable, HistoryExcess, LOGGED_QUOTA_FROM, LeaseChange, LeaseId, LeaseTerms,
-    Milliseconds, Revision, SEMANTICS,
+    AGREED_TIME_FROM, DEADLINES_FROM, Deferrable, HistoryExcess, LOGGED_QUOTA_FROM, LeaseChange, LeaseId,
+    LeaseTerms, Milliseconds, Revision, SEMANTICS,
 };

@@ -13,10 +13,11 @@ use coterie_core::base::time::Instant;
 use coterie_core::replica::Consistency;
 use coterie_core::replica::asks::MemberResult;
 use coterie_core::store::{
-    CommandOutcome, KeyEvent, KeyRange, Revision, StoreAnswer, StoreQuery, StoreRefusal, WatchQuery,
+    CommandOutcome, KeyEvent, KeyRange, Revision, StoreAnswer, StoreQuery, WatchQuery,
 };
 
 use super::calls::{CallHandler, CallResult, ClientInner};
+use super::compat::is_unsupported;
 use super::{Client, ClientFailure, OnDone};
 use crate::system::locked;
 
@@ -88,11 +89,29 @@ impl Client {
         let progress = Mutex::new(WatchState { next: from, ..WatchState::default() });
         let watcher = Arc::new(Watcher { inner, query, number, progress });
         watcher.ask_if_idle();
+        // A simulated cluster is never restored, and its seeds depend on the number of requests.
+        if let Some(from) = from.filter(|from| *from > self.inner.seen() + 1 && !self.is_simulated()) {
+            watcher.warn_if_ahead(from);
+        }
         watcher
     }
 }
 
 impl Watcher {
+    /// Logs a warning if the cluster has not reached the revision before `from`. The caller may have saved it with
+    /// another cluster, or before a rollback.
+    fn warn_if_ahead(&self, from: Revision) {
+        let present = StoreQuery::Watch(WatchQuery { from: 0, wait: false, ..self.query.clone() });
+        self.inner.query(&present, Consistency::Lease, self.inner.now() + POLL, move |answer| {
+            if let Some(revision) = answer.ok().map(|answer| answer.revision).filter(|it| it + 1 < from) {
+                tracing::warn!(
+                    "a watch begins at revision {from}, but the cluster is only at revision {revision}, so the watch \
+                     skips the changes until then. If that revision is of another cluster, read the keys anew"
+                );
+            }
+        });
+    }
+
     /// Returns the client that the watch belongs to.
     pub fn client(&self) -> Client {
         Client { inner: Arc::clone(&self.inner) }
@@ -219,7 +238,7 @@ impl Watcher {
         self.inner.query(&StoreQuery::Watch(watch), consistency, deadline, move |answer| {
             let Some(this) = this.upgrade() else { return };
             // Even Coterie's first release supports requests with `places` set. If one is refused, the error is real.
-            if is_unknown(&answer) && !places {
+            if is_unsupported(&answer) && !places {
                 this.inner.assume_first_release();
                 this.ask(wait);
             } else if let Some(wait) = this.answered(wait, answer) {
@@ -248,7 +267,7 @@ impl Watcher {
                 }
                 *events = std::mem::take(&mut pieces);
             }
-            if is_unknown(&answer) {
+            if is_unsupported(&answer) {
                 this.inner.assume_first_release();
                 this.ask(true);
                 return false;
@@ -324,11 +343,6 @@ impl Drop for Watcher {
     fn drop(&mut self) {
         self.inner.transport.unwatch(self.number);
     }
-}
-
-/// Whether the answer says that the request is unknown, which means that the member runs Coterie's first release.
-const fn is_unknown(answer: &CallResult) -> bool {
-    matches!(answer, Err(ClientFailure::Refused(StoreRefusal::Malformed) | ClientFailure::Rejected(_)))
 }
 
 impl WatchState {

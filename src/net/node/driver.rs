@@ -1,6 +1,7 @@
 //! The driver: passes inputs to the replica and performs the effects that the replica asks for, in order.
 
 mod asks;
+mod background;
 mod callers;
 mod closing;
 mod forming;
@@ -8,6 +9,7 @@ mod outages;
 mod quota;
 mod reads;
 mod report;
+mod wall_clock;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -31,12 +33,14 @@ use crossbeam_channel::Sender;
 use tokio::net::TcpListener;
 use tokio::task::spawn_local;
 
+use self::background::BackgroundJob;
 use self::callers::{HeldRequests, HoldReason};
 use self::closing::ClosingStage;
 use self::outages::OutageWatch;
 use self::quota::QuotaState;
 use self::reads::ReadLanes;
 use self::report::Observations;
+use self::wall_clock::WallClockState;
 use super::clients::ServedConnection;
 use super::clock::{self, ThreadAlarm};
 use super::directory::{DataDirectory, MemberIdentity};
@@ -49,7 +53,7 @@ use super::shared::{MemberPart, MemberShared, Running};
 use super::snapshots::{self, SnapshotJob};
 use super::{Config, MemberFailure};
 use crate::rpc::{Hello, Priority};
-use crate::system::{WallClockWatch, locked};
+use crate::system::locked;
 
 /// The state of a member's thread.
 pub(super) struct Driver {
@@ -105,14 +109,15 @@ pub(super) struct MemberWork {
     /// The identity of callers in this process.
     own_caller: Caller,
     /// Requests that the member cannot handle yet, indexed by their [`HoldReason`].
-    held: [HeldRequests; 2],
+    held: [HeldRequests; 3],
+    background: BackgroundJob,
     /// Whether the member has caught up with a majority since its start. If certificates and roles are both
     /// in use, this flag is reset whenever the member has no leader.
     has_caught_up: bool,
     /// The pending read, if any, whose answer tells the member that it has caught up.
     roles_probe: Option<RequestId>,
     outages: OutageWatch,
-    wall_clock: WallClockWatch,
+    wall_clock: WallClockState,
     observations: Observations,
     quota: QuotaState,
     /// The time at which to write the pending lines of the audit trail.
@@ -169,16 +174,22 @@ impl Driver {
             self.advance_watches();
             self.run_effects();
             // Retry the held requests, because the member may now know the current access roles or semantics version.
-            if self.release(HoldReason::Roles) | self.release(HoldReason::Semantics) {
+            if self.release(HoldReason::Roles)
+                | self.release(HoldReason::Semantics)
+                | self.release(HoldReason::Store)
+            {
                 self.run_effects();
             }
-            if self.work.audit_at.is_some_and(|at| at <= self.work.now) {
-                self.write_audit();
+            if !self.work.background.has_store() {
+                if self.work.audit_at.is_some_and(|at| at <= self.work.now) {
+                    self.write_audit();
+                }
+                self.write_snapshot();
             }
-            self.write_snapshot();
             self.check_disk_space();
             self.go_on_closing();
             self.note_round();
+            self.check_wall_clock();
             self.publish();
             // Let the network tasks send the queued messages before the next round. Do this after `publish`, because
             // some messages are safe to send only after other threads can see the new state of the leader's lease.
@@ -198,8 +209,11 @@ impl Driver {
     fn next_alarm(&self) -> Instant {
         let MemberWork { reads, closing, held, audit_at, .. } = &self.work;
         let closing = closing.as_ref().map(ClosingStage::next);
-        let optional = [closing, held[0].until, held[1].until, *audit_at, self.next_pause_check()];
-        optional.into_iter().flatten().fold(self.executor.next_alarm().min(reads.next_alarm()), Instant::min)
+        let of_store = (!self.work.background.has_store())
+            .then(|| reads.next_alarm().min(audit_at.unwrap_or(Instant::NEVER)));
+        let optional =
+            [closing, held[0].until, held[1].until, held[2].until, of_store, self.next_pause_check()];
+        optional.into_iter().flatten().fold(self.executor.next_alarm(), Instant::min)
     }
 
     fn begin(&mut self, random: Random, records: Vec<RaftRecord>) {
@@ -217,16 +231,6 @@ impl Driver {
         self.begin_forming();
         self.publish();
         self.start_sync();
-    }
-
-    fn follow_wall_clock(&mut self) {
-        if let Some(since_1970) = self.work.wall_clock.read_if_moved(self.work.now) {
-            self.executor.request(
-                self.work.now,
-                RequestId(INTERNAL_REQUEST),
-                ReplicaRequest::WallClock(since_1970),
-            );
-        }
     }
 
     fn take(&mut self, input: MemberInput) {
@@ -274,6 +278,7 @@ impl Driver {
             },
             MemberInput::Snapshots(Ok(request)) => self.ask([ReplicaRequest::Raft(request)]),
             MemberInput::Snapshots(Err(failure)) => self.fail(failure),
+            MemberInput::JobEnded => self.end_background_job(),
             MemberInput::TooNew(snapshot, to) => self.warn_too_new(snapshot, to),
             MemberInput::Gone { connection, has_exited } => self.lose_client(connection, has_exited),
             MemberInput::Partition(peer) => self.network.cut(&peer),
@@ -298,7 +303,7 @@ impl Driver {
                 break;
             }
         }
-        if self.work.reads.has_work() {
+        if self.work.reads.has_work() && !self.work.background.has_store() {
             // Handle the remaining reads in the next round, even if no input arrives.
             self.shared.inbox.wake();
         }
@@ -451,6 +456,7 @@ impl Driver {
         // Withdraw the leader's lease. Other threads can still reach the store after the member has ended,
         // and the lease would let them read it.
         self.shared.lease.publish(None, 0);
+        self.work.background.join();
         if self.work.killed || self.work.failure.is_some() {
             self.network.reset();
         }
@@ -482,8 +488,15 @@ impl Driver {
 /// Methods that manage the store, its snapshots, and the state that other threads read.
 impl Driver {
     fn notify(&mut self, event: ReplicaEvent) {
+        let Some(event) = self.work.background.defer(event) else { return };
         let event = match event {
             ReplicaEvent::Raft(event) => event,
+            ReplicaEvent::Apply { ref entries, .. }
+                if self.with_machine(|it| it.state().is_slow_to_apply(entries)) =>
+            {
+                let complete = |driver: &mut Self, asked| driver.change_store(|_| asked);
+                return self.in_background(|machine| machine.hear(event), complete);
+            }
             ReplicaEvent::Query { token, query } => return self.take_query(token, query),
             event => return self.change_store(|machine| machine.hear(event)),
         };
@@ -559,6 +572,7 @@ impl Driver {
         let (asked, bytes, quota, is_full, has_roles, has_lines) = self.with_machine(|machine| {
             let asked = change(machine);
             let store = machine.state();
+            self.network.identity.set(store.identity());
             let quota = store.limits().quota;
             (asked, store.bytes(), quota, store.is_full(), store.has_roles(), store.has_audit_lines())
         });

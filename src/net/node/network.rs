@@ -22,7 +22,7 @@ use coterie_core::base::wire::frame::{self, Frame};
 use coterie_core::base::wire::{Encode, Malformed, VERSION_MIN};
 use coterie_core::raft::Membership;
 use coterie_core::replica::{ConnectionEnd, ReplicaMessage};
-use coterie_core::store::LOGGED_QUOTA_FROM;
+use coterie_core::store::{AGREED_TIME_FROM, LOGGED_QUOTA_FROM};
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
@@ -57,6 +57,8 @@ pub(super) struct MemberNetwork {
     versions: RefCell<BTreeMap<NodeId, (u16, Instant)>>,
     /// The oldest protocol version that a peer may speak. It rises with the log's semantics version.
     pub(super) version_min: Cell<u16>,
+    /// The cluster's identity, or 0 while the store has none.
+    pub(super) identity: Cell<u64>,
     secret: Option<Secret>,
     tls: Option<Tls>,
     secret_tls: Option<SecretTls>,
@@ -196,6 +198,7 @@ impl MemberNetwork {
             config: config.clone(),
             versions: RefCell::default(),
             version_min: Cell::new(VERSION_MIN),
+            identity: Cell::new(0),
             secret,
             tls,
             secret_tls,
@@ -226,7 +229,13 @@ impl MemberNetwork {
         let by_id = self.by_id.borrow();
         let Some(peer) = by_id.get(&to).filter(|peer| peer.up.get() && !peer.cut.get()) else { return };
         // Do not send a message type that the peer does not support, because the peer would close the connection.
-        let is_known = peer.can_witness.get() || !matches!(message, ReplicaMessage::HalfClosed(_));
+        let is_known = match message {
+            ReplicaMessage::HalfClosed(_) => peer.can_witness.get(),
+            ReplicaMessage::AskClock { .. } | ReplicaMessage::Clock { .. } => {
+                peer.version.get() >= AGREED_TIME_FROM
+            }
+            _ => true,
+        };
         if is_known && !peer.send(priority, MESSAGE, message) {
             Counters::count(&self.shared.counters.dropped);
         }
@@ -628,7 +637,9 @@ impl MemberNetwork {
 
     /// Counts and logs an incoming connection whose handshake has failed.
     fn note_refusal(&self, error: &HandshakeError, from: SocketAddr) {
-        use HandshakeError::{ByPeer, Encrypted, Garbage, Here, Network, NoCertificate, TooSlow};
+        use HandshakeError::{
+            ByPeer, Encrypted, Garbage, Here, Network, NoCertificate, OtherIdentity, TooSlow,
+        };
         use HandshakeRefusal::{Full, NameTaken, NoMember, OtherCluster, Secret, Stopping, Version};
         let counters = &self.shared.counters;
         let (counter, level) = match error {
@@ -636,7 +647,7 @@ impl MemberNetwork {
             TooSlow => (&counters.too_slow, LogLevel::Info),
             Garbage(_) => (&counters.garbage, LogLevel::Info),
             Encrypted | NoCertificate => (&counters.garbage, LogLevel::Warning),
-            Here(OtherCluster) => (&counters.other_clusters, LogLevel::Warning),
+            Here(OtherCluster) | OtherIdentity => (&counters.other_clusters, LogLevel::Warning),
             Here(Version { .. }) => (&counters.other_versions, LogLevel::Warning),
             Here(NameTaken { .. }) => (&counters.names_taken, LogLevel::Warning),
             Here(Full) => (&counters.too_many, LogLevel::Warning),
@@ -686,7 +697,8 @@ impl MemberNetwork {
             ConnectionParty::Peer if !may_be_member => Some(HandshakeRefusal::NoMember),
             _ => self.refusal_for(hello, version, room),
         };
-        let accepting = accept(&mut stream, &own, self.config.format_version, secret, check);
+        let accepting =
+            accept(&mut stream, (&own, self.identity.get()), self.config.format_version, secret, check);
         let agreement = in_time(HANDSHAKE_TIMEOUT, accepting).await?;
         Ok(AgreedConnection::new(socket, stream, agreement))
     }

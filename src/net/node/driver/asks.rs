@@ -43,6 +43,9 @@ impl Driver {
         {
             self.work.abandoned.extend(locked(&connection.watches).remove(&watch));
         }
+        if self.must_await_store(&ask) {
+            return self.hold(HoldReason::Store, (asker, deadline, ask));
+        }
         if self.must_await_roles(&asker, &ask) {
             return self.hold(HoldReason::Roles, (asker, deadline, ask));
         }
@@ -162,7 +165,7 @@ impl Driver {
 
     fn status(&self) -> MemberStatus {
         let status = self.replica().status(&self.config.name);
-        let identity = self.with_machine(|machine| machine.state().identity());
+        let identity = self.network.identity.get();
         MemberStatus { cluster: if identity == 0 { status.cluster } else { identity }, ..status }
     }
 

@@ -3,8 +3,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import time
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from typing import Any, SupportsIndex, TypeVar, overload
@@ -12,12 +10,12 @@ from typing import Any, SupportsIndex, TypeVar, overload
 from coterie._cluster.client.arguments import whole_number
 from coterie._cluster.client.bases import Requester
 from coterie._cluster.client.connections import Origin, origin_of
-from coterie._cluster.client.cores import Core, Step, needs_later_format, swap_condition
+from coterie._cluster.client.cores import Core, Step, swap_condition
 from coterie._cluster.client.holds import checked_key_ttl
 from coterie._cluster.client.keys import chosen_keys, keys_after, pairs_of, range_arguments
 from coterie._cluster.client.synchronous.transactions import Transaction
 from coterie._cluster.client.values import Entries, Entry, Key, Value
-from coterie.exceptions import ConfigError, CoterieError, RequestError
+from coterie.exceptions import ConfigError
 
 _T = TypeVar("_T")
 
@@ -55,8 +53,8 @@ class KeyValue(Requester[Core]):
             The key and its new value.
         ttl
             Seconds, or a `timedelta`, after which the key is deleted, whether this client still runs or not. The next
-            write of the key replaces that limit. None: the key stays. ZooKeeper and Redis refuse it with
-            `RequestError`.
+            write of the key replaces that limit. None or `math.inf`: the key stays. ZooKeeper and Redis refuse a
+            limit with `RequestError`.
         timeout
             Seconds.
 
@@ -68,8 +66,8 @@ class KeyValue(Requester[Core]):
         and pass both to `compare_and_swap`. That delays the deadline by about one round trip. With `put`, a key that
         has just expired would return without a limit, because its `ttl` is None.
 
-        If the leader's clock jumps ahead, or a new leader's is ahead, keys expire that much earlier. If it goes back,
-        they last longer by at most as much. An expired key stays in the history of earlier revisions.
+        Deadlines follow the clocks of most voters, so a minority of wrong clocks does not matter. An expired key stays
+        in the history of earlier revisions.
 
         Examples
         --------
@@ -80,29 +78,9 @@ class KeyValue(Requester[Core]):
         b'1234'
         """
         wait = self._wait(timeout)
-        if ttl is None:
+        if (seconds := checked_key_ttl(ttl)) is None:
             return self._core.put(key, value, 0, wait)
-        seconds = checked_key_ttl(ttl)
-        try:
-            return self._core.put_expiring(key, value, seconds, wait)
-        except RequestError as error:
-            if not needs_later_format(error):
-                raise
-        return self._put_with_lease(key, value, seconds, wait)
-
-    def _put_with_lease(self, key: Key, value: Value, ttl: float, wait: float) -> int:
-        """Let a key expire on members below format 8: by a lease of its own, which is never renewed."""
-        began = time.monotonic()
-        lease = self._core.grant(ttl, wait)
-        try:
-            return self._core.put(key, value, lease, wait)
-        except (RequestError, TypeError, ValueError):  # the key was not set
-            spent = time.monotonic() - began
-            with contextlib.suppress(CoterieError):
-                self._core.revoke(lease, wait)
-            if spent < ttl:
-                raise
-            return self._put_with_lease(key, value, 2 * spent, wait)  # retry: the lease may have expired
+        return self._core.put_expiring(key, value, seconds, wait)
 
     def ttl(self, key: Key, *, timeout: float | None = None) -> float | None:
         """Return the seconds until a key expires: `math.inf` if it never does, and None if it does not exist.
@@ -133,7 +111,7 @@ class KeyValue(Requester[Core]):
         ...     print(client.kv.expire("sessions/7", 3600), client.kv.ttl("sessions/7") > 60)
         True True
         """
-        return self._core.expire(key, None if ttl is None else checked_key_ttl(ttl), self._wait(timeout))
+        return self._core.expire(key, checked_key_ttl(ttl), self._wait(timeout))
 
     def put_many(
         self, items: Mapping[Any, Value] | Iterable[tuple[Key, Value]], *, timeout: float | None = None
@@ -269,11 +247,11 @@ class KeyValue(Requester[Core]):
         known = None if isinstance(expected, Entry) else expected
         revision = expected.mod_revision if isinstance(expected, Entry) else None
         wait = self._wait(timeout)
-        if ttl is None:
+        if (seconds := checked_key_ttl(ttl)) is None:
             return self._core.compare_and_swap(key, known, revision, value, wait)
         if value is None:
             raise ConfigError("a key that is deleted cannot expire: give a value, or no ttl")
-        put: Step = ("put", key, value, checked_key_ttl(ttl))
+        put: Step = ("put", key, value, seconds)
         succeeded, _, _ = self._core.transaction([swap_condition(key, known, revision)], [put], [], wait)
         return succeeded
 
