@@ -67,7 +67,7 @@ CHECKS := set-up check-pins lint& wheel docs& check-stubs typing lint notebooks 
 # With .ci/run, these run every test. `coverage` runs all of tests/python and tests/engines, whatever their markers.
 NIGHTLY := coverage test-rust-slow worlds test-applications test-fuzz test-chaos test-power test-upgrade test-next-format test-mixed \
 	test-pythons test-lowest test-newest test-source test-doctor soak-pool test-portable-pool test-free-threaded test-scientific \
-	test-released-slow test-released-earlier test-downstream check-macos test-like-macos test-arm test-windows
+	test-released-slow test-released-earlier test-downstream check-macos test-like-macos test-arm check-windows test-windows
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
