@@ -6,7 +6,8 @@
 #   runs  exploration  causes       prepares the process and runs the test; the systematic search; a report's last line
 #   shrinking  world  tracing       `world`: what a test sees; the parts of steps
 #   playing  escapes  effects       the animation of a run; what escapes the simulation; which steps are worth a fault
-#   report  frameworks  accesses    the story of a run; AnyIO and SQLAlchemy; what a statement uses
+#   report  frameworks  values      the story of a run; AnyIO, Starlette and SQLAlchemy; what statements read and write
+#   accesses                        what a statement uses
 #   databases  module_state         SQLite and PostgreSQL; locks, queues and executors from before the test
 #   twins  outside  fixtures        clients and their objects from before the test; real threads; keys from before it
 #   clients  patches  recipes       the clients of actors; simulated clocks, locks, threads; opens an object again

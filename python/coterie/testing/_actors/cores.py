@@ -130,7 +130,8 @@ class SimulatedCore:
             if current.thread is not None:
                 current.simulation.has_foreign_object = True
             raise StoppedError(
-                "this object belongs to a simulation, and works only in that run: open it in the actor"
+                "this object belongs to a simulation, and works only in that run: open it in the actor, and clear "
+                "any cache that keeps it for later tests"
             )
         return current.simulation
 

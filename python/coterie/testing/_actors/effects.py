@@ -11,26 +11,19 @@ import asyncio
 import contextlib
 import io
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass
 from types import FrameType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-from coterie.testing._actors.accesses import Access, access_of, callee_of, paths_in, reader_of, rebound_names
-from coterie.testing._actors.events import Event, Site, site_of
-from coterie.testing._actors.objects import (
-    COLLECTIONS,
-    UNKNOWN,
-    contents_of,
-    has_state,
-    is_a,
-    is_users,
-    shown,
-)
+from coterie.testing._actors.accesses import Access, access_of, callee_of, paths_in, rebound_names
+from coterie.testing._actors.events import Event, Site
+from coterie.testing._actors.objects import contents_of, has_state, is_a, is_users
 from coterie.testing._actors.plans import MOMENTS, Step
 from coterie.testing._actors.scheduler import Thread
 from coterie.testing._actors.simulation import Simulation, current
 from coterie.testing._actors.statements import Statement
+from coterie.testing._actors.values import Values
 
 # The functions through which actors share files.
 _FILE_FUNCTIONS = frozenset(
@@ -39,8 +32,6 @@ _FILE_FUNCTIONS = frozenset(
 _LOCK_REQUESTS = frozenset({"acquire", "release"})
 # At most this many objects are added to the shared ones at a time.
 _REACH_MAX = 10_000
-# The changes of this many values are looked for after a statement.
-_VALUES_MAX = 6
 
 
 @dataclass
@@ -67,6 +58,7 @@ def point_of(simulation: Simulation, thread: Thread, step: Step) -> Point:
     process: Any = thread.process
     leases = simulation.leases
     has_rival = _has_other_task() if step.action == "answer" else simulation.scheduler.has_busy_rival(thread)
+    is_wait = step.action in ("sleep", "answer") and not thread.is_yielding
     return Point(
         step,
         process.name,
@@ -76,8 +68,7 @@ def point_of(simulation: Simulation, thread: Thread, step: Step) -> Point:
         leases.short_ttls(process),
         leases.long_locks(process),
         leases.long_keys(process),
-        is_effect=step.action not in MOMENTS
-        or (step.action in ("sleep", "answer") and not thread.is_yielding),
+        is_effect=step.action not in MOMENTS or is_wait,
         may_write=step.write_timeout is not None or step.action in (*_LOCK_REQUESTS, "sql write"),
     )
 
@@ -103,17 +94,6 @@ class _Position:
     atomic_uses: int = 0
 
 
-@dataclass
-class _Value:
-    """A shared value that a statement has used, and may change."""
-
-    thread: Thread
-    site: Site | None
-    expression: str
-    read: Callable[[], Any]
-    text: str
-
-
 class Effects:
     """The points of one run. With `notes_values`, the values that are read and written become events, too."""
 
@@ -129,13 +109,12 @@ class Effects:
         # The shared objects that may have got new contents, before the present statement and in it.
         self._changed: list[object] = []
         self._changing: list[object] = []
-        self._values: dict[str, _Value] | None = {} if notes_values else None
-        if notes_values:
-            simulation.scheduler.on_turn_end = self._note_changes
+        self._values = Values(simulation) if notes_values else None
 
     def on_step(self, thread: Thread, step: Step) -> None:
         """Add a point."""
-        self._note_changes(thread)
+        if self._values is not None:
+            self._values.note_changes(thread)
         point = point_of(self._simulation, thread, step)
         self.points.append(point)
         self._changed += self._changing
@@ -163,7 +142,8 @@ class Effects:
         if is_own and (event := self._simulation.events[-1:]) and event[0].kind in ("statement", "part"):
             position.event = event[0]
             position.event.is_harmless = not position.point.is_effect
-        self._note_changes(thread)
+        if self._values is not None:
+            self._values.note_changes(thread)
         variables = frame.f_locals
         paths = (path for expression in statement.expressions for path in paths_in(expression))
         accesses = [access for path in paths if (access := access_of(path, frame, variables)) is not None]
@@ -175,16 +155,20 @@ class Effects:
         if atomic is not None:
             position.atomic_uses += max(sum(access.path.is_called for access in accesses), 1)
             if position.atomic_uses > 1:
-                self.atomic_functions[f"{atomic.f_globals.get('__name__')}.{atomic.f_code.co_qualname}"] = (
-                    None
-                )
+                name = f"{atomic.f_globals.get('__name__')}.{atomic.f_code.co_qualname}"
+                self.atomic_functions[name] = None
+        site = Site(frame.f_code.co_filename, statement.line)
         for access in accesses:
             if access.may_write:
-                changing = [value for value in access.values if id(value) in self._shared]
-                self._changing += changing
-                for value in changing:
-                    self.written.setdefault(id(value), Site(frame.f_code.co_filename, statement.line))
-            self._note_value(thread, access, frame, variables)
+                self._note_write(access, site)
+            if self._values is not None:
+                self._values.note_access(thread, position.statement.step.site or site, access, frame)
+
+    def _note_write(self, access: Access, site: Site) -> None:
+        for value in access.values:
+            if id(value) in self._shared:
+                self._changing.append(value)
+                self.written.setdefault(id(value), site)
 
     def on_call(self, thread: Thread, frame: FrameType, call: ast.Call) -> None:
         """Note that a statement makes one of its several calls."""
@@ -249,42 +233,3 @@ class Effects:
             if id(value) not in self._shared and has_state(value):
                 self._shared[id(value)] = value
                 pending += (item for _, _, item in contents_of(value) if has_state(item))
-
-    def _note_value(self, thread: Thread, access: Access, frame: FrameType, variables: Any) -> None:
-        if self._values is None:
-            return
-        value = access.values[-1]
-        if value is UNKNOWN or is_a(value, (type, ModuleType)) or not _is_plain(value):
-            return
-        site = self._positions[thread].statement.step.site or site_of(frame)
-        expression = ast.unparse(access.path.nodes[len(access.values) - 1])
-        is_only_passed = len(access.path.nodes) == 1 and not access.is_global
-        if not (access.may_write or is_only_passed):
-            self._simulation.events.append(self._event(thread, "read", site, expression, shown(value)))
-        self._values.pop(expression, None)
-        self._values[expression] = _Value(
-            thread, site, expression, reader_of(access, frame, variables), shown(value)
-        )
-        for oldest in [*self._values][:-_VALUES_MAX]:
-            del self._values[oldest]
-
-    def _note_changes(self, thread: Thread) -> None:
-        """Record the values that a thread has changed."""
-        texts = set()
-        for value in reversed((self._values or {}).values()):
-            new = value.read()
-            text = "nothing" if new is UNKNOWN else shown(new)
-            # The same object may be known by several expressions.
-            if text != value.text and value.thread is thread and text not in texts:
-                texts.add(text)
-                self._simulation.events.append(
-                    self._event(thread, "write", value.site, value.expression, text)
-                )
-            value.text = text
-
-    def _event(self, thread: Thread, kind: Any, site: Site | None, expression: str, text: str) -> Event:
-        return Event(self._simulation.scheduler.now, thread.name, kind, site, expression, outcome=text)
-
-
-def _is_plain(value: object) -> bool:
-    return is_a(value, (dict, *COLLECTIONS)) or not shown(value).startswith("<")

@@ -91,7 +91,7 @@ class Runner(contextlib.ExitStack):
             # The guard outlasts the patches, because it waits for real threads.
             preparations.enter_context(twins.installed())
             preparations.enter_context(self._outside.installed())
-            self._outside.look_around(twins.is_stand_in)
+            self._outside.look_around(twins.leads_to_cluster)
             preparations.enter_context(module_state.installed(self._objects))
             preparations.enter_context(self._queues.installed())
             preparations.enter_context(self._frameworks).adapt()
@@ -171,12 +171,10 @@ class Runner(contextlib.ExitStack):
             # The tokens and rows of fixtures carry the real time. A whole minute keeps the usual windows in place.
             self._epoch = 60 * math.ceil(time.time() / 60)
             must_repeat = True
-        self._has_ended_loop |= any(
-            it.loop is not None and it.endings for it in simulation.scheduler.started.values()
-        )
-        self.real_tasks |= {
-            self._outside.tasks[it] for it in simulation.real_servers if it in self._outside.tasks
-        }
+        threads = simulation.scheduler.started.values()
+        self._has_ended_loop |= any(thread.loop is not None and thread.endings for thread in threads)
+        tasks = self._outside.tasks
+        self.real_tasks.update(tasks[server] for server in simulation.real_servers & tasks.keys())
         return must_repeat
 
     def _run(

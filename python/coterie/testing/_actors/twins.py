@@ -64,8 +64,9 @@ def _refuse() -> NoReturn:
 def _target(stand_in: object, name: str) -> object:
     """Return the object that serves an attribute of a stand-in in the calling thread."""
     if (process := simulated.current.process) is None:
-        for guard in simulated.guards if is_stand_in(stand_in) else ():
-            guard()
+        if leads_to_cluster(stand_in):
+            for guard in simulated.guards:
+                guard()
         return stand_in
     entry = _stand_ins.get(id(stand_in))
     if entry is None or entry.owner is process:
@@ -97,28 +98,20 @@ class _Reference(weakref.ref[Any]):
 def _stand_in_class(kind: type) -> type:
     def getattribute(self: object, name: str) -> object:
         # A client's `kv` is a stand-in itself. A method in the object's own attributes is a mock, which all must see.
-        is_own = name in ("__class__", "kv") or (
-            name in attributes_of(self) and is_a(attribute_of(kind, name), FunctionType)
-        )
-        target = self if is_own else _target(self, name)
+        is_mock = name in attributes_of(self) and is_a(attribute_of(kind, name), FunctionType)
+        target = self if is_mock or name in ("__class__", "kv") else _target(self, name)
         # A member has attributes that its twin, a client, lacks.
         if target is self or (is_a(target, _CLIENTS) and attribute_of(target, name) is UNKNOWN):
             return kind.__getattribute__(self, name)  # type: ignore[call-arg,arg-type]
         return getattr(target, name)
 
-    operators = {
-        name
-        for base in kind.__mro__[:-1]
-        for name, member in vars(base).items()
-        if _is_operator(name, member)
+    inherited = (pair for base in kind.__mro__[:-1] for pair in vars(base).items())
+    members: dict[str, object] = {
+        name: _operator(kind, name) for name, it in inherited if _is_operator(name, it)
     }
-    members: dict[str, object] = {name: _operator(kind, name) for name in operators}
-    members |= {"__getattribute__": getattribute, "__hash__": kind.__hash__}
-    return type(
-        kind.__name__,
-        (kind,),
-        members | {"__slots__": (), "__module__": kind.__module__, "__doc__": kind.__doc__},
-    )
+    members |= {"__getattribute__": getattribute, "__hash__": kind.__hash__, "__slots__": ()}
+    members |= {"__module__": kind.__module__, "__doc__": kind.__doc__}
+    return type(kind.__name__, (kind,), members)
 
 
 def _is_operator(name: str, member: object) -> bool:
@@ -129,9 +122,8 @@ def _is_operator(name: str, member: object) -> bool:
 def _operator(kind: type, name: str) -> Callable[..., object]:
     def operate(self: Any, /, *args: object) -> object:
         target = _target(self, name)
-        return (
-            attribute_of(kind, name).__get__(self)(*args) if target is self else getattr(target, name)(*args)
-        )
+        method = attribute_of(kind, name).__get__(self) if target is self else getattr(target, name)
+        return method(*args)
 
     return operate
 
@@ -145,8 +137,8 @@ def stand_in(original: Any, opener: Callable[[], Any] | None, owner: object = No
         object.__setattr__(original, "__class__", _stand_in_class(kind))
 
 
-def is_stand_in(value: object) -> bool:
-    """Return whether an object is a client, or one of a client's objects, that forwards to twins."""
+def leads_to_cluster(value: object) -> bool:
+    """Return whether an object is the stand-in of a client, or of one of a client's objects."""
     return id(value) in _stand_ins and type(value).__module__.startswith("coterie")
 
 

@@ -1,0 +1,76 @@
+"""Records the shared values that statements read and write, for the report of a failure."""
+
+from __future__ import annotations
+
+import ast
+from collections.abc import Callable
+from dataclasses import dataclass
+from types import FrameType, ModuleType
+from typing import Any
+
+from coterie.testing._actors.accesses import Access, reader_of
+from coterie.testing._actors.events import Event, Kind, Site
+from coterie.testing._actors.objects import COLLECTIONS, UNKNOWN, is_a, shown
+from coterie.testing._actors.scheduler import Thread
+from coterie.testing._actors.simulation import Simulation
+
+# The changes of this many values are looked for after a statement.
+_WATCHED_MAX = 6
+
+
+@dataclass
+class _Value:
+    """A shared value that a statement has used, and may change."""
+
+    thread: Thread
+    site: Site | None
+    expression: str
+    read: Callable[[], Any]
+    text: str
+
+
+class Values:
+    """Adds an event for each value that is read, and for each change."""
+
+    def __init__(self, simulation: Simulation) -> None:
+        self._simulation = simulation
+        self._watched: dict[str, _Value] = {}
+        simulation.scheduler.on_turn_end = self.note_changes
+
+    def note_access(self, thread: Thread, site: Site | None, access: Access, frame: FrameType) -> None:
+        """Note the value that a statement is about to use."""
+        used = access.values[-1]
+        if not _is_plain(used):
+            return
+        expression = ast.unparse(access.path.nodes[len(access.values) - 1])
+        value = _Value(thread, site, expression, reader_of(access, frame, frame.f_locals), shown(used))
+        is_only_passed = len(access.path.nodes) == 1 and not access.is_global
+        if not (access.may_write or is_only_passed):
+            self._record("read", value)
+        self._watched.pop(expression, None)
+        self._watched[expression] = value
+        for oldest in [*self._watched][:-_WATCHED_MAX]:
+            del self._watched[oldest]
+
+    def note_changes(self, thread: Thread) -> None:
+        """Record the values that a thread has changed."""
+        texts = set()
+        for value in reversed(self._watched.values()):
+            former = value.text
+            present = value.read()
+            value.text = "nothing" if present is UNKNOWN else shown(present)
+            # The same object may be known by several expressions.
+            if value.text != former and value.thread is thread and value.text not in texts:
+                texts.add(value.text)
+                self._record("write", value)
+
+    def _record(self, kind: Kind, value: _Value) -> None:
+        now = self._simulation.scheduler.now
+        event = Event(now, value.thread.name, kind, value.site, value.expression, outcome=value.text)
+        self._simulation.events.append(event)
+
+
+def _is_plain(value: object) -> bool:
+    if value is UNKNOWN or is_a(value, (type, ModuleType)):
+        return False
+    return is_a(value, (dict, *COLLECTIONS)) or not shown(value).startswith("<")
