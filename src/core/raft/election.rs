@@ -29,6 +29,17 @@ pub(super) struct LeasePromise {
 }
 
 impl Raft {
+    /// Returns the leader, unless this member has lost contact with it.
+    ///
+    /// A voter forgets a silent leader when it campaigns. A member that never campaigns keeps its [`Raft::leader`]
+    /// however long it is cut off.
+    pub fn leader_in_contact(&self, now: Instant) -> Option<NodeId> {
+        let is_recent = |at| now.since(at) < self.settings.election_timeout;
+        self.leader.filter(|leader| {
+            *leader == self.id || self.last_contact.is_some_and(is_recent) || self.may_campaign()
+        })
+    }
+
     /// Returns how long this member waits for a leader before it campaigns. The wait is random, between one and two
     /// election timeouts. A voter of low weight waits up to one timeout longer.
     fn election_wait(&mut self) -> Duration {

@@ -7,7 +7,8 @@ use std::time::Duration;
 use coterie_core::base::time::Instant;
 use coterie_core::base::wire::{Decode, Encode, WireReader, frame};
 use coterie_core::replica::asks::{
-    ASKS, AnswerEnvelope, MEMBERS_REQUEST_ID, MemberRequest, MemberResult, REPLIES, RequestEnvelope,
+    ASKS, AnswerEnvelope, MEMBERS_REQUEST_ID, MemberAnswer, MemberRequest, MemberResult, REPLIES,
+    RequestEnvelope,
 };
 
 use super::dialling::{OpenConnection, ROUND, jittered};
@@ -41,6 +42,28 @@ const OUT_BYTES_MAX: usize = 256 << 20;
 /// Decodes the replies in a frame. Returns `None` if the frame is malformed.
 fn replies_in(frame: frame::Frame) -> Option<Vec<AnswerEnvelope>> {
     Vec::decode(&mut WireReader::new(frame.payload, frame.version)).ok()
+}
+
+/// Asks the member of an unused connection whether it is in contact with a leader.
+pub(super) async fn has_leader(line: &mut OpenConnection) -> bool {
+    let version = line.agreement.version;
+    let out = ConnectionWriter::new(version);
+    out.ask(MEMBERS_REQUEST_ID, SILENT, MemberRequest::Members);
+    let counters = Counters::default();
+    let mut frames = FrameReader::new(&mut line.receiving, rpc::REPLY_PAYLOAD_MAX, version);
+    let reading = async {
+        loop {
+            match frames.take().ok()? {
+                Some(frame) if frame.kind == REPLIES => return replies_in(frame)?.pop()?.reply.ok(),
+                Some(_) => {}
+                None => _ = frames.fill(LAG_MAX, &counters).await.ok()?,
+            }
+        }
+    };
+    tokio::select! {
+        () = out.run(&mut line.sending, line.agreement.parts(), &counters) => false,
+        answer = reading => matches!(answer, Some(MemberAnswer::Members { leader: Some(_), .. })),
+    }
 }
 
 /// Why [`NetworkTask::serve_connection`] has returned.
@@ -186,7 +209,7 @@ impl NetworkTask {
                                 }
                                 // A move would resend a large value that is in flight, so during an upload the
                                 // client moves only if the member is shutting down.
-                                let better = self.better_member((here, hello), reply, search.is_due());
+                                let better = self.better_member((here, agreement), reply, search.is_due());
                                 match better.filter(|_| is_closing || self.uploading_since().is_none()) {
                                     Some((wanted, addresses)) => {
                                         search.look_for(wanted, &self.endpoints, &addresses);

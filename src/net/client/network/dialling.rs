@@ -13,6 +13,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 use super::choice::{Affiliation, Candidates};
+use super::connection::has_leader;
 use super::{Endpoints, NetworkTask, sleep_until};
 use crate::rpc::{
     self, Agreement, ConnectionParty, HandshakeError, HandshakeRefusal, Hello, MarkedDescriptor, Protection,
@@ -80,6 +81,25 @@ impl Attempts {
                 }
                 let dialled = dial(&endpoints, &address, Purpose::Requests).await;
                 dialled.inspect_err(|_| failure.notify_one()).map_err(|error| (address, error))
+            });
+        }
+    }
+
+    /// Dials these addresses at once, and keeps only the connections to members that are in contact with a leader.
+    pub(super) fn start_for_serving(&mut self, endpoints: &Arc<Endpoints>, addresses: &[String]) {
+        for address in addresses.iter().cloned() {
+            let endpoints = Arc::clone(endpoints);
+            self.0.spawn(async move {
+                match dial(&endpoints, &address, Purpose::Requests).await {
+                    Ok(mut line) => {
+                        if has_leader(&mut line).await {
+                            Ok(line)
+                        } else {
+                            Err((address, HandshakeError::TooSlow))
+                        }
+                    }
+                    Err(error) => Err((address, error)),
+                }
             });
         }
     }

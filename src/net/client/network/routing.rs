@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coterie_core::base::id::NodeId;
 use coterie_core::base::time::Instant;
 use coterie_core::replica::asks::{MemberAnswer, MemberInfo, MemberResult};
 
 use super::NetworkTask;
 use super::dialling::{ROUND, jittered};
 use super::search::Wanted;
-use crate::rpc::Hello;
+use crate::rpc::{Agreement, Hello};
 use crate::system::{locked, now};
 
 /// The longest pause before the client dials a member again that has had no leader.
@@ -18,6 +17,8 @@ const LEADERLESS_PAUSE_MAX: Duration = Duration::from_secs(10);
 /// The initial and the maximum pause between two attempts to return to an observer.
 const RETURN_PAUSE_MIN: Duration = Duration::from_secs(2);
 const RETURN_PAUSE_MAX: Duration = Duration::from_secs(60);
+/// The first frame version whose observers stop naming a leader when they are cut off from it.
+const OBSERVERS_REPORT_FROM: u16 = 9;
 
 /// A member that the client should move to, and the addresses at which to look for it.
 type Move = (Wanted, Vec<String>);
@@ -51,10 +52,11 @@ impl NetworkTask {
     /// `may_dial` is whether the client would dial the result now.
     pub(super) fn better_member(
         &mut self,
-        (address, here): (&str, &Hello),
+        (address, agreement): (&str, &Agreement),
         reply: MemberResult,
         may_dial: bool,
     ) -> Option<Move> {
+        let here = &agreement.hello;
         let Ok(MemberAnswer::Members { leader, members, .. }) = reply else { return None };
         if self.endpoints.stays {
             return None;
@@ -67,13 +69,16 @@ impl NetworkTask {
         if !addresses.is_empty() {
             self.learn_addresses(addresses);
         }
+        // A member that is still joining or forming does not know its role yet.
+        let knows_role = leader.is_some() || self.members.contains(&here.id);
+        let stays = knows_role && self.stays_with_observer(address, agreement, &members);
         let Some(leader) = leader else {
             return self.leave_leaderless((address, here), members.is_empty(), may_dial);
         };
         self.leaderless = 0;
         self.outage = None;
         locked(&self.shared.trouble).leaderless = None;
-        if self.stays_with_observer(address, here.id, &members) {
+        if stays {
             return None;
         }
         if let Some(back) = self.return_to_observers() {
@@ -115,14 +120,16 @@ impl NetworkTask {
     }
 
     /// Whether the client is at an observer that it was given, and was given no voter.
-    fn stays_with_observer(&mut self, address: &str, here: NodeId, members: &[MemberInfo]) -> bool {
+    fn stays_with_observer(&mut self, address: &str, agreement: &Agreement, members: &[MemberInfo]) -> bool {
+        let here = agreement.hello.id;
         let given = &self.endpoints.addresses;
         if matches!(self.preference, Preference::Leader) || !given.iter().any(|it| it == address) {
             return false;
         }
         let is_given = |member: &&MemberInfo| member.id == here || given.contains(&member.address);
-        let stays =
-            self.members.contains(&here) && members.iter().filter(is_given).all(|it| it.vote.is_none());
+        let stays = agreement.version >= OBSERVERS_REPORT_FROM
+            && self.members.contains(&here)
+            && members.iter().filter(is_given).all(|it| it.vote.is_none());
         self.preference = if stays {
             Preference::Observers { tried_at: None, pause: RETURN_PAUSE_MIN }
         } else {
@@ -131,7 +138,7 @@ impl NetworkTask {
         stays
     }
 
-    /// Looks for the given observers for one round, with growing pauses. They may be down or cut off for long.
+    /// Looks for the given observers for two rounds, with growing pauses. They may be down or cut off for long.
     fn return_to_observers(&mut self) -> Option<Move> {
         let Preference::Observers { tried_at, pause } = &mut self.preference else { return None };
         let time = now();
@@ -144,7 +151,7 @@ impl NetworkTask {
             *last = time;
             *pause = (*pause * 2).min(RETURN_PAUSE_MAX);
         }
-        let is_trying = *pause > RETURN_PAUSE_MIN && time < *last + ROUND;
+        let is_trying = *pause > RETURN_PAUSE_MIN && time < *last + ROUND * 2;
         is_trying.then(|| (Wanted::Given, self.endpoints.addresses.clone()))
     }
 }

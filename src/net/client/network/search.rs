@@ -15,7 +15,7 @@ use crate::system::now;
 pub(super) enum Wanted {
     /// The leader.
     Leader(NodeId),
-    /// Any member at the addresses that the user gave.
+    /// Any member at the addresses that the user gave, if it is in contact with a leader.
     Given,
     /// Any member but this one, which knows of no leader.
     OtherThan(NodeId),
@@ -43,7 +43,11 @@ impl MemberSearch {
         }
         if self.is_due() && !addresses.is_empty() {
             self.again_at = now() + ROUND;
-            self.attempts.start(endpoints, addresses, STAGGER);
+            if wanted == Wanted::Given {
+                self.attempts.start_for_serving(endpoints, addresses);
+            } else {
+                self.attempts.start(endpoints, addresses, STAGGER);
+            }
         }
     }
 

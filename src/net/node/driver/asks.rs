@@ -172,7 +172,9 @@ impl Driver {
     /// Returns the members and their leader, as far as this member knows.
     pub(super) fn members(&self) -> MemberAnswer {
         let raft = self.replica().raft();
-        MemberAnswer::Members { term: raft.term(), leader: raft.leader(), members: self.member_infos() }
+        // A client leaves a member that names no leader.
+        let leader = raft.leader_in_contact(self.work.now);
+        MemberAnswer::Members { term: raft.term(), leader, members: self.member_infos() }
     }
 
     pub(super) fn member_infos(&self) -> Vec<MemberInfo> {

@@ -113,6 +113,32 @@ def test_a_client_of_an_observer_reads_there_fails_over_and_can_change_the_membe
 
 
 @pytest.mark.slow
+def test_clients_leave_an_observer_for_as_long_as_it_is_cut_off():
+    with coterie.Cluster(3) as cluster, cluster.connect(timeout=TIMEOUT) as admin:
+        leader = cluster.wait_for_leader()
+        observer = next(member for member in admin.members if member.name != leader)
+        admin.members.demote(observer.name)
+        url = f"coterie://{observer.address}"
+        settings = {"secret": cluster.secret, "timeout": TIMEOUT}
+        admin.kv["color"] = "red"
+        with coterie.connect(url, **settings) as client, client.lock("job"), client.watch("color") as watch:
+            eventually(lambda: client.status().name == observer.name)
+            cluster.isolate(observer.name)
+            admin.kv["color"] = "blue"
+            assert client.kv["color"] == b"blue"
+            assert [event.value for event in watch.next_batch(TIMEOUT)] == [b"blue"]
+            with coterie.connect(url, **settings) as new:
+                assert new.kv["color"] == b"blue"
+                # The first attempt to return comes after two seconds.
+                until = time.monotonic() + 3
+                while time.monotonic() < until:
+                    assert observer.name not in (client.status().name, new.status().name)
+                    time.sleep(0.02)
+                cluster.heal()
+                eventually(lambda: client.status().name == new.status().name == observer.name)
+
+
+@pytest.mark.slow
 @pytest.mark.ci
 def test_a_standby_outlasts_many_restarts(start):
     member = start("data")
