@@ -252,6 +252,8 @@ def _state_of_archive(args: argparse.Namespace) -> bytes:
     revision, state = archive_reader.extract(args.file, args.at)
     # Print the revision, because the archive may grow between restores and all members must start from the same state.
     print(f"{args.file}: revision {revision}. For the other members of the new cluster, use --at {revision}")
+    if not archive_reader.has_deadlines(args.file, revision):
+        print("A release before 0.7.0 has archived part of this state, so keys with a ttl may be missing.")
     return encode_state(max(revision, args.above or 0), state)
 
 

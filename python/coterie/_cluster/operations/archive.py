@@ -393,6 +393,8 @@ class Archiver:
             self._check_history(max([identity.revision, *(piece.revision for piece in [*changes, *copies])]))
             self._identity = identity
             self._readings.resume(identity.readings or (), identity.time)
+            if not identity.deadlines_from:
+                self._copied = -math.inf  # only a full copy adds the expiring keys that were left out
         elif not copies and not changes:
             self._identity = Identity(cluster, 0, 0)
         else:
@@ -584,7 +586,10 @@ class Archiver:
             self._check_copy(content)
         self._location.add_copy(revision, content)
         self._copied = time.monotonic()
-        self._identity = self._identity._replace(copies=(*self._identity.copies, revision))
+        self._identity = self._identity._replace(
+            copies=(*self._identity.copies, revision),
+            deadlines_from=self._identity.deadlines_from or revision,
+        )
         text = "%s has a full copy of revision %d, of %d bytes"
         _log.info(text, self._location.address, revision, len(content))
         return revision

@@ -110,6 +110,9 @@ class Identity(NamedTuple):
     readings: tuple[Reading, ...] | None = None
     # The members' ids. They identify the cluster while it is too full to store `IDENTITY_KEY`.
     members: tuple[int, ...] = ()
+    # The revision of the first full copy that has the keys that expire; 0 if there is none. Earlier releases leave
+    # those keys out, and drop this field.
+    deadlines_from: int = 0
 
 
 def milliseconds() -> int:
@@ -372,6 +375,7 @@ class Location:
                 tuple((int(after), int(revision)) for after, revision in fields.get("gaps", ())),
                 tuple(Reading(*map(int, it)) for it in fields["readings"]) if "readings" in fields else None,
                 tuple(fields.get("members", ())),
+                int(fields.get("deadlines_from", 0)),
             )
         except (ValueError, TypeError, LookupError):
             raise self._damaged("identity") from None

@@ -40,6 +40,11 @@ def extract(address: str, at: str | None) -> tuple[int, dict[bytes, Change]]:
     return revision, archive.state(revision)
 
 
+def has_deadlines(address: str, revision: int) -> bool:
+    """Return whether the state at a revision is known to have all keys that expire."""
+    return 0 < Location(address).identity().deadlines_from <= revision
+
+
 def verify(address: str, *, accepts_gaps: bool = False) -> tuple[list[str], str]:
     """Read all files of an archive as a restore does. Return the problems, and a description of the restorable revisions."""
     archive = Archive(Location(address))

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from waiting import eventually
 
 import coterie
 from coterie import _coterie
@@ -28,6 +29,7 @@ from coterie.__main__ import main
 from coterie._cluster.client.rules import ROLES_KEY
 from coterie._cluster.operations import archive_reader
 from coterie._cluster.operations.archive_files import (
+    IDENTITY_KEY,
     OWN_KEYS,
     Change,
     Identity,
@@ -184,6 +186,28 @@ def test_a_restore_keeps_deadlines_and_says_what_it_leaves_out(
         assert 3400 < (member.kv.ttl("copied") or 0) <= 3600 - passed + 0.01
         assert 7000 < (member.kv.ttl("changed") or 0) <= 7200 - passed + 0.01
     assert "0 keys whose ttl has run out. Restored with a deadline: 2 keys." in capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_an_archive_of_an_earlier_release_gets_the_expiring_keys_when_it_is_continued(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    location = Location(str(tmp_path / "archive"))
+    with coterie.Member(
+        "a", listen="127.0.0.1:0", data_dir=tmp_path / "a", secret=SECRET, timeout=60
+    ) as member:
+        member.kv.put("old", "", ttl=3600)
+        revision = member.kv.put(IDENTITY_KEY, "one")
+        state = [(IDENTITY_KEY, b"one", revision, revision, 1, 0)]
+        location.add_copy(revision, _coterie.encode_backup(revision, state))
+        location.write_identity(Identity("one", revision, 0, (revision,), readings=()))
+        with archiving(member, tmp_path):
+            eventually(lambda: len(location.pieces()[0]) == 2)
+    with restored(tmp_path / "archive", tmp_path / "new") as member:
+        assert member.kv.ttl("old")
+    assert "may be missing" not in capsys.readouterr().out
+    with restored(tmp_path / "archive", tmp_path / "earlier", "--at", str(revision)):
+        assert "keys with a ttl may be missing" in capsys.readouterr().out
 
 
 def test_a_key_that_has_expired_since_its_backup_is_never_seen(
