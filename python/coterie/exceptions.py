@@ -32,7 +32,7 @@ so they arrive intact from a worker process.
 from __future__ import annotations
 
 from collections.abc import Hashable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 __all__ = [
     "AuthError",
@@ -57,6 +57,12 @@ __all__ = [
     "UnknownNodeError",
     "UnknownOutcomeError",
     "WorkerDiedError",
+]
+
+_Refusal = Literal[
+    "unsupported",  # the members run an earlier release, or use an earlier format, than the request needs
+    "lease_not_found",  # the lease of the request has ended
+    "cluster_replaced",  # the client has closed itself, because its cluster was restored or replaced
 ]
 
 
@@ -311,19 +317,15 @@ class _MembersFullError(OverloadedError, UnavailableError):
 
 
 class _LockUnansweredError(UnavailableError):
-    """The wait for a lock is over, and no member has said whether the lock is held."""
+    """The wait for a lock is over, and no member has said whether the lock is held. It never reaches a user."""
 
 
-class _UnsupportedError(RequestError):
-    """The members run an earlier release, or use an earlier format, than the request needs."""
+def _refusal_of(error: CoterieError) -> _Refusal | None:
+    """Return which refusal an error stands for, where its class does not tell.
 
-
-class _LeaseNotFoundError(RequestError):
-    """The lease of a request has ended."""
-
-
-class _ClusterReplacedError(StoppedError):
-    """The client has closed itself, because its cluster was restored or replaced."""
+    These are no subclasses, because users would see them in tracebacks, and earlier releases could not unpickle them.
+    """
+    return getattr(error, "_refusal", None)
 
 
 class StorageError(CoterieError, OSError):

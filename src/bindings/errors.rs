@@ -24,7 +24,7 @@ macro_rules! import_exceptions {
     };
 }
 import_exceptions!(
-    _ClusterReplacedError _LeaseNotFoundError _LockUnansweredError _MembersFullError _UnsupportedError
+    _LockUnansweredError _MembersFullError
     AuthError CompactedError ConfigError EmptyRingError InternalError InvariantViolated
     LockLostError NoBackendError NotLeaderError OverloadedError QuotaError RequestError StorageError
     StoppedError UnavailableError UnknownNodeError UnknownOutcomeError
@@ -56,6 +56,11 @@ pub(super) fn with_fields<'py, E: PyTypeInfo>(
     instance.map_or_else(|error| error, PyErr::from_value)
 }
 
+/// Creates an exception of class `E`, for which `_refusal_of` in `coterie.exceptions` returns `refusal`.
+fn with_refusal<E: PyTypeInfo>(py: Python<'_>, message: &str, refusal: &str) -> PyErr {
+    with_fields::<E>(py, message, |fields| fields.set_item("_refusal", refusal))
+}
+
 /// Returns the error for a node or a backend that is not in its ring or balancer.
 pub(super) fn unknown_node(node: &Bound<'_, PyAny>, message: &str) -> PyErr {
     with_fields::<UnknownNodeError>(node.py(), message, |fields| fields.set_item("node", node))
@@ -67,9 +72,11 @@ pub(super) fn failure(py: Python<'_>, failure: &ClientFailure) -> PyErr {
     match failure {
         ClientFailure::Unavailable(_) => UnavailableError::new_err(message),
         ClientFailure::Unanswered(_) => _LockUnansweredError::new_err(message),
-        ClientFailure::Replaced(_) => _ClusterReplacedError::new_err(message),
-        ClientFailure::Unsupported => _UnsupportedError::new_err(message),
-        ClientFailure::Refused(StoreRefusal::LeaseNotFound) => _LeaseNotFoundError::new_err(message),
+        ClientFailure::Replaced(_) => with_refusal::<StoppedError>(py, &message, "cluster_replaced"),
+        ClientFailure::Unsupported => with_refusal::<RequestError>(py, &message, "unsupported"),
+        ClientFailure::Refused(StoreRefusal::LeaseNotFound) => {
+            with_refusal::<RequestError>(py, &message, "lease_not_found")
+        }
         ClientFailure::Unknown => UnknownOutcomeError::new_err(message),
         ClientFailure::Stopped(_) => StoppedError::new_err(message),
         ClientFailure::LeaseLost => LockLostError::new_err(message),
@@ -89,10 +96,13 @@ pub(super) fn failure(py: Python<'_>, failure: &ClientFailure) -> PyErr {
         ClientFailure::Refused(
             StoreRefusal::Compacted { revision } | StoreRefusal::RightsChanged { revision },
         ) => with_fields::<CompactedError>(py, &message, |fields| fields.set_item("revision", revision)),
-        ClientFailure::Refused(StoreRefusal::Malformed) => _UnsupportedError::new_err(format!(
-            "{message} for the members, or needs a later format: upgrade those that run an earlier release, and start \
+        ClientFailure::Refused(StoreRefusal::Malformed) => {
+            let message = format!(
+                "{message} for the members, or needs a later format: upgrade those that run an earlier release, and start \
              none with a lower `format_version`"
-        )),
+            );
+            with_refusal::<RequestError>(py, &message, "unsupported")
+        }
         ClientFailure::Rejected(_) | ClientFailure::Refused(_) => RequestError::new_err(message),
     }
 }

@@ -11,7 +11,7 @@ from coterie._cluster.client.cores import Core
 from coterie._cluster.client.rules import NO_RECORDS
 from coterie._cluster.client.values import MemberInfo, members_of
 from coterie._coterie import ClientCore
-from coterie.exceptions import AuthError, _UnsupportedError
+from coterie.exceptions import AuthError, RequestError, _refusal_of
 
 #: The prefix of the keys and the lock name that `coterie archive` uses.
 ARCHIVE = "coterie/archive/"
@@ -141,8 +141,10 @@ def report(core: ClientCore, timeout: float, first_record: int = NO_RECORDS) -> 
     asked = time.time()
     try:
         fields: Report = json.loads(core.report(first_record, timeout))
-    except _UnsupportedError:
-        return None
+    except RequestError as error:
+        if _refusal_of(error) == "unsupported":
+            return None
+        raise
     # The member read its clock between `asked` and now. The offset is how far its time lies outside that interval.
     fields["ahead"] = fields["time"] - min(max(fields["time"], asked), time.time())
     return fields

@@ -97,11 +97,15 @@ impl KnownCluster {
         // client reconnects, so a jump of that size means a restore.
         let continues = (seen..seen.saturating_add(RESTORED_BY / 2)).contains(&revision);
         if self.is_doubted && !(continues && [0, identity].contains(&self.identity)) {
+            let describe = |identity: u64, revision: Revision| match identity {
+                0 => format!("revision {revision}"),
+                _ => format!("the identity {identity:016x} and revision {revision}"),
+            };
             return ClusterCheck::Other(format!(
-                "the cluster was put back to another state, or replaced by a new one: it has the identity \
-                 {identity:016x} and revision {revision}, but this client has seen {:016x} and revision {seen}. What \
-                 the client knows is no longer valid; connect anew",
-                self.identity
+                "the cluster was put back to another state, or replaced by a new one: it has {}, but this client has \
+                 seen {}. What the client knows is no longer valid; connect anew",
+                describe(identity, revision),
+                describe(self.identity, seen)
             ));
         }
         self.identity = identity;

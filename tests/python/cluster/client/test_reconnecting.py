@@ -35,8 +35,9 @@ def test_a_client_stops_at_a_new_cluster_that_has_got_further(start, tmp_path):
             new.kv.put_many({f"settings/{number}": "on" for number in range(20)})
             assert new.status().cluster != identity
     with start("second") as member, client:
-        with pytest.raises(coterie.StoppedError, match=f"replaced by a new one.*{identity:016x}"):
+        with pytest.raises(coterie.StoppedError, match=f"replaced by a new one.*{identity:016x}") as raised:
             client.kv["jobs/2"] = "done"
+        assert raised.type is coterie.StoppedError
         assert "jobs/2" not in member.kv
 
 

@@ -11,7 +11,7 @@ from coterie._cluster.client.cores import Capabilities
 from coterie._cluster.client.loops import Core
 from coterie._cluster.client.rules import NO_RECORDS, ROLES_KEY, Prefixes, Rights, Rules, rules_for
 from coterie._cluster.client.tasks import sleep
-from coterie.exceptions import ConfigError, RequestError, _UnsupportedError
+from coterie.exceptions import ConfigError, RequestError, _refusal_of
 
 # The first version of the store's semantics that supports roles.
 _ROLES_FROM = 4
@@ -142,7 +142,9 @@ class Roles:
             await sleep(0.05 if version else 0)
             try:
                 version = json.loads(await self._core.report(NO_RECORDS, self._timeout))["semantics"]
-            except _UnsupportedError:
+            except RequestError as error:
+                if _refusal_of(error) != "unsupported":
+                    raise
                 break
             if version >= _ROLES_FROM:
                 return

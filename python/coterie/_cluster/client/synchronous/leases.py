@@ -13,7 +13,7 @@ from coterie._cluster.client.cores import Core, Hold
 from coterie._cluster.client.holds import checked_ttl, lost_error
 from coterie._cluster.client.synchronous.locks import Lost
 from coterie._cluster.client.values import Key, Value
-from coterie.exceptions import RequestError, UnavailableError, _LeaseNotFoundError, _LockUnansweredError
+from coterie.exceptions import RequestError, UnavailableError, _LockUnansweredError, _refusal_of
 
 _L = TypeVar("_L", bound="KeyLease")
 
@@ -59,8 +59,10 @@ class KeyLease(BaseLease[Core, Hold]):
             raise lost_error(self._name, self._hold.token)
         try:
             revision = self._core.put(key, value, self._hold.lease, self._wait(timeout))
-        except _LeaseNotFoundError:  # although no renewal has reported that yet
-            raise lost_error(self._name, self._hold.token) from None
+        except RequestError as error:
+            if _refusal_of(error) == "lease_not_found":  # although no renewal has reported that yet
+                raise lost_error(self._name, self._hold.token) from None
+            raise
         self._revisions[key] = revision
         return revision
 

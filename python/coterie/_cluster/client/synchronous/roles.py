@@ -11,7 +11,7 @@ from coterie._cluster.client.cores import Capabilities, Core
 from coterie._cluster.client.mapping import KeyValue
 from coterie._cluster.client.rules import NO_RECORDS, ROLES_KEY, Prefixes, Rights, Rules, rules_for
 from coterie._cluster.client.threads import sleep
-from coterie.exceptions import ConfigError, RequestError, _UnsupportedError
+from coterie.exceptions import ConfigError, RequestError, _refusal_of
 
 # The first version of the store's semantics that supports roles.
 _ROLES_FROM = 4
@@ -139,7 +139,9 @@ class Roles:
             sleep(0.05 if version else 0)
             try:
                 version = json.loads(self._core.report(NO_RECORDS, self._timeout))["semantics"]
-            except _UnsupportedError:
+            except RequestError as error:
+                if _refusal_of(error) != "unsupported":
+                    raise
                 break
             if version >= _ROLES_FROM:
                 return

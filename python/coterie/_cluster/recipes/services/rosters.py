@@ -16,13 +16,7 @@ from coterie._cluster.client.holds import checked_ttl
 from coterie._cluster.client.keys import home_of
 from coterie._cluster.client.values import Entries, Entry, Event
 from coterie._cluster.recipes.following.copies import AnyContext, LocalCopy, Uncopied
-from coterie.exceptions import (
-    ConfigError,
-    CoterieError,
-    StoppedError,
-    UnknownNodeError,
-    _ClusterReplacedError,
-)
+from coterie.exceptions import ConfigError, CoterieError, StoppedError, UnknownNodeError, _refusal_of
 
 log = logging.getLogger("coterie.client")
 
@@ -108,7 +102,7 @@ class ServiceCopy(LocalCopy):
         # Log an unexpected failure, because balancers and registrations have no caller to receive the error. A
         # `StoppedError` is expected after a close or a fork, but not if the cluster was restored from a backup.
         is_unexpected = self.failure is None and (
-            not isinstance(failure, StoppedError) or isinstance(failure, _ClusterReplacedError)
+            not isinstance(failure, StoppedError) or _refusal_of(failure) == "cluster_replaced"
         )
         if is_unexpected and (self._own or any(each() is not None for each in self.roster.balancers)):
             log.error("the service %r is no longer followed or registered: %s", self.name, failure)

@@ -41,7 +41,6 @@ from coterie.exceptions import (
     RequestError,
     StoppedError,
     UnavailableError,
-    _UnsupportedError,
 )
 
 # Seconds between two attempts to take an item during an outage.
@@ -217,8 +216,8 @@ class QueueConsumer(Uncopied):
         try:
             held = await self.chooser.current.held(self.lease.id) if self.lease.id else []
         except RequestError as error:
-            # The backend or the members lack queue support, so the lost request took no item.
-            if type(error) not in (RequestError, _UnsupportedError):
+            # A plain `RequestError` means that the members lack queue support, so the lost request took no item.
+            if type(error) is not RequestError:
                 raise
             held = []
         # Wait for the other open requests. They may have taken items in `held` that are not yet recorded.
