@@ -4,24 +4,27 @@ from __future__ import annotations
 
 import argparse
 import os
+import threading
 from functools import partial
 
 from coterie._base.system import supervision
 from coterie._cli._shared import Parser, complain, positive, with_variables
 from coterie._cli.keys import client_of
-from coterie._cluster.client.synchronous.locks import why_unanswered
+from coterie._cluster.client.synchronous.contexts import context_of
+from coterie._cluster.client.synchronous.locks import Lock, why_unanswered
+from coterie._cluster.connect.synchronous import Client
 from coterie.exceptions import ConfigError, CoterieError, LockLostError
 
-# The exit statuses: `_BUSY` if another client holds the lock, and `_LOST` if the lock was lost.
+# The exit statuses: `_BUSY` if another client holds the lock or --wait has run out, and `_LOST` if the lock was lost.
 _BUSY = 75
 _LOST = 76
 
 _HELP = f"""
 Acquires a lock, runs the command with the fencing token in COTERIE_LOCK_TOKEN, and releases the lock. The
-exit status is the command's, or {_BUSY} if the lock was busy, or {_LOST} if the lock was lost.
+exit status is the command's, or {_BUSY} if the lock was busy or --wait ran out, or {_LOST} if the lock was lost.
 
 If a signal ends the command, the exit status is 128 plus the signal's number. It is 126 if the command could
-not be started, 127 if it was not found, and 1 if the cluster did not answer or refused the client.
+not be started, 127 if it was not found, and 1 if the cluster was found unavailable or refused the client.
 
 The command inherits all open file descriptors, as it does under flock or env.
 
@@ -71,12 +74,8 @@ def run_lock(args: argparse.Namespace) -> int:
         raise ConfigError("the command is missing: coterie lock NAME -- COMMAND")
     with client_of(args) as client:
         lock = client.lock(os.fsencode(args.name), ttl=args.ttl)
-        if not lock.acquire(not args.no_wait, args.wait):
-            if (trouble := why_unanswered(lock)) is not None:
-                complain(args, f"{args.name!r} could not be acquired: {with_variables(trouble, args)}")
-                return 1
-            complain(args, f"{args.name!r} is held by another client, so the command was not run")
-            return _BUSY
+        if failure := _acquire(client, lock, args):
+            return failure
         status = supervision.supervise(
             words,
             {"COTERIE_LOCK_TOKEN": str(lock.token)},
@@ -94,3 +93,25 @@ def run_lock(args: argparse.Namespace) -> int:
     if status is None:
         complain(args, f"{args.name!r} was lost while the command ran: others may have held it since")
     return _LOST if status is None else status
+
+
+def _acquire(client: Client, lock: Lock, args: argparse.Namespace) -> int:
+    """Acquire the lock and return 0, or say why that has failed and return the exit status."""
+    # `acquire` waits longer than --wait for a slow member. Scripts tell a timeout from an outage by the exit status,
+    # so it depends only on what the client has found out within --wait.
+    troubles: list[str | None] = []
+    core = context_of(client).core
+    delay = min(0.9 * (args.wait or 0), threading.TIMEOUT_MAX)
+    check = threading.Timer(delay, lambda: troubles.append(core.trouble()))
+    check.start()
+    try:
+        if lock.acquire(not args.no_wait, args.wait):
+            return 0
+    finally:
+        check.cancel()
+        check.join()
+    if (trouble := why_unanswered(lock)) is None:
+        complain(args, f"{args.name!r} is held by another client, so the command was not run")
+        return _BUSY
+    complain(args, f"{args.name!r} could not be acquired: {with_variables(trouble, args)}")
+    return _BUSY if args.wait and troubles == [None] else 1

@@ -175,7 +175,8 @@ impl Transport for ClientNetwork {
 
     fn is_unavailable(&self) -> bool {
         let trouble = locked(&self.shared.trouble);
-        if trouble.is_connected { trouble.leaderless.is_some() } else { trouble.has_tried_all }
+        trouble.silent_from.is_some_and(|from| from <= now())
+            || if trouble.is_connected { trouble.leaderless.is_some() } else { trouble.has_tried_all }
     }
 
     fn listen(&self, observer: Weak<ClientInner>) {

@@ -17,7 +17,7 @@ use super::lifeline::Lifeline;
 use super::search::{MemberSearch, Wanted};
 use super::{NetworkTask, SLACK, sleep_until};
 use crate::rpc::{self, Counters, FrameReader, OutgoingBytes, Priority, Sending};
-use crate::system::now;
+use crate::system::{locked, now};
 
 /// How often the client sends a leader query (a request for the member list) while other requests are
 /// pending. The query also checks that the member is still responsive.
@@ -56,7 +56,7 @@ pub(super) async fn has_leader(line: &mut OpenConnection) -> bool {
             match frames.take().ok()? {
                 Some(frame) if frame.kind == REPLIES => return replies_in(frame)?.pop()?.reply.ok(),
                 Some(_) => {}
-                None => _ = frames.fill(LAG_MAX, &counters).await.ok()?,
+                None => frames.fill(LAG_MAX, &counters).await.ok()?,
             }
         }
     };
@@ -148,7 +148,8 @@ impl NetworkTask {
             self.cluster.ask_if_needed(&out, || shared.seen());
             let is_idle = !fresh && asked.is_none() && self.waiting.is_empty();
             if !is_idle && looked + self.look_every(fresh || asked.is_some(), time) <= time {
-                if asked.is_some_and(|asked| time - asked > self.silence_max(asked)) {
+                if let Some(asked) = asked.filter(|asked| time - *asked > self.silence_max(*asked)) {
+                    locked(&shared.trouble).silent_from = Some(asked + ROUND);
                     // The member may just be slow, so keep this connection until another one is established.
                     let addresses = self.addresses_to_leave(here);
                     search.look_for(Wanted::Any, &self.endpoints, &addresses);
@@ -177,6 +178,7 @@ impl NetworkTask {
                     // the member may still be receiving a large request.
                     asked = asked.map(|_| now());
                     if search.wanted == Some(Wanted::Any) {
+                        locked(&shared.trouble).silent_from = None;
                         search.stop();
                     }
                 }

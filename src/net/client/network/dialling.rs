@@ -34,6 +34,9 @@ pub(super) const STAGGER: Duration = Duration::from_millis(50);
 const FIRST_STAGGER: Duration = Duration::from_millis(4);
 /// How long the client waits for its other addresses after an answer that may be of the wrong cluster.
 pub(super) const RIVALS_WAIT: Duration = Duration::from_millis(250);
+/// How long a new client waits for them at most, if its requests have the time. It allows for a handshake with TLS at a
+/// round trip of 400 ms.
+const DISTANT_WAIT: Duration = Duration::from_secs(2);
 /// The initial and the maximum back-off after all endpoints have failed.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(250);
@@ -136,6 +139,7 @@ impl NetworkTask {
     pub(super) async fn find_member(&mut self, is_first: bool) -> Option<OpenConnection> {
         let mut attempts = Attempts::default();
         let mut pause = PAUSE_MIN;
+        locked(&self.shared.trouble).silent_from = Some(now() + DISTANT_WAIT);
         loop {
             attempts.start(&self.endpoints, &self.addresses, if is_first { FIRST_STAGGER } else { STAGGER });
             let round = self.await_round(&mut attempts, is_first).await?;
@@ -166,9 +170,15 @@ impl NetworkTask {
         let mut until = tokio::time::Instant::now() + ROUND;
         let mut silent: BTreeSet<String> = self.addresses.iter().cloned().collect();
         let mut round = DialRound::default();
+        // Set once a cluster has answered a new client, at too few addresses to settle the choice.
+        let mut choose_by = None;
         while !silent.is_empty() {
             let Ok(dialled) = self.await_offline(tokio::time::timeout_at(until, attempts.next())).await?
             else {
+                if choose_by.is_some_and(|by| now() < by) && self.can_requests_wait() {
+                    until = tokio::time::Instant::now() + STAGGER;
+                    continue;
+                }
                 break;
             };
             let (address, error) = match dialled {
@@ -186,7 +196,10 @@ impl NetworkTask {
                                 round.successor = Some(line);
                             } else if round.candidates.add(line, &self.endpoints.addresses) {
                                 return Some(round);
+                            } else {
+                                choose_by.get_or_insert_with(|| now() + DISTANT_WAIT);
                             }
+                            locked(&self.shared.trouble).silent_from = None;
                             continue;
                         }
                     }
@@ -197,10 +210,24 @@ impl NetworkTask {
                 round.errors.push(error);
             }
         }
+        if choose_by.is_some() && !silent.is_empty() {
+            let late = silent.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
+            tracing::warn!(
+                "no answer came from {late} in time, so this client uses a cluster that has answered for at most half \
+                 of the URL's addresses: check the URL"
+            );
+        }
         round.errors.extend((!silent.is_empty()).then_some(HandshakeError::TooSlow));
         let late = silent.into_iter().map(|address| (address, HandshakeError::TooSlow.to_string()));
         locked(&self.shared.trouble).unreached.extend(late);
         Some(round)
+    }
+
+    /// Whether the most urgent request still has more than half of its time.
+    fn can_requests_wait(&self) -> bool {
+        let time = now();
+        let first = self.deadlines.first().and_then(|(_, id)| self.waiting.get(id));
+        first.is_none_or(|pending| time - pending.asked < pending.deadline - time)
     }
 
     /// Fails the waiting requests if it is no use dialling again, after all addresses have failed with these errors.

@@ -43,6 +43,8 @@ pub(super) struct ConnectionTrouble {
     pub(super) unreached: BTreeMap<String, String>,
     /// Whether all addresses have failed since the last connection.
     pub(super) has_tried_all: bool,
+    /// While no member answers, the time from which a slow network no longer explains that.
+    pub(super) silent_from: Option<Instant>,
     /// A message for the user, set while the connected member knows of no leader.
     pub(super) leaderless: Option<String>,
     /// The addresses about which a warning was logged already.
@@ -108,6 +110,7 @@ impl ConnectionTrouble {
     pub(super) fn connect(&mut self) {
         self.unreached.clear();
         self.has_tried_all = false;
+        self.silent_from = None;
         self.is_connected = true;
         self.leaderless = None;
     }

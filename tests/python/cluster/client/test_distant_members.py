@@ -3,14 +3,16 @@
 import asyncio
 import contextlib
 import socket
+import sys
 import threading
 import time
 
 import pytest
-from waiting import TIMEOUT
+from waiting import TIMEOUT, eventually
 
 import coterie
 import coterie.aio
+from coterie.__main__ import main
 
 SECRET = b"s" * 32
 # Shorter than the handshake alone.
@@ -18,9 +20,10 @@ WAIT = 0.01
 
 
 class Forwarder:
-    """Forwards connections to a port, and delays all data by 10 ms. It drops the data while `is_silent` is set."""
+    """Forwards connections to a port, and delays all data by `delay` seconds. It drops the data while `is_silent` is set."""
 
     def __init__(self, stack, port):
+        self.delay = 0.01
         self.is_silent = False
         self._stack = stack
         listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
@@ -38,7 +41,7 @@ class Forwarder:
     def _copy(self, source, target):
         with contextlib.suppress(OSError):
             while data := source.recv(65536):
-                time.sleep(0.01)
+                time.sleep(self.delay)
                 if not self.is_silent:
                     target.sendall(data)
 
@@ -90,3 +93,45 @@ def test_a_lock_is_not_called_held_if_no_member_answers(forwarder):
         ):
             pass
         forwarder.is_silent = False
+
+
+@pytest.mark.slow
+def test_a_timed_acquire_does_not_wait_long_for_a_silent_member(forwarder):
+    forwarder.is_silent = True
+    with coterie.connect(forwarder.url, secret=SECRET, timeout=TIMEOUT) as client:
+        began = time.monotonic()
+        assert not client.lock("free").acquire(timeout=WAIT)
+        assert time.monotonic() - began < 4
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform == "win32", reason="there is no `coterie lock`")
+def test_a_wait_that_runs_out_unanswered_exits_with_75_and_says_why(forwarder, tmp_path, capsys):
+    forwarder.is_silent = True
+    (tmp_path / "secret").write_bytes(SECRET)
+    options = ["--wait", "0.01", "--url", forwarder.url, "--secret-file", str(tmp_path / "secret")]
+    assert main(["lock", "free", *options, "--", "true"]) == 75
+    assert "'free' could not be acquired" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_a_new_client_waits_for_a_distant_cluster_although_another_has_answered(member, forwarder, tmp_path):
+    forwarder.delay = 0.15
+    member.kv["real"] = ""
+    settings = {"secret": SECRET, "timeout": TIMEOUT}
+    with coterie.Member("trial", listen="127.0.0.1:0", data_dir=tmp_path / "trial", **settings) as trial:
+        trial.kv["trial"] = ""
+        with (
+            pytest.raises(coterie.RequestError, match="names two clusters"),
+            coterie.connect(f"{forwarder.url},{trial.address}", **settings) as client,
+        ):
+            client.kv.get("real")
+
+
+@pytest.mark.slow
+def test_a_silent_address_leaves_a_request_its_time_and_is_logged(member, forwarder, caplog):
+    forwarder.is_silent = True
+    member.kv["color"] = "red"
+    with coterie.connect(f"{forwarder.url},{member.address}", secret=SECRET, timeout=1.9) as client:
+        assert client.kv["color"] == b"red"
+        eventually(lambda: "no answer came from" in caplog.text)
