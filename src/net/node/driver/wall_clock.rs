@@ -1,4 +1,4 @@
-//! Reports the wall clock to the replica, and warns if it differs from the clocks of the other members.
+//! Reports the wall clock to the replica, and warns if it jumps, or differs from the clocks of the other members.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -31,6 +31,9 @@ impl Driver {
     pub(super) fn follow_wall_clock(&mut self) {
         let now = self.work.now;
         if let Some(since_1970) = self.work.wall_clock.watch.read_if_moved(now) {
+            if let Some(before) = self.replica().wall_time(now) {
+                self.log_jump(since_1970.as_secs_f64() - before.as_secs_f64());
+            }
             self.executor.request(now, RequestId(INTERNAL_REQUEST), ReplicaRequest::WallClock(since_1970));
         }
     }
@@ -60,6 +63,23 @@ impl Driver {
         if let Some(skew) = skew {
             self.log_skew(skew);
         }
+    }
+
+    /// Warns of a jump of the wall clock. No skew shows it if most clocks jump together, as a single member's does.
+    fn log_jump(&mut self, jump: f64) {
+        if jump.abs() <= CLOCK_TOLERANCE.as_secs_f64() {
+            return;
+        }
+        let (direction, effect) = if jump > 0.0 {
+            ("ahead", "keys expire that much earlier")
+        } else {
+            ("back", "keys keep their time, but lose that much when the clocks are set ahead again")
+        };
+        let text = format!(
+            "has a clock that has jumped {direction} by {:.1} s: if most voters' clocks have done so, {effect}",
+            jump.abs()
+        );
+        self.log(LogLevel::Warning, text);
     }
 
     fn log_skew(&mut self, skew: f64) {
