@@ -7,7 +7,8 @@ use std::time::Duration;
 use coterie_core::base::time::Instant;
 use coterie_core::base::wire::{Decode, Encode, WireReader, frame};
 use coterie_core::replica::asks::{
-    ASKS, AnswerEnvelope, MEMBERS_REQUEST_ID, MemberRequest, MemberResult, REPLIES, RequestEnvelope,
+    ASKS, AnswerEnvelope, MEMBERS_REQUEST_ID, MemberAnswer, MemberRequest, MemberResult, REPLIES,
+    RequestEnvelope,
 };
 
 use super::dialling::{OpenConnection, ROUND, jittered};
@@ -16,7 +17,7 @@ use super::lifeline::Lifeline;
 use super::search::{MemberSearch, Wanted};
 use super::{NetworkTask, SLACK, sleep_until};
 use crate::rpc::{self, Counters, FrameReader, OutgoingBytes, Priority, Sending};
-use crate::system::now;
+use crate::system::{locked, now};
 
 /// How often the client sends a leader query (a request for the member list) while other requests are
 /// pending. The query also checks that the member is still responsive.
@@ -41,6 +42,28 @@ const OUT_BYTES_MAX: usize = 256 << 20;
 /// Decodes the replies in a frame. Returns `None` if the frame is malformed.
 fn replies_in(frame: frame::Frame) -> Option<Vec<AnswerEnvelope>> {
     Vec::decode(&mut WireReader::new(frame.payload, frame.version)).ok()
+}
+
+/// Asks the member of an unused connection whether it is in contact with a leader.
+pub(super) async fn has_leader(line: &mut OpenConnection) -> bool {
+    let version = line.agreement.version;
+    let out = ConnectionWriter::new(version);
+    out.ask(MEMBERS_REQUEST_ID, SILENT, MemberRequest::Members);
+    let counters = Counters::default();
+    let mut frames = FrameReader::new(&mut line.receiving, rpc::REPLY_PAYLOAD_MAX, version);
+    let reading = async {
+        loop {
+            match frames.take().ok()? {
+                Some(frame) if frame.kind == REPLIES => return replies_in(frame)?.pop()?.reply.ok(),
+                Some(_) => {}
+                None => frames.fill(LAG_MAX, &counters).await.ok()?,
+            }
+        }
+    };
+    tokio::select! {
+        () = out.run(&mut line.sending, line.agreement.parts(), &counters) => false,
+        answer = reading => matches!(answer, Some(MemberAnswer::Members { leader: Some(_), .. })),
+    }
 }
 
 /// Why [`NetworkTask::serve_connection`] has returned.
@@ -125,7 +148,8 @@ impl NetworkTask {
             self.cluster.ask_if_needed(&out, || shared.seen());
             let is_idle = !fresh && asked.is_none() && self.waiting.is_empty();
             if !is_idle && looked + self.look_every(fresh || asked.is_some(), time) <= time {
-                if asked.is_some_and(|asked| time - asked > self.silence_max(asked)) {
+                if let Some(asked) = asked.filter(|asked| time - *asked > self.silence_max(*asked)) {
+                    locked(&shared.trouble).silent_from = Some(asked + ROUND);
                     // The member may just be slow, so keep this connection until another one is established.
                     let addresses = self.addresses_to_leave(here);
                     search.look_for(Wanted::Any, &self.endpoints, &addresses);
@@ -154,6 +178,7 @@ impl NetworkTask {
                     // the member may still be receiving a large request.
                     asked = asked.map(|_| now());
                     if search.wanted == Some(Wanted::Any) {
+                        locked(&shared.trouble).silent_from = None;
                         search.stop();
                     }
                 }
@@ -186,7 +211,7 @@ impl NetworkTask {
                                 }
                                 // A move would resend a large value that is in flight, so during an upload the
                                 // client moves only if the member is shutting down.
-                                let better = self.better_member((here, hello), reply, search.is_due());
+                                let better = self.better_member((here, agreement), reply, search.is_due());
                                 match better.filter(|_| is_closing || self.uploading_since().is_none()) {
                                     Some((wanted, addresses)) => {
                                         search.look_for(wanted, &self.endpoints, &addresses);

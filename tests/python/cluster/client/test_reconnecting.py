@@ -35,8 +35,9 @@ def test_a_client_stops_at_a_new_cluster_that_has_got_further(start, tmp_path):
             new.kv.put_many({f"settings/{number}": "on" for number in range(20)})
             assert new.status().cluster != identity
     with start("second") as member, client:
-        with pytest.raises(coterie.StoppedError, match=f"replaced by a new one.*{identity:016x}"):
+        with pytest.raises(coterie.StoppedError, match=f"replaced by a new one.*{identity:016x}") as raised:
             client.kv["jobs/2"] = "done"
+        assert raised.type is coterie.StoppedError
         assert "jobs/2" not in member.kv
 
 
@@ -110,6 +111,32 @@ def test_a_client_of_an_observer_reads_there_fails_over_and_can_change_the_membe
             eventually(lambda: client.status().name == "reader")
             client.members.promote("reader")
             assert all(member.vote for member in client.members)
+
+
+@pytest.mark.slow
+def test_clients_leave_an_observer_for_as_long_as_it_is_cut_off():
+    with coterie.Cluster(3) as cluster, cluster.connect(timeout=TIMEOUT) as admin:
+        leader = cluster.wait_for_leader()
+        observer = next(member for member in admin.members if member.name != leader)
+        admin.members.demote(observer.name)
+        url = f"coterie://{observer.address}"
+        settings = {"secret": cluster.secret, "timeout": TIMEOUT}
+        admin.kv["color"] = "red"
+        with coterie.connect(url, **settings) as client, client.lock("job"), client.watch("color") as watch:
+            eventually(lambda: client.status().name == observer.name)
+            cluster.isolate(observer.name)
+            admin.kv["color"] = "blue"
+            assert client.kv["color"] == b"blue"
+            assert [event.value for event in watch.next_batch(TIMEOUT)] == [b"blue"]
+            with coterie.connect(url, **settings) as new:
+                assert new.kv["color"] == b"blue"
+                # The first attempt to return comes after two seconds.
+                until = time.monotonic() + 3
+                while time.monotonic() < until:
+                    assert observer.name not in (client.status().name, new.status().name)
+                    time.sleep(0.02)
+                cluster.heal()
+                eventually(lambda: client.status().name == new.status().name == observer.name)
 
 
 @pytest.mark.slow
