@@ -19,7 +19,7 @@ import coterie
 import coterie.aio
 from coterie.testing import actors
 
-pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("nothing_is_saved")]
+pytestmark = pytest.mark.usefixtures("nothing_is_saved")
 
 
 def new_app(client, url, secret):
@@ -87,7 +87,7 @@ def check_sales(world, buy):
 
 
 @pytest.mark.parametrize("endpoint", ["plain", "async"])
-@pytest.mark.parametrize("entered_by", ["fixture", "test", "actor"])
+@pytest.mark.parametrize("entered_by", [pytest.param("fixture", marks=pytest.mark.ci), "test", "actor"])
 def test_a_race_in_an_endpoint_is_found_and_its_fix_passes(app, endpoint, entered_by):
     def buy(http, path):
         with TestClient(app) if entered_by == "actor" else contextlib.nullcontext(http) as own:
@@ -135,6 +135,7 @@ def test_a_task_that_an_endpoint_has_started_finishes(app):
         test(http)
 
 
+@pytest.mark.ci
 def test_a_task_of_a_lifespan_cannot_write_for_an_actor(cluster):
     pending = []
 
@@ -177,6 +178,7 @@ def run_site(directory, **variables):
         assert result.returncode == 0, result.stdout + result.stderr
 
 
+@pytest.mark.ci
 def test_a_django_site_runs_on_sqlite(tmp_path):
     run_site(tmp_path)
 

@@ -25,6 +25,8 @@ import coterie
 
 IS_LINUX_CI = sys.platform == "linux" and "CI" in os.environ
 POOL_TESTS = Path(__file__).with_name("pool").resolve(strict=True)
+# The files about workers that start, die or share memory.
+RACY_POOL_TESTS = ("test_arena", "test_failures", "test_forks", "test_pool")
 
 # No example fails because the machine is busy.
 settings.register_profile("patient", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -42,8 +44,8 @@ def public_modules() -> list[ModuleType]:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Give all tests of pools the marker `ci`, because they have found the most races."""
-    if item.path.resolve().is_relative_to(POOL_TESTS):
+    """Give the marker `ci` to the tests of pools in which races are most likely."""
+    if item.path.resolve().is_relative_to(POOL_TESTS) and item.path.stem in RACY_POOL_TESTS:
         item.add_marker(pytest.mark.ci)
 
 

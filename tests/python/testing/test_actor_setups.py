@@ -116,6 +116,19 @@ def test_a_function_may_cache_what_the_first_actor_has_opened():
     test()
 
 
+def test_a_function_may_have_cached_a_lock_of_a_real_cluster(client):
+    get_lock = functools.cache(functools.partial(client.lock, "setups/cached"))
+    get_lock()
+
+    def enter():
+        with get_lock():
+            time.sleep(1)
+
+    before = revision_of(client)
+    running(enter, enter)()
+    assert revision_of(client) == before
+
+
 def test_an_event_loop_uses_twins_of_a_lock_and_a_counter():
     async def open_them():
         client = coterie.aio.connect("memory:")

@@ -171,7 +171,7 @@ async def use_recipes_in_loop(client, inside):
     await election.resign()
 
 
-@pytest.mark.parametrize("seeds", [5, pytest.param(60, marks=[pytest.mark.slow, pytest.mark.ci])])
+@pytest.mark.parametrize("seeds", [5, pytest.param(300, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("faults", [[], ["crash", "pause", "outage", "unknown"]])
 @pytest.mark.timeout(900)  # a seed takes up to two seconds with free threading on a busy machine
 def test_all_recipes_run_and_repeat(faults, seeds, remarks):

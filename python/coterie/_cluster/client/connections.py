@@ -175,6 +175,11 @@ def connection_of(client: PortableClient) -> Connection[Any]:
     return cast("Connection[Any]", client._core)  # noqa: SLF001 - the package's accessor for this private attribute
 
 
+def open_connections() -> list[Connection[Any]]:
+    """Return the connections that exist in this process."""
+    return [*_connections]
+
+
 def origin_of(core: object) -> Origin | None:
     """Return the origin of the client with this core; None if it cannot leave its process."""
     return core.origin if isinstance(core, Connection) else None

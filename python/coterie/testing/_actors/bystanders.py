@@ -48,6 +48,13 @@ def bystanders() -> Iterator[Bystander]:
                     )
 
 
+def has_real_portal() -> bool:
+    """Return whether another thread serves a `TestClient`, or any other portal of AnyIO."""
+    return any(
+        frame.f_code.co_name == "run_blocking_portal" for stack in other_stacks().values() for frame in stack
+    )
+
+
 def _of_user(frames: Iterable[FrameType]) -> list[FrameType]:
     return [frame for frame in frames if origin_of(frame) == "user"]
 

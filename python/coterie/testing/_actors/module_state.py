@@ -6,14 +6,13 @@ import _thread
 import asyncio
 import contextlib
 import functools
-import gc
 import queue
 import sys
 import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from types import CellType, ModuleType
@@ -23,6 +22,7 @@ from coterie._base import simulated
 from coterie._base.borrowed import stdlib
 from coterie._cluster.client.fence import Fence
 from coterie.testing._actors import twins
+from coterie.testing._actors.events import is_written_by_user
 from coterie.testing._actors.objects import COLLECTIONS, attribute_of, contents_of, is_a, is_users
 from coterie.testing._actors.patches import replacing
 from coterie.testing._actors.scheduler import Process, Thread
@@ -172,22 +172,23 @@ def _stand_in_for_asyncio(each: Any, owner: Process | None = None) -> None:
 
 
 def _creating_in_lifespan(real: Callable[..., None]) -> Callable[..., None]:
-    """Treat a lock like a module's if the test's own event loop creates it, as in the lifespan of a `TestClient`."""
+    """Treat a lock like a module's if the user's code creates it in an event loop. A lifespan may store it for all."""
 
     @functools.wraps(real)
     def init(lock: object, /, *args: object, **named: object) -> None:
         real(lock, *args, **named)
         thread = current.thread
-        if thread is not None and not thread.process.host and thread.loop is not None:
+        caller = sys._getframe(1)  # noqa: SLF001 - documented, despite its name
+        if thread is not None and thread.loop is not None and is_written_by_user(caller):
             _stand_in_for_asyncio(lock, thread.process)
 
     return init
 
 
-def _replacing_asyncio(objects: list[Found]) -> contextlib.AbstractContextManager[None]:
-    # A lifespan keeps its locks in the objects of a framework, to which no module of the user's leads.
-    kinds = set(map(id, _ASYNCIO_LOCKS))
-    for each in [each for each in gc.get_objects() if id(type(each)) in kinds]:
+def _replacing_asyncio(
+    objects: list[Found], candidates: Sequence[object]
+) -> contextlib.AbstractContextManager[None]:
+    for each in twins.instances_of(set(map(id, _ASYNCIO_LOCKS)), candidates):
         _stand_in_for_asyncio(each)
     for each, _, _ in objects:
         if type(each) is asyncio.Queue and each.empty():
@@ -306,10 +307,10 @@ class _Executors:
 
 
 @contextlib.contextmanager
-def installed(objects: list[Found]) -> Iterator[None]:
+def installed(objects: list[Found], candidates: Sequence[object]) -> Iterator[None]:
     """Replace the locks and executors during a ``with`` block, which lies within that of `twins.installed`."""
     with (
-        _replacing_asyncio(objects),
+        _replacing_asyncio(objects, candidates),
         _replacing_locks(objects),
         _replacing_semaphores(objects),
         _Executors().installed(),

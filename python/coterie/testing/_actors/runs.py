@@ -17,8 +17,10 @@ from typing import Any
 
 from coterie._base.borrowed import stdlib
 from coterie._cluster.client.bases import ClientState
+from coterie.exceptions import ConfigError
 from coterie.testing import _stores
 from coterie.testing._actors import fixtures, module_state, report, twins
+from coterie.testing._actors.bystanders import bystanders, has_real_portal
 from coterie.testing._actors.clients import ClientProcess, is_simulated
 from coterie.testing._actors.databases.resets import Resets
 from coterie.testing._actors.effects import Effects
@@ -89,10 +91,12 @@ class Runner(contextlib.ExitStack):
         with contextlib.ExitStack() as preparations:
             preparations.enter_context(self._resets).add_django()
             # The guard outlasts the patches, because it waits for real threads.
-            preparations.enter_context(twins.installed())
+            candidates = self._candidates()
+            preparations.enter_context(twins.installed(candidates))
             preparations.enter_context(self._outside.installed())
             self._outside.look_around(twins.leads_to_cluster)
-            preparations.enter_context(module_state.installed(self._objects))
+            preparations.enter_context(module_state.installed(self._objects, candidates))
+            candidates.clear()
             preparations.enter_context(self._queues.installed())
             preparations.enter_context(self._frameworks).adapt()
             preparations.enter_context(self._watchdog.running())
@@ -103,6 +107,13 @@ class Runner(contextlib.ExitStack):
             preparations.callback(self._collect_coroutines)
             self.push(preparations.pop_all())
         return self
+
+    def _candidates(self) -> list[object]:
+        """Return the objects among which to look for what needs twins. A search of all objects can take a second."""
+        # A real thread or a lifespan keeps objects to which no module of the user's leads.
+        if any(bystanders()) or has_real_portal():
+            return gc.get_objects()
+        return [each for each, _, _ in self._objects]
 
     def _collect_coroutines(self) -> None:
         if self._has_ended_loop:
@@ -164,9 +175,11 @@ class Runner(contextlib.ExitStack):
         simulation = run.simulation
         has_failed = run.failure is not None
         must_repeat = self._frameworks.adapt() and has_failed
-        if simulation.has_foreign_object and has_failed and not self._adopts:
+        # The compiled client refuses an object of a real cluster by itself.
+        is_refused = isinstance(run.failure, ConfigError) or (simulation.has_foreign_object and has_failed)
+        if is_refused and not self._adopts:
             self._adopts = must_repeat = True
-            twins.adopt_existing()
+            twins.adopt_existing(gc.get_objects())
         if simulation.reads_date and self._epoch == EPOCH:
             # The tokens and rows of fixtures carry the real time. A whole minute keeps the usual windows in place.
             self._epoch = 60 * math.ceil(time.time() / 60)

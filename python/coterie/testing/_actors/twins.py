@@ -8,20 +8,21 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import gc
+import itertools
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from types import FunctionType, MemberDescriptorType
 from typing import Any, NamedTuple, NoReturn
 
 from coterie._base import simulated
-from coterie._cluster.client.connections import Connection
+from coterie._cluster.client.connections import Connection, open_connections
 from coterie._cluster.connect import asynchronous, synchronous
 from coterie._cluster.recipes.caches.results import origins
 from coterie.exceptions import ConfigError
 from coterie.testing._actors import recipes
 from coterie.testing._actors.clients import is_simulated
 from coterie.testing._actors.objects import UNKNOWN, attribute_of, attributes_of, is_a
+from coterie.testing._actors.simulation import current
 
 # What anybody may read of a lock that another process holds.
 _STATE = frozenset({"name", "token", "key", "lost", "locked", "term", "permits", "__repr__"})
@@ -43,8 +44,8 @@ _CLIENTS = synchronous.Client, asynchronous.Client
 
 class _StandIn(NamedTuple):
     reference: weakref.ref[Any]
-    #: The simulated process that uses the object itself, if any.
-    owner: object
+    #: Returns the simulated process that uses the object itself, if any.
+    owner: Callable[[], object]
     #: Returns a new twin for the calling process.
     opener: Callable[[], Any] | None
 
@@ -55,6 +56,7 @@ _connections = weakref.WeakSet[Any]()
 
 
 def _refuse() -> NoReturn:
+    current.simulation.has_foreign_object = True
     raise ConfigError(
         "this object was opened before the simulation or by another process, and cannot be opened again for this "
         "one: open it in the actor, from a client"
@@ -69,7 +71,7 @@ def _target(stand_in: object, name: str) -> object:
                 guard()
         return stand_in
     entry = _stand_ins.get(id(stand_in))
-    if entry is None or entry.owner is process:
+    if entry is None or entry.owner() is process:
         return stand_in
     if entry.reference not in process.values:
         is_held = recipes.is_held(stand_in)
@@ -132,7 +134,8 @@ def stand_in(original: Any, opener: Callable[[], Any] | None, owner: object = No
     """Make an object forward to twins, which `opener` returns. Without one, other processes are refused."""
     key = id(original)
     if key not in _stand_ins:
-        _stand_ins[key] = _StandIn(_Reference(original, lambda _: _stand_ins.pop(key, None)), owner, opener)
+        reference = _Reference(original, lambda _: _stand_ins.pop(key, None))
+        _stand_ins[key] = _StandIn(reference, (lambda: None) if owner is None else weakref.ref(owner), opener)
         kind: type = type(original)
         object.__setattr__(original, "__class__", _stand_in_class(kind))
 
@@ -187,17 +190,23 @@ class _GuardedConnection(Connection[Any]):
         return super().__getattribute__(name)
 
 
+def instances_of(kinds: set[int], candidates: Sequence[object]) -> Iterator[Any]:
+    """Yield the objects whose classes have one of some ids. There may be millions of candidates."""
+    return itertools.compress(candidates, map(kinds.__contains__, map(id, map(type, candidates))))
+
+
 def _subclasses(kind: type[object]) -> list[type]:
     return [kind, *(each for subclass in kind.__subclasses__() for each in _subclasses(subclass))]
 
 
-def adopt_existing() -> None:
-    """Make stand-ins of all clients and their objects. Call it outside of a run."""
+def adopt_existing(candidates: Sequence[object]) -> None:
+    """Make stand-ins of all clients, and of the members and clients' objects among `candidates`. Call it between runs."""
     describers = recipes.describers()
     wanted = {
         id(kind) for kind in (Connection, *describers, *(it for each in _CLIENTS for it in _subclasses(each)))
     }
-    objects = [each for each in gc.get_objects() if id(type(each)) in wanted]
+    known = [*origins, *open_connections()]
+    objects: list[Any] = [*instances_of(wanted, known), *instances_of(wanted, candidates)]
     # An object may be left from a constructor that has failed.
     clients = [it for it in objects if is_a(it, _CLIENTS) and attribute_of(it, "members") is not UNKNOWN]
     clients_by_core = {id(attribute_of(client, "_core")): client for client in clients}
@@ -215,10 +224,10 @@ def adopt_existing() -> None:
 
 
 @contextlib.contextmanager
-def installed() -> Iterator[None]:
+def installed(candidates: Sequence[object]) -> Iterator[None]:
     """Let what exists already forward to twins during a ``with`` block."""
     try:
-        adopt_existing()
+        adopt_existing(candidates)
         yield
     finally:
         while _connections:
