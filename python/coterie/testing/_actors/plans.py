@@ -171,7 +171,8 @@ class RandomPlan:
             self._ttls.append(ttl)
 
     def fault_at(self, step: Step) -> ActorFault | None:
-        self._visits[step.place] = visits = self._visits[step.place] + 1
+        place = step.place
+        self._visits[place] = visits = self._visits[place] + 1
         # Only writes can have an unknown outcome, so they need more faults than other steps.
         chance = self._fault_chance * (1 if step.write_timeout is None else 3)
         if self._faults_left and self._draw() * visits < chance and (fault := self._fault(step)):

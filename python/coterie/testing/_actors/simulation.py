@@ -92,7 +92,7 @@ def _on_line(frame: FrameType) -> None:
         return
     simulation = current.simulation
     is_step = id(frame.f_code) in thread.statements and _step_at_line(simulation, thread, frame)
-    if (tracer := _tracer()) is not None:
+    if simulation.tracer is not None and (tracer := _tracer()) is not None:
         tracer.on_line(thread, frame, is_step=is_step)
 
 
@@ -104,7 +104,7 @@ def _step_at_line(simulation: Simulation, thread: Thread, frame: FrameType) -> b
         return False
     code = frame.f_code
     statement = statements_of(code.co_filename).get(frame.f_lineno)
-    if statement is None or statement == thread.statements[id(code)]:
+    if statement is None or statement is thread.statements[id(code)]:
         return False
     thread.statements[id(code)] = statement
     if statement.is_step:

@@ -12,7 +12,7 @@ import functools
 import linecache
 from collections import defaultdict
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
@@ -24,16 +24,16 @@ _CACHED_MAX = 4096
 _calls: dict[int, tuple[CodeType, dict[int, ast.Call]]] = {}
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class Statement:
-    """A statement of the user's code."""
+    """A statement of the user's code. All its lines map to the same object."""
 
     line: int
     is_step: bool
     #: Whether the statement evaluates anything before its body.
-    is_active: bool = field(compare=False)
+    is_active: bool
     #: Its node, and those of the other statements that begin in the same line.
-    nodes: list[ast.stmt] = field(compare=False)
+    nodes: list[ast.stmt]
 
     @functools.cached_property
     def expressions(self) -> list[ast.AST]:
