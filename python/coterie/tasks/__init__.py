@@ -15,13 +15,15 @@ from coterie.tasks._running import Postpone, RunningJob, current_job
 
 __all__ = ["Failure", "Job", "Postpone", "RunningJob", "Task", "Tasks", "current_job"]
 
+# `__all__` omits these, because they can be imported only where Django is installed.
+_DJANGO_NAMES = {"DjangoBackend": "coterie.tasks._django", "DjangoTestRunner": "coterie.tasks._django_tests"}
+
 exports.publish_classes(__name__)
 
 
 def _load(name: str) -> object:
-    # `__all__` omits the backend, because it can be imported only where Django is installed.
-    if name == "DjangoBackend":
-        return import_module("coterie.tasks._django").DjangoBackend
+    if name in _DJANGO_NAMES:
+        return getattr(import_module(_DJANGO_NAMES[name]), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 

@@ -25,6 +25,7 @@ from coterie._cluster.connect.jobs import (
     JobStore,
     TaskSpec,
     decoded,
+    note_enqueued,
 )
 from coterie._cluster.connect.synchronous import Client, WorkQueue
 from coterie._cluster.recipes.queues.backlog import StoredItem, checked_delay, unchanged
@@ -272,6 +273,8 @@ class Tasks(HasStore):
     def drain(self) -> None:
         """Run all jobs in this process, for a test. Retries and delays pass at once, and no periodic job is enqueued.
 
+        Under Django's test runner, with a client of a real cluster, it runs only the jobs that this process has enqueued.
+
         The time limit of a plain function is enforced only in the main thread. On Windows, it does not interrupt the
         wait for a lock or a socket.
 
@@ -423,6 +426,7 @@ class Job(Generic[R]):
         if failure is None or status != "failed":
             return False
         item = store.keys.revived(failure)._replace(key=store.keys.items + failure.name)
+        note_enqueued(item.key)
         return producer_of(store.queue).add([unchanged(failure)], store.keys.revival(failure, item))
 
     def __repr__(self) -> str:

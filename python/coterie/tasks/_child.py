@@ -2,7 +2,7 @@
 
 The worker sends a `Plan`, then an `Attempt` for each job, and None at the end. The process answers the plan with
 "ready" and its warnings, an attempt with a "stage" for each step and then "ended", and None with "stopped". It may send
-"put" to enqueue through the worker.
+"call" to enqueue through the worker.
 """
 
 from __future__ import annotations
@@ -106,12 +106,12 @@ class _Child:
         with self._lock:
             self._connection.send(("stage", (stage, call.task.name, call.tries, call.task.time_limit)))
 
-    def _forward(self, value: bytes, options: dict[str, Any]) -> str:
+    def _forward(self, method: str, *args: object) -> object:
         with self._lock:
             if self._is_idle:
                 raise StoppedError("the job has ended, and the client of its worker cannot leave the worker")
-            self._connection.send(("put", (value, options)))
-            reply: str | Exception = self._connection.recv()
+            self._connection.send(("call", (method, args)))
+            reply: object = self._connection.recv()
         if isinstance(reply, Exception):
             raise reply
         return reply

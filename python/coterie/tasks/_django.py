@@ -13,6 +13,7 @@ from importlib import import_module
 from typing import Any
 
 import django
+from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core import checks
 from django.tasks import (
@@ -31,6 +32,7 @@ from django.utils import timezone
 from django.utils.json import normalize_json
 
 from coterie._base.simulated import PerProcess
+from coterie._cluster.client.arguments import refused
 from coterie._cluster.connect.jobs import (
     DEFAULT_BUDGET,
     Attempt,
@@ -44,14 +46,16 @@ from coterie._cluster.connect.jobs import (
     worker_client,
 )
 from coterie._cluster.connect.synchronous import Client, connect
-from coterie._cluster.recipes.queues.backlog import Retries, described
+from coterie._cluster.recipes.queues.backlog import Retries, StoredItem, checked_delay, described
 from coterie.exceptions import ConfigError
+from coterie.tasks import _holds
 from coterie.tasks._api import new_store, optional_count, optional_seconds
 from coterie.tasks._draining import Drain
-from coterie.tasks._running import encoded_result, outcome_of, postponement
+from coterie.tasks._running import encoded_result, in_seconds, outcome_of, postponement
 
 # A result's id is the name of its queue, a hyphen and 32 digits. Django promises fewer than 64 characters.
 _QUEUE_NAME_MAX = 30
+_DEFAULT_HOLD_TIMEOUT = 300.0
 _STATUSES = {
     "waiting": TaskResultStatus.READY,
     "running": TaskResultStatus.RUNNING,
@@ -101,7 +105,7 @@ class DjangoBackend(BaseTaskBackend):  # type: ignore[misc]
             raise InvalidTask(str(error)) from None
 
     def enqueue(self, task: Task, args: Sequence[object], kwargs: dict[str, object]) -> TaskResult:
-        """Add a job at once, even inside a transaction, as Django's own backends do."""
+        """Add a job. Inside a transaction, it does not start before the commit."""
         self.validate_task(task)
         job = {
             "task": task.module_path,
@@ -116,9 +120,17 @@ class DjangoBackend(BaseTaskBackend):  # type: ignore[misc]
         )  # checks the arguments
         delay = max(task.run_after.timestamp() - time.time(), 0.0) if task.run_after else 0.0
         store = self.store(task.queue_name)
-        name = store.put(to_json(job), {"priority": -job["priority"], "delay": delay})
-        result = store.result(task, name, job, TaskResultStatus.READY, [])
-        task_enqueued.send(type(self), task_result=result)
+        item = store.keys.new_item(to_json(job), -job["priority"], delay, b"")
+        result = store.result(task, item.name.decode(), job, TaskResultStatus.READY, [])
+
+        def add() -> None:
+            store.add_or_hold(item)
+            task_enqueued.send(type(self), task_result=result)
+
+        if store.enqueues_on_commit:
+            _holds.after_commit(add)
+        else:
+            add()
         return result
 
     def get_result(self, result_id: str) -> TaskResult:
@@ -127,6 +139,7 @@ class DjangoBackend(BaseTaskBackend):  # type: ignore[misc]
         is_valid = queue and len(queue) <= _QUEUE_NAME_MAX and len(name) == 32 and name.isalnum()
         if not is_valid or (self.queues and queue not in self.queues):
             raise TaskResultDoesNotExist(result_id)
+        _holds.release(str(result_id))  # or a thread that waits for the result would wait for itself
         # An id may come from a URL, so the store of an unknown queue is not kept.
         return (self._own_stores().get(queue) or self._new_store(queue)).stored_result(name)
 
@@ -140,10 +153,12 @@ class DjangoBackend(BaseTaskBackend):  # type: ignore[misc]
 
     def drain(self) -> None:
         """Run all jobs of this backend in this process, as `Tasks.drain` does."""
+        _holds.release_all()
         Drain(self._all_stores()).run()
 
     async def adrain(self) -> None:
         """Run all jobs as `drain` does, with their coroutines on the running event loop."""
+        await sync_to_async(_holds.release_all)()
         await Drain(self._all_stores()).run_in_loop()
 
     def store(self, queue: str) -> _QueueStore:
@@ -166,9 +181,15 @@ class DjangoBackend(BaseTaskBackend):  # type: ignore[misc]
         name = f"{options.pop('name', f'django.{self.alias}')}.{queue}"
         result_ttl = options.pop("result_ttl", timedelta(days=1))
         budget = options.pop("result_budget", DEFAULT_BUDGET)
+        hold_timeout = options.pop("hold_timeout", _DEFAULT_HOLD_TIMEOUT)
+        on_commit = options.pop("enqueue_on_commit", False)
+        if not isinstance(on_commit, bool):
+            raise refused("enqueue_on_commit", on_commit, "True or False")
         store = new_store(name, None, result_ttl, budget, options, _QueueStore)
         Retries(store.tries, ())  # checks the number
         store.url = url
+        store.hold_timeout = checked_delay("hold_timeout", in_seconds(hold_timeout))
+        store.enqueues_on_commit = on_commit
         store.alias = self.alias
         store.queue_name = queue
         return store
@@ -182,6 +203,8 @@ class _QueueStore(JobStore):
     url: str | None
     alias: str
     queue_name: str
+    hold_timeout: float
+    enqueues_on_commit: bool
 
     def _connect(self) -> Client:
         # Stores share their clients, because a client has a connection and threads.
@@ -192,6 +215,14 @@ class _QueueStore(JobStore):
 
     def public_id(self, job: str) -> str:
         return f"{self.queue_name}-{job}"
+
+    def add_or_hold(self, item: StoredItem) -> None:
+        """Add a job, and hold it if this thread is in a transaction."""
+        until = time.time() + self.hold_timeout
+        if self.hold_timeout and item.due < until and _holds.is_in_transaction():
+            _holds.hold(self, item, until)
+        else:
+            self.add(item)
 
     def prepare(self, attempt: Attempt, job: dict[str, Any]) -> Call:
         task = self._task(job)

@@ -13,7 +13,6 @@ import threading
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from importlib import import_module
-from queue import Empty
 from typing import Any
 
 from coterie._base import simulated
@@ -21,12 +20,12 @@ from coterie._base.system import signals
 from coterie._cluster.connect.jobs import Attempt, Call, JobStore
 from coterie._cluster.recipes.queues.backlog import StoredItem
 from coterie.exceptions import TaskError
+from coterie.tasks._drained_jobs import REREAD_MAX, AllJobs, jobs_to_drain
 from coterie.tasks._running import Outcome, Scope, exceeded, postponement, run
 from coterie.tasks._settling import Settler
 
 # A drain that makes this many tries, apart from those of the jobs that it began with, counts as endless.
 _TRIES_MAX = 10_000
-_REREAD_MAX = 100
 
 _Run = Callable[[Coroutine[Any, Any, Any]], Any]
 
@@ -75,20 +74,19 @@ class Drain:
 
     def _run_all(self, kind: type[LocalScope], run_coroutine: _Run) -> None:
         new_scope = functools.partial(kind, run_coroutine, contextvars.copy_context())
-        queues = {store: store.worker_queue() for store in self._stores}
+        sources = [*map(jobs_to_drain, self._stores)]
         settlers = {store: Settler(store, self._stopped, skips_delays=True) for store in self._stores}
-        tries_left = _TRIES_MAX + sum(queue.qsize() * store.tries for store, queue in queues.items())
+        tries_left = _TRIES_MAX + sum(source.count() * source.store.tries for source in sources)
         with new_scope() as scope:
             for store in self._stores:
                 for hook in store.process_hooks:
                     scope.enter(hook)
             while not self._stopped.is_set():
                 before = tries_left
-                for store, queue in queues.items():
-                    try:
-                        item = queue.get(timeout=0)
-                    except Empty:
+                for source in sources:
+                    if (item := source.take()) is None:
                         continue
+                    store = source.store
                     with item:
                         settlers[store].run(item, functools.partial(self._run_one, store, new_scope()))
                     tries_left -= 1
@@ -96,7 +94,7 @@ class Drain:
                     raise TaskError(
                         f"jobs are left after {_TRIES_MAX:,} tries: a task keeps enqueuing or postponing"
                     )
-                if tries_left == before and not (self._skips_delays and self._end_next_delay()):
+                if tries_left == before and not (self._skips_delays and self._end_next_delay(sources)):
                     return
 
     def _run_one(
@@ -107,14 +105,13 @@ class Drain:
             self._stuck.add(attempt.job)
         return outcome
 
-    def _end_next_delay(self) -> bool:
+    def _end_next_delay(self, sources: Sequence[AllJobs]) -> bool:
         """Make the job with the earliest time due, and return whether there was one."""
-        # Reading a long queue again for each job would take quadratic time.
-        if len(self._delayed) < _REREAD_MAX:
+        if len(self._delayed) < REREAD_MAX:
             self._delayed = [
-                (item, store)
-                for store in self._stores
-                for item in map(StoredItem.of, store.client.kv.range(store.keys.items))
+                (item, source.store)
+                for source in sources
+                for item in source.read()
                 if item.due and not item.consumer and item.name.decode() not in self._stuck
             ]
             self._delayed.sort(key=lambda each: -each[0].due)

@@ -128,13 +128,16 @@ class JobProcess:
                 if time.monotonic() >= deadline:
                     raise TimeoutError
             kind, content = self._connection.recv()
-            if kind != "put":
+            if kind != "call":
                 return kind, content
-            try:
-                reply: object = self._store.put(*content)
-            except (CoterieError, TypeError) as error:
-                reply = error
-            self._connection.send(reply)
+            self._connection.send(self._call_store(*content))
+
+    def _call_store(self, method: str, args: Sequence[object]) -> object:
+        """Enqueue for the process, and return the result or the error."""
+        try:
+            return getattr(self._store, method)(*args)
+        except (CoterieError, TypeError) as error:
+            return error
 
     def _death(self) -> WorkerDiedError:
         status = self._end(_EXIT_TIMEOUT) or 0

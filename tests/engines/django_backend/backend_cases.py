@@ -1,17 +1,20 @@
 """What Django's reference and its tests of backends ask of a backend. `test_django_backend.py` runs this file."""
 
 import asyncio
+import json
 import logging
 import os
 import pickle
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 import pytest
 from asgiref.sync import async_to_sync
 from django.core import checks
+from django.core.signals import request_finished
 from django.db import transaction
 from django.tasks import TaskResultStatus as Status, default_task_backend as backend, task, task_backends
 from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist, TaskResultMismatch
@@ -202,17 +205,89 @@ def test_wrong_calls_and_settings_are_refused(settings):
     with pytest.raises(InvalidTask, match="longer than 30"):
         echo.using(backend="patient", queue_name="x" * 31)
     bulk = echo.using(queue_name="bulk-mail")
-    for options in ({"retries": 3}, {"tries": 0}):
-        settings.TASKS = {"default": {"BACKEND": "coterie.tasks.DjangoBackend", "OPTIONS": options}}
+    for options in ({"retries": 3}, {"tries": 0}, {"hold_timeout": -1}, {"enqueue_on_commit": "no"}):
+        configure(settings, **options)
         assert [error.id for error in checks.run_checks()] == ["coterie.E001"]
     with pytest.raises(InvalidTask, match="bulk-mail"):
         bulk.enqueue()
 
 
-@pytest.mark.django_db
-def test_a_job_does_not_wait_for_the_transaction():
+def due_in(client):
+    """Return the seconds until each job of the default queue is due, rounded to tens."""
+    entries = client.kv.range("coterie/queue/django.default.default/live/item/")
+    times = [json.loads(entry.value.partition(b"\n")[0])["due"] for entry in entries]
+    return sorted(round(due - time.time(), -1) if due else 0 for due in times)
+
+
+def configure(settings, **options):
+    settings.TASKS = {"default": {"BACKEND": "coterie.tasks.DjangoBackend", "OPTIONS": options}}
+
+
+@pytest.mark.django_db(transaction=True, databases="__all__")
+def test_a_job_is_stored_at_once_and_held_until_the_last_commit(coterie_tasks):
+    with transaction.atomic("other"):
+        with transaction.atomic():
+            for seconds in (0, 100, 1000):
+                echo.using(run_after=timezone.now() + timedelta(seconds=seconds)).enqueue()
+        assert due_in(coterie_tasks) == [300, 300, 1000]
+    assert due_in(coterie_tasks) == [0, 100, 1000]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_after_a_rollback_a_job_is_held_until_the_end_of_the_request(coterie_tasks, settings):
+    configure(settings, hold_timeout=timedelta(minutes=1))
     with transaction.atomic():
-        assert backend.get_result(echo.enqueue().id).enqueued_at is not None
+        echo.enqueue()
+        transaction.set_rollback(True)
+    assert due_in(coterie_tasks) == [60]
+    request_finished.send(None)
+    assert due_in(coterie_tasks) == [0]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_only_the_enqueuing_thread_releases_a_job_by_asking_for_it(coterie_tasks):
+    with transaction.atomic(), ThreadPoolExecutor(1) as other:
+        first, second = echo.enqueue(), echo.enqueue()
+        other.submit(first.refresh).result()
+        assert due_in(coterie_tasks) == [300, 300]
+        first.refresh()
+        assert due_in(coterie_tasks) == [0, 300]
+        assert finished(second).status == Status.SUCCESSFUL
+    assert (due_in(coterie_tasks), len(calls)) == ([], 2)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_commit_does_not_revive_a_job_that_has_run_or_fail_in_an_outage(coterie_tasks, caplog):
+    with transaction.atomic():
+        echo.enqueue()
+        coterie_tasks.kv.delete(prefix="coterie/queue/")
+    assert due_in(coterie_tasks) == []
+    with transaction.atomic():
+        echo.enqueue()
+        coterie_tasks.close()
+    assert "1 jobs wait until their hold_timeout is over" in caplog.text
+
+
+@pytest.mark.django_db
+def test_a_test_case_holds_no_job_and_gets_no_callback(coterie_tasks, django_capture_on_commit_callbacks):
+    with django_capture_on_commit_callbacks() as callbacks, transaction.atomic():
+        echo.enqueue()
+    assert (due_in(coterie_tasks), callbacks) == ([0], [])
+
+
+@pytest.mark.django_db(transaction=True)
+def test_options_turn_the_hold_off_or_enqueue_at_the_commit(coterie_tasks, settings):
+    configure(settings, enqueue_on_commit=True)
+    for rolls_back in (True, False):
+        with transaction.atomic():
+            result = echo.enqueue()
+            assert due_in(coterie_tasks) == []
+            transaction.set_rollback(rolls_back)
+    assert (finished(result).status, len(calls)) == (Status.SUCCESSFUL, 1)
+    configure(settings, hold_timeout=0)
+    with transaction.atomic():
+        echo.enqueue()
+        assert due_in(coterie_tasks) == [0]
 
 
 def test_a_worker_serves_all_queues_and_reports_what_ends_a_process(tmp_path, monkeypatch):

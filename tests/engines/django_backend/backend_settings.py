@@ -1,5 +1,7 @@
 SECRET_KEY = "for tests"
-DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}
+DATABASES = {
+    name: {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"} for name in ("default", "other")
+}
 TASKS = {
     "default": {"BACKEND": "coterie.tasks.DjangoBackend", "QUEUES": ["default", "bulk-mail"]},
     "patient": {"BACKEND": "coterie.tasks.DjangoBackend", "QUEUES": [], "OPTIONS": {"tries": 3}},

@@ -13,6 +13,7 @@ import contextlib
 import functools
 import inspect
 import json
+import sys
 import time
 from collections.abc import Callable, Sequence
 from math import inf
@@ -28,6 +29,7 @@ from coterie._cluster.connect.synchronous import Client, WorkQueue, connect
 from coterie._cluster.recipes.caches.results import Budget, size_of
 from coterie._cluster.recipes.following.synchronous.followers import delete_each
 from coterie._cluster.recipes.queues.backlog import Layout, StoredItem, unchanged
+from coterie._cluster.recipes.queues.synchronous.producers import Producer
 from coterie._cluster.recipes.queues.synchronous.queues import producer_of
 from coterie.exceptions import CompactedError, QuotaError, RequestError, StoppedError
 
@@ -38,6 +40,8 @@ Hook = Callable[[], object]
 worker_client: list[Client] = []
 #: The client of the fixture `coterie_tasks`, which replaces that of every `Tasks` object.
 test_client: list[Client] = []
+#: The keys of the items that this process has enqueued under Django's test runner.
+tested_items: set[bytes] = set()
 
 DEFAULT_BUDGET = "256 MiB"
 _DEFAULT_TRIES: int = inspect.signature(Client.queue).parameters["tries"].default
@@ -152,8 +156,8 @@ class JobStore:
     origin = "__main__", 0
     process_hooks: tuple[Hook, ...] = ()
     job_hooks: tuple[Hook, ...] = ()
-    #: Stands in for `put` in a job's process, if the worker's client cannot leave the worker.
-    forward: Callable[[bytes, dict[str, Any]], str] | None = None
+    #: In a job's process, if the worker's client cannot leave the worker: calls a method of the worker's store by name.
+    forward: Callable[..., Any] | None = None
     _spaces = simulated.PerProcess(functools.partial(_Space, DEFAULT_BUDGET))
 
     def __init__(
@@ -234,11 +238,32 @@ class JobStore:
     def put(self, value: bytes, options: dict[str, Any]) -> str:
         """Add a job, and return its id."""
         if self.forward is not None:
-            return self.forward(value, options)
-        queue = producer_of(self.queue)
-        queue.check_usable()
+            return str(self.forward("put", value, options))
+        name = self._producer_for(value).put(value, **options)
+        note_enqueued(self.keys.items + name)
+        return name.decode()
+
+    def add(self, item: StoredItem) -> None:
+        """Add a job whose item `Layout.new_item` has built."""
+        if self.forward is not None:
+            self.forward("add", item)
+            return
+        self._producer_for(item.value).add([], self.keys.addition(item))
+        note_enqueued(item.key)
+
+    def _producer_for(self, value: bytes) -> Producer:
+        producer = producer_of(self.queue)
+        producer.check_usable()
         self.reserve(2 * size_of(self.home, value))  # a worker writes the item again when it takes it
-        return queue.put(value, **options).decode()
+        return producer
+
+    def rewrite_new(self, item: StoredItem) -> None:
+        """Replace the item that `add` has stored, unless a worker has taken it or it was canceled."""
+        if self.forward is not None:
+            self.forward("rewrite_new", item)
+            return
+        is_new: Compare = "version", "==", item.key, False, 1
+        producer_of(self.queue).add([is_new], [("put", item.key, item.record())])
 
     def make_due(self, item: StoredItem) -> None:
         """End the delay of a waiting job, unless the job has changed."""
@@ -332,6 +357,19 @@ class JobStore:
 
     def __repr__(self) -> str:
         return f"Tasks({self._name!r})"
+
+
+def is_django_testing() -> bool:
+    """Return whether Django's test runner, or pytest-django, has set up this process for tests."""
+    # Django has no public sign for this. `mail.outbox` also exists wherever the locmem backend is used.
+    state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)
+    return hasattr(state, "saved_data")
+
+
+def note_enqueued(key: bytes) -> None:
+    """Remember the key of a job that a test of Django has enqueued."""
+    if is_django_testing():
+        tested_items.add(key)
 
 
 def decoded(value: bytes) -> dict[str, Any]:

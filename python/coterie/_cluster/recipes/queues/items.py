@@ -148,3 +148,14 @@ class TakenItem(Uncopied):
 def stored_item_of(item: TakenItem) -> StoredItem:
     """Return an item as it is in the cluster."""
     return item._stored  # noqa: SLF001 - the package's accessor for this private attribute
+
+
+def mark_ended(item: TakenItem) -> None:
+    """Record that an item was removed from its queue without a call of its methods."""
+    item._state = ItemState.ENDED  # noqa: SLF001 - hidden from users
+
+
+def count_as_try(item: TakenItem, number: int) -> None:
+    """Let an item continue an earlier try, instead of being a new one."""
+    item.tries = number
+    item._stored = stored_item_of(item)._replace(tries=number)  # noqa: SLF001 - hidden from users

@@ -80,9 +80,13 @@ class MemberChooser:
 
     def take(self, consumer: str, _revision: int, *, isolates: bool) -> Offer:
         """Take the first free item, as of `_revision` or later. `consumer` is "" if the store is too full for a lease."""
-        now = time.time()
-        request = consumer, int(now * 1e6), int((now + self._ttl) * 1e6), min(self._tries, 1 << 63), isolates
+        request = self.new_request(consumer, isolates=isolates)
         return Offer.of(self.core.take_item(self._home, request, self.timeout))
+
+    def new_request(self, consumer: str, *, isolates: bool) -> tuple[str, int, int, int, bool]:
+        """Return the argument of `Core.take_item` for the present time."""
+        now = time.time()
+        return consumer, int(now * 1e6), int((now + self._ttl) * 1e6), min(self._tries, 1 << 63), isolates
 
     def give_back(self, item: StoredItem, *, has_failed: bool) -> int | None:
         """Store an item's new header, and return the revision; None if the item has changed since `item.revision`."""

@@ -3,7 +3,7 @@
 
 `get` repeats three steps until it has an item:
 
-1. `_join` announces the consumer, unless its lease (`ConsumerLease`) is still valid.
+1. `join` announces the consumer, unless its lease (`ConsumerLease`) is still valid.
 2. `_request` asks for the first free item (`Chooser`). The request is recorded (`Requests`) until its item is
    recorded (`ItemsInProgress`). So if the call is canceled or the response is lost, the item is given back.
 3. If no item is free, the caller waits (`QueueWatch`) until an event may have freed one, or the next one is due.
@@ -18,7 +18,7 @@ import enum
 import queue
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from math import inf
 from typing import TypeVar
 
@@ -84,6 +84,8 @@ class QueueConsumer(Uncopied):
         self._ttl = checked_ttl(ttl)
         self.siblings = siblings
         self.source = source
+        #: Called with each item that this consumer moves to the failures although it has not tried it.
+        self.on_exhausted: Callable[[StoredItem], None] = lambda _: None
         self._create_parts()
         if source is not None:
             at_fork(self, QueueConsumer._start_over, context.core)
@@ -153,7 +155,7 @@ class QueueConsumer(Uncopied):
     def _take(self) -> Offer:
         """Take the first free item, or learn that there is none."""
         while True:
-            consumer = self._join()
+            consumer = self.join()
             offer = self._request(consumer)
             if offer.kind in ("taken", "empty"):
                 return offer
@@ -162,7 +164,7 @@ class QueueConsumer(Uncopied):
             else:
                 self._move_to_failures(offer.item)
 
-    def _join(self) -> str:
+    def join(self) -> str:
         """Announce this consumer on first use or after a lost lease. Return its id, or "" if the store is full."""
         # Avoid the lock in the usual case, because this method runs once for each item.
         if self.watch.failure is None and (consumer := self.lease.valid_id()):
@@ -187,13 +189,17 @@ class QueueConsumer(Uncopied):
         except (OverloadedError, UnavailableError):
             raise  # the request had no effect
         except BaseException:
-            self.requests.lost.add(request)
-            if not self.context.core.is_closed():
-                try_spawn(persist, self._return_lost_items)
+            self.note_lost(request)
             raise
         finally:
             self.requests.open.discard(request)
         return offer
+
+    def note_lost(self, request: object) -> None:
+        """Give back, in the background, whatever a request has taken without handing it to the program."""
+        self.requests.lost.add(request)
+        if not self.context.core.is_closed():
+            try_spawn(persist, self._return_lost_items)
 
     def _ask(self, consumer: str) -> Offer:
         # An item may be on its last try because its previous consumer died. If `isolates` is true, a consumer
@@ -210,6 +216,7 @@ class QueueConsumer(Uncopied):
         reason = "its consumer died or was disconnected" if item.consumer else "no tries left"
         if revision := self.chooser.current.give_back(item.failed(reason), has_failed=True):
             announce(self.siblings, revision)
+            self.on_exhausted(item)
 
     def _return_lost_items(self) -> None:
         """Give back the items that were taken for a `get` that was canceled, or got no answer."""
@@ -246,14 +253,7 @@ class QueueConsumer(Uncopied):
         else:
             revision = self.chooser.current.give_back(returned.item, has_failed=returned.has_failed) or 0
             succeeded = revision != 0
-        was_last_try = self.in_progress.remove(item)
-        # Other items may have been held back for an item on its last try (see `_ask`). They are free now.
-        if was_last_try or returned is not None:
-            announce(self.siblings, revision if succeeded else 0)
-        if self.state is State.CLOSED:
-            # Ignore a failure to delete the consumer's key, because the item itself is finished.
-            with contextlib.suppress(CoterieError):
-                self._leave_unless_draining()
+        self.forget([item], revision if succeeded else 0, frees_items=returned is not None)
         if not succeeded and self.in_progress.are_withdrawn:
             raise StoppedError(f"the client is closed, and has given the item back to {self.name!r}")
         if not succeeded:
@@ -261,6 +261,17 @@ class QueueConsumer(Uncopied):
                 f"the item was deleted, or went to another consumer of {self.name!r} because this one was disconnected for too long",
                 token=item.revision,
             )
+
+    def forget(self, items: Sequence[StoredItem], revision: int, *, frees_items: bool) -> None:
+        """Note that items are no longer in progress, as of a revision; 0 if they were lost."""
+        last_tries = [self.in_progress.remove(item) for item in items]
+        # Other items may have been held back for an item on its last try (see `_ask`). They are free now.
+        if frees_items or any(last_tries):
+            announce(self.siblings, revision)
+        if self.state is State.CLOSED:
+            # Ignore a failure to delete the consumer's key, because the items themselves are finished.
+            with contextlib.suppress(CoterieError):
+                self._leave_unless_draining()
 
     def finish_later(self, item: StoredItem, returned: Return | None) -> bool:
         """Call `finish` in the background, retrying until the cluster answers. Return False if the client is closed."""

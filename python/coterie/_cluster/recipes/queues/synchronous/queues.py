@@ -314,3 +314,8 @@ def queue_of(consumer: QueueConsumer) -> WorkQueue:
 def producer_of(queue: WorkQueue) -> Producer:
     """Return the part of a queue that adds items."""
     return queue._producer  # noqa: SLF001 - the package's accessor for this private attribute
+
+
+def consumer_of(queue: WorkQueue) -> QueueConsumer:
+    """Return the part of a queue that takes items."""
+    return queue._consumer  # noqa: SLF001 - the package's accessor for this private attribute

@@ -1,0 +1,51 @@
+"""A site's own tests. `test_django_backend.py` runs them with `manage.py test`, beside a real cluster."""
+
+from datetime import timedelta
+
+from django.tasks import default_task_backend, task
+from django.test import SimpleTestCase
+from django.utils import timezone
+
+from coterie.tasks import Tasks
+
+tasks = Tasks("classic")
+calls = []
+
+
+@task
+def remind(customer):
+    calls.append(customer)
+
+
+@task(tries=2)
+def sign_up(customer, *, has_failed=[]):  # noqa: B006 - it remembers the first try
+    if not has_failed:
+        has_failed.append(True)
+        raise OSError
+    remind.using(run_after=timezone.now() + timedelta(days=1)).enqueue(customer)
+
+
+@tasks.task
+def greet(customer):
+    calls.append(customer)
+
+
+class Draining(SimpleTestCase):
+    def test_a_drain_runs_the_jobs_of_the_tests_in_their_order(self):
+        calls.clear()
+        sign_up.enqueue("later")
+        remind.enqueue("second")
+        remind.using(priority=1).enqueue("first")
+        default_task_backend.drain()
+        greet.enqueue("classic")
+        tasks.drain()
+        assert calls == ["first", "second", "later", "classic"]
+
+
+class Isolated(SimpleTestCase):
+    def test_one(self):
+        greet.enqueue("left behind")
+        remind.enqueue("left behind")
+        assert tasks.queue.qsize() == 1
+
+    test_two = test_one
