@@ -9,22 +9,24 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import json
-import socket
 import threading
-import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from http import HTTPStatus
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib import import_module
 from operator import attrgetter
-from typing import Any, Literal, NamedTuple, Self, TypeAlias
-from urllib.parse import parse_qs
+from typing import Any, NamedTuple, Self, TypeAlias
 
-from coterie._base.system.sockets import NEEDS_ADDRESS_REUSE
-from coterie._base.system.usage import own_usage
+from coterie._base.prometheus import (
+    Metric,
+    Sample,
+    Server,
+    has_port,
+    histogram_samples,
+    merge_metrics,
+    new_counter,
+    new_gauge,
+)
 from coterie._cluster.client.arguments import address as checked_address, refused
 from coterie._cluster.member import health, reports
 from coterie._cluster.member.member import Member, runtime_of
@@ -51,23 +53,6 @@ _PROBES = {
 }
 
 
-class _Sample(NamedTuple):
-    """A value of one time series. Its name is the metric's name plus a suffix such as ``_total``."""
-
-    name: str
-    labels: dict[str, str]
-    value: float
-
-
-class _Metric(NamedTuple):
-    """A metric. It has no samples if its value is currently unknown."""
-
-    name: str
-    kind: Literal["gauge", "counter", "histogram"]
-    text: str
-    samples: list[_Sample]
-
-
 class _Measured(NamedTuple):
     """A source of metrics and the function that reads it. Its samples have the label ``label="name"``."""
 
@@ -75,7 +60,7 @@ class _Measured(NamedTuple):
     source: weakref.ref[Source]
     label: str
     name: str
-    read: Callable[[Any, str], Iterable[_Metric]]
+    read: Callable[[Any, str], Iterable[Metric]]
 
 
 class _Collector:
@@ -94,13 +79,10 @@ class _Collector:
         name = next(name for name in names if taken.get(name, source) is source)
         self._measured = living if name in taken else [*living, new._replace(name=name)]
 
-    def read(self) -> list[_Metric]:
+    def read(self) -> list[Metric]:
         """Read all metrics."""
-        metrics: dict[str, _Metric] = {}
-        for each in self._measured:
-            for metric in () if (source := each.source()) is None else each.read(source, each.name):
-                metrics.setdefault(metric.name, metric._replace(samples=[])).samples.extend(metric.samples)
-        return list(metrics.values())
+        living = [(each, source) for each in self._measured if (source := each.source()) is not None]
+        return merge_metrics(metric for each, source in living for metric in each.read(source, each.name))
 
     def describe(self) -> Iterator[object]:
         """Yield all metrics for ``prometheus_client``, which uses their names to answer ``?name[]=`` queries."""
@@ -111,7 +93,7 @@ class _Collector:
         return (_family(metric) for metric in self.read() if metric.samples)
 
 
-def _family(metric: _Metric) -> object:
+def _family(metric: Metric) -> object:
     """Convert a metric for ``prometheus_client``."""
     family = import_module("prometheus_client.core").Metric(metric.name, metric.text, metric.kind)
     for sample in metric.samples:
@@ -232,49 +214,20 @@ class MetricsServer:
     """
 
     def __init__(self, address: str, sources: Iterable[Source]) -> None:
-        host, _, port = checked_address("address", address).rpartition(":")
-        if not (port.isdecimal() and int(port) <= 65_535):
+        if not has_port(checked_address("address", address)):
             raise refused("address", address, "'host:port', with a port from 0 to 65535")
         sources = tuple(sources)
         collector = _Collector()
         for source in sources:
             collector.add(source, "")
         members = [source for source in sources if isinstance(source, Member)]
-
-        class Server(ThreadingHTTPServer):
-            address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
-            allow_reuse_address = NEEDS_ADDRESS_REUSE
-
-        class Handler(BaseHTTPRequestHandler):
-            def do_GET(self) -> None:
-                status, kind, text = _answer(self.path, collector, members)
-                body = text.encode()
-                self.send_response(status)
-                self.send_header("Content-Type", kind)
-                self.send_header("Content-Length", str(len(body)))
-                # The client of a health probe may have disconnected in the meantime.
-                with contextlib.suppress(ConnectionError):
-                    self.end_headers()
-                    self.wfile.write(body)
-
-            def log_message(self, *_: object) -> None:
-                """Log nothing: Prometheus asks every few seconds."""
-
-        try:
-            self._server = Server((host.strip("[]"), int(port)), Handler)
-        except OSError as error:
-            raise ConfigError(f"metrics cannot be served at {address}: {error.strerror or error}") from None
-        self.url = f"http://{host}:{self._server.server_port}"
-        self._thread = threading.Thread(
-            target=self._server.serve_forever, name="coterie-metrics", daemon=True
-        )
-        self._thread.start()
+        probes = {path: partial(_probe, check, members) for path, check in _PROBES.items()}
+        self._server = Server(address, collector.read, probes)
+        self.url = self._server.url
 
     def close(self) -> None:
         """Stop the server."""
-        self._server.shutdown()
-        self._server.server_close()
-        self._thread.join()
+        self._server.close()
 
     def __enter__(self) -> Self:
         return self
@@ -283,22 +236,12 @@ class MetricsServer:
         self.close()
 
     def __repr__(self) -> str:
-        state = "serving" if self._thread.is_alive() else "closed"
+        state = "serving" if self._server.is_serving() else "closed"
         return f"<MetricsServer {self.url}: {state}>"
 
 
-def _answer(target: str, collector: _Collector, members: list[Member]) -> tuple[HTTPStatus, str, str]:
-    """Return the status, the content type and the body of the response to a GET request."""
-    path, _, query = target.partition("?")
-    if path == "/metrics":
-        names = parse_qs(query).get("name[]")
-        text = "".join(_text(metric, names) for metric in [*_process(), *collector.read()])
-        return HTTPStatus.OK, "text/plain; version=0.0.4; charset=utf-8", text
-    if path not in _PROBES:
-        return HTTPStatus.NOT_FOUND, "text/plain", "try /metrics, /health, /livez or /readyz\n"
-    reason = "; ".join(filter(None, map(_PROBES[path], members)))
-    body = json.dumps({"health": "false" if reason else "true", "reason": reason})
-    return HTTPStatus.SERVICE_UNAVAILABLE if reason else HTTPStatus.OK, "application/json", body
+def _probe(check: Callable[[Member], str], members: list[Member]) -> str:
+    return "; ".join(filter(None, map(check, members)))
 
 
 def _measure(source: Source, name: str) -> _Measured:
@@ -319,33 +262,18 @@ def _measure(source: Source, name: str) -> _Measured:
             raise refused("source", source, "a Member, a Pool, an Executor, a Balancer or a Proxy")
 
 
-def _gauge(name: str, text: str, value: float | None, /, **labels: str) -> _Metric:
-    return _Metric(name, "gauge", text, [] if value is None else [_Sample(name, labels, float(value))])
-
-
-def _counter(name: str, text: str, value: float | None, /, **labels: str) -> _Metric:
-    samples = [] if value is None else [_Sample(f"{name}_total", labels, float(value))]
-    return _Metric(name, "counter", text, samples)
-
-
-def _latency(latency: reports.Latency | None, /, **labels: str) -> _Metric:
+def _latency(latency: reports.Latency | None, /, **labels: str) -> Metric:
     """Return the histogram of a member's reads and writes."""
     name = "coterie_request_duration_seconds"
     samples = []
     if latency is not None:
         for kind, histogram in (("read", latency["read"]), ("write", latency["write"])):
             own = labels | {"kind": kind}
-            counts = list(itertools.accumulate(histogram["counts"]))
-            for bound, count in zip([*map(str, map(float, latency["bounds"])), "+Inf"], counts, strict=True):
-                samples.append(_Sample(f"{name}_bucket", own | {"le": bound}, float(count)))
-            samples.append(_Sample(f"{name}_sum", own, float(histogram["sum"])))
-            samples.append(_Sample(f"{name}_count", own, float(counts[-1])))
-    return _Metric(
-        name, "histogram", "Time from a request to its answer, without watches and locks.", samples
-    )
+            samples += histogram_samples(name, own, latency["bounds"], histogram["counts"], histogram["sum"])
+    return Metric(name, "histogram", "Time from a request to its answer, without watches and locks.", samples)
 
 
-def _member(member: Member, name: str, first_term: int) -> Iterator[_Metric]:
+def _member(member: Member, name: str, first_term: int) -> Iterator[Metric]:
     """Return a member's own metrics, and the store's metrics as confirmed by a majority."""
     runtime = runtime_of(member)
     store = None
@@ -360,8 +288,8 @@ def _member(member: Member, name: str, first_term: int) -> Iterator[_Metric]:
         store = reports.store_status(runtime.client, _TIMEOUT)
         archive = reports.archive_state(runtime.client, _TIMEOUT)
     labels = {"member": name}
-    gauge = partial(_gauge, **labels)
-    counter = partial(_counter, **labels)
+    gauge = partial(new_gauge, **labels)
+    counter = partial(new_counter, **labels)
     yield gauge("etcd_server_has_leader", "Whether the member knows a leader.", status["leader"] is not None)
     yield gauge("etcd_server_is_leader", "Whether the member is the leader.", status["role"] == "leader")
     yield gauge("etcd_server_is_learner", "Whether the member is an observer.", status["role"] == "observer")
@@ -378,8 +306,8 @@ def _member(member: Member, name: str, first_term: int) -> Iterator[_Metric]:
     yield gauge("etcd_server_quota_backend_bytes", "The quota of the store.", report.get("quota"))
     others = [each for each in status["members"] if each["id"] != status["id"]]
     peers = "etcd_network_active_peers"
-    links = [_Sample(peers, labels | {"Remote": each["name"]}, float(each["connected"])) for each in others]
-    yield _Metric(peers, "gauge", "Whether there is a connection to the other member.", links)
+    links = [Sample(peers, labels | {"Remote": each["name"]}, float(each["connected"])) for each in others]
+    yield Metric(peers, "gauge", "Whether there is a connection to the other member.", links)
     yield _latency(report.get("latency"), **labels)
     yield gauge("etcd_debugging_mvcc_watcher_total", "Watches that the member serves.", report.get("watches"))
     yield gauge("coterie_client_connections", "Open connections of clients.", report.get("connections"))
@@ -418,10 +346,10 @@ def _member(member: Member, name: str, first_term: int) -> Iterator[_Metric]:
     )
 
 
-def _pool(pool: Pool | AsyncPool | Executor, name: str) -> Iterator[_Metric]:
+def _pool(pool: Pool | AsyncPool | Executor, name: str) -> Iterator[Metric]:
     stats = pool.stats()
-    gauge = partial(_gauge, pool=name)
-    counter = partial(_counter, pool=name)
+    gauge = partial(new_gauge, pool=name)
+    counter = partial(new_counter, pool=name)
     yield counter("coterie_pool_items", "Items that are done.", stats.done)
     yield gauge("coterie_pool_waiting", "Items that wait.", stats.waiting)
     yield gauge("coterie_pool_workers", "Workers that run.", len(stats.workers))
@@ -433,14 +361,14 @@ def _pool(pool: Pool | AsyncPool | Executor, name: str) -> Iterator[_Metric]:
     yield gauge("coterie_pool_memory_limit_bytes", "Limit of the shared memory.", stats.memory_limit)
 
 
-def _balancer(balancer: Balancer[str], name: str) -> Iterator[_Metric]:
+def _balancer(balancer: Balancer[str], name: str) -> Iterator[Metric]:
     backends = balancer.stats().backends.items()
     for make, metric, text, value in (
-        (_counter, "picks", "Requests that were given to the backend.", attrgetter("picks")),
-        (_counter, "failures", "Requests that failed.", attrgetter("failures")),
-        (_gauge, "in_flight", "Requests that have not ended.", attrgetter("in_flight")),
-        (_gauge, "latency_seconds", "Expected latency.", attrgetter("latency")),
-        (_gauge, "is_active", "Whether the backend gets requests.", _is_active),
+        (new_counter, "picks", "Requests that were given to the backend.", attrgetter("picks")),
+        (new_counter, "failures", "Requests that failed.", attrgetter("failures")),
+        (new_gauge, "in_flight", "Requests that have not ended.", attrgetter("in_flight")),
+        (new_gauge, "latency_seconds", "Expected latency.", attrgetter("latency")),
+        (new_gauge, "is_active", "Whether the backend gets requests.", _is_active),
     ):
         # Yield the metric's name even if there are no backends, because backends may be added later.
         yield make(f"coterie_balancer_{metric}", text, None)
@@ -452,11 +380,11 @@ def _is_active(backend: BackendStats) -> bool:
     return backend.state in ("active", "warming")
 
 
-def _proxy(proxy: Proxy, name: str) -> Iterator[_Metric]:
+def _proxy(proxy: Proxy, name: str) -> Iterator[Metric]:
     """Return the metrics of a proxy, of its balancer (under the proxy's name), and of its routes' balancers."""
     stats = proxy.stats()
-    gauge = partial(_gauge, proxy=name)
-    counter = partial(_counter, proxy=name)
+    gauge = partial(new_gauge, proxy=name)
+    counter = partial(new_counter, proxy=name)
     yield counter("coterie_proxy_connections", "Connections of clients.", stats.connections)
     yield gauge("coterie_proxy_open_connections", "Open connections.", stats.connections_open)
     yield counter("coterie_proxy_requests", "Requests.", stats.requests)
@@ -466,36 +394,6 @@ def _proxy(proxy: Proxy, name: str) -> Iterator[_Metric]:
     yield from _balancer(proxy.balancer, name)
     for route, balancer in proxy.routes.items():
         yield from _balancer(balancer, f"{name} {route}")
-
-
-def _process() -> Iterator[_Metric]:
-    """Return the process metrics that `prometheus_client` also provides."""
-    usage = own_usage()
-    for name, text, value in (
-        ("process_max_fds", "Files that the process may open.", usage.files_max),
-        ("process_open_fds", "Open files and connections.", usage.open_files),
-        ("process_resident_memory_bytes", "Resident memory.", usage.resident_bytes),
-        ("process_virtual_memory_bytes", "Virtual memory.", usage.virtual_bytes),
-    ):
-        if value is not None:
-            yield _gauge(name, text, value)
-    yield _counter("process_cpu_seconds", "CPU time.", time.process_time())
-
-
-def _text(metric: _Metric, names: list[str] | None) -> str:
-    """Return a metric's samples with these names (None: all), in the text format of Prometheus."""
-    title = f"{metric.name}_total" if metric.kind == "counter" else metric.name
-    lines = []
-    for name, labels, value in metric.samples:
-        if names is None or name in names:
-            inside = ",".join(f'{label}="{_escaped(text)}"' for label, text in labels.items())
-            lines.append(f"{name}{{{inside}}} {value!r}\n")
-    return f"# HELP {title} {metric.text}\n# TYPE {title} {metric.kind}\n{''.join(lines)}" if lines else ""
-
-
-def _escaped(text: str) -> str:
-    # Escape backslashes first, or the backslashes that the other two replacements add would be doubled.
-    return text.replace("\\", r"\\").replace("\n", r"\n").replace('"', r"\"")
 
 
 def __dir__() -> list[str]:

@@ -10,76 +10,19 @@ import signal
 import socket
 import subprocess
 import sys
-import textwrap
 import threading
 from datetime import timedelta
 from decimal import Decimal
 
 import pytest
-from consoles import OWN_GROUP, signal_group
+from consoles import signal_group
+from shops import shop_fixture  # noqa: F401 - a fixture
 from systems import IS_WINDOWS
 from waiting import TIMEOUT, eventually, is_running
 
 import coterie
 from coterie._base.system import signals
 from coterie.tasks import Postpone, Tasks, current_job
-
-HEAD = """
-import asyncio, atexit, os, pathlib, socket, sys, time
-from coterie.tasks import Tasks, current_job
-
-tasks = Tasks("shop", retry_delays=[0])
-
-def note(*words):
-    with open("notes", "a") as file:
-        print(*words, file=file)
-
-def wait_for(name):
-    while not os.path.exists(name):
-        time.sleep(0.01)
-"""
-
-
-class Shop:
-    """A member, and a directory with the module `shop` for its workers."""
-
-    def __init__(self, member, directory, stack):
-        self.member = member
-        self.directory = directory
-        self.tasks = Tasks("shop", member)
-        self._stack = stack
-
-    def write(self, source, name="shop.py"):
-        (self.directory / name).write_text(HEAD + textwrap.dedent(source))
-
-    def enqueue(self, task, *args, **kwargs):
-        return Tasks("shop", self.member).task(name=task)(lambda *_, **__: None).enqueue(*args, **kwargs)
-
-    def start(self, *options, module="shop", launcher=()):
-        command = [*launcher, sys.executable, "-B", "-m", "coterie", "worker", module, "--concurrency", "1"]
-        return self.launch(*command, *options)
-
-    def launch(self, *command):
-        environment = os.environ | {"COTERIE_URL": self.member.url}
-        with (self.directory / "log").open("a") as log:
-            process = subprocess.Popen(command, cwd=self.directory, env=environment, stderr=log, **OWN_GROUP)
-        self._stack.enter_context(process)
-        self._stack.callback(process.kill)
-        return process
-
-    def burst(self, *options):
-        assert self.start("--burst", *options).wait(TIMEOUT) == 0, self.read("log")
-
-    def read(self, name="notes"):
-        path = self.directory / name
-        return path.read_text() if path.exists() else ""
-
-
-@pytest.fixture
-def shop(tmp_path):
-    with contextlib.ExitStack() as stack:
-        member = stack.enter_context(coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path / "data"))
-        yield Shop(member, tmp_path, stack)
 
 
 @pytest.fixture

@@ -138,3 +138,83 @@ def test_a_schedule_may_have_one_of_crons_names(tasks, name, start, end):
 def test_a_new_cron_job_runs_at_once_within_a_minute_of_its_time(tasks, look, seconds, jobs):
     tasks.task(cron="0 3 * * *")(lambda: None)
     assert look(3600 * 27 + seconds) == jobs
+
+
+def deploy(tasks, **settings):
+    """Replace the periodic task, as a deployment does."""
+    tasks._store.tasks.clear()
+    return tasks.task(name="bill", **settings)(lambda: None)
+
+
+@pytest.mark.requires(package="cronsim")
+@pytest.mark.parametrize(
+    ("changed", "next_hour"),
+    [
+        ({"cron": "0 5 * * *"}, 53),
+        ({"cron": "0 1 * * *"}, 49),
+        ({"cron": "0 3,9 * * *"}, 51),
+        ({"cron": "0 3 * * *", "timezone": "America/New_York"}, 56),
+        ({"every": 8 * 3600}, 40),
+    ],
+)
+def test_a_changed_schedule_waits_for_its_next_time(tasks, look, changed, next_hour):
+    deploy(tasks, cron="0 3 * * *")
+    assert look(27 * 3600) == 1
+    deploy(tasks, **changed)
+    assert [look(hour * 3600) for hour in (36, next_hour - 0.5, next_hour + 0.5)] == [0, 0, 1]
+
+
+def test_a_missed_period_of_a_release_that_stored_no_schedule_is_made_up(tasks, look):
+    deploy(tasks, every=3600)
+    tasks.client.kv["coterie/queue/shop/period/bill"] = "3600.0"
+    assert look(9000) == 1
+
+
+def test_a_task_gives_its_priority_to_periodic_and_other_jobs(tasks, look):
+    ordinary = tasks.task(abs).enqueue(1)
+    urgent = tasks.task(len, priority=-1)
+    jobs = [urgent.enqueue(""), urgent.options(priority=1).enqueue("")]
+    tasks.task(name="tick", every=60, priority=-2)(lambda: None)
+    look(6000, keep=True)
+    order = []
+    for _ in range(4):
+        with tasks.queue.get(timeout=0) as item:
+            order.append(item._stored.name.decode())
+    assert order[1:] == [jobs[0].id, ordinary.id, jobs[1].id]
+
+
+def test_a_period_gets_no_job_after_its_limit_of_lateness(tasks, look, caplog):
+    deploy(tasks, every=3600, max_lateness=600)
+    assert [look(now) for now in (3600, 7801, 7802, 11_400)] == [1, 0, 0, 1]
+    assert caplog.text.count("no job for a period that began 601 seconds ago") == 1
+
+
+@pytest.mark.parametrize(("start", "runs"), [(4200, 1), (4201, 0), (7300, 1)])
+def test_a_periodic_job_that_has_waited_too_long_is_canceled(tasks, look, start, runs):
+    calls = []
+    tasks.task(name="bill", every=3600, max_lateness=600)(lambda: calls.append(1))
+    look(3600, keep=True)
+    [entry] = tasks.client.kv.range(tasks.queue._keys.items)
+    look(start, keep=True)
+    tasks.drain()
+    assert (len(calls), tasks.job(entry.key.decode().rpartition("/")[2]).status()) == (
+        runs,
+        "done" if runs else "canceled",
+    )
+
+
+def test_a_periodic_job_that_is_retried_is_never_too_late(tasks, look):
+    results = [0, 1]
+    tasks.task(name="bill", every=3600, max_lateness=600, tries=1)(lambda: 1 / results.pop(0))
+    look(3600, keep=True)
+    tasks.drain()
+    look(6000)
+    job = tasks.job(tasks.failures()[0].id)
+    job.retry()
+    tasks.drain()
+    assert job.result(timeout=0) == 1
+
+
+def test_a_limit_of_lateness_needs_a_schedule(tasks):
+    with pytest.raises(coterie.ConfigError, match="no schedule"):
+        tasks.task(abs, max_lateness=60)

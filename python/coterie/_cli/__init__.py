@@ -23,7 +23,7 @@ COMMANDS = {
     "locks": ("locks", "show who holds a lock, and who waits for it"),
     "unlock": ("locks", "take a lock from a holder that hangs"),
     "worker": ("worker", "run the background tasks of a module"),
-    "jobs": ("worker", "list the failed jobs of a module with their tracebacks, or retry some"),
+    "jobs": ("jobs", "list the failed, waiting or running jobs of a module; retry or discard some"),
     "secret": ("credentials", "create a secret for authentication and encryption"),
     "certs": ("credentials", "create certificates for tests"),
     "roles": ("roles", "show and change the permissions of users"),

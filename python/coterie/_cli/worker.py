@@ -1,24 +1,21 @@
-"""`coterie worker` runs the tasks of a module, and `coterie jobs` lists and retries its failed jobs."""
+"""`coterie worker` runs the tasks of a module."""
 
 from __future__ import annotations
 
 import argparse
-import json
 import os
 import sys
-import textwrap
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
 
 from coterie._base.system import signals
-from coterie._cli._shared import TRUST_OPTIONS, Parser, counted, log_to_stderr, positive, whole_number
-from coterie._cli.keys import client_of, escaped
+from coterie._cli._shared import TRUST_OPTIONS, Parser, log_to_stderr, positive, whole_number
+from coterie._cli.keys import client_of
 from coterie._cluster.connect.jobs import JobStore, worker_client
 from coterie._cluster.connect.synchronous import Client
-from coterie.exceptions import ConfigError, TaskError
+from coterie.exceptions import ConfigError
 from coterie.tasks import _logs, _modules
-from coterie.tasks._api import Job, failures_of
 from coterie.tasks._plans import plan_for
 from coterie.tasks._worker import Options, Worker
 
@@ -29,11 +26,6 @@ After SIGTERM or Ctrl-C, the worker takes no more jobs, and exits with status 0 
 ended. A second signal kills them, and returns them to the queue without using up a try. The same signal
 within a second counts only once.
 """
-_JOBS_HELP = """
-Lists the jobs that have failed for good, oldest first, with their arguments and tracebacks.
-
-A job that you retry keeps its id, and gets all its tries again.
-"""
 # The options that `add_client` adds.
 _CLIENT_OPTIONS = "url", "cluster", "timeout", *TRUST_OPTIONS
 
@@ -43,13 +35,21 @@ _Loaders = dict[JobStore, Callable[[], JobStore]]
 def declare_worker(command: Parser) -> None:
     """Add the command's description and arguments."""
     command.describe(_HELP)
-    _add_module(command)
+    add_module(command)
     command.add_argument("--concurrency", type=whole_number, help="jobs at a time (default: one per CPU)")
+    command.add_argument(
+        "--processes",
+        type=whole_number,
+        help="share this many processes among the jobs (default: one for each job)",
+    )
     command.add_argument("--time-limit", type=positive, help="seconds for a job whose task sets no limit")
     command.add_argument("--max-jobs", type=whole_number, help="replace a process after this many jobs")
     command.add_argument("--burst", action="store_true", help="exit as soon as no job is due")
     command.add_argument(
         "--fork", action="store_true", help="fork processes instead of importing MODULE in each"
+    )
+    command.add_argument(
+        "--metrics", metavar="HOST:PORT", help="serve /metrics for Prometheus, /health, /livez and /readyz"
     )
     command.add_client(has_json=False)
 
@@ -57,52 +57,18 @@ def declare_worker(command: Parser) -> None:
 def run_worker(args: argparse.Namespace) -> None:
     """Run jobs until a signal arrives."""
     with client_of(args) as client:
-        stores = _stores(args, client)
+        stores = load_stores(args, client)
         _logs.set_up(log_to_stderr)  # after the import, so that the module's own configuration wins
         plans = {store: plan_for(store, loader, fork=args.fork) for store, loader in stores.items()}
+        options = Options(
+            args.concurrency, args.time_limit, args.max_jobs, args.burst, args.processes, args.metrics
+        )
         with signals.stopped_by_signals():
-            Worker(plans, Options(args.concurrency, args.time_limit, args.max_jobs, args.burst)).run()
+            Worker(plans, options).run()
 
 
-def declare_jobs(command: Parser) -> None:
-    """Add the command's description and arguments."""
-    command.describe(_JOBS_HELP)
-    _add_module(command)
-    command.add_argument("--retry", nargs="+", metavar="ID", help="enqueue these failed jobs again")
-    command.add_client()
-
-
-def run_jobs(args: argparse.Namespace) -> None:
-    """Print the failed jobs, or retry some."""
-    with client_of(args) as client:
-        stores = _stores(args, client)
-        if args.retry:
-            _retry(stores, args)
-            return
-        failures = [failure for store in stores for failure in failures_of(store)]
-    if args.json:
-        print(json.dumps([failure._asdict() for failure in failures]))
-        return
-    for failure in failures:
-        arguments = [
-            *map(repr, failure.args),
-            *(f"{name}={value!r}" for name, value in failure.kwargs.items()),
-        ]
-        call = f"{failure.task}({', '.join(arguments)[:200]})"
-        print(escaped(f"{failure.id} {call} has failed in try {failure.tries}".encode(errors="replace")))
-        details = escaped((failure.traceback or failure.reason).encode(errors="replace"), keep="\n")
-        print(textwrap.indent(details.rstrip(), "    "))
-
-
-def _retry(stores: Iterable[JobStore], args: argparse.Namespace) -> None:
-    # The id of a Django result is that of its job, after the name of its queue.
-    retried = [id for id in args.retry if any(Job(store, id.rpartition("-")[2]).retry() for store in stores)]
-    print(json.dumps(retried) if args.json else f"retried {counted(len(retried), 'job')}")
-    if others := [id for id in args.retry if id not in retried]:
-        raise TaskError(f"no failed job has the id {', '.join(others)}: leave out --retry to list them")
-
-
-def _add_module(command: Parser) -> None:
+def add_module(command: Parser) -> None:
+    """Add the arguments that choose the queues."""
     command.add_argument(
         "module",
         metavar="MODULE",
@@ -118,7 +84,7 @@ def _add_module(command: Parser) -> None:
     )
 
 
-def _stores(args: argparse.Namespace, client: Client) -> _Loaders:
+def load_stores(args: argparse.Namespace, client: Client) -> _Loaders:
     """Return the stores that a command names, each with a function that imports it."""
     worker_client[:] = [client]  # set before the import, because the module may use the client
     stores = _load(args.module, args.queue)

@@ -1,8 +1,9 @@
 """Background tasks: `Tasks` registers functions, `Task.enqueue` returns a `Job`, and `coterie worker` runs it."""
 
-# The worker's process: `_worker` runs a thread for each job that may run at a time. `_settling` stores how a try has
-# ended, `_schedules` enqueues periodic jobs, and `_processes` starts and watches a job's process by a `_plans.Plan`.
-# A job's process: `_child` is its main function, and `_running` calls the hooks and the task.
+# The worker's process: `_worker` has a thread for each process, which `_processes` starts and watches by a `_plans.Plan`.
+# `_settling` begins each try and stores its end, of which `_events` tells the log and `_metrics`. `_schedules` enqueues
+# periodic jobs. A process with several slots needs `_dispatching` and `_shared_processes`, too.
+# A job's process: `_child` is its main function, `_shared_child` fills its slots, and `_running` calls hooks and task.
 # `_draining` runs jobs in the process of a test, and `_django` is the backend for `django.tasks`.
 # `_logs` sets up the logging of both kinds of process.
 

@@ -7,6 +7,7 @@ import copy
 import functools
 import inspect
 import json
+import operator
 import sys
 import time
 from collections.abc import Callable, Iterable
@@ -129,6 +130,8 @@ class Tasks(HasStore):
         every: float | timedelta | None = None,
         cron: str | None = None,
         timezone: str | tzinfo | None = None,
+        priority: int = 0,
+        max_lateness: float | timedelta | None = None,
     ) -> Callable[[Callable[P, R]], Task[P, R]]: ...
     def task(
         self,
@@ -141,6 +144,8 @@ class Tasks(HasStore):
         every: float | timedelta | None = None,
         cron: str | None = None,
         timezone: str | tzinfo | None = None,
+        priority: int = 0,
+        max_lateness: float | timedelta | None = None,
     ) -> object:
         """Register a function as a task. Use it as a decorator, with or without arguments.
 
@@ -168,10 +173,16 @@ class Tasks(HasStore):
             fixed time runs once on the day of a change to or from daylight saving time: right after the change if
             that time is skipped, and at the first occurrence if it is repeated. With ``*`` for the hour or the
             minute, a job follows the clock.
+        priority
+            The priority of the task's jobs, unless `Task.options` sets another. A lower number comes first.
+        max_lateness
+            For a periodic task: seconds after the start of a period, from which on its job no longer starts. It is then
+            canceled or not enqueued, with a warning. Retries are not limited.
         """
         if function is None:
+            limits: dict[str, Any] = {"time_limit": time_limit, "tries": tries, "max_lateness": max_lateness}
             schedule: dict[str, Any] = {"every": every, "cron": cron, "timezone": timezone}
-            return functools.partial(self.task, name=name, time_limit=time_limit, tries=tries, **schedule)
+            return functools.partial(self.task, name=name, priority=priority, **limits, **schedule)
         if not callable(function):
             raise refused("function", function, "a function; give a name as name=…")
         name = function.__name__ if name is None else text("name", name)
@@ -181,10 +192,14 @@ class Tasks(HasStore):
             raise ConfigError(f"the task {name!r} has both every= and cron=: remove one of them")
         if cron is None and timezone is not None:
             raise ConfigError(f"the task {name!r} has timezone= without cron=: add a cron expression")
+        if cron is None and every is None and max_lateness is not None:
+            raise ConfigError(f"the task {name!r} has max_lateness= but no schedule: add every= or cron=")
         spec = TaskSpec(
             function, name, optional_seconds("time_limit", time_limit), optional_seconds("every", every)
         )
         spec.tries = optional_count("tries", tries)
+        spec.priority = operator.index(priority)
+        spec.max_lateness = optional_seconds("max_lateness", max_lateness) or inf
         spec.cron = None if cron is None else Cron(cron, timezone)
         if spec.every or spec.cron:
             spec.encoded((), {})
@@ -230,8 +245,14 @@ class Tasks(HasStore):
         max_jobs: int | None = None,
         fork: bool = False,
         settings: bool = True,
+        processes: int | None = None,
+        metrics: str | None = None,
     ) -> None:
         """Run `concurrency` jobs at a time, by default one for each CPU, as `coterie worker` does.
+
+        Each job has a process to itself, unless you limit the number of `processes`. The jobs then share them:
+        coroutines run on a process's event loop, and functions in its threads. With `metrics`, which is ``host:port``,
+        the worker serves metrics for Prometheus and health checks.
 
         `time_limit` applies to tasks that have no time limit of their own. A process is replaced after `max_jobs` jobs.
         With `burst`, the call returns as soon as no job is due. After Ctrl-C, the call takes no more jobs, and returns
@@ -255,10 +276,13 @@ class Tasks(HasStore):
             optional_seconds("time_limit", time_limit),
             optional_count("max_jobs", max_jobs),
             burst,
+            optional_count("processes", processes),
+            metrics,
         )
         if simulated.current.process is not None:
             # The default must not depend on the machine, or a seed would not replay.
-            options = options._replace(concurrency=options.concurrency or 1)
+            # The jobs of a simulated worker are threads in any case, and it opens no port.
+            options = options._replace(concurrency=options.concurrency or 1, processes=None, metrics=None)
             Worker({self._store: Plan(forwards=False)}, options, SimulatedJobProcess).run()
         elif (
             options == Options(None, None, None, burst=True)
@@ -321,7 +345,7 @@ class Task(Generic[P, R]):
         self._store = store
         self._spec = spec
         self._function = function
-        self._options: dict[str, Any] = {}
+        self._options: dict[str, Any] = {"priority": spec.priority}
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run the function in this process."""
@@ -480,14 +504,20 @@ def failures_of(store: JobStore) -> list[Failure]:
     traces = {entry.key: entry.value for entry in kv.range(store.keys.traces)}
     failures = []
     for item in sorted(map(StoredItem.of, kv.range(store.keys.failed)), key=lambda item: item.created):
-        job: dict[str, Any] = {"task": "", "args": [], "kwargs": {}}
-        with contextlib.suppress(ValueError):  # the reason shows an item that is not a job
-            job = decoded(item.value)
         trace = json.loads(traces.get(store.keys.traces + item.name, "{}")).get("trace", "")
-        call = job["task"], job["args"], job["kwargs"]
+        call = call_of(item)
         simulated.note_read_failure(item.name.decode())
         failures.append(Failure(store.public_id(item.name.decode()), *call, item.tries, item.consumer, trace))
     return failures
+
+
+def call_of(item: StoredItem) -> tuple[str, list[Any], dict[str, Any]]:
+    """Return the task and the arguments of a job. They are empty for an item that is not a job."""
+    try:
+        job = decoded(item.value)
+    except (ValueError, RecursionError):
+        return "", [], {}
+    return job["task"], job["args"], job["kwargs"]
 
 
 def new_store(

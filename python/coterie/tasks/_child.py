@@ -2,7 +2,7 @@
 
 The worker sends a `Plan`, then an `Attempt` for each job, and None at the end. The process answers the plan with
 "ready" and its warnings, an attempt with a "stage" for each step and then "ended", and None with "stopped". It may send
-"call" to enqueue through the worker.
+"call" to enqueue through the worker. A process with several slots gets its jobs as `_shared_child` describes.
 """
 
 from __future__ import annotations
@@ -20,9 +20,11 @@ from typing import Any
 from coterie._base.system import signals, trees
 from coterie._cluster.connect.jobs import Attempt, Call, JobStore
 from coterie.exceptions import StoppedError
+from coterie.tasks._databases import close_connections, uses_databases
 from coterie.tasks._plans import Plan
-from coterie.tasks._running import Scope, Stage, flush_streams, outcome_of, run
-from coterie.tasks._stacks import StackServer
+from coterie.tasks._running import Outcome, Scope, Stage, flush_streams, outcome_of, run
+from coterie.tasks._shared_child import SharedChild
+from coterie.tasks._stacks import Place, StackServer
 
 _log = logging.getLogger("coterie.tasks")
 
@@ -50,6 +52,7 @@ class _Child:
 
     def serve(self, store: JobStore | None) -> None:
         plan: Plan = self._connection.recv()
+        shared = SharedChild(self._connection, self._stacks, plan, self._loop) if plan.slots > 1 else None
         with contextlib.ExitStack() as stack:
             try:
                 store = store or plan.load()
@@ -70,24 +73,35 @@ class _Child:
                 )
                 return
             self._connection.send(("ready", plan.take_problems()))
-            while (attempt := self._next()) is not None:
-                # The server may have restarted since the last job, and Django would notice only by a failed query.
-                self._close_databases(lambda database: not database.is_usable())
-                context.run(_create_caches)
-                self._stacks.scope = Scope(self._run, context)
-                outcome = run(store, attempt, self._stacks.scope, self._report)
-                signals.cancel_alarm()  # it would kill the next job
-                if self._loop.is_closed():  # by a task that took it for its own
-                    self._loop = asyncio.new_event_loop()
-                    asyncio.set_event_loop(self._loop)
-                for problem in plan.take_problems():  # of the modules that the job has imported
-                    _log.warning("%s", problem)
-                flush_streams()
-                with self._lock:
-                    self._is_idle = True
-                    self._connection.send(("ended", outcome))
-                self._close_databases(lambda _: False)
+            if shared is None:
+                self._serve_one_by_one(store, plan, context)
+            else:
+                if plan.forwards:
+                    store.forward = shared.forward
+                self._run(shared.serve(store, context.copy()))
         self._connection.send(("stopped", None))
+
+    def _serve_one_by_one(self, store: JobStore, plan: Plan, context: contextvars.Context) -> None:
+        while (attempt := self._next()) is not None:
+            # The server may have restarted since the last job, and Django would notice only by a failed query.
+            self._close_databases(lambda database: not database.is_usable())
+            context.run(_create_caches)
+            outcome = self._run_job(store, attempt, Scope(self._run, context))
+            signals.cancel_alarm()  # it would kill the next job
+            if self._loop.is_closed():  # by a task that took it for its own
+                self._loop = asyncio.new_event_loop()
+                asyncio.set_event_loop(self._loop)
+            for problem in plan.take_problems():  # of the modules that the job has imported
+                _log.warning("%s", problem)
+            flush_streams()
+            with self._lock:
+                self._is_idle = True
+                self._connection.send(("ended", outcome))
+            self._close_databases(lambda _: False)
+
+    def _run_job(self, store: JobStore, attempt: Attempt, scope: Scope) -> Outcome:
+        self._stacks.places = {attempt.job: Place(threading.get_ident(), lambda: scope.awaited)}
+        return run(store, attempt, scope, self._report)
 
     def _next(self) -> Attempt | None:
         """Wait for the worker. Meanwhile the loop runs, so that connection pools notice what their servers do."""
@@ -118,12 +132,12 @@ class _Child:
 
     def _close_databases(self, should_close: Callable[[Any], bool]) -> None:
         """Close Django's old database connections, as Django does around a request, and those that `should_close`."""
-        if "django.db" not in sys.modules:
+        if not uses_databases():
             return
-        _close_connections(should_close)
+        close_connections(should_close)
         if self._is_loop_used:
             # Asynchronous code makes its queries in another thread, which has connections of its own.
-            self._run(import_module("asgiref.sync").sync_to_async(_close_connections)(should_close))
+            self._run(import_module("asgiref.sync").sync_to_async(close_connections)(should_close))
 
 
 def _create_caches() -> None:
@@ -131,15 +145,3 @@ def _create_caches() -> None:
     if "django.core.cache" in sys.modules:
         with contextlib.suppress(Exception):  # a job that uses the cache gets the same error
             sys.modules["django.core.cache"].caches.all()
-
-
-def _close_connections(should_close: Callable[[Any], bool]) -> None:
-    if not import_module("django.conf").settings.configured:
-        return
-    for database in sys.modules["django.db"].connections.all(initialized_only=True):
-        try:
-            database.close_if_unusable_or_obsolete()
-            if database.connection is not None and should_close(database):
-                database.close()
-        except Exception:  # noqa: BLE001 - the next query opens another connection
-            _log.exception("cannot close the connection to the database %r", database.alias)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import json
+import logging
 import os
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -50,9 +51,11 @@ from coterie._cluster.recipes.queues.backlog import Retries, StoredItem, checked
 from coterie.exceptions import ConfigError
 from coterie.tasks import _holds
 from coterie.tasks._api import new_store, optional_count, optional_seconds
+from coterie.tasks._databases import close_connections
 from coterie.tasks._draining import Drain
 from coterie.tasks._running import encoded_result, in_seconds, outcome_of, postponement
 
+_log = logging.getLogger("coterie.tasks")
 # A result's id is the name of its queue, a hyphen and 32 digits. Django promises fewer than 64 characters.
 _QUEUE_NAME_MAX = 30
 _DEFAULT_HOLD_TIMEOUT = 300.0
@@ -79,8 +82,9 @@ class DjangoBackend(BaseTaskBackend):  # type: ignore[misc]
     """Stores the tasks of `django.tasks` in a cluster. "Django" in :doc:`/tasks` lists its options.
 
     A queue's name has at most 30 characters. A return value that is not JSON, or is too large, fails the job without a
-    retry. ``task_started`` is sent for each try, and ``task_finished`` after the last, unless the job's process was
-    killed. Both are sent in the job's process, before the new state is stored.
+    retry. ``task_started`` is sent for each try, and ``task_finished`` after the last, before the new state is stored.
+    They are sent in the job's process. If that process or its worker is gone, the worker that stores the failure sends
+    ``task_finished``.
 
     A worker closes Django's old database connections around each job, and checks persistent ones before it. So a
     restart of the database fails only the tries that overlap with it.
@@ -232,6 +236,23 @@ class _QueueStore(JobStore):
         call = Call(_spec_of(task), self.tries, [*context, *job["args"]], job["kwargs"])
         call.hooks.append(functools.partial(_signals, call, result))
         return call
+
+    def report_failure(self, attempt: Attempt, tries: list[dict[str, Any]], error: BaseException) -> None:
+        job = decoded(attempt.value)
+        *earlier, last = tries
+        path = f"{type(error).__module__}.{type(error).__qualname__}"
+        last = {"finished": time.time(), "error": path, "trace": str(error)} | last
+        try:
+            result = self.result(self._task(job), attempt.job, job, TaskResultStatus.FAILED, [*earlier, last])
+        except UnknownTaskError as problem:
+            _log.warning("task_finished is not sent for %s: %s", self.public_id(attempt.job), problem)
+            return
+        try:
+            raise error  # noqa: TRY301 - Django's receivers read `sys.exc_info()`
+        except BaseException:  # noqa: BLE001 - it was raised just now
+            task_finished.send_robust(type(result.task.get_backend()), task_result=result)
+        finally:
+            close_connections(lambda _: True)
 
     def _task(self, job: dict[str, Any]) -> Task:
         """Import the task of a job, with the settings that it was enqueued with."""

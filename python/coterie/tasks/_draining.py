@@ -17,12 +17,12 @@ from typing import Any
 
 from coterie._base import simulated
 from coterie._base.system import signals
-from coterie._cluster.connect.jobs import Attempt, Call, JobStore
+from coterie._cluster.connect.jobs import Call, JobStore
 from coterie._cluster.recipes.queues.backlog import StoredItem
 from coterie.exceptions import TaskError
 from coterie.tasks._drained_jobs import REREAD_MAX, AllJobs, jobs_to_drain
-from coterie.tasks._running import Outcome, Scope, exceeded, postponement, run
-from coterie.tasks._settling import Settler
+from coterie.tasks._running import Outcome, Scope, exceeded, postponement, run, within_limit
+from coterie.tasks._settling import Settler, Try
 
 # A drain that makes this many tries, apart from those of the jobs that it began with, counts as endless.
 _TRIES_MAX = 10_000
@@ -87,8 +87,7 @@ class Drain:
                     if (item := source.take()) is None:
                         continue
                     store = source.store
-                    with item:
-                        settlers[store].run(item, functools.partial(self._run_one, store, new_scope()))
+                    settlers[store].run(item, functools.partial(self._run_one, store, new_scope()))
                     tries_left -= 1
                 if tries_left < 0 and self._skips_delays:
                     raise TaskError(
@@ -97,12 +96,10 @@ class Drain:
                 if tries_left == before and not (self._skips_delays and self._end_next_delay(sources)):
                     return
 
-    def _run_one(
-        self, store: JobStore, scope: LocalScope, attempt: Attempt, on_start: Callable[[str, int], None]
-    ) -> Outcome:
-        outcome = scope.run_try(store, attempt, on_start)
+    def _run_one(self, store: JobStore, scope: LocalScope, current: Try) -> Outcome:
+        outcome = scope.run_try(store, current, lambda: None)
         if outcome.kind in ("unknown", "not started"):
-            self._stuck.add(attempt.job)
+            self._stuck.add(current.attempt.job)
         return outcome
 
     def _end_next_delay(self, sources: Sequence[AllJobs]) -> bool:
@@ -140,12 +137,17 @@ class LocalScope(Scope):
             self.interruption = error
             raise
 
-    def run_try(self, store: JobStore, attempt: Attempt, on_start: Callable[[str, int], None]) -> Outcome:
+    def run_try(self, store: JobStore, current: Try, on_start: Callable[[], None]) -> Outcome:
         """Run a try of a job in this scope."""
-        self._job = attempt.job
-        # Only the first stage counts.
-        start = functools.cache(lambda call: on_start(call.task.name, call.tries))
-        outcome = run(store, attempt, self, lambda call, _: start(call))
+
+        def report(call: Call, _: object) -> None:
+            if not current.tries:  # only the first stage counts
+                current.note_start(call.task.name, call.tries)
+                current.store_start()
+                on_start()
+
+        self._job = current.attempt.job
+        outcome = run(store, current.attempt, self, report)
         if self.interruption is not None:
             raise self.interruption
         return outcome
@@ -171,7 +173,7 @@ class LocalScope(Scope):
         def limited() -> object:
             with (simulated.current.process or signals).alarm(limit, exceeded(limit)):
                 value = function()
-            return _within(limit, value) if inspect.iscoroutine(value) else value
+            return within_limit(limit, value) if inspect.iscoroutine(value) else value
 
         return self.call(limited)
 
@@ -182,17 +184,6 @@ class _DjangoScope(LocalScope):
     def call_plain(self, function: Callable[[], Any]) -> Any:
         # The lambda hides a coroutine function, which asgiref refuses.
         return self.wait(import_module("asgiref.sync").sync_to_async(lambda: function())())  # noqa: PLW0108 - see above
-
-
-async def _within(limit: float, coroutine: Coroutine[Any, Any, object]) -> object:
-    timeout = asyncio.timeout(limit)
-    try:
-        async with timeout:
-            return await coroutine
-    except TimeoutError as error:
-        if timeout.expired():
-            raise exceeded(limit) from error
-        raise
 
 
 @functools.cache

@@ -59,6 +59,10 @@ class Plan:
     #: What the program has set before it called `Tasks.work`. `coterie worker` runs no such program.
     settings: Snapshot | None = None
     logs: _logs.Configuration | None = None
+    #: How many jobs the process runs at a time.
+    slots: int = 1
+    #: The time limit of tasks that have none of their own.
+    time_limit: float | None = None
     _receiver: Receiver | None = None
 
     def load(self) -> JobStore:

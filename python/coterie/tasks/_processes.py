@@ -10,24 +10,25 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from math import inf
 from typing import Any
 
 from coterie._base.borrowed import stdlib
 from coterie._base.system import trees
-from coterie._cluster.connect.jobs import Attempt, JobStore
+from coterie._cluster.connect.jobs import JobStore
 from coterie.exceptions import CoterieError, WorkerDiedError
 from coterie.tasks import _child
 from coterie.tasks._plans import Plan
 from coterie.tasks._running import Outcome, Stage, exceeded, joined_trace, outcome_of
-from coterie.tasks._stacks import request_stack
+from coterie.tasks._settling import START_DELAY, Try
+from coterie.tasks._stacks import Stack, request_stacks
 
 _log = logging.getLogger("coterie.tasks")
 # Seconds that a process gets to exit after its hooks have ended. It waits for the threads that its jobs have left.
 _EXIT_TIMEOUT = 5.0
-# Seconds that a process gets to begin a job, which may need an import, and to end its hooks.
-_ANSWER_TIMEOUT = 300.0
+#: Seconds that a process gets to begin a job, which may need an import, and to end its hooks.
+ANSWER_TIMEOUT = 300.0
 # Held while a process starts, so that no forked process inherits the descriptors of one that is half started.
 _starting = threading.Lock()
 
@@ -44,6 +45,8 @@ class JobProcess:
         #: After `prepare`: why the tasks could not be imported, and the warnings about the program's settings.
         self.import_error = ""
         self.warnings: Sequence[str] = ()
+        # Held while sending, so that no thread writes to a descriptor that another has closed.
+        self._sending = threading.Lock()
         with _starting, contextlib.ExitStack() as on_error:
             self._tree = trees.ProcessTree()
             on_error.callback(self._tree.close)
@@ -62,7 +65,7 @@ class JobProcess:
     def prepare(self, stopping: threading.Event) -> str:
         """Wait until the process has imported the tasks and run its hooks. Return why it could not, or ""."""
         try:
-            self._connection.send(self._plan)
+            self._send(self._plan)
             # An import or a hook may hang, which must not hold up a stop.
             while not (self._poll(0.1) or stopping.is_set()):
                 pass
@@ -80,29 +83,34 @@ class JobProcess:
         self._end(_EXIT_TIMEOUT)
         return str(outcome.trace.rstrip())
 
-    def run(
-        self, attempt: Attempt, time_limit: float | None, on_start: Callable[[str, int], None]
-    ) -> Outcome:
-        """Run a try. `on_start` gets the name of the task and its number of tries."""
-        stage: Stage | None = None
-        deadline = time.monotonic() + _ANSWER_TIMEOUT
+    def run(self, current: Try) -> Outcome:
+        """Run a try."""
+        stage: Stage = "not started"
+        limit = ANSWER_TIMEOUT
+        deadline = time.monotonic() + limit
+        # When to store the start of the try, if it still runs then.
+        lasts_at = inf
+        has_started = False
         try:
-            self._connection.send(attempt)
+            self._send(current.attempt)
             while (message := self._receive(deadline))[0] == "stage":
-                is_first = stage is None
                 stage, name, tries, own_limit = message[1]
-                if is_first:
+                if not has_started:
+                    has_started = True
                     self.jobs += 1
-                    time_limit = own_limit or time_limit
-                    deadline = time.monotonic() + (time_limit or inf)
-                    on_start(name, tries)
+                    limit = own_limit or self._plan.time_limit or inf
+                    deadline = time.monotonic() + limit
+                    lasts_at = time.monotonic() + START_DELAY if self._store.keeps_history else inf
+                    current.note_start(name, tries)
+                if lasts_at < inf and not self._poll(max(lasts_at - time.monotonic(), 0)):
+                    lasts_at = inf
+                    current.store_start()
         except TimeoutError:
-            stack = request_stack(self._stacks)
+            [stack] = self._request_stacks([current.attempt.job])
             self._end(0)
-            failure = outcome_of(stage or "not started", exceeded((stage and time_limit) or _ANSWER_TIMEOUT))
-            return failure._replace(trace=joined_trace([*stack, failure.trace]))
+            return outcome_of_time_limit(stage, limit, stack)
         except (EOFError, OSError):
-            return outcome_of(stage or "not started", self._death())
+            return outcome_of(stage, self._death())._replace(is_interrupted=True)
         outcome: Outcome = message[1]
         return outcome
 
@@ -110,15 +118,25 @@ class JobProcess:
         """Let the process run the ends of its hooks, and exit."""
         if self.is_alive:
             with contextlib.suppress(EOFError, OSError):
-                self._connection.send(None)
-                self._receive(time.monotonic() + _ANSWER_TIMEOUT)
-            if self._end(_EXIT_TIMEOUT) is None:
-                _log.warning("a job's process was killed, because a hook or a thread kept it from exiting")
+                self._send(None)
+                self._receive(time.monotonic() + ANSWER_TIMEOUT)
+            self._await_exit()
 
     def kill(self) -> None:
         """Kill the process at once."""
         if self.is_alive:
             self._process.kill()
+
+    def _send(self, message: object) -> None:
+        with self._sending:
+            self._connection.send(message)
+
+    def _request_stacks(self, jobs: Sequence[str]) -> list[Stack]:
+        return request_stacks(self._stacks, jobs)
+
+    def _await_exit(self) -> None:
+        if self._end(_EXIT_TIMEOUT) is None:
+            _log.warning("a job's process was killed, because a hook or a thread kept it from exiting")
 
     def _receive(self, deadline: float) -> tuple[str, Any]:
         """Return the next message that is not a request to enqueue."""
@@ -130,7 +148,7 @@ class JobProcess:
             kind, content = self._connection.recv()
             if kind != "call":
                 return kind, content
-            self._connection.send(self._call_store(*content))
+            self._send(self._call_store(*content))
 
     def _call_store(self, method: str, args: Sequence[object]) -> object:
         """Enqueue for the process, and return the result or the error."""
@@ -156,7 +174,8 @@ class JobProcess:
         self._tree.close()
         self._wait(None)
         self.is_alive = False
-        self._connection.close()
+        with self._sending:
+            self._connection.close()
         self._stacks.close()
         return status
 
@@ -168,6 +187,16 @@ class JobProcess:
         self._process.join(timeout)
         status: int | None = self._process.exitcode
         return status
+
+
+def outcome_of_time_limit(stage: Stage, limit: float, stack: Stack) -> Outcome:
+    """Return the outcome of a try whose process was killed at its time limit."""
+    outcome = outcome_of(stage, exceeded(limit))
+    return outcome._replace(
+        trace=joined_trace([*stack.lines, outcome.trace]),
+        exception=outcome.exception and outcome.exception._replace(frames=stack.frames),
+        is_interrupted=True,
+    )
 
 
 def _arguments(numbers: Sequence[int]) -> list[str]:

@@ -17,6 +17,8 @@ from typing import Any, Literal, NamedTuple
 
 from coterie._cluster.connect.jobs import Attempt, Call, Hook, JobStore, UnknownTaskError, decoded, to_json
 from coterie._cluster.recipes.queues.backlog import REQUEST_MAX, checked_delay, described
+from coterie.exceptions import WorkerDiedError
+from coterie.tasks._exceptions import ExceptionRecord, record_exception
 
 # The characters of a traceback that are kept. Its end says the most.
 _TRACE_MAX = 16_000
@@ -116,6 +118,16 @@ class Outcome(NamedTuple):
     delay: float = 0.0
     #: The job's result, as JSON.
     result: bytes = b""
+    exception: ExceptionRecord | None = None
+    #: Whether the try's process or worker has ended first, so that no hook has seen this outcome.
+    is_interrupted: bool = False
+
+
+_LOSS = "its worker died or was disconnected"
+#: The outcome of a try whose worker was lost. Another worker learns of it when it is offered the job.
+LOST_WORKER = Outcome(
+    "given up", _LOSS, exception=record_exception(WorkerDiedError(_LOSS), None), is_interrupted=True
+)
 
 
 def outcome_of(kind: Stage, error: BaseException) -> Outcome:
@@ -126,7 +138,9 @@ def outcome_of(kind: Stage, error: BaseException) -> Outcome:
     while frames and frames.tb_frame.f_globals.get("__name__", "").partition(".")[0] in _CALLERS:
         frames = frames.tb_next
     trace = joined_trace(traceback.format_exception(type(error), error, frames))
-    return Outcome(kind, described(error)[:_TRACE_MAX], path, trace)
+    return Outcome(
+        kind, described(error)[:_TRACE_MAX], path, trace, exception=record_exception(error, frames)
+    )
 
 
 def joined_trace(parts: list[str]) -> str:
@@ -142,6 +156,20 @@ def joined_trace(parts: list[str]) -> str:
 def exceeded(limit: float) -> TimeoutError:
     """Return the error of a job that has run for too long."""
     return TimeoutError(f"the time limit of {limit:g} seconds was exceeded")
+
+
+async def within_limit(limit: float | None, coroutine: Awaitable[object]) -> object:
+    """Await the coroutine of a task, and cancel it at its time limit."""
+    if limit is None:
+        return await coroutine
+    timeout = asyncio.timeout(limit)
+    try:
+        async with timeout:
+            return await coroutine
+    except TimeoutError as error:
+        if timeout.expired():
+            raise exceeded(limit) from error.__cause__  # the cancellation shows where the task was
+        raise
 
 
 class _Wakeup(asyncio.Future[None]):
@@ -201,11 +229,7 @@ class Scope(contextlib.ExitStack):
 
     def enter(self, hook: Hook) -> None:
         """Run a hook up to its ``yield``, and the rest when the scope ends."""
-        manager = self.call(hook)
-        if inspect.isgenerator(generator := manager):
-            manager = contextlib.contextmanager(lambda: generator)()
-        elif inspect.isasyncgen(stream := manager):
-            manager = contextlib.asynccontextmanager(lambda: stream)()
+        manager = _as_manager(self.call(hook))
         if isinstance(manager, contextlib.AbstractContextManager):
             start = manager.__enter__
             end = manager.__exit__
@@ -269,24 +293,41 @@ class Scope(contextlib.ExitStack):
             await asyncio.wait([server])
 
 
+def _as_manager(value: object) -> object:
+    """Turn the generator that a hook has returned into a context manager."""
+    if inspect.isgenerator(value):
+        return contextlib.contextmanager(lambda: value)()
+    if inspect.isasyncgen(value):
+        return contextlib.asynccontextmanager(lambda: value)()
+    return value
+
+
 def run(store: JobStore, attempt: Attempt, scope: Scope, report: Reporter) -> Outcome:
     """Run a try."""
+    if isinstance(call := prepare_call(store, attempt, scope.call_plain), Outcome):
+        return call
+    scope.isolate()  # only now, because what the import of a task's module sets must hold for all jobs
+    return run_call(store, attempt, call, scope, report)
+
+
+def prepare_call(
+    store: JobStore, attempt: Attempt, call_plain: Callable[[Callable[[], Call]], Call]
+) -> Call | Outcome:
+    """Find the task of a job, which may import it. Return the outcome of a try that cannot start."""
     try:
         job = decoded(attempt.value)
     except (ValueError, RecursionError) as error:
         return outcome_of("given up", ValueError(f"the item {attempt.value[:200]!r} is not a job: {error}"))
     try:
-        call: Call = scope.call_plain(lambda: store.prepare(attempt, job))
+        call = call_plain(lambda: store.prepare(attempt, job))
     except UnknownTaskError as error:
         trace = outcome_of("not started", error.__cause__).trace if error.__cause__ else ""
         return Outcome("unknown", str(error), trace=trace)
-    if attempt.number > call.tries:
-        return Outcome("given up", "its worker died or was disconnected")
-    scope.isolate()  # only now, because what the import of a task's module sets must hold for all jobs
-    return _run_call(store, attempt, call, scope, report)
+    return LOST_WORKER if attempt.number > call.tries else call
 
 
-def _run_call(store: JobStore, attempt: Attempt, call: Call, scope: Scope, report: Reporter) -> Outcome:
+def run_call(store: JobStore, attempt: Attempt, call: Call, scope: Scope, report: Reporter) -> Outcome:
+    """Call a task inside its hooks, from a thread that runs no event loop."""
     process = os.getpid()
     stage: Stage = "not started"
     if hooks := (*store.job_hooks, *call.hooks):
@@ -305,11 +346,50 @@ def _run_call(store: JobStore, attempt: Attempt, call: Call, scope: Scope, repor
             _exit_if_forked(process, SystemExit())
             report(call, stage := "given up")  # a function that has returned is never called again
     except BaseException as error:  # noqa: BLE001 - even `SystemExit` only fails the try
-        if stage != "given up" and (delay := postponement(error)) is not None:
-            return Outcome("postponed", delay=delay)
-        return outcome_of(stage, error)
+        return _outcome_of_error(stage, error)
+    return _outcome_of_value(call.value)
+
+
+async def run_call_in_loop(store: JobStore, attempt: Attempt, call: Call, limit: float | None) -> Outcome:
+    """Do as `run_call` does, in an asyncio task of its own. The task and its hooks must be asynchronous."""
+    stage: Stage = "not started"
+    _current.set(RunningJob(attempt.job, call.task.name, attempt.number, call.tries))
     try:
-        return Outcome("done", result=encoded_result(call.value))
+        async with contextlib.AsyncExitStack() as stack:
+            for hook in (*store.job_hooks, *call.hooks):
+                await _enter_in_loop(stack, hook)
+            stage = "failed"
+            coroutine: Any = call.task.function(*call.args, **call.kwargs)
+            call.value = await within_limit(limit, coroutine)
+            stage = "given up"
+    except BaseException as error:  # noqa: BLE001 - even `SystemExit` only fails the try
+        return _outcome_of_error(stage, error)
+    return _outcome_of_value(call.value)
+
+
+async def _enter_in_loop(stack: contextlib.AsyncExitStack, hook: Hook) -> None:
+    value = hook()
+    manager = _as_manager(await value if inspect.iscoroutine(value) else value)
+    own_stack = contextlib.AsyncExitStack()
+    if isinstance(manager, contextlib.AbstractContextManager):
+        own_stack.enter_context(manager)
+    elif isinstance(manager, contextlib.AbstractAsyncContextManager):
+        await own_stack.enter_async_context(manager)
+
+    @stack.push_async_exit
+    async def leave(*error: Any) -> None:  # it returns None, so no hook can hide an exception
+        await own_stack.__aexit__(*error)
+
+
+def _outcome_of_error(stage: Stage, error: BaseException) -> Outcome:
+    if stage != "given up" and (delay := postponement(error)) is not None:
+        return Outcome("postponed", delay=delay)
+    return outcome_of(stage, error)
+
+
+def _outcome_of_value(value: object) -> Outcome:
+    try:
+        return Outcome("done", result=encoded_result(value))
     except Exception as error:  # noqa: BLE001 - a value's own methods may raise anything
         return Outcome("done", described(error))
 

@@ -7,6 +7,7 @@ import logging
 import time
 from datetime import UTC, datetime, tzinfo
 from importlib import import_module
+from math import inf
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from coterie._cluster.client.arguments import refused, text
@@ -74,9 +75,16 @@ class Cron:
             self._period = start, end
         return start, end
 
+    def __str__(self) -> str:
+        return f"{' '.join(self._expression.split())} {self._zone}"
+
 
 class Scheduler:
-    """Enqueues the jobs of periodic tasks. The key ``period/TASK`` holds the start of the last period with a job."""
+    """Enqueues the jobs of periodic tasks.
+
+    The key ``period/TASK`` holds the start of the last period that was dealt with, and ``schedule/TASK`` the schedule
+    that it belongs to.
+    """
 
     def __init__(self, store: JobStore) -> None:
         self._store = store
@@ -117,16 +125,23 @@ class Scheduler:
             message = "%s was last enqueued %.0f seconds in the future, so the clock of some worker is wrong"
             _log.warning(message, task.name, last - time.time())
             last = None
-        if last is not None and last >= start:
-            return True
         conditions: list[Compare] = [("mod_revision", "==", key, False, entry.mod_revision if entry else 0)]
-        steps: list[Step] = [("put", key, repr(start).encode())]
-        group = store.keys.group(json.dumps([task.name]))
+        schedule = str(task.cron or task.every).encode()
+        last_schedule = store.client.kv.get(schedule_key := store.key("schedule", task.name))
+        steps: list[Step] = [("put", schedule_key, schedule)]
+        if last is not None and last >= start:
+            return last_schedule == schedule or queue.add(conditions, steps)
+        steps.append(("put", key, repr(start).encode()))
+        group = _group_of(store, task)
         earlier = [*map(StoredItem.of, store.client.kv.range(group))]
-        # A new cron expression waits for its next time.
-        is_due = last is not None or task.cron is None or time.time() < start + _SKEW
-        if is_due and not earlier:
-            steps += store.keys.addition(store.keys.new_item(task.encoded((), {}), 0, 0.0, group))
+        # A period that began before its schedule existed was not missed. Releases before 0.7.0 stored no schedule.
+        is_new = last_schedule not in (None, schedule) or (last is None and task.cron is not None)
+        lateness = time.time() - start
+        is_due = not is_new or lateness < _SKEW
+        if is_due and lateness > task.max_lateness:
+            _log.warning("%s gets no job for a period that began %.0f seconds ago", task.name, lateness)
+        elif is_due and not earlier:
+            steps += store.keys.addition(store.keys.new_item(task.encoded((), {}), task.priority, 0.0, group))
         if not queue.add(conditions, steps):
             return False
         for item in earlier:
@@ -134,3 +149,19 @@ class Scheduler:
             if item.due and not item.consumer:
                 store.make_due(item)  # or a delay that a wrong clock has set would stop the schedule
         return True
+
+
+def is_too_late(store: JobStore, item: StoredItem) -> bool:
+    """Return whether a job that has never started is a periodic one, and has exceeded its task's `max_lateness`."""
+    for task in store.tasks.values():
+        if task.max_lateness < inf and not item.due and item.key.startswith(_group_of(store, task)):
+            # A job that has waited since an earlier period stands for the present one. A retried job is younger.
+            period = store.client.kv.entry(store.key("period", task.name))
+            if period is not None and item.created <= period.mod_revision:
+                return time.time() > float(period.value) + task.max_lateness
+    return False
+
+
+def _group_of(store: JobStore, task: TaskSpec) -> bytes:
+    """Return the prefix of the keys of a task's periodic jobs."""
+    return store.keys.group(json.dumps([task.name]))

@@ -1,4 +1,4 @@
-"""Stores how a try has ended, and decides when the job runs again."""
+"""Begins the tries of a worker, stores how they have ended, and decides when their jobs run again."""
 
 from __future__ import annotations
 
@@ -10,20 +10,26 @@ import random
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from coterie._cluster.client.cores import OUTAGES, Step
+from coterie._cluster.client.cores import OUTAGES, STEPS_MAX, Step
 from coterie._cluster.connect.jobs import Attempt, JobStore, decoded, to_json
 from coterie._cluster.connect.synchronous import WorkItem
-from coterie._cluster.recipes.queues.backlog import Return
-from coterie._cluster.recipes.queues.items import stored_item_of
-from coterie.exceptions import LockLostError, RequestError, StoppedError
-from coterie.tasks._running import Outcome
+from coterie._cluster.recipes.queues.backlog import REQUEST_MAX, Return, StoredItem
+from coterie._cluster.recipes.queues.items import count_as_try, stored_item_of
+from coterie._cluster.recipes.queues.workers import finish_together
+from coterie.exceptions import CompactedError, LockLostError, RequestError, StoppedError
+from coterie.tasks._events import Listener, TryEnd, log_end, log_error
+from coterie.tasks._exceptions import rebuild_exception
+from coterie.tasks._running import LOST_WORKER, Outcome
+from coterie.tasks._schedules import is_too_late
 
 _log = logging.getLogger("coterie.tasks")
 #: The retry interval during an outage, in seconds.
 INTERVAL = 1.0
+#: Seconds after which the start of a try is stored. A shorter try needs only the write of its end.
+START_DELAY = 0.01
 # A job that cannot start here waits for a tenth of the time that this has lasted, within these bounds in seconds.
 _WAIT_MIN = 1.0
 _WAIT_MAX = 30.0
@@ -31,63 +37,227 @@ _WAIT_MAX = 30.0
 _SPACING = 0.01
 # Seconds between two log records about jobs that cannot start for the same reason.
 _LOG_INTERVAL = 60.0
+# The end of a job has at most four steps: its result, its history, and the deletion of two keys.
+_BATCH_JOBS_MAX = STEPS_MAX // 4
+_BATCH_BYTES_MAX = REQUEST_MAX // 2
 
-#: Runs a try. Its second argument is to be called with the task's name and number of tries when the try starts.
-Runner = Callable[[Attempt, Callable[[str, int], None]], Outcome]
+
+class Try:
+    """A try that this worker has begun, and has not yet ended."""
+
+    def __init__(self, settler: Settler, item: WorkItem, attempt: Attempt) -> None:
+        self._settler = settler
+        self.attempt = attempt
+        #: The job's item. More follow if the worker loses its lease, and is offered the job again.
+        self.items = [item]
+        #: The name of the task and its number of tries, once the job's process has found the task.
+        self.task = ""
+        self.tries = 0
+        #: Whether the previous try has ended with the loss of its worker.
+        self.follows_loss = False
+        #: The entry of this try in the job's history.
+        self.record: dict[str, Any] = {"worker": attempt.worker, "started": attempt.started}
+
+    def note_start(self, task: str, tries: int) -> None:
+        """Note that the job's process has found the task."""
+        self.task = task
+        self.tries = tries
+        if self.follows_loss:
+            self.follows_loss = False
+            self._settler.emit(self.attempt.job, task, self.attempt.number - 1, LOST_WORKER, None)
+
+    def store_start(self) -> None:
+        """Add this try to the job's history."""
+        self._settler.store_starts([self])
+
+
+#: A try, and how it has ended.
+Ending = tuple[Try, Outcome]
 
 
 class Settler:
-    """Runs the items of one queue through a `Runner`. With `skips_delays`, a failed job is due again at once."""
+    """Begins and ends the tries of one queue. With `skips_delays`, a failed job is due again at once."""
 
     def __init__(self, store: JobStore, aborted: threading.Event, *, skips_delays: bool = False) -> None:
         self._store = store
         self._aborted = aborted
         self._retry_delay = 0.0 if skips_delays else None
+        self._worker = f"{socket.gethostname()}:{os.getpid()}"
+        self.queue = store.worker_queue()
+        self.listeners: list[Listener] = [log_end]
+        #: The tries that have begun and not ended, by job. The lock also guards their lists of items.
+        self.running: dict[str, Try] = {}
+        self._lock = threading.Lock()
         # For each reason why jobs cannot start: when it first occurred, and when it was last logged.
         self._obstacles: dict[str, tuple[float, float]] = {}
         self._last_return = 0.0
 
-    def run(self, item: WorkItem, runner: Runner) -> Outcome:
+    def run(self, item: WorkItem, runner: Callable[[Try], Outcome]) -> None:
         """Run one try of a job, and finish its item or give it back."""
-        job = stored_item_of(item).name.decode()
-        worker = f"{socket.gethostname()}:{os.getpid()}"
-        attempt = Attempt(job, item.tries, item.value, worker, time.time(), self._history(job, item.tries))
-        record: dict[str, Any] = {"worker": worker, "started": attempt.started}
-        task: dict[str, Any] = {"name": "job", "tries": 0}
+        if (current := self.begin(item)) is None:
+            return
+        with self._abandoning(current):
+            outcome = runner(current)
+        self.end([(current, outcome)])
 
-        def on_start(name: str, tries: int) -> None:
-            task.update(name=name, tries=tries)
-            self._keep_history(attempt, record)
+    # Beginning
 
-        outcome = runner(attempt, on_start)
-        record |= {"finished": time.time(), "error": outcome.error, "trace": outcome.trace}
-        title = f"{task['name']} {self._store.public_id(job)}"
+    def begin(self, item: WorkItem) -> Try | None:
+        """Return the try for an item. Return None if its job is running here already, or is too late to run."""
+        stored = stored_item_of(item)
+        job = stored.name.decode()
+        current = Try(self, item, Attempt(job, item.tries, item.value, self._worker, time.time(), []))
+        with self._lock:
+            if (earlier := self.running.setdefault(job, current)) is not current:
+                earlier.items.append(item)
+                return None
+        with self._abandoning(current):
+            if item.tries > 1:
+                current.attempt.history.extend(self._history(job, item.tries))
+                current.follows_loss = self._was_held(stored)
+            elif is_too_late(self._store, stored):
+                _log.warning("%s %s is canceled, because it is too late", _task_of(item.value), job)
+                self._end_items(current, self._cancel)
+                return None
+        return current
+
+    def store_starts(self, tries: Sequence[Try]) -> None:
+        """Add running tries to the histories of their jobs."""
+        if not self._store.keeps_history:
+            return
+        for at in range(0, len(tries), _BATCH_JOBS_MAX):
+            batch = tries[at : at + _BATCH_JOBS_MAX]
+            try:
+                self._store.commit([], [self._history_step(each, is_last=False) for each in batch])
+            except (RequestError, *OUTAGES):
+                for each in batch:
+                    self._keep_history(each)
+
+    def _was_held(self, item: StoredItem) -> bool:
+        """Return whether an item still named a consumer when it was taken, as it does after the loss of a worker."""
+        with contextlib.suppress(CompactedError, *OUTAGES):
+            previous = self._store.client.kv.entry(item.key, revision=item.revision - 1)
+            return previous is not None and bool(StoredItem.of(previous).consumer)
+        return False
+
+    # Ending
+
+    def end(self, endings: Sequence[Ending]) -> None:
+        """Emit the events of tries, and store their ends. Those of successful jobs share a transaction."""
+        with contextlib.ExitStack() as stack:
+            for current, outcome in endings:
+                stack.enter_context(self._abandoning(current))
+                self._announce(current, outcome)
+            finished = self._finish_together([each for each in endings if each[1].result])
+            for current, outcome in endings:
+                if current in finished:
+                    self._end_items(current, None)
+                else:
+                    self._end_items(current, lambda item: self._store_end(item, current, outcome))  # noqa: B023 - it is called at once
+
+    def note_exhausted(self, item: StoredItem) -> None:
+        """Emit the event of a job that the queue has failed, because its last try was lost with its worker."""
+        if item.consumer and (job := item.name.decode()) not in self.running:
+            self.emit(job, _task_of(item.value), item.tries, LOST_WORKER, None)
+
+    def emit(self, job: str, task: str, number: int, outcome: Outcome, seconds: float | None) -> None:
+        """Tell the listeners of the end of a try."""
+        end = TryEnd(self._store.public_id(job), task, number, outcome, seconds)
+        for listener in self.listeners:
+            listener(end)
+
+    def _announce(self, current: Try, outcome: Outcome) -> None:
+        if outcome.kind in ("unknown", "not started"):
+            return
+        attempt = current.attempt
+        now = time.time()
+        current.record |= {"finished": now, "error": outcome.error, "trace": outcome.trace}
+        task = current.task or _task_of(attempt.value)
+        if outcome == LOST_WORKER:  # the try that has ended is the previous one
+            self.emit(attempt.job, task, attempt.number - 1, outcome, None)
+        else:
+            self.emit(attempt.job, task, attempt.number, outcome, now - attempt.started)
+        if outcome.is_interrupted and outcome.exception and _is_final_failure(current, outcome):
+            tries = [*attempt.history, current.record] if current.tries else attempt.history
+            self._store.report_failure(attempt, tries, rebuild_exception(outcome.exception))
+
+    def _end_items(self, current: Try, store_end: Callable[[WorkItem], None] | None) -> None:
+        """Store the end of a try through the first of its items that is still ours, unless the end is stored."""
+        if store_end is None:
+            self._next_item(current)
+        lost: LockLostError | None = None
+        while (item := self._next_item(current)) is not None:
+            try:
+                with item:
+                    if store_end is None:
+                        item.postpone(0)  # it was taken for the next try
+                    else:
+                        count_as_try(item, current.attempt.number)
+                        store_end(item)
+                store_end = None
+                lost = None
+            except LockLostError as error:
+                lost = error if store_end else None
+            except OUTAGES as error:
+                _log.warning(
+                    "the end of %s is stored when the cluster is back: %s", current.attempt.job, error
+                )
+        if lost is not None:
+            _log.warning("%s", lost)
+
+    def _next_item(self, current: Try) -> WorkItem | None:
+        """Remove the next item from a try. After the last one, the job is no longer running."""
+        with self._lock:
+            if current.items:
+                return current.items.pop(0)
+            if self.running.get(current.attempt.job) is current:
+                del self.running[current.attempt.job]
+            return None
+
+    @contextlib.contextmanager
+    def _abandoning(self, current: Try) -> Iterator[None]:
+        """If the block raises an exception, end the items of a try as a ``with`` statement would."""
+        try:
+            yield
+        except BaseException as error:
+            while (item := self._next_item(current)) is not None:
+                item.__exit__(type(error), error, error.__traceback__)
+            raise
+
+    def _finish_together(self, endings: Sequence[Ending]) -> set[Try]:
+        """Store results and remove their jobs in few transactions. Return the tries for which that has worked."""
+        finished: set[Try] = set()
+        for batch in _split_into_batches(endings):
+            # `_finish` deals with whatever goes wrong: a full store, an outage, a lost item, or an old member.
+            with contextlib.suppress(RequestError, *OUTAGES):
+                steps = [self._store.step_to_keep("result", it.attempt.job, end.result) for it, end in batch]
+                if self._store.keeps_history:
+                    steps += [self._history_step(current, is_last=True) for current, _ in batch]
+                if finish_together(self.queue, [current.items[0] for current, _ in batch], steps):
+                    finished.update(current for current, _ in batch)
+        return finished
+
+    def _store_end(self, item: WorkItem, current: Try, outcome: Outcome) -> None:
         if outcome.kind == "done":
-            self._finish(item, attempt, record, outcome)
-            _log.info("%s is done after %.3f s", title, record["finished"] - attempt.started)
+            self._finish(item, current, outcome)
         elif outcome.kind == "postponed":
-            _log.info("%s is postponed by %g s", title, outcome.delay)
             item.postpone(outcome.delay)
         elif outcome.kind in ("unknown", "not started"):
-            item.postpone(self._wait_for_obstacle(outcome, self._store.public_id(job)))
+            item.postpone(self._wait_for_obstacle(outcome, self._store.public_id(current.attempt.job)))
         else:
-            _log.error(
-                "%s has failed in try %d: %s", title, item.tries, outcome.trace.rstrip() or outcome.reason
-            )
-            if task["tries"]:
-                self._keep_history(attempt, record)
-            if outcome.kind == "failed" and item.tries < task["tries"]:
-                item.give_back(delay=self._retry_delay, reason=outcome.reason)
+            if current.tries:
+                self._keep_history(current)
+            if _is_final_failure(current, outcome):
+                self._fail(item, current, outcome.reason)
             else:
-                self._fail(item, record, outcome.reason, has_started=bool(task["tries"]))
-        return outcome
+                item.give_back(delay=self._retry_delay, reason=outcome.reason)
 
-    def _finish(self, item: WorkItem, attempt: Attempt, record: dict[str, Any], outcome: Outcome) -> None:
+    def _finish(self, item: WorkItem, current: Try, outcome: Outcome) -> None:
         store = self._store
-        job = attempt.job
+        job = current.attempt.job
         while True:
             try:
-                self._keep_history(attempt, record, is_last=True)
+                self._keep_history(current, is_last=True)
                 self._keep_result(job, outcome)
                 break
             except OUTAGES:
@@ -116,13 +286,18 @@ class Settler:
             with contextlib.suppress(RequestError):
                 self._store.keep("dropped", job, reason[:300].encode(errors="backslashreplace"))
 
-    def _fail(self, item: WorkItem, record: dict[str, Any], reason: str, *, has_started: bool) -> None:
+    def _fail(self, item: WorkItem, current: Try, reason: str) -> None:
         stored = stored_item_of(item)
         with contextlib.suppress(RequestError, *OUTAGES):  # the failure still has its reason
-            self._store.reserve(len(trace := to_json(record)))
+            self._store.reserve(len(trace := to_json(current.record)))
             self._store.client.kv.put(self._store.keys.traces + stored.name, trace)
-        failure = (stored if has_started else stored.untried()).failed(reason)
+        failure = (stored if current.tries else stored.untried()).failed(reason)
         item._end(Return(failure, has_failed=True))  # noqa: SLF001 - users cannot fail an item before its last try
+
+    def _cancel(self, item: WorkItem) -> None:
+        with contextlib.suppress(RequestError, *OUTAGES):
+            self._store.keep("canceled", stored_item_of(item).name.decode(), b"")
+        item.done()
 
     def _wait_for_obstacle(self, outcome: Outcome, job: str) -> float:
         """Log why a job cannot start, and return its delay."""
@@ -133,7 +308,7 @@ class Settler:
                 details = f"{outcome.reason}. One of them is {job}\n{outcome.trace}".rstrip()
                 _log.warning("jobs wait for another worker, because %s", details)
             else:
-                _log.error("jobs wait, because they cannot start: %s", outcome.trace.rstrip())
+                log_error(outcome, "jobs wait, because they cannot start: %s", outcome.reason[:300])
             first = first if now < logged + 3 * _LOG_INTERVAL else now
             self._obstacles = {
                 key: it for key, it in self._obstacles.items() if now < it[1] + 3 * _LOG_INTERVAL
@@ -144,25 +319,67 @@ class Settler:
         # The random part spreads the jobs, so that a busy worker that knows them finds one whenever it is free.
         return self._last_return - now + wait * random.uniform(0.5, 1.5)  # noqa: S311 - not used for security
 
+    # Histories
+
     def _history(self, job: str, number: int) -> list[dict[str, Any]]:
         """Return the tries before try `number`. Those whose record is lost are empty."""
-        if not self._store.keeps_history or number == 1:
+        if not self._store.keeps_history:
             return []
         tries = []
         with contextlib.suppress(*OUTAGES):
-            tries = json.loads(self._store.client.kv.get(self._store.key("history", job)) or "{}").get(
-                "tries", []
-            )
+            history = self._store.client.kv.get(self._store.key("history", job))
+            tries = json.loads(history or "{}").get("tries", [])
         return [*tries, *[{}] * number][: number - 1]
 
-    def _keep_history(self, attempt: Attempt, record: dict[str, Any], *, is_last: bool = False) -> None:
-        """Store the tries so far. After the last one, add the call, because the job's item is about to be deleted."""
+    def _history_step(self, current: Try, *, is_last: bool) -> Step:
+        return self._store.step_to_keep(
+            "history", current.attempt.job, _encode_history(current, is_last=is_last)
+        )
+
+    def _keep_history(self, current: Try, *, is_last: bool = False) -> None:
         if not self._store.keeps_history:
             return
-        history = {"tries": [*attempt.history, record], "job": decoded(attempt.value) if is_last else None}
+        job = current.attempt.job
         try:
-            self._store.keep("history", attempt.job, to_json(history))
+            self._store.keep("history", job, _encode_history(current, is_last=is_last))
         except (RequestError, *OUTAGES) as error:
             if is_last and isinstance(error, OUTAGES):
                 raise
-            _log.warning("the history of %s is not stored: %s", attempt.job, error)
+            _log.warning("the history of %s is not stored: %s", job, error)
+
+
+def _encode_history(current: Try, *, is_last: bool) -> bytes:
+    """Return the tries so far. After the last one, add the call, because the job's item is about to be deleted."""
+    attempt = current.attempt
+    return to_json(
+        {"tries": [*attempt.history, current.record], "job": decoded(attempt.value) if is_last else None}
+    )
+
+
+def _is_final_failure(current: Try, outcome: Outcome) -> bool:
+    return outcome.kind == "given up" or (
+        outcome.kind == "failed" and current.attempt.number >= current.tries
+    )
+
+
+def _split_into_batches(endings: Sequence[Ending]) -> Iterator[list[Ending]]:
+    batch: list[Ending] = []
+    size = 0
+    for current, outcome in endings:
+        own_size = len(current.attempt.value) + len(outcome.result)
+        if batch and (len(batch) == _BATCH_JOBS_MAX or size + own_size > _BATCH_BYTES_MAX):
+            yield batch
+            batch = []
+            size = 0
+        batch.append((current, outcome))
+        size += own_size
+    if batch:
+        yield batch
+
+
+def _task_of(value: bytes) -> str:
+    """Return the name of the task in the value of an item."""
+    try:
+        return str(decoded(value)["task"])
+    except (ValueError, RecursionError):
+        return "job"

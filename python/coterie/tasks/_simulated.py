@@ -7,14 +7,15 @@ import contextlib
 import contextvars
 import functools
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from typing import Any, cast
 
 from coterie._base import simulated
-from coterie._cluster.connect.jobs import Attempt, JobStore
+from coterie._cluster.connect.jobs import JobStore
 from coterie.tasks._draining import LocalScope
 from coterie.tasks._plans import Plan
 from coterie.tasks._running import Outcome, outcome_of
+from coterie.tasks._settling import Try
 
 
 class SimulatedJobProcess:
@@ -25,7 +26,8 @@ class SimulatedJobProcess:
     import_error = ""
     warnings = ()
 
-    def __init__(self, store: JobStore, _plan: Plan) -> None:
+    def __init__(self, store: JobStore, plan: Plan) -> None:
+        self._time_limit = plan.time_limit
         self._store = store
         self.jobs = 0
         self._resources = contextlib.ExitStack()
@@ -46,22 +48,20 @@ class SimulatedJobProcess:
             return outcome_of("not started", error).trace
         return ""
 
-    def run(
-        self, attempt: Attempt, time_limit: float | None, on_start: Callable[[str, int], None]
-    ) -> Outcome:
+    def run(self, current: Try) -> Outcome:
         """Run a try."""
         self.jobs += 1
         scope = self._new_scope()
-        scope.time_limit = time_limit
+        scope.time_limit = self._time_limit
         process = cast("simulated.SimulatedProcess", simulated.current.process)
+        attempt = current.attempt
 
-        def start(name: str, tries: int) -> None:
-            on_start(name, tries)
+        def note_start() -> None:
             process.note(f"starts try {attempt.number} of {attempt.value.decode()[:100]}")
-            if name in self._store.tasks:
-                process.make_interruptible(self._store.tasks[name].function)
+            if current.task in self._store.tasks:
+                process.make_interruptible(self._store.tasks[current.task].function)
 
-        outcome = scope.run_try(self._store, attempt, start)
+        outcome = scope.run_try(self._store, current, note_start)
         process.note(
             "the task has returned" if outcome.kind == "done" else f"{outcome.kind}: {outcome.reason}"
         )

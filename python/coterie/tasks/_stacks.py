@@ -9,55 +9,84 @@ import itertools
 import sys
 import threading
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from types import FrameType
+from typing import NamedTuple
 
 from coterie._base.system import signals
 from coterie._base.system.trees import Pipe
+from coterie.tasks._exceptions import FrameRecord, record_frames
 from coterie.tasks._running import Scope
 
-# Seconds that a process gets to send its stack.
+# Seconds that a process gets to send its stacks.
 _TIMEOUT = 2.0
 
 
-def request_stack(connection: Pipe) -> list[str]:
-    """Return the beginning of a traceback for the job at the other end, or the reason why there is none."""
+class Stack(NamedTuple):
+    """Where a job is."""
+
+    #: The beginning of a traceback, or the reason why there is none.
+    lines: list[str]
+    frames: list[FrameRecord]
+
+
+class Place(NamedTuple):
+    """Where to look for a job."""
+
+    thread: int
+    #: Returns the coroutine that the job is waiting for, if there is one.
+    awaited: Callable[[], object]
+
+
+def request_stacks(connection: Pipe, jobs: Sequence[str]) -> list[Stack]:
+    """Return the stacks of some jobs at the other end."""
     with contextlib.suppress(EOFError, OSError):
-        connection.send(None)
+        connection.send(jobs)
         if connection.poll(_TIMEOUT):
-            return ["Traceback (most recent call last):\n", *connection.recv()]
-    return ["The job's process has sent no traceback. Perhaps native code holds the GIL.\n"]
+            stacks: list[Stack] = connection.recv()
+            return stacks
+    return [
+        Stack(["The job's process has sent no traceback. Perhaps native code holds the GIL.\n"], [])
+    ] * len(jobs)
 
 
 class StackServer:
-    """Answers `request_stack` about the thread that has created it.
+    """Answers `request_stacks`. It must be created in the thread that runs the event loop.
 
     It has a thread of its own, because a signal handler would not run while a database driver waits in native code.
     """
 
     def __init__(self, connection: Pipe) -> None:
-        #: The scope of the running job.
-        self.scope: Scope | None = None
-        self._thread = threading.get_ident()
+        #: The running jobs.
+        self.places: dict[str, Place] = {}
+        self._loop_thread = threading.get_ident()
         # `threading` does not list this thread, so a job that joins all threads does not wait for it.
         _thread.start_new_thread(self._serve, (connection,))
 
     def _serve(self, connection: Pipe) -> None:
         signals.block_in_thread()  # they must interrupt the job
         with contextlib.suppress(EOFError, OSError):
-            connection.recv()
-            connection.send(traceback.StackSummary.extract(self._frames()).format())
+            connection.send([*map(self._stack_of, connection.recv())])
 
-    def _frames(self) -> list[tuple[FrameType, int]]:
+    def _stack_of(self, job: str) -> Stack:
+        frames = self._frames(self.places.get(job) or Place(self._loop_thread, lambda: None))
+        lines = traceback.StackSummary.extract(frames).format()
+        return Stack(["Traceback (most recent call last):\n", *lines], record_frames(frames))
+
+    def _frames(self, place: Place) -> list[tuple[FrameType, int]]:
         """Return the frames of the task or hook with their lines, the outermost first."""
-        awaited = self.scope.awaited if self.scope else None
-        if inspect.iscoroutine(awaited) and not awaited.cr_running:
-            return [*_suspended_frames(awaited)]
-        stack = traceback.walk_stack(sys._current_frames()[self._thread])  # noqa: SLF001 - documented, despite its name
-        frames = itertools.takewhile(
-            lambda each: each[0].f_globals.get("__name__") != Scope.__module__, stack
-        )
-        return [*frames][::-1]
+        thread = place.thread
+        if inspect.iscoroutine(awaited := place.awaited()):
+            if not awaited.cr_running:
+                return [*filter(_is_not_caller, _suspended_frames(awaited))]
+            thread = self._loop_thread
+        stack = traceback.walk_stack(sys._current_frames()[thread])  # noqa: SLF001 - documented, despite its name
+        return [*itertools.takewhile(_is_not_caller, stack)][::-1]
+
+
+def _is_not_caller(line: tuple[FrameType, int]) -> bool:
+    """Return whether a frame is outside of the module that calls tasks and hooks."""
+    return bool(line[0].f_globals.get("__name__") != Scope.__module__)
 
 
 def _suspended_frames(awaited: object) -> Iterator[tuple[FrameType, int]]:

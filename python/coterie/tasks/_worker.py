@@ -1,32 +1,40 @@
-"""A worker: one thread and one process for each job that may run at a time."""
+"""A worker: it starts the processes for jobs, and has a thread for each that keeps it busy."""
 
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 import logging
 import threading
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import AbstractContextManager
 from queue import Empty, SimpleQueue
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from coterie._base.interrupts import Uninterrupted
 from coterie._base.system import signals, trees
 from coterie._cluster.client.cores import OUTAGES
 from coterie._cluster.client.synchronous.contexts import context_of
-from coterie._cluster.connect.jobs import Attempt, JobStore
+from coterie._cluster.connect.jobs import JobStore
+from coterie._cluster.recipes.queues.synchronous.queues import consumer_of
 from coterie._pool import cpus, forks
-from coterie.exceptions import CoterieError, LockLostError, StoppedError, TaskError
+from coterie.exceptions import ConfigError, CoterieError, StoppedError, TaskError
+from coterie.tasks._dispatching import Dispatcher
 from coterie.tasks._plans import Plan
 from coterie.tasks._processes import JobProcess
 from coterie.tasks._running import Outcome
 from coterie.tasks._schedules import Scheduler
-from coterie.tasks._settling import INTERVAL, Settler
+from coterie.tasks._settling import INTERVAL, Settler, Try
+from coterie.tasks._shared_processes import SharedProcess
 from coterie.tasks._simulated import SimulatedJobProcess
 
 _Process = JobProcess | SimulatedJobProcess
+# Gives a process its next jobs.
+_Step = Callable[[Any], None]
+_Runner = Callable[[_Process, Try], Outcome]
 
 _log = logging.getLogger("coterie.tasks")
 # The longest pause in seconds before a process that could not start is started again.
@@ -40,6 +48,18 @@ class Options(NamedTuple):
     time_limit: float | None
     max_jobs: int | None
     burst: bool
+    processes: int | None = None
+    metrics: str | None = None
+
+    def slots(self) -> list[int]:
+        """Return how many jobs each process of a queue runs at a time."""
+        concurrency = self.concurrency or max(cpus.available(), self.processes or 1)
+        processes = self.processes or concurrency
+        if processes > concurrency:
+            raise ConfigError(
+                f"{processes} processes need a concurrency of at least {processes}, not {concurrency}"
+            )
+        return [len(range(first, concurrency, processes)) for first in range(processes)]
 
 
 class _Source:
@@ -48,9 +68,12 @@ class _Source:
     def __init__(self, store: JobStore, plan: Plan, aborted: threading.Event) -> None:
         self.store = store
         self.plan = plan
-        self.queue = store.worker_queue()
         self.scheduler = Scheduler(store)
         self.settler = Settler(store, aborted)
+        self.queue = self.settler.queue
+        consumer_of(self.queue).on_exhausted = self.settler.note_exhausted
+        #: Why the latest process has not started; empty if it has.
+        self.problem = "no process has started yet"
         self._lock = threading.Lock()
         self._has_imported = False
         self._warnings: set[str] = set()
@@ -79,8 +102,30 @@ class _Source:
             return not self.plan.loader
 
 
+class _Isolation:
+    """A process for one job at a time, which starts when it is needed."""
+
+    def __init__(self, start: Callable[[], AbstractContextManager[_Process | str]], run: _Runner) -> None:
+        self._start = start
+        self._run = run
+        self._stack = contextlib.ExitStack()
+        self._process: _Process | str = ""
+
+    def run(self, current: Try) -> Outcome:
+        if isinstance(self._process, str) or not self._process.is_alive:
+            self.stop()
+            self._process = self._stack.enter_context(self._start())
+        if isinstance(self._process, str):
+            return Outcome("not started", "their process cannot start", trace=self._process)
+        return self._run(self._process, current)
+
+    def stop(self) -> None:
+        self._process = ""
+        self._stack.close()
+
+
 class Worker:
-    """Runs the jobs of one or more queues. Each thread takes an item, and waits while its process runs the job."""
+    """Runs the jobs of one or more queues."""
 
     def __init__(
         self,
@@ -90,7 +135,7 @@ class Worker:
     ) -> None:
         self._options = options
         self._new_process = new_process
-        self._concurrency = options.concurrency or cpus.available()
+        self._slots = options.slots()
         self._stopping = threading.Event()
         self._aborted = threading.Event()
         self._sources = [_Source(store, plan, self._aborted) for store, plan in plans.items()]
@@ -103,37 +148,59 @@ class Worker:
 
     def run(self) -> None:
         """Run jobs until Ctrl-C, or in a burst until none is due."""
-        sources = self._sources * self._concurrency
-        threads = ThreadPoolExecutor(len(sources), "coterie-worker")
-        slots: list[Future[None]] = []
+        with self._serving_metrics():
+            self._run_threads()
+
+    @contextlib.contextmanager
+    def _serving_metrics(self) -> Iterator[None]:
+        if self._options.metrics is None:
+            yield
+            return
+        from coterie.tasks._metrics import QueueMetrics, serve_metrics  # noqa: PLC0415 - slow to import, and few workers need it
+
+        queues = [QueueMetrics(each.store, each.settler, sum(self._slots)) for each in self._sources]
+        with contextlib.closing(serve_metrics(self._options.metrics, queues, self._why_not_ready)) as server:
+            _log.info("serving metrics at %s/metrics", server.url)
+            yield
+
+    def _why_not_ready(self) -> str:
+        if self._stopping.is_set():
+            return "the worker is stopping"
+        return next((source.problem for source in self._sources if source.problem), "")
+
+    def _run_threads(self) -> None:
+        shares = [(source, slots) for slots in self._slots for source in self._sources]
+        threads = ThreadPoolExecutor(len(shares), "coterie-worker")
+        futures: list[Future[None]] = []
         with signals.single_ctrl_c():
             try:
                 with contextlib.suppress(KeyboardInterrupt):
                     self._enqueue_periodic()
                     with Uninterrupted():
-                        slots += (threads.submit(self._serve, source) for source in sources)
-                        for slot in slots:
-                            slot.add_done_callback(self._note_end)
+                        futures += (threads.submit(self._serve, *share) for share in shares)
+                        for future in futures:
+                            future.add_done_callback(self._note_end)
                     for source in self._sources:
                         self._announce(source.store)
-                    while len(self._ends) < len(slots) and not any(self._ends):
+                    while len(self._ends) < len(futures) and not any(self._ends):
                         self._sleep(INTERVAL if self._options.burst else self._enqueue_periodic())
                 self._stop()
                 _log.info("stopping when the running jobs have ended")
-                while len(self._ends) < len(slots):
+                while len(self._ends) < len(futures):
                     self._sleep(INTERVAL)
             finally:
                 with Uninterrupted(), self._lock:
                     self._aborted.set()
+                    self._stopping.set()
                     for process in self._processes:
                         process.kill()
                 self._stop()
                 threads.shutdown()
-        for slot in slots:
-            slot.result()
+        for future in futures:
+            future.result()
 
     def _announce(self, store: JobStore) -> None:
-        _log.info("running %s, %d at a time", ", ".join(store.tasks) or repr(store), self._concurrency)
+        _log.info("running %s, %d at a time", ", ".join(store.tasks) or repr(store), sum(self._slots))
         if not (store.tasks or store.imports_tasks):
             _log.warning(
                 "%r has no tasks: let the worker's module import the modules that define them", store
@@ -146,8 +213,8 @@ class Worker:
             with contextlib.suppress(CoterieError):
                 source.queue.close()
 
-    def _note_end(self, slot: Future[None]) -> None:
-        self._ends.append(slot.exception())
+    def _note_end(self, future: Future[None]) -> None:
+        self._ends.append(future.exception())
         self._wakeups.put(None)
 
     def _sleep(self, seconds: float) -> None:
@@ -161,50 +228,76 @@ class Worker:
     def _enqueue_periodic(self) -> float:
         return min(source.scheduler.enqueue_due() for source in self._sources)
 
-    def _serve(self, source: _Source) -> None:
+    def _serve(self, source: _Source, slots: int) -> None:
         """Keep one process running jobs, and replace it when it ends."""
         pause = INTERVAL
-        while not self._stopping.is_set():
-            with self._lock:
-                if self._aborted.is_set():
-                    return
-                self._processes.add(process := self._new_process(source.store, source.plan))
-            try:
+        with self._step_for(source, slots) as step:
+            while not self._stopping.is_set():
                 # The process starts before a job is taken, so that a failed start costs no job a try.
+                with self._started_process(source, slots) as process:
+                    if not isinstance(process, str):
+                        if not self._consume(source, process, step):
+                            return
+                        pause = INTERVAL
+                        continue
+                if self._stopping.is_set():
+                    return
+                if self._options.burst:
+                    raise TaskError(f"a job's process cannot start: {process}")
+                _log.error("a job's process cannot start, and starts again in %g s: %s", pause, process)
+                self._stopping.wait(pause)
+                pause = min(2 * pause, _RESTART_PAUSE_MAX)
+
+    @contextlib.contextmanager
+    def _started_process(self, source: _Source, slots: int) -> Iterator[_Process | str]:
+        """Provide a process that is ready for jobs, or the reason why it could not start."""
+        while (process := self._create_process(source, slots)) is not None:
+            try:
                 problem = process.prepare(self._stopping)
                 if process.import_error and source.fall_back_to_fork(process.import_error):
                     continue
+                source.problem = problem and f"a job's process cannot start: {problem.splitlines()[-1]}"
                 if not problem:
                     source.note_start(process)
-                    if not self._consume(source, process):
-                        return
+                yield problem or process
+                return
             finally:
                 process.stop()
                 with self._lock:
                     self._processes.remove(process)
-            if not problem:
-                pause = INTERVAL
-            elif not self._stopping.is_set():
-                if self._options.burst:
-                    raise TaskError(f"a job's process cannot start: {problem}")
-                _log.error("a job's process cannot start, and starts again in %g s: %s", pause, problem)
-                self._stopping.wait(pause)
-                pause = min(2 * pause, _RESTART_PAUSE_MAX)
+        yield "the worker has stopped"
 
-    def _consume(self, source: _Source, process: _Process) -> bool:
+    def _create_process(self, source: _Source, slots: int) -> _Process | None:
+        plan = dataclasses.replace(source.plan, slots=slots, time_limit=self._options.time_limit)
+        with self._lock:
+            if self._aborted.is_set():
+                return None
+            process = (SharedProcess if slots > 1 else self._new_process)(source.store, plan)
+            self._processes.add(process)
+        return process
+
+    @contextlib.contextmanager
+    def _step_for(self, source: _Source, slots: int) -> Iterator[_Step]:
+        if slots == 1:
+            yield functools.partial(self._run_next, source)
+            return
+        isolation = _Isolation(functools.partial(self._started_process, source, 1), self._run)
+        with Dispatcher(source.settler, slots, isolation, self._stopping) as dispatcher:
+            yield functools.partial(
+                dispatcher.fill, max_jobs=self._options.max_jobs, waits=not self._options.burst
+            )
+
+    def _consume(self, source: _Source, process: _Process, step: _Step) -> bool:
         """Run jobs in a process. Return whether another process should take its place."""
         while process.is_alive and process.jobs != self._options.max_jobs:
             try:
-                with source.queue.get(timeout=0 if self._options.burst else None) as item:
-                    source.settler.run(item, functools.partial(self._run, process))
+                step(process)
             except Empty:
                 return False
             except StoppedError:
                 if context_of(source.store.client).core.is_closed():
                     raise
                 return False
-            except LockLostError as error:
-                _log.warning("%s", error)
             except OUTAGES as error:
                 if self._options.burst:
                     raise
@@ -212,8 +305,12 @@ class Worker:
                 self._stopping.wait(INTERVAL)
         return True
 
-    def _run(self, process: _Process, attempt: Attempt, on_start: Callable[[str, int], None]) -> Outcome:
-        outcome = process.run(attempt, self._options.time_limit, on_start)
+    def _run_next(self, source: _Source, process: _Process) -> None:
+        item = source.queue.get(timeout=0 if self._options.burst else None)
+        source.settler.run(item, functools.partial(self._run, process))
+
+    def _run(self, process: _Process, current: Try) -> Outcome:
+        outcome = process.run(current)
         if not process.is_alive and self._aborted.is_set() and outcome.kind != "given up":
             return Outcome("postponed")
         return outcome

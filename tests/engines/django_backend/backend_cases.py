@@ -10,12 +10,14 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from pathlib import Path
 
 import pytest
 from asgiref.sync import async_to_sync
 from django.core import checks
 from django.core.signals import request_finished
 from django.db import transaction
+from django.dispatch import receiver
 from django.tasks import TaskResultStatus as Status, default_task_backend as backend, task, task_backends
 from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist, TaskResultMismatch
 from django.tasks.signals import task_enqueued, task_finished, task_started
@@ -63,7 +65,24 @@ def succeed_in(context, attempt):
 
 @task(time_limit=2)
 def misbehave(way):
-    return time.sleep(600) if way == "hang" else os.kill(os.getppid() if way == "worker" else os.getpid(), 9)
+    if way != "hang":
+        os.kill(os.getppid() if way == "worker" else os.getpid(), 9)
+    time.sleep(600)
+
+
+@receiver(task_finished)
+def note_end(task_result, **_):
+    if path := os.environ.get("ENDS"):
+        errors = [error.exception_class.__name__ for error in task_result.errors]
+        with Path(path).open("a") as file:
+            print(
+                task_result.id,
+                task_result.status,
+                task_result.attempts,
+                *errors,
+                sys.exc_info()[0] is None,
+                file=file,
+            )
 
 
 @pytest.fixture(autouse=True)
@@ -164,16 +183,16 @@ def test_a_failure_outlasts_its_history(coterie_tasks):
 def test_signals_and_logs_follow_a_job(caplog):
     seen = []
 
-    def receiver(sender, task_result, **_):
+    def listen(sender, task_result, **_):
         seen.append((sender, task_result.status))
         assert task_result.status == Status.READY, "an error in a receiver does not affect the job"
 
     for signal in (task_enqueued, task_started, task_finished):
-        signal.connect(receiver)
+        signal.connect(listen)
     with caplog.at_level(logging.DEBUG, "django.tasks"):
         result = finished(echo.enqueue())
     for signal in (task_enqueued, task_started, task_finished):
-        signal.disconnect(receiver)
+        signal.disconnect(listen)
     assert seen == [(DjangoBackend, status) for status in (Status.READY, Status.RUNNING, Status.SUCCESSFUL)]
     records = [record for record in caplog.records if record.name == "django.tasks"]
     assert [(result.id in record.message, record.exc_info) for record in records] == [(True, None)] * 3
@@ -290,14 +309,17 @@ def test_options_turn_the_hold_off_or_enqueue_at_the_commit(coterie_tasks, setti
         assert due_in(coterie_tasks) == [0]
 
 
-def test_a_worker_serves_all_queues_and_reports_what_ends_a_process(tmp_path, monkeypatch):
+@pytest.mark.parametrize("slots", [["--concurrency=1"], ["--concurrency=4", "--processes=1"]])
+def test_a_worker_serves_all_queues_and_reports_what_ends_a_process(tmp_path, monkeypatch, settings, slots):
     def command(*words):
         return subprocess.run([sys.executable, "-m", "coterie", *words], check=False).returncode
 
-    with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path) as member:
+    with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path / "data") as member:
         monkeypatch.setenv("COTERIE_URL", member.url)
+        settings.TASKS = {"default": settings.TASKS["default"] | {"OPTIONS": {"url": member.url}}}
+        monkeypatch.setenv("ENDS", str(tmp_path / "ends"))
         monkeypatch.delenv("DJANGO_SETTINGS_MODULE")
-        work = "worker", "backend_settings", "--burst", "--concurrency", "1"
+        work = "worker", "backend_settings", "--burst", *slots
         results = [misbehave.enqueue("worker")]
         assert command(*work, "--queue", "default") == -9
         results += [misbehave.enqueue(way) for way in ("process", "hang")]
@@ -307,6 +329,12 @@ def test_a_worker_serves_all_queues_and_reports_what_ends_a_process(tmp_path, mo
         errors = [[error.exception_class for error in misbehave.get_result(it.id).errors] for it in results]
         assert errors == [[coterie.WorkerDiedError], [coterie.WorkerDiedError], [TimeoutError]]
         assert [misbehave.get_result(result.id).attempts for result in results] == [1, 1, 1]
+        ends = [
+            f"{it.id} FAILED 1 {error[0].__name__} False" for it, error in zip(results, errors, strict=True)
+        ]
+        assert sorted((tmp_path / "ends").read_text().splitlines()) == sorted(
+            [*ends, f"{bulk.id} SUCCESSFUL 1 True"]
+        )
         assert command("jobs", "backend_settings", "--retry", results[1].id) == 0
         assert misbehave.get_result(results[1].id).status == Status.READY
         assert len(Tasks("django.default.default", member).failures()) == 2

@@ -79,6 +79,9 @@ class TaskSpec:
     """A registered function and its settings."""
 
     tries: int | None = None
+    priority = 0
+    #: Seconds after the start of its period, from which on a periodic job no longer starts.
+    max_lateness = inf
     #: Returns the start and the end of the period of a cron expression that contains a given time.
     cron: Callable[[float], tuple[float, float]] | None = None
 
@@ -178,6 +181,11 @@ class JobStore:
         self.tasks: dict[str, TaskSpec] = {}
 
     @property
+    def name(self) -> str:
+        """The name of the queue."""
+        return self._name
+
+    @property
     def client(self) -> Client:
         """The client, which is chosen at its first use."""
         if self.forward is not None:
@@ -221,6 +229,9 @@ class JobStore:
         if job["task"] not in self.tasks:
             raise UnknownTaskError(f"no registered task is named {job['task']!r}")
         return Call(self.tasks[job["task"]], self.tries, job["args"], job["kwargs"])
+
+    def report_failure(self, attempt: Attempt, tries: list[dict[str, Any]], error: BaseException) -> None:
+        """In the worker, tell a framework that a job has failed for good, where the job's process could not."""
 
     def public_id(self, job: str) -> str:
         """Return the id by which users know a job."""
@@ -299,14 +310,22 @@ class JobStore:
     def keep(self, part: str, job: str, value: bytes) -> None:
         """Store a key for `result_ttl`, within the budget. Raise `RequestError` if there is no room for it."""
         key = self.key(part, job)
-        size = size_of(key, value)
+        self._make_room(size_of(key, value))
+        self.client.kv.put(key, value, ttl=self.result_ttl)
+
+    def step_to_keep(self, part: str, job: str, value: bytes) -> Step:
+        """Do as `keep` does, but return the write as the step of a transaction."""
+        key = self.key(part, job)
+        self._make_room(size_of(key, value))
+        return "put", key, value, self.result_ttl
+
+    def _make_room(self, size: int) -> None:
         self.reserve(size)
         space = self._spaces.get()
         if size > space.limit:
             raise QuotaError(f"it has {size:,} bytes, and all results may use {space.limit:,.0f}")
         if space.spend(size):
             self._evict(size)
-        self.client.kv.put(key, value, ttl=self.result_ttl)
 
     def reserve(self, size: int) -> None:
         """Count bytes that are about to be written. Raise `QuotaError` if the store is nearly full."""

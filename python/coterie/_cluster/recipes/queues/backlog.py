@@ -211,8 +211,11 @@ class Layout:
 
     def revival(self, failure: StoredItem, item: StoredItem) -> list[Step]:
         """Return the steps that replace a failure with an item."""
-        trace = self.traces + failure.name
-        return [("delete", failure.key, False), ("delete", trace, False), *self.addition(item)]
+        return [*self.discarding(failure), *self.addition(item)]
+
+    def discarding(self, failure: StoredItem) -> list[Step]:
+        """Return the steps that delete a failure and its traceback."""
+        return [("delete", failure.key, False), ("delete", self.traces + failure.name, False)]
 
     def removal(self, item: StoredItem) -> list[Step]:
         """Return the steps that delete an item and its ticket."""

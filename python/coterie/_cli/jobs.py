@@ -1,0 +1,141 @@
+"""`coterie jobs` lists the jobs of a module, and retries or discards some."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import textwrap
+from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime
+from typing import Any
+
+from coterie._cli._shared import Parser, counted
+from coterie._cli.keys import client_of, escaped
+from coterie._cli.worker import add_module, load_stores
+from coterie._cluster.connect.jobs import JobStore
+from coterie._cluster.recipes.queues.backlog import StoredItem, unchanged
+from coterie.exceptions import TaskError
+from coterie.tasks._api import Job, call_of, failures_of
+
+_HELP = """
+Lists jobs with their arguments. By default, those are the jobs that have failed for good, oldest first, with their
+tracebacks. Waiting jobs come in the order in which workers take them when they are due.
+
+A job that you retry keeps its id, and gets all its tries again. --retry and --discard take ids, or act on all jobs
+of --task. With --status waiting, --discard cancels jobs.
+"""
+
+#: A job as --json prints it.
+_Row = dict[str, Any]
+
+
+def declare_jobs(command: Parser) -> None:
+    """Add the command's description and arguments."""
+    command.describe(_HELP)
+    add_module(command)
+    command.add_argument(
+        "--status",
+        choices=["failed", "waiting", "running"],
+        default="failed",
+        help="only the jobs in this state (default failed)",
+    )
+    command.add_argument("--task", metavar="NAME", help="only the jobs of this task")
+    actions = command.add_mutually_exclusive_group()
+    actions.add_argument("--retry", nargs="*", metavar="ID", help="enqueue failed jobs again")
+    actions.add_argument("--discard", nargs="*", metavar="ID", help="delete failed or waiting jobs")
+    command.add_client()
+
+
+def run_jobs(args: argparse.Namespace) -> None:
+    """Print jobs, or retry or discard some."""
+    ids = args.discard if args.retry is None else args.retry
+    _check(args, ids)
+    with client_of(args) as client:
+        jobs = _select(load_stores(args, client), args)
+        if ids is not None:
+            _change(jobs, ids, args)
+        elif args.json:
+            print(json.dumps([row for _, row in jobs]))
+        else:
+            for _, row in jobs:
+                _print_job(row, args.status)
+
+
+def _check(args: argparse.Namespace, ids: list[str] | None) -> None:
+    refuse = args.commands[args.command].error
+    if ids == [] and args.task is None:
+        refuse("--retry and --discard need ids or --task")
+    if args.retry is not None and args.status != "failed":
+        refuse("only failed jobs can be retried")
+    if args.discard is not None and args.status == "running":
+        refuse("running jobs cannot be discarded")
+
+
+def _select(stores: Iterable[JobStore], args: argparse.Namespace) -> Iterator[tuple[JobStore, _Row]]:
+    for store in stores:
+        if args.status == "failed":
+            rows = [failure._asdict() for failure in failures_of(store)]
+        else:
+            rows = _read_live_jobs(store, args.status)
+        yield from ((store, row) for row in rows if args.task in (None, row["task"]))
+
+
+def _read_live_jobs(store: JobStore, status: str) -> list[_Row]:
+    """Return the waiting or the running jobs, as of one revision."""
+    entries = store.client.kv.range(store.keys.live)
+    consumers = {entry.key for entry in entries if entry.key.startswith(store.keys.consumers)}
+    items = sorted(StoredItem.of(entry) for entry in entries if entry.key not in consumers)
+    rows = []
+    for item in items:
+        if (store.keys.consumer(item.consumer) in consumers) == (status == "running"):
+            task, args, kwargs = call_of(item)
+            due = datetime.fromtimestamp(item.due, UTC).isoformat(timespec="seconds") if item.due else None
+            id = store.public_id(item.name.decode())
+            rows.append(
+                {"id": id, "task": task, "args": args, "kwargs": kwargs, "tries": item.tries, "due": due}
+            )
+    return rows
+
+
+def _print_job(row: _Row, status: str) -> None:
+    arguments = [*map(repr, row["args"]), *(f"{name}={value!r}" for name, value in row["kwargs"].items())]
+    call = f"{row['task']}({', '.join(arguments)[:200]})"
+    if status == "failed":
+        state = f"has failed in try {row['tries']}"
+    elif status == "running":
+        state = f"runs in try {row['tries']}"
+    else:
+        state = f"waits for try {row['tries'] + 1}" + (f", due {row['due']}" if row["due"] else "")
+    print(escaped(f"{row['id']} {call} {state}".encode(errors="replace")))
+    if status == "failed":
+        details = escaped((row["traceback"] or row["reason"]).encode(errors="replace"), keep="\n")
+        print(textwrap.indent(details.rstrip(), "    "))
+
+
+def _change(jobs: Iterable[tuple[JobStore, _Row]], ids: list[str], args: argparse.Namespace) -> None:
+    """Retry or discard the jobs with these ids, or all of them."""
+    # The id of a Django result is that of its job, after the name of its queue.
+    given = {id.rpartition("-")[2]: id for id in ids}
+    changed = []
+    for store, row in jobs:
+        name = row["id"].rpartition("-")[2]
+        if (name in given or not ids) and _change_job(store, name, args):
+            changed.append(given.get(name, row["id"]))
+    verb = "discarded" if args.retry is None else "retried"
+    print(json.dumps(changed) if args.json else f"{verb} {counted(len(changed), 'job')}")
+    if others := [id for id in ids if id not in changed]:
+        option = "--discard" if args.retry is None else "--retry"
+        raise TaskError(
+            f"no {args.status} job has the id {', '.join(others)}: leave out {option} to list them"
+        )
+
+
+def _change_job(store: JobStore, name: str, args: argparse.Namespace) -> bool:
+    if args.retry is not None:
+        return Job(store, name).retry()
+    if args.status == "waiting":
+        return Job(store, name).cancel()
+    status, _, failure, *_ = store.read(name)
+    if failure is None or status != "failed":
+        return False
+    return store.commit([unchanged(failure)], store.keys.discarding(failure))[0]

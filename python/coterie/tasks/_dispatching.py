@@ -1,0 +1,142 @@
+"""Fills the slots of a shared process, stores the ends of its jobs, and tries those alone that it has died with."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from queue import Empty, SimpleQueue
+from typing import Protocol, Self
+
+from coterie._cluster.recipes.queues.workers import BatchTaker
+from coterie.tasks._running import Outcome
+from coterie.tasks._settling import Ending, Settler, Try
+from coterie.tasks._shared_processes import SharedProcess
+
+_log = logging.getLogger("coterie.tasks")
+
+
+class Isolation(Protocol):
+    """A process for one job at a time, which starts when it is needed."""
+
+    def run(self, current: Try) -> Outcome:
+        """Run a try."""
+
+    def stop(self) -> None:
+        """End the process, if there is one."""
+
+
+class Dispatcher:
+    """The slots of one shared process, and of the processes that replace it.
+
+    A job keeps its slot until its end is stored, also while it waits to be tried alone.
+    """
+
+    def __init__(self, settler: Settler, slots: int, isolation: Isolation, stopping: threading.Event) -> None:
+        self._stopping = stopping
+        self._settler = settler
+        self._slots = slots
+        self._isolation = isolation
+        self._taker = BatchTaker(settler.queue)
+        # Guards the number of slots in use, and is notified when it falls.
+        self._changed = threading.Condition()
+        self._used = 0
+        # The lasting and the ended tries, in the order of the events. None ends each of the two threads.
+        self._writes: SimpleQueue[tuple[list[Try], list[Ending]] | None] = SimpleQueue()
+        self._victims: SimpleQueue[Try | None] = SimpleQueue()
+        self._error: BaseException | None = None
+        self._threads = [
+            threading.Thread(target=self._write, name="coterie-results"),
+            threading.Thread(target=self._isolate, name="coterie-isolation"),
+        ]
+
+    def __enter__(self) -> Self:
+        for thread in self._threads:
+            thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        with self._changed:
+            self._changed.wait_for(lambda: not self._used)
+        self._writes.put(None)
+        self._victims.put(None)
+        for thread in self._threads:
+            thread.join()
+        self._taker.close()
+        if self._error is not None:
+            raise self._error
+
+    def fill(self, process: SharedProcess, *, max_jobs: int | None, waits: bool) -> None:
+        """Wait for free slots, and start jobs in them. Unless it `waits`, raise `Empty` when all work is done."""
+        process.watch(self)
+        with self._changed:
+            self._changed.wait_for(lambda: self._used < self._slots)
+            used = self._used
+        if self._error is not None:
+            raise self._error
+        if not process.wait_until_open():
+            return
+        free = self._slots - used
+        try:
+            items = self._taker.take(
+                free if max_jobs is None else min(free, max_jobs - process.jobs), waits=waits
+            )
+        except Empty:
+            if not used:
+                raise
+            # A running job may enqueue another, or be due again.
+            with self._changed:
+                self._changed.wait_for(lambda: self._used < used, timeout=1)
+            return
+        tries = [current for item in items if (current := self._settler.begin(item)) is not None]
+        with self._changed:
+            self._used += len(tries)
+        if tries and not process.submit(tries):
+            self.note_ends([(current, Outcome("postponed")) for current in tries])
+
+    def note_lasting(self, tries: list[Try]) -> None:
+        """Store the starts of some tries in the background."""
+        self._writes.put((tries, []))
+
+    def note_ends(self, endings: list[Ending]) -> None:
+        """Store the ends of some tries in the background."""
+        self._writes.put(([], endings))
+
+    def note_victims(self, tries: list[Try], cause: str) -> None:
+        """Try jobs again, one at a time, because any of them may have killed their process."""
+        if not self._stopping.is_set():
+            _log.warning(
+                "%s; each of its %d jobs starts again alone, without using up a try", cause, len(tries)
+            )
+        for current in tries:
+            self._victims.put(current)
+
+    def _write(self) -> None:
+        """Store all that has happened during the previous write, so that batches grow with the load."""
+        while (first := self._writes.get()) is not None:
+            lasting, endings = first
+            # None comes only when no slot is in use, and so never while this thread has work.
+            while not self._writes.empty() and (more := self._writes.get()) is not None:
+                lasting += more[0]
+                endings += more[1]
+            ended = {current for current, _ in endings}
+            try:
+                self._settler.store_starts([current for current in lasting if current not in ended])
+                self._settler.end(endings)
+            except BaseException as error:  # noqa: BLE001 - the thread that takes jobs raises it
+                self._error = self._error or error
+            with self._changed:
+                self._used -= len(endings)
+                self._changed.notify()
+
+    def _isolate(self) -> None:
+        while (victim := self._victims.get()) is not None:
+            outcome = Outcome("postponed")
+            try:
+                if not self._stopping.is_set():
+                    outcome = self._isolation.run(victim)
+            except BaseException as error:  # noqa: BLE001 - the thread that takes jobs raises it
+                self._error = self._error or error
+            is_last = self._victims.empty()
+            self.note_ends([(victim, outcome)])
+            if is_last:
+                self._isolation.stop()

@@ -1,0 +1,126 @@
+"""A worker's metrics for Prometheus, and its health checks."""
+
+from __future__ import annotations
+
+import bisect
+import collections
+import contextlib
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+
+from coterie._base.prometheus import (
+    Metric,
+    Server,
+    has_port,
+    histogram_samples,
+    merge_metrics,
+    new_counter,
+    new_gauge,
+)
+from coterie._cluster.client.arguments import address as checked_address, refused
+from coterie._cluster.connect.jobs import JobStore
+from coterie.exceptions import CoterieError
+from coterie.tasks._events import TryEnd
+from coterie.tasks._settling import Settler
+
+# Seconds to wait for the cluster. Prometheus gives a scrape ten seconds by default.
+_TIMEOUT = 1.0
+_DURATION = "coterie_tasks_try_duration_seconds"
+_BOUNDS = 0.01, 0.05, 0.25, 1, 5, 30, 120, 600, 3600
+
+
+@dataclass
+class _Durations:
+    counts: list[int] = field(default_factory=lambda: [0] * (len(_BOUNDS) + 1))
+    total: float = 0.0
+
+
+class QueueMetrics:
+    """Counts the tries of one queue."""
+
+    def __init__(self, store: JobStore, settler: Settler, slots: int) -> None:
+        self._store = store
+        self._settler = settler
+        self._slots = slots
+        self._lock = threading.Lock()
+        self._tries = collections.Counter[tuple[str, str]]()
+        self._durations = collections.defaultdict[str, _Durations](_Durations)
+        # Prometheus sees no increase in the first sample of a series, so an alert would miss the first failure.
+        self._tries.update({(task, outcome): 0 for task in store.tasks for outcome in ("done", "failed")})
+        settler.listeners.append(self._count)
+
+    def read(self) -> Iterator[Metric]:
+        """Return the present values."""
+        queue = self._store.name
+        with self._lock:
+            tries = self._tries.copy()
+            samples = [
+                sample
+                for task, each in self._durations.items()
+                for sample in histogram_samples(
+                    _DURATION, {"queue": queue, "task": task}, _BOUNDS, each.counts, each.total
+                )
+            ]
+        for (task, outcome), count in tries.items():
+            yield new_counter(
+                "coterie_tasks_tries",
+                "Tries that have ended.",
+                count,
+                queue=queue,
+                task=task,
+                outcome=outcome,
+            )
+        yield Metric(_DURATION, "histogram", "Time from the start of a try to its end.", samples)
+        yield new_gauge(
+            "coterie_tasks_slots", "Jobs that this worker can run at a time.", self._slots, queue=queue
+        )
+        yield new_gauge(
+            "coterie_tasks_running", "Jobs that this worker runs.", len(self._settler.running), queue=queue
+        )
+        with contextlib.suppress(CoterieError):
+            text = "Jobs that wait or run, on all workers."
+            yield new_gauge(
+                "coterie_tasks_queued", text, self._count_keys(self._store.keys.items), queue=queue
+            )
+            text = "Jobs that have failed for good."
+            yield new_gauge(
+                "coterie_tasks_failed", text, self._count_keys(self._store.keys.failed), queue=queue
+            )
+
+    def why_unreachable(self) -> str:
+        """Return why the queue's cluster does not answer; an empty string if it does."""
+        try:
+            self._count_keys(self._store.keys.consumers)
+        except CoterieError as error:
+            return str(error)
+        return ""
+
+    def _count_keys(self, prefix: bytes) -> int:
+        return self._store.client.kv.count(prefix, timeout=_TIMEOUT)
+
+    def _count(self, end: TryEnd) -> None:
+        kind = end.outcome.kind
+        with self._lock:
+            self._tries[end.task, "failed" if kind == "given up" else kind] += 1
+            if end.seconds is not None:
+                durations = self._durations[end.task]
+                durations.counts[bisect.bisect_left(_BOUNDS, end.seconds)] += 1
+                durations.total += end.seconds
+
+
+def serve_metrics(address: str, queues: Sequence[QueueMetrics], why_not_ready: Callable[[], str]) -> Server:
+    """Start the server of a worker. It is healthy if it is ready and its clusters answer."""
+    if not has_port(checked_address("metrics", address)):
+        raise refused("metrics", address, "'host:port', with a port from 0 to 65535")
+
+    def why_not_healthy() -> str:
+        reasons = (queue.why_unreachable() for queue in queues)
+        return why_not_ready() or next(filter(None, reasons), "")
+
+    def read() -> list[Metric]:
+        return merge_metrics(metric for queue in queues for metric in queue.read())
+
+    return Server(
+        address, read, {"/health": why_not_healthy, "/readyz": why_not_healthy, "/livez": lambda: ""}
+    )

@@ -1,0 +1,209 @@
+"""Runs many jobs at a time in a job's process: coroutines on its event loop, and functions in threads.
+
+The worker sends "run" with a list of attempts, and None when all have ended and no more follow. The process answers
+"started" with the tasks that it has found, and "ended" with some outcomes. A "reply" answers its "call".
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import functools
+import inspect
+import logging
+import os
+import sys
+import threading
+from collections.abc import AsyncIterator, Callable, Coroutine
+from concurrent.futures import ThreadPoolExecutor
+from importlib import import_module
+from queue import SimpleQueue
+from typing import Any, NoReturn
+
+from coterie._base.system.trees import Pipe
+from coterie._cluster.connect.jobs import Attempt, Call, JobStore
+from coterie.exceptions import StoppedError
+from coterie.tasks._databases import close_connections, uses_databases
+from coterie.tasks._plans import Plan
+from coterie.tasks._running import (
+    Outcome,
+    Scope,
+    flush_streams,
+    prepare_call,
+    run_call,
+    run_call_in_loop,
+    within_limit,
+)
+from coterie.tasks._stacks import Place, StackServer
+
+_log = logging.getLogger("coterie.tasks")
+
+
+class SharedChild:
+    """The main thread runs the event loop. One more thread receives jobs, and another sends their outcomes."""
+
+    def __init__(
+        self, connection: Pipe, stacks: StackServer, plan: Plan, loop: asyncio.AbstractEventLoop
+    ) -> None:
+        self._connection = connection
+        self._stacks = stacks
+        self._plan = plan
+        self._loop = loop
+        self._threads = ThreadPoolExecutor(plan.slots, "coterie-job")
+        # `asyncio.to_thread` and the resolution of host names would otherwise limit the coroutines.
+        loop.set_default_executor(ThreadPoolExecutor(plan.slots + 32, "asyncio"))
+        # The loop keeps only weak references to its tasks.
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._outcomes: SimpleQueue[tuple[str, Outcome]] = SimpleQueue()
+        self._sending = threading.Lock()
+        self._calling = threading.Lock()
+        self._replies: SimpleQueue[object] = SimpleQueue()
+
+    async def serve(self, store: JobStore, context: contextvars.Context) -> None:
+        """Run jobs until the worker has no more. Each gets a copy of the context."""
+        stopped = asyncio.Event()
+
+        def receive() -> None:
+            self._receive(store, context)
+            self._loop.call_soon_threadsafe(stopped.set)
+
+        for function in (receive, self._send_outcomes):
+            threading.Thread(target=_exit_on_error, args=[function], name="coterie-pipe", daemon=True).start()
+        await stopped.wait()
+        store.forward = store.forward and _refuse_call
+        self._threads.shutdown()
+
+    def forward(self, method: str, *args: object) -> object:
+        """Call a method of the worker's store."""
+        with self._calling:
+            self._send("call", (method, args))
+            reply = self._replies.get()
+        if isinstance(reply, Exception):
+            raise reply
+        return reply
+
+    def _receive(self, store: JobStore, context: contextvars.Context) -> None:
+        while (message := self._connection.recv()) is not None:
+            kind, content = message
+            if kind == "reply":
+                self._replies.put(content)
+            else:
+                self._start(store, content, context)
+
+    def _start(self, store: JobStore, attempts: list[Attempt], context: contextvars.Context) -> None:
+        calls: list[tuple[Attempt, Call]] = []
+        for attempt in attempts:
+            if isinstance(call := prepare_call(store, attempt, context.run), Outcome):
+                self._outcomes.put((attempt.job, call))
+            else:
+                calls.append((attempt, call))
+        # The worker must know the time limits before any of these jobs can seize the GIL.
+        self._send(
+            "started", [(it.job, call.task.name, call.tries, call.task.time_limit) for it, call in calls]
+        )
+        coroutines = []
+        for attempt, call in calls:
+            if uses_databases() and inspect.iscoroutinefunction(call.task.function):
+                call.hooks.append(_use_own_database_thread)
+            if _needs_no_thread(store, call):
+                coroutines.append((self._run_in_loop(store, attempt, call), context.copy()))
+            else:
+                self._threads.submit(
+                    _exit_on_error, self._run_in_thread, store, attempt, call, context.copy()
+                )
+        if coroutines:
+            self._loop.call_soon_threadsafe(self._create_tasks, coroutines)
+
+    def _create_tasks(self, coroutines: list[tuple[Coroutine[Any, Any, None], contextvars.Context]]) -> None:
+        for coroutine, context in coroutines:
+            task = self._loop.create_task(coroutine, context=context)
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+
+    async def _run_in_loop(self, store: JobStore, attempt: Attempt, call: Call) -> None:
+        coroutine = run_call_in_loop(store, attempt, call, self._limit_of(call))
+        self._stacks.places[attempt.job] = Place(threading.get_ident(), lambda: coroutine)
+        self._end(attempt, await coroutine)
+
+    def _run_in_thread(
+        self, store: JobStore, attempt: Attempt, call: Call, context: contextvars.Context
+    ) -> None:
+        scope = _ThreadScope(self._run_coroutine, context, self._limit_of(call))
+        self._stacks.places[attempt.job] = Place(threading.get_ident(), lambda: scope.awaited)
+        close_connections(lambda database: not database.is_usable())
+        outcome = run_call(store, attempt, call, scope, lambda *_: None)
+        close_connections(lambda _: False)
+        self._end(attempt, outcome)
+
+    def _run_coroutine(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
+
+    def _limit_of(self, call: Call) -> float | None:
+        return call.task.time_limit or self._plan.time_limit
+
+    def _end(self, attempt: Attempt, outcome: Outcome) -> None:
+        del self._stacks.places[attempt.job]
+        self._outcomes.put((attempt.job, outcome))
+
+    def _send_outcomes(self) -> None:
+        """Send outcomes in batches. A job does not send its own, because a full pipe would block the event loop."""
+        while True:
+            outcomes = [self._outcomes.get()]
+            while not self._outcomes.empty():
+                outcomes.append(self._outcomes.get())
+            for problem in self._plan.take_problems():  # of the modules that the jobs have imported
+                _log.warning("%s", problem)
+            flush_streams()
+            self._send("ended", outcomes)
+
+    def _send(self, kind: str, content: object) -> None:
+        with self._sending:
+            self._connection.send((kind, content))
+
+
+class _ThreadScope(Scope):
+    """The scope of a job that has a thread. It cancels the task's coroutine at the time limit."""
+
+    def __init__(
+        self,
+        run: Callable[[Coroutine[Any, Any, Any]], Any],
+        context: contextvars.Context,
+        limit: float | None,
+    ) -> None:
+        super().__init__(run, context)
+        self._limit = limit
+
+    def call_task(self, call: Call) -> Any:
+        value = self.call_plain(functools.partial(call.task.function, *call.args, **call.kwargs))
+        return self.wait(within_limit(self._limit, value)) if inspect.iscoroutine(value) else value
+
+
+def _refuse_call(*_: object) -> NoReturn:
+    raise StoppedError("the jobs have ended, and the client of their worker cannot leave the worker")
+
+
+def _needs_no_thread(store: JobStore, call: Call) -> bool:
+    """Return whether the task and all its hooks are asynchronous. A plain hook might block the event loop."""
+    hooks = map(inspect.unwrap, (*store.job_hooks, *call.hooks))
+    are_asynchronous = all(inspect.isasyncgenfunction(it) or inspect.iscoroutinefunction(it) for it in hooks)
+    return are_asynchronous and inspect.iscoroutinefunction(call.task.function)
+
+
+async def _use_own_database_thread() -> AsyncIterator[None]:
+    """Give the queries of a coroutine a thread and connections of their own, as Django does for a request."""
+    asgiref = import_module("asgiref.sync")
+    async with asgiref.ThreadSensitiveContext():
+        try:
+            yield
+        finally:
+            await asgiref.sync_to_async(close_connections)(lambda _: True)
+
+
+def _exit_on_error(function: Callable[..., None], *args: Any) -> None:
+    """Call a function whose failure would leave the worker waiting for ever."""
+    try:
+        function(*args)
+    except BaseException as error:  # noqa: BLE001 - the worker tries the jobs again
+        if not isinstance(error, (EOFError, OSError)):
+            sys.excepthook(type(error), error, error.__traceback__)
+        os._exit(1)
