@@ -67,9 +67,9 @@ def write_player(_app: Any) -> None:
 
 
 def class_options(thing: type) -> str:
-    if not any(base.__module__.startswith("sklearn") for base in inspect.getmro(thing)):
+    if not any(base.__module__.startswith(("django", "sklearn")) for base in inspect.getmro(thing)):
         return CLASS_OPTIONS
-    # The other methods are described in scikit-learn's reference.
+    # The other methods are described in the reference of Django or scikit-learn.
     members = [
         name
         for name, member in vars(thing).items()

@@ -1,0 +1,10 @@
+"""Coterie for Django sites: `Cache` is a backend for the setting ``CACHES``. It needs Django 5.2 or later."""
+
+# `_cache` has Django's interface, `_entries` reads and writes the keys, and `_space` limits the room that they take.
+
+from coterie._base import exports
+from coterie.django._cache import Cache
+
+__all__ = ["Cache"]
+
+exports.publish_classes(__name__)

@@ -1,0 +1,191 @@
+"""Reads and writes the entries of a cache. A `ttl` is in seconds, and infinity means that the key never expires.
+
+A stored value is a deadline, followed by a pickle. Only `Entries.increment` reads the deadline, because it must write the
+key again with the time that is left. The store's own answer would be one round trip late each time, and a busy
+counter would never expire.
+"""
+
+from __future__ import annotations
+
+import pickle
+import secrets
+import struct
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from coterie._cluster.client.cores import OUTAGES, STEPS_MAX
+from coterie._cluster.client.synchronous.contexts import Context
+from coterie._cluster.client.values import Entry
+from coterie._cluster.recipes.caches.results import size_of
+from coterie._cluster.recipes.following.synchronous.followers import delete_each
+from coterie.django._space import Space
+from coterie.exceptions import OverloadedError, QuotaError
+
+# Seconds since the epoch, by the clock of the process that has set the timeout.
+_DEADLINE = struct.Struct("<d")
+# It is fixed, so that sites can run several versions of Python side by side.
+_PICKLE_PROTOCOL = 5
+# Up to this many keys are read one by one, because a transaction waits for the members' disks and a read does not.
+_SINGLE_READS_MAX = 8
+# The longest pause after a conflict with another writer, in seconds.
+_BACKOFF_MAX = 0.02
+
+
+class Entries:
+    """The entries of a cache, through one client."""
+
+    def __init__(self, context: Context, space: Space) -> None:
+        self._context = context
+        self._kv = context.kv
+        self._space = space
+
+    def get(self, key: bytes, default: object) -> object:
+        """Return the value of a key, or `default`."""
+        stored = self._kv.get(key)
+        return default if stored is None else _decode(stored)
+
+    def get_many(self, keys: Sequence[bytes]) -> dict[bytes, object]:
+        """Return the values of those keys that exist."""
+        if len(keys) <= _SINGLE_READS_MAX:
+            return {key: _decode(stored) for key in keys if (stored := self._kv.get(key)) is not None}
+        values: dict[bytes, object] = {}
+        for at in range(0, len(keys), STEPS_MAX):
+            transaction = self._kv.transaction()
+            for key in keys[at : at + STEPS_MAX]:
+                transaction.get(key)
+            results = transaction.commit().results
+            values |= {each.key: _decode(each.value) for each in results if isinstance(each, Entry)}
+        return values
+
+    def exists(self, key: bytes) -> bool:
+        """Return whether a key exists, without transferring its value."""
+        return bool(self._kv.range(start=key, end=key + b"\0", keys_only=True))
+
+    def add(self, key: bytes, value: object, ttl: float) -> bool:
+        """Set a key unless it exists, and return whether it was absent."""
+        if self.exists(key):
+            return False
+        return ttl <= 0 or self._swap(key, None, _encode(value, time.time() + ttl), ttl)
+
+    def set(self, key: bytes, value: object, ttl: float) -> None:
+        """Set a key. If that fails while the cluster answers, delete the old value and raise the exception."""
+        if ttl <= 0:
+            self.delete(key)
+            return
+        try:
+            stored = _encode(value, time.time() + ttl)
+            self._space.reserve(self._context, size_of(key, stored))
+            self._kv.put(key, stored, ttl=ttl)
+        except OUTAGES:
+            raise
+        except Exception:
+            self.delete(key)
+            raise
+
+    def set_many(self, values: Mapping[bytes, object], ttl: float) -> list[bytes]:
+        """Set keys, and return those for which there was no room. Their old values are deleted."""
+        if ttl <= 0:
+            self.delete_many(list(values))
+            return []
+        unwritten = dict.fromkeys(values)
+        try:
+            for batch in self._batches(values, ttl):
+                if self._put_batch(batch, ttl):
+                    for key in batch:
+                        del unwritten[key]
+        except OUTAGES:
+            raise
+        except Exception:
+            self.delete_many(list(unwritten))
+            raise
+        self.delete_many(list(unwritten))
+        return list(unwritten)
+
+    def touch(self, key: bytes, ttl: float) -> bool:
+        """Give a key a new time to live, and return whether it exists."""
+        if ttl <= 0:
+            return self.delete(key)
+        for entry in self._versions(key):
+            stored = _DEADLINE.pack(time.time() + ttl) + entry.value[_DEADLINE.size :]
+            if self._swap(key, entry, stored, ttl):
+                return True
+        return False
+
+    def increment(self, key: bytes, delta: float) -> Any:
+        """Add to the value of a key, keep its deadline, and return the sum; None if the key does not exist."""
+        for entry in self._versions(key):
+            [deadline] = _DEADLINE.unpack_from(entry.value)
+            ttl = deadline - time.time()
+            if ttl <= 0:
+                self._kv.compare_and_swap(key, entry, None)
+                continue
+            total = _decode(entry.value) + delta
+            if self._swap(key, entry, _encode(total, deadline), ttl):
+                return total
+        return None
+
+    def delete(self, key: bytes) -> bool:
+        """Delete a key, and return whether it existed."""
+        return bool(self._kv.delete(key))
+
+    def delete_many(self, keys: list[bytes]) -> None:
+        """Delete keys."""
+        delete_each(self._kv, keys)
+
+    def delete_prefix(self, prefix: bytes) -> None:
+        """Delete all keys with a prefix."""
+        self._kv.delete(prefix=prefix)
+
+    def _swap(self, key: bytes, expected: Entry | None, stored: bytes, ttl: float) -> bool:
+        self._space.reserve(self._context, size_of(key, stored))
+        return self._kv.compare_and_swap(key, expected, stored, ttl=ttl)
+
+    def _versions(self, key: bytes) -> Iterator[Entry]:
+        """Yield a key's current entry for each try of a compare-and-swap, while the key exists."""
+        until = time.monotonic() + self._context.timeout
+        while (entry := self._kv.entry(key)) is not None:
+            if time.monotonic() > until:
+                raise OverloadedError(
+                    f"other writers kept changing {key!r} for {self._context.timeout:g} seconds: "
+                    "try again, or spread the writes over several keys"
+                )
+            yield entry
+            time.sleep(secrets.SystemRandom().uniform(0, _BACKOFF_MAX))
+
+    def _batches(self, values: Mapping[bytes, object], ttl: float) -> Iterator[dict[bytes, bytes]]:
+        """Yield encoded values in groups that fit into one write. A value that is too large comes alone."""
+        limit = self._space.write_limit(self._context)
+        batch: dict[bytes, bytes] = {}
+        used = 0
+        for key, value in values.items():
+            stored = _encode(value, time.time() + ttl)
+            size = size_of(key, stored)
+            if batch and (used + size > limit or len(batch) == STEPS_MAX):
+                yield batch
+                batch = {}
+                used = 0
+            batch[key] = stored
+            used += size
+        if batch:
+            yield batch
+
+    def _put_batch(self, batch: dict[bytes, bytes], ttl: float) -> bool:
+        """Set keys in one transaction, and return whether there was room."""
+        transaction = self._kv.transaction()
+        for key, stored in batch.items():
+            transaction.put(key, stored, ttl=ttl)
+        try:
+            self._space.reserve(self._context, sum(size_of(key, stored) for key, stored in batch.items()))
+            transaction.commit()
+        except QuotaError:
+            return False
+        return True
+
+
+def _encode(value: object, deadline: float) -> bytes:
+    return _DEADLINE.pack(deadline) + pickle.dumps(value, _PICKLE_PROTOCOL)
+
+
+def _decode(stored: bytes) -> Any:
+    return pickle.loads(stored[_DEADLINE.size :])  # noqa: S301 - the manual says whom a site must trust

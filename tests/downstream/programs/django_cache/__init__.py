@@ -1,0 +1,1 @@
+"""A Django project that runs the cases of Django's own tests."""
