@@ -14,6 +14,7 @@ import coterie
 # Modules that need pytest, joblib, NumPy, scikit-learn, httpx, requests, Dask, Ray, kazoo or Django.
 OPTIONAL = (
     "coterie.testing._plugin",
+    "coterie.django",
     "coterie.joblib",
     "coterie.array",
     "coterie.ml",

@@ -10,6 +10,7 @@ Coordinate
     - `recover`, `RecoveredPart`: finish the transactions of dead processes.
     - `two_phase_commit`, `three_phase_commit`: atomic commit for your own objects.
     - `coterie.tasks`: background tasks with results, which ``coterie worker`` runs.
+    - `coterie.django`: a backend for Django's cache and sessions.
 
 Compute
     - `Pool`, `AsyncResult`, `Outcome`: a drop-in replacement for `multiprocessing.Pool`.
@@ -45,7 +46,7 @@ For all parts
 #
 #   __main__
 #   _cli  _xarray  ml                                             the commands; entry points; estimators on arrays
-#   aio  array  bag  client  joblib  metrics  tasks  testing  textbook
+#   aio  array  bag  client  django  joblib  metrics  tasks  testing  textbook
 #   _engine                                                       where work runs; graphs on Dask and Ray
 #   _cluster  _pool  check  sim
 #   _serialization                                                what a worker has of the program, and what it is sent
@@ -104,6 +105,7 @@ if TYPE_CHECKING:
         bag as bag,
         balance as balance,
         check as check,
+        django as django,
         exceptions as exceptions,
         joblib as joblib,
         metrics as metrics,
@@ -201,7 +203,7 @@ _LAZY_NAMES = {
     "use_engine": "coterie._engine.choice",
 }
 # Modules with optional dependencies. `dir()` omits them, because some tools import every name in `dir()`.
-_OPTIONAL_MODULES = ("array", "joblib")
+_OPTIONAL_MODULES = ("array", "django", "joblib")
 _MODULES = (
     "aio",
     "bag",

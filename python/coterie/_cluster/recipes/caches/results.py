@@ -199,7 +199,8 @@ class Budget:
             self._bytes = 0
         if self._bytes <= 0:
             raise refused("budget", budget, 'a positive number of bytes, or a size such as "64 MiB"')
-        #: The free bytes of the store, and when they were measured.
+        #: The store's quota (0 if it is unknown), its free bytes, and when they were measured.
+        self.quota = 0.0
         self.free = inf
         self.measured = -inf
         # A process id, and the fraction of the budget which that process has stored since its last eviction.

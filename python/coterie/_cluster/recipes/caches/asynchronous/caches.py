@@ -233,14 +233,14 @@ class _Cache(Cache[BaseClient]):
         """Evict results if an eviction is due, and return whether a result of `size` bytes may be stored."""
         budget = self._budget
         if time.monotonic() > budget.measured + _MEASURE_INTERVAL:
-            await _measure(context, budget)
+            await measure(context, budget)
         if budget.spend(size):
             stored = list[Stored]()
             start = b""
             while page := await context.kv.range(self._home, start=start, limit=_PAGE):
                 stored += map(Stored.of, page)
                 start = page[-1].key + b"\0"
-            await _measure(context, budget)
+            await measure(context, budget)
             await delete_each(context.kv, budget.evicted(stored, size, self._age_max))
         if size > budget.limit:
             message = "a result of %d bytes is not stored: %s may use only %d"
@@ -286,9 +286,9 @@ async def _unmark(context: Context, call: Call, marker: bytes) -> None:
             await lock.release()
 
 
-async def _measure(context: Context, budget: Budget) -> None:
+async def measure(context: Context, budget: Budget) -> None:
     """Update a budget with the store's free space, which other backends and older members do not report."""
     budget.measured = time.monotonic()
     with contextlib.suppress(RequestError):
-        quota = json.loads(await context.core.report(NO_RECORDS, context.timeout))["quota"]
-        budget.free = quota - (await context.status(context.timeout)).bytes
+        budget.quota = json.loads(await context.core.report(NO_RECORDS, context.timeout))["quota"]
+        budget.free = budget.quota - (await context.status(context.timeout)).bytes

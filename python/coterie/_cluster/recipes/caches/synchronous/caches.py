@@ -234,14 +234,14 @@ class _Cache(Cache[BaseClient]):
         """Evict results if an eviction is due, and return whether a result of `size` bytes may be stored."""
         budget = self._budget
         if time.monotonic() > budget.measured + _MEASURE_INTERVAL:
-            _measure(context, budget)
+            measure(context, budget)
         if budget.spend(size):
             stored = list[Stored]()
             start = b""
             while page := context.kv.range(self._home, start=start, limit=_PAGE):
                 stored += map(Stored.of, page)
                 start = page[-1].key + b"\0"
-            _measure(context, budget)
+            measure(context, budget)
             delete_each(context.kv, budget.evicted(stored, size, self._age_max))
         if size > budget.limit:
             message = "a result of %d bytes is not stored: %s may use only %d"
@@ -287,9 +287,9 @@ def _unmark(context: Context, call: Call, marker: bytes) -> None:
             lock.release()
 
 
-def _measure(context: Context, budget: Budget) -> None:
+def measure(context: Context, budget: Budget) -> None:
     """Update a budget with the store's free space, which other backends and older members do not report."""
     budget.measured = time.monotonic()
     with contextlib.suppress(RequestError):
-        quota = json.loads(context.core.report(NO_RECORDS, context.timeout))["quota"]
-        budget.free = quota - context.status(context.timeout).bytes
+        budget.quota = json.loads(context.core.report(NO_RECORDS, context.timeout))["quota"]
+        budget.free = budget.quota - context.status(context.timeout).bytes
