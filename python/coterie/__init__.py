@@ -64,6 +64,8 @@ For all parts
 #   connect                            `connect`, `Client`
 #   backends  recipes                  etcd, Redis, ZooKeeper, files; objects, queues, services, caches
 #   client                             keys, watches, leases, locks, elections
+#
+# A client of `local:` loads `member.local_hosts` by name.
 
 from __future__ import annotations
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import inspect
 import logging
 import math
@@ -14,9 +15,11 @@ from collections.abc import Sequence
 from typing import Any
 
 from coterie._base.system import console
+from coterie._cluster.connect.directories import LocalDirectory
 from coterie._cluster.connect.environment import completed, variable
+from coterie._cluster.connect.synchronous import connect
 from coterie._cluster.member.dialer import Dialer
-from coterie.exceptions import ConfigError
+from coterie.exceptions import AuthError, ConfigError, UnavailableError
 
 DEFAULT_URL = "coterie://127.0.0.1:7433"
 
@@ -84,7 +87,7 @@ class Parser(argparse.ArgumentParser):
             "url",
             nargs="?",
             default=argparse.SUPPRESS,
-            help=f"the addresses of one or more members: coterie://host:port,… (default $COTERIE_URL, or {DEFAULT_URL})",
+            help=f"the addresses of one or more members: coterie://host:port,…; or local:DIRECTORY (default $COTERIE_URL, or {DEFAULT_URL})",
         )
         self.add_cluster_name()
         self.add_argument(
@@ -220,21 +223,47 @@ def settings_of(args: argparse.Namespace, cls: type, *, without: tuple[str, ...]
     return {name: value for name, value in vars(args).items() if name in parameters and name not in without}
 
 
-def trust(args: argparse.Namespace) -> dict[str, Any]:
+def trust(args: argparse.Namespace, url: str | None = None) -> dict[str, Any]:
     """Return the values of the options of `add_trust`, as keyword arguments of `connect` and `Member`.
 
-    Missing options come from the environment.
+    Missing options come from the environment, or from the directory of a ``local:`` address. `url` is the address,
+    if the command has no option of that name.
     """
     files = (args.tls_certificate, args.tls_key, args.tls_authority)
     if any(files) and not all(files):
         raise ConfigError("--tls-certificate, --tls-key and --tls-authority must be given together")
-    url = getattr(args, "url", None) or DEFAULT_URL
-    return completed(url, secret=args.secret_file, tls=files if all(files) else None)
+    secret = args.secret_file
+    if (directory := LocalDirectory.of(url or _url_of(args))) is not None:
+        return {"secret": secret or directory.secret_file, "tls": files if all(files) else None}
+    return completed(
+        getattr(args, "url", None) or DEFAULT_URL, secret=secret, tls=files if all(files) else None
+    )
 
 
-def dialer_of(args: argparse.Namespace, timeout: float | None = None, cluster: str | None = None) -> Dialer:
-    """Return a `Dialer` for a command's options. `timeout` and `cluster` override the options of those names."""
-    return Dialer(timeout or args.timeout, args.cluster if cluster is None else cluster, **trust(args))
+def _url_of(args: argparse.Namespace) -> str:
+    return getattr(args, "url", DEFAULT_URL) or default_url()
+
+
+def dialer_of(
+    args: argparse.Namespace, timeout: float | None = None, cluster: str | None = None, url: str | None = None
+) -> Dialer:
+    """Return a `Dialer` for a command's options. `timeout`, `cluster` and `url` override the options of those names.
+
+    For a ``local:`` address, also make sure that its member runs until the program ends.
+    """
+    dialer = Dialer(timeout or args.timeout, args.cluster if cluster is None else cluster, **trust(args, url))
+    if (directory := LocalDirectory.of(url or _url_of(args))) is None:
+        return dialer
+    if dialer.cluster == variable("CLUSTER"):  # `connect` does not read the variable for this address either
+        dialer = dialer._replace(cluster="coterie")
+    # These commands examine a store. With a mistyped path, they must not create one and report that it is empty.
+    if not directory.has_store():
+        raise ConfigError(f"there is no store in {directory.path}: check the path")
+    args.hosting_client = connect(directory.url, **dialer._asdict())
+    # The dialer's clients do not wait for a member that is starting. The command itself reports an outage.
+    with contextlib.suppress(AuthError, UnavailableError):
+        args.hosting_client.status()
+    return dialer
 
 
 def positive(text: str, unit: str = "seconds") -> float:

@@ -47,7 +47,9 @@ delete the key coterie/archive/place.
 def declare_archive(command: Parser) -> None:
     """Add the command's description and arguments."""
     command.describe(_HELP)
-    command.add_source("source", metavar="URL|verify", help="coterie://host:port,…; or the word verify")
+    command.add_source(
+        "source", metavar="URL|verify", help="coterie://host:port,…; local:DIRECTORY; or the word verify"
+    )
     command.add_argument(
         "place", metavar="LOCATION", help="a directory, or a URL such as s3://bucket/directory"
     )
@@ -81,7 +83,9 @@ def run_archive(args: argparse.Namespace) -> int:
         every = (args.every or 24) * 3600
         keep = args.keep and args.keep * 86_400
         signal.signal(signals.TERMINATE, signal.default_int_handler)  # it stops as cleanly as Ctrl-C
-        archive.follow(args.source, args.place, every, keep, dialer_of(args, archive.TIMEOUT))
+        archive.follow(
+            args.source, args.place, every, keep, dialer_of(args, archive.TIMEOUT, url=args.source)
+        )
         return 0
     if args.every or args.keep:
         raise ConfigError("--every and --keep are for archiving: verify changes nothing")

@@ -124,14 +124,14 @@ def _back_up(args: argparse.Namespace, file: str) -> tuple[int, int, int]:
         return _back_up_directory(args, file)
     if ":" not in args.data_dir or Path(args.data_dir).drive:
         raise ConfigError(
-            f"{args.data_dir!r} is neither a directory nor an address, which begins with coterie://"
+            f"{args.data_dir!r} is neither a directory nor an address, which begins with coterie:// or local:"
         )
     if args.accept_loss:
         raise ConfigError("--accept-loss is for a backup from a directory: a running cluster loses nothing")
     if args.quota is not None:
         raise ConfigError("--quota is for a backup from a directory: a running cluster knows its quota")
     cluster = args.cluster or variable("CLUSTER") or "coterie"
-    return backups.back_up(args.data_dir, file, dialer_of(args, args.timeout or 30.0, cluster))
+    return backups.back_up(args.data_dir, file, dialer_of(args, args.timeout or 30.0, cluster, args.data_dir))
 
 
 def _back_up_directory(args: argparse.Namespace, file: str) -> tuple[int, int, int]:

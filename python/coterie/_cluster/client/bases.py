@@ -140,7 +140,7 @@ class ClientState(Requester[_Closable], Generic[_Closable, _L]):
         self._loop_hook: object = None
 
     def _leave_parent(self) -> None:
-        """Forget the parent's locks in a forked child, or after an event loop has finished."""
+        """Forget the parent's locks in a forked child, after an event loop has finished, or when reopening."""
         self._loop_hook = None
         self._reentrances_lock = threading.Lock()
         for reentrance in self._reentered:

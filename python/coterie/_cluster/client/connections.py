@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import os
 import threading
 import weakref
@@ -26,6 +27,9 @@ opening = [threading.RLock()]
 # The client cores inherited from the parent process. They are kept alive, because freeing one could close a
 # descriptor number that has since been reused.
 _inherited: list[object] = []
+#: Functions that run after the exit handlers which may use a client. `atexit` runs the newest handler first, and this
+#: module is imported before any client exists.
+last_at_exit: list[Callable[[], None]] = []
 
 
 class PortableClient(Protocol):
@@ -101,7 +105,7 @@ _Core = TypeVar("_Core", bound=Closable)
 
 
 class Connection(Generic[_Core]):
-    """A proxy for the core of a client, which opens a core in each process that uses it."""
+    """A proxy for the core of a client, which opens a core in each process that uses it, and after `reopen`."""
 
     # `__dict__` only caches the core's methods, so that `__getattr__` runs only on the first use of each method.
     __slots__ = (
@@ -110,15 +114,25 @@ class Connection(Generic[_Core]):
         "_inner",
         "_is_stale",
         "_open_inner",
+        "_process",
         "_was_closed",
+        "is_portable",
         "on_open",
         "origin",
     )
 
     def __init__(
-        self, origin: Origin, open_inner: Callable[[], _Core], is_stale: Callable[[_Core], bool]
+        self,
+        origin: Origin,
+        open_inner: Callable[[], _Core],
+        is_stale: Callable[[_Core], bool],
+        *,
+        is_portable: bool,
     ) -> None:
         self.origin = origin
+        #: Whether another process would reach the same store.
+        self.is_portable = is_portable
+        self._process = os.getpid()
         self._open_inner = open_inner
         self._is_stale = is_stale
         self._inner: _Core | None = None
@@ -149,21 +163,35 @@ class Connection(Generic[_Core]):
         self._was_closed = True
         return self.opened().close()
 
+    def can_reopen(self) -> bool:
+        """Return whether the client is closed, and may open another core in this process."""
+        return self.is_closed() and (self.is_portable or self._process == os.getpid())
+
+    def reopen(self) -> None:
+        """Replace the closed core. After an error, the client stays closed."""
+        inner = self._open_inner()
+        self._inner = inner
+        self._was_closed = False
+        vars(self).clear()
+
     def reset(self) -> None:
         """Forget the core, so that the next use opens another one."""
         self._inner = None
         vars(self).clear()
 
     def leave_parent(self) -> None:
-        """Forget the parent's core in a forked child, unless it was closed."""
-        if self._inner is not None and not self._was_closed:
+        """Forget the parent's core in a forked child, unless it was closed or the child would get another store."""
+        if self._inner is not None and self.is_portable and not self._was_closed:
             _inherited.append(self._inner)
             self.reset()
 
     def __getattr__(self, name: str) -> object:
-        attribute = getattr(self.opened(), name)
+        inner = self.opened()
+        attribute = getattr(inner, name)
         if callable(attribute):
             vars(self)[name] = attribute
+            if inner is not self._inner:  # another thread has reopened the client meanwhile
+                vars(self).pop(name, None)
         return attribute
 
     def __reduce__(self) -> NoReturn:
@@ -182,7 +210,13 @@ def open_connections() -> list[Connection[Any]]:
 
 def origin_of(core: object) -> Origin | None:
     """Return the origin of the client with this core; None if it cannot leave its process."""
-    return core.origin if isinstance(core, Connection) else None
+    return core.origin if isinstance(core, Connection) and core.is_portable else None
+
+
+@atexit.register
+def _exit() -> None:
+    for function in last_at_exit:
+        function()
 
 
 def _leave_parent() -> None:

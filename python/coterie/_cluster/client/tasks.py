@@ -12,6 +12,7 @@ from typing import Final, Generic, TypeVar, TypeVarTuple, cast
 
 from coterie import _coterie
 from coterie._base import simulated
+from coterie._base.awaitables import in_thread
 from coterie._cluster.client import threads
 from coterie._cluster.client.cores import StoppableCore
 from coterie._cluster.client.loops import BackendCore, ClientCore as ClientCore, Core, Hold  # noqa: PLC0414 - re-exported for the asyncio `Member`
@@ -40,6 +41,11 @@ def adapt_core(core: _coterie.ClientCore | StoppableCore, timeout: float) -> Cor
     if isinstance(core, _coterie.ClientCore) or simulated.current.process is not None:
         return ClientCore(cast("_coterie.ClientCore", core), timeout)
     return BackendCore(core, timeout)
+
+
+async def run_blocking(function: Callable[[], None]) -> None:
+    """Call a function that blocks, in a thread."""
+    await in_thread(function)
 
 
 def has_loop_ended(core: Core) -> bool:

@@ -79,6 +79,11 @@ def _outcome(call: Callable[[], object]) -> tuple[object, BaseException | None]:
         return None, error
 
 
+def run_blocking(function: Callable[[], None]) -> None:
+    """Call a function that blocks."""
+    function()
+
+
 def has_loop_ended(_core: Core) -> bool:
     """Return False: a client for threads belongs to no event loop."""
     return False

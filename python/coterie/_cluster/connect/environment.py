@@ -12,6 +12,7 @@ from typing import Any
 
 from coterie._base.system import memory_files
 from coterie._cluster.client.arguments import SECRET_BYTES_MIN
+from coterie._cluster.connect.directories import LocalDirectory
 from coterie.exceptions import ConfigError
 
 _TLS = ("TLS_CERTIFICATE", "TLS_KEY", "TLS_AUTHORITY")
@@ -59,7 +60,9 @@ def variable(name: str) -> str | None:
 
 def completed(url: str, **options: object) -> dict[str, Any]:
     """Return the options for a client of `url`, with omitted options filled in from the environment."""
-    readers: dict[str, Callable[[str], object]] = {"timeout": _seconds, "grace": _seconds, "tls": _tls}
+    readers: dict[str, Callable[[str], object]] = {"timeout": _seconds, "grace": _seconds}
+    if LocalDirectory.of(url) is None:  # such a directory has its own credentials
+        readers["tls"] = _tls
     # The cluster's secret is never sent to other backends, such as etcd or Redis.
     if url.startswith("coterie:"):
         readers |= {"cluster": variable, "secret": lambda name: secret_in(f"COTERIE_{name}")}

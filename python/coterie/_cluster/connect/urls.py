@@ -15,6 +15,7 @@ from coterie._base.address import Address, wrong_address
 from coterie._cluster.client.arguments import File, certificates, seconds, secret_source, text
 from coterie._cluster.client.connections import Origin, PortableClient, refuse_pickling
 from coterie._cluster.client.cores import Capabilities, StoppableCore
+from coterie._cluster.connect.directories import LocalDirectory
 from coterie._cluster.connect.environment import SecretLines, completed, secret_in, variable
 from coterie.exceptions import ConfigError
 
@@ -53,7 +54,11 @@ def origin_for(kind: type[PortableClient], url: str | None, **options: object) -
         options = completed(url, **options)
     elif options["secret"] is None and options["tls"] is None and _leaves_machine(url):
         options["secret"] = secret_in("COTERIE_SECRET")  # `Member` reads the same variable
-    return Origin(kind, url, anchored(options))
+    settings = anchored(options)
+    if (directory := LocalDirectory.of(url)) is not None:
+        directory.check_options(settings["cluster"], settings["secret"], settings["tls"])
+        url = directory.url
+    return Origin(kind, url, settings)
 
 
 def open_core(
@@ -70,7 +75,7 @@ def open_core(
     """Return the core of a client for `url`.
 
     With `waits` false, calls fail at once when no member is reachable, instead of waiting for one. With `stays`, the
-    client does not move to the leader.
+    client does not move to the leader. The member of a ``local:`` directory is not started here.
     """
     timeout = seconds("timeout", timeout)
     grace = None if grace is None else seconds("grace", grace, or_zero=True)
@@ -94,12 +99,18 @@ def open_core(
         copyreg.pickle(kind, refuse_pickling)
         core: StoppableCore = kind(str(url), timeout, tls)
         return core
+    if (directory := LocalDirectory.of(url)) is not None:
+        directory.check_options(cluster, secret, tls)
+        addresses = directory.client_addresses() if waits else directory.member_addresses()
+        return _coterie.ClientCore.network(
+            addresses, cluster, directory.secret_file, None, grace, waits, stays
+        )
     if scheme == "memory" and colon:
         return _coterie.ClientCore.memory(rest or None, grace)
     if scheme == "coterie" and rest.startswith("//"):
         return _coterie.ClientCore.network(member_addresses(url), cluster, secret, tls, grace, waits, stays)
     raise ConfigError(
-        f"{url!r} is not the address of a cluster; addresses start with coterie://, memory:, etcd://, redis://, zookeeper://, file:/// or shm://"
+        f"{url!r} is not the address of a cluster; addresses start with coterie://, local:, memory:, etcd://, redis://, zookeeper://, file:/// or shm://"
     )
 
 
@@ -133,6 +144,8 @@ def _leaves_machine(url: str) -> bool:
 
 def member_addresses(url: str) -> list[str]:
     """Return ``host:port`` of each member in the address of a cluster."""
+    if (directory := LocalDirectory.of(url)) is not None:
+        return directory.member_addresses()
     address = Address.of(url, _FORM, 7433)
     if address.user is not None:
         raise wrong_address(url, _FORM, "members have no user accounts: use `secret` or `tls`")

@@ -181,6 +181,14 @@ class EmbeddedClient(Client):
 
     _host: Host
 
+    async def _reopen(self) -> None:
+        try:
+            await in_thread(self._host.resume)
+            await super()._reopen()
+        except BaseException:
+            await in_thread(self._host.stop)
+            raise
+
     async def close(self) -> None:
         """Close the client, and let another process take over the member."""
         try:

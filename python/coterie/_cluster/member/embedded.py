@@ -13,7 +13,7 @@ from typing import Any
 
 from coterie._base.system import at_fork, files
 from coterie._cluster.client.arguments import address, directory_path, peer_addresses, refused
-from coterie._cluster.client.connections import Origin, connection_of
+from coterie._cluster.client.connections import Origin, connection_of, opening
 from coterie._cluster.connect.environment import DEFAULTS, completed, variable
 from coterie._cluster.connect.synchronous import Client
 from coterie._cluster.connect.urls import anchored, member_addresses
@@ -150,6 +150,13 @@ class Host:
             raise
         self.stand_by()
 
+    def resume(self) -> None:
+        """Start again, if `stop` was called."""
+        with opening[0]:
+            if self._stopping.is_set():
+                self._reset()
+                self.start()
+
     def stand_by(self) -> None:
         """Start this process's standby thread, unless it is running or was stopped."""
         with self._starting:
@@ -166,21 +173,29 @@ class Host:
             self._release()
         _hosts.discard(self)
 
+    def at_exit(self) -> None:
+        """Stop, because the program ends."""
+        self.stop()
+
     def _supervise(self) -> None:
         pause = _POLL_INTERVAL
         delay = _RESTART_DELAY
         while not self._stopping.wait(pause):
             pause = _POLL_INTERVAL
             try:
-                if self._member is None:
-                    self._take_over()
-                else:
-                    runtime_of(self._member).raise_if_failed()
+                self._check()
             except (CoterieError, OSError) as error:
                 _log.error("the member %r does not run; next attempt in %g s: %s", self._name, delay, error)
                 self._release()
                 pause = delay
                 delay = min(2 * delay, _RESTART_DELAY_MAX)
+
+    def _check(self) -> None:
+        """Take over if that is possible, or raise the error that has stopped this process's member."""
+        if self._member is None:
+            self._take_over()
+        else:
+            runtime_of(self._member).raise_if_failed()
 
     def _take_over(self) -> None:
         """Start the member, unless another process has the lock."""
@@ -189,8 +204,11 @@ class Host:
         self._has_lock = self._has_lock or files.try_lock(self._lock)
         if not self._has_lock:
             return
-        self._member = Member(self._name, data_dir=self._directory, **self._options)
+        self._member = self._new_member()
         _log.info("process %d runs the member %r", os.getpid(), self._name)
+
+    def _new_member(self) -> Member:
+        return Member(self._name, data_dir=self._directory, **self._options)
 
     def _release(self) -> None:
         if self._member is not None:
@@ -208,6 +226,14 @@ class EmbeddedClient(Client):
 
     _host: Host
 
+    def _reopen(self) -> None:
+        self._host.resume()
+        try:
+            super()._reopen()
+        except BaseException:
+            self._host.stop()
+            raise
+
     def close(self) -> None:
         """Close the client, and let another process take over the member."""
         try:
@@ -219,7 +245,7 @@ class EmbeddedClient(Client):
 @atexit.register
 def _stop_all() -> None:
     for host in [*_hosts]:
-        host.stop()
+        host.at_exit()
 
 
 # The members of the parent process, which a forked child must neither use nor drop.

@@ -21,19 +21,21 @@ from coterie._cluster.client.asynchronous.members import Members
 from coterie._cluster.client.asynchronous.roles import Roles
 from coterie._cluster.client.asynchronous.watches import Watch
 from coterie._cluster.client.bases import Reentrance
-from coterie._cluster.client.connections import Connection, Origin, connection_of
+from coterie._cluster.client.connections import Connection, Origin, connection_of, opening
 from coterie._cluster.client.holders import PLACES, lock_infos
 from coterie._cluster.client.keys import encoded, home_of, watched_keys
 from coterie._cluster.client.loops import Core
 from coterie._cluster.client.tasks import adapt_core, at_loop_end, first_revision, has_loop_ended
 from coterie._cluster.client.values import Key, LockInfo, Status
+from coterie._cluster.connect.asynchronous.hosted import open_hosted
+from coterie._cluster.connect.directories import LocalDirectory
 from coterie._cluster.connect.environment import DEFAULTS
 from coterie._cluster.connect.urls import capabilities_of, open_core, origin_for
 from coterie._cluster.recipes.barriers.asynchronous.barriers import ClusterBarrier
 from coterie._cluster.recipes.caches.asynchronous.caches import cached, origins
 from coterie._cluster.recipes.counters import Tally
 from coterie._cluster.recipes.following.asynchronous.followers import Follower, Source, flush_all
-from coterie._cluster.recipes.following.copies import at_fork, leave_loop
+from coterie._cluster.recipes.following.copies import at_fork, start_over
 from coterie._cluster.recipes.mirrors.asynchronous.mirrors import Mirror
 from coterie._cluster.recipes.mirrors.views import MirrorView
 from coterie._cluster.recipes.objects.asynchronous.calls import ObjectFollower
@@ -65,6 +67,9 @@ def connect(
 
         - ``coterie://host:port,host:port`` lists members of a cluster (see `Member`). One reachable member is
           enough. The client discovers the others, and prefers the leader.
+        - ``local:DIRECTORY`` is a durable store for the processes of one user on one machine, with no server to
+          start. One of the processes runs its member, and this call may start it. The rest of the address is a
+          path, without percent-encoding. It takes no `cluster`, `secret` or `tls`. See :doc:`/web-services`.
         - ``memory:`` starts a single member in this process, without a disk or sockets. It runs the same
           state machine as a real member, and is meant for tests. It accepts and ignores `cluster`, `secret`
           and `tls`, so a test can use the program's own settings.
@@ -106,6 +111,8 @@ def connect(
     ------
     ConfigError
         If the address or a setting is invalid.
+    StorageError
+        If the data in a ``local:`` directory is damaged, or its disk is full.
 
     Notes
     -----
@@ -166,24 +173,21 @@ def connect(
     b'red' 3
     """
     origin = origin_for(Client, url, timeout=timeout, grace=grace, cluster=cluster, secret=secret, tls=tls)
+    return open_client(Client, origin)
+
+
+def open_client(kind: type[Client], origin: Origin) -> Client:
+    """Implement `connect` with a client of the class `kind`."""
 
     def new_client() -> Client:
         if (process := simulated.current.process) is not None:
             return process.connect(Client, adapt_core, origin.options)
-        # An in-memory client cannot be sent to another process. That process would get its own empty store,
-        # so its locks would not exclude any other process.
-        if capabilities_of(origin.url).is_in_memory:
-            return Client(origin.url, _open(origin), origin.options["timeout"])
-        client = origin.new_client(Client)
+        client = origin.new_client(kind)
         connection_of(client).opened()  # so that wrong settings are reported here
         return client
 
     origins[client := new_client()] = os.getpid(), new_client
     return client
-
-
-def _open(origin: Origin) -> Core:
-    return adapt_core(open_core(origin.url, **origin.options), origin.options["timeout"])
 
 
 @public("coterie.aio")
@@ -201,6 +205,9 @@ class Client(BaseClient):
 
     Notes
     -----
+    Entering a closed client reopens it, together with its `kv`, locks, elections, queues, cached functions, shared
+    objects and counters. A ``memory:`` store is then empty, unless another client has kept it open.
+
     A client and its `kv` can be forked and pickled, on every backend except ``memory:``. "Clients in other processes"
     in :doc:`/web-services` lists the objects that work in the other process.
 
@@ -238,7 +245,11 @@ class Client(BaseClient):
     @classmethod
     def _of(cls, origin: Origin, *, is_unpickled: bool = False) -> Self:
         """Return a client that opens its core at the first use in each process."""
-        connection = Connection(origin, functools.partial(_open, origin), has_loop_ended)
+        # An in-memory client cannot be sent to another process. That process would get its own empty store,
+        # so its locks would not exclude any other process.
+        is_portable = not capabilities_of(origin.url).is_in_memory
+        open_inner = functools.partial(cls._open_core, origin)
+        connection = Connection(origin, open_inner, has_loop_ended, is_portable=is_portable)
         client = cls(origin.url, cast("Core", connection), origin.options["timeout"])
         at_fork(client, Client._leave_parent, connection)
         if is_unpickled:
@@ -247,16 +258,35 @@ class Client(BaseClient):
             connection.on_open = lambda: (method := hook()) and method()
         return client
 
+    @classmethod
+    def _open_core(cls, origin: Origin) -> Core:
+        if (directory := LocalDirectory.of(origin.url)) is not None:
+            return open_hosted(directory, origin)
+        return adapt_core(open_core(origin.url, **origin.options), origin.options["timeout"])
+
     def _hook_loop_end(self) -> None:
         if self._loop_hook is None:
             self._loop_hook = at_loop_end(weakref.WeakMethod(self._leave_loop))
 
     async def _leave_loop(self) -> None:
         connection = connection_of(self)
+        self._loop_hook = None
         if not connection.is_closed():
             await connection.opened().close()
             connection.reset()
-            leave_loop(connection)
+            start_over(connection, "this object belongs to an event loop that has ended")
+
+    async def _reopen(self) -> None:
+        connection = connection_of(self)
+        with opening[0]:
+            if connection.can_reopen():  # another thread may have been faster
+                connection.reopen()
+                hook = (
+                    self._loop_hook
+                )  # dropping it would close the client, as the end of its event loop does
+                start_over(connection, "this object ended when its client was closed")
+                self._loop_hook = hook
+                connection.on_open()
 
     def lock(self, name: Key, *, ttl: float = 10.0, timeout: float | None = None) -> Lock:
         """Return a cluster-wide lock.
@@ -678,6 +708,8 @@ class Client(BaseClient):
         objects write a snapshot, however long that takes. If the cluster does not answer, closing takes at
         most two seconds, or about four if there is something to store. It then logs a warning for each missing
         snapshot.
+
+        A closed client raises `StoppedError`, until you enter it again with `async with`.
         """
         if not self._core.is_closed():
             try:
@@ -686,6 +718,8 @@ class Client(BaseClient):
                 await self._core.close()
 
     async def __aenter__(self) -> Self:
+        if isinstance(self._core, Connection) and self._core.can_reopen():
+            await self._reopen()
         return self
 
     async def __aexit__(self, *_: builtins.object) -> None:

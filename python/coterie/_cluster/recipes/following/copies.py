@@ -110,7 +110,7 @@ class LocalCopy(Uncopied):
     _condition_type: ClassVar[type[tasks.Condition | threads.Condition]]
     #: Whether this copy stays open for `LINGER` seconds after its last use. This suits copies that are reopened often.
     lingers = False
-    #: Whether this copy was inherited from the parent process or from an event loop that has ended.
+    #: Whether this copy was inherited from the parent process, from an event loop that has ended, or from before a `close`.
     is_forked = False
     #: Whether the copy was still open at that point.
     was_open = True
@@ -215,21 +215,21 @@ def all_copies() -> list[LocalCopy]:
 
 
 def at_fork(target: _T, reset: Callable[[_T], None], core: object) -> None:
-    """Call `reset(target)` in each forked child and in `leave_loop(core)`, as long as the target lives."""
+    """Call `reset(target)` in each forked child and in `start_over(core)`, as long as the target lives."""
     key = id(target)
     forget = _resets.pop
     _resets[key] = weakref.ref(target, lambda _: forget(key, None)), reset, id(core)
 
 
-def leave_loop(core: object) -> None:
-    """Reset a client and its open objects, as in a forked child, because their event loop is finishing."""
+def start_over(core: object, why: str) -> None:
+    """Reset a client and its open objects, as in a forked child. The objects that cannot continue raise `why`."""
     for copy in all_copies():
         if copy.core is core:
             # Set `was_open` even if a pool job has closed this copy. The next job gets the same unpickled
             # object, and expects it to be open.
             copy.was_open = True
             copy.is_forked = True
-            copy.fail(StoppedError("this object belongs to an event loop that has ended; open it again"))
+            copy.fail(StoppedError(f"{why}; open it again"))
     for reference, reset, core_id in [*_resets.values()]:
         if core_id == id(core) and (target := reference()) is not None:
             reset(target)

@@ -41,7 +41,7 @@ class Source(NamedTuple):
     token: bytes = b""
 
     def if_portable(self) -> Source | None:
-        """Return this source; None if its client cannot be used in another process."""
+        """Return this source; None if its client can neither be used in another process nor be reopened."""
         return self if isinstance(context_of(self.client).core, Connection) else None
 
 

@@ -1,0 +1,215 @@
+"""Runs the member of a ``local:`` directory in one of the processes that have a client of it."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import secrets
+import socket
+import time
+import weakref
+from collections.abc import Callable
+from typing import Protocol
+
+from coterie._base.durable import make_directories, write_durably
+from coterie._base.ports import free_ports
+from coterie._base.system import at_fork, ownership
+from coterie._cluster.client.connections import last_at_exit, opening
+from coterie._cluster.connect.directories import LocalDirectory, loopback
+from coterie._cluster.member.embedded import Host
+from coterie._cluster.member.hosting import may_host
+from coterie._cluster.member.member import Member, runtime_of
+from coterie.exceptions import ConfigError, CoterieError, UnavailableError
+
+_log = logging.getLogger("coterie.node")
+
+_NAME = "local"
+# The member's port and the spare ones.
+_PORTS = 4
+# The log's files are preallocated, and as much again is reserved, so the default would take 80 MiB for an empty store.
+_SEGMENT_BYTES = 4 << 20
+# Seconds between two checks whether another process has created the store.
+_CREATION_INTERVAL = 0.005
+
+
+class ClientCore(Protocol):
+    """A client's core, as its host sees it."""
+
+    #: Closes the core, in any thread.
+    disconnect: Callable[[], object]
+
+
+def add_client(
+    directory: LocalDirectory, timeout: float, connect: Callable[[LocalHost], ClientCore]
+) -> ClientCore:
+    """Return `connect(host)`, with this process's host of a directory. Create the store if there is none."""
+    with opening[0]:
+        host = _hosts.get(directory)
+        if host is None or not host.is_current():
+            if host is not None:
+                host.end()
+            host = _hosts[directory] = LocalHost(directory)
+        return host.add_client(timeout, connect)
+
+
+class LocalHost(Host):
+    """The host that all clients of one directory share in this process. It stops when the last one is closed."""
+
+    def __init__(self, directory: LocalDirectory) -> None:
+        super().__init__(
+            _NAME, directory.path, {"secret": directory.secret_file, "segment_bytes": _SEGMENT_BYTES}
+        )
+        self._local = directory
+        # The ports that this process's clients know. If the directory has others, these clients are cut off.
+        self._ports: set[int] = set()
+        # A client that was dropped without being closed still counts, because its watches may be in use.
+        self._clients: list[weakref.ref[ClientCore]] = []
+        self._has_dropped_clients = False
+
+    def add_client(self, timeout: float, connect: Callable[[LocalHost], ClientCore]) -> ClientCore:
+        """Return a new client's core. The first one starts the host."""
+        try:
+            if not self._ports:
+                self._begin(timeout)
+            core = connect(self)
+        except BaseException:
+            self._stop_if_unused()
+            raise
+        alive = [each for each in self._clients if each() is not None]
+        self._has_dropped_clients |= len(alive) < len(self._clients)
+        self._clients = [*alive, weakref.ref(core)]
+        return core
+
+    def remove_client(self, core: ClientCore) -> None:
+        """Note that a client is closed."""
+        with opening[0]:
+            self._clients = [each for each in self._clients if each() is not core]
+            self._stop_if_unused()
+
+    def is_current(self) -> bool:
+        """Return whether a new client can use this host."""
+        return not self._stopping.is_set() and not self._is_cut_off()
+
+    def end(self) -> None:
+        """Stop, although there may be clients."""
+        # A member that has stopped would not notice that the holders of this process's locks are gone.
+        if self._member is not None or self._is_cut_off():
+            self._disconnect_clients()
+        self.stop()
+
+    def at_exit(self) -> None:
+        """Keep running, so that other exit handlers can use their clients. `_end_all` runs after them."""
+
+    def _stop_if_unused(self) -> None:
+        if not self._clients and not self._has_dropped_clients:
+            self.stop()
+            if _hosts.get(self._local) is self:
+                del _hosts[self._local]
+
+    def _begin(self, timeout: float) -> None:
+        try:
+            _prepare(self._local)
+            self.start()
+            self._ports = self._await_ports(timeout)
+        except CoterieError:  # some are also an `OSError`
+            raise
+        except OSError as error:
+            raise ConfigError(f"{self._local.url} cannot be used: {error}") from None
+
+    def _await_ports(self, timeout: float) -> set[int]:
+        deadline = time.monotonic() + timeout
+        while not (ports := self._local.ports()):
+            if time.monotonic() > deadline:
+                raise UnavailableError(
+                    f"no process has created the store in {self._directory} within {timeout:g} seconds: "
+                    "check that the process which should run its member is running, and not suspended"
+                )
+            time.sleep(_CREATION_INTERVAL)
+        return set(ports)
+
+    def _disconnect_clients(self) -> None:
+        for reference in self._clients:
+            if (core := reference()) is not None:
+                core.disconnect()
+
+    def _is_cut_off(self) -> bool:
+        try:
+            return bool(self._ports) and set(self._local.ports()) != self._ports
+        except (ConfigError, OSError):  # such as a lack of descriptors, which says nothing about the store
+            return False
+
+    def _check(self) -> None:
+        if self._is_cut_off():
+            self._stopping.set()
+            _log.warning(
+                "%s was deleted or replaced, or has new ports, so its clients are closed", self._directory
+            )
+            self._disconnect_clients()
+            self._release()
+        elif may_host():
+            super()._check()
+        else:
+            self._release()
+
+    def _take_over(self) -> None:
+        # A member that others have joined has an address and settings of its own, and `coterie member` runs it.
+        if may_host() and not self._local.cluster_addresses():
+            super()._take_over()
+
+    def _new_member(self) -> Member:
+        if not self._local.secret_file.exists():
+            write_durably(self._local.secret_file, secrets.token_hex(32).encode())
+        listen = loopback(_choose_port(self._local))
+        member = Member(_NAME, listen=listen, data_dir=self._directory, **self._options)
+        runtime_of(member).keep_at_exit()
+        return member
+
+
+def _prepare(directory: LocalDirectory) -> None:
+    """Create the directory if it is missing, and make it private. Refuse one that has another purpose or owner."""
+    path = directory.path
+    make_directories(path, private=True)
+    for each in (path, directory.secret_file):
+        if each.exists() and not ownership.is_own(each):
+            raise ConfigError(
+                f"{each} belongs to another user: run this program as that user, or name another directory"
+            )
+    names = {each.name for each in path.iterdir() if not each.name.startswith(".")} - {"lost+found"}
+    # Look for the store after the listing, because another process may be creating it.
+    if names and not directory.has_store():
+        raise ConfigError(
+            f"{path} has other files, and no store: name a new or empty directory, like {path / 'coterie'}"
+        )
+    if directory.cluster_addresses() and not directory.ports():
+        raise ConfigError(f"{path} belongs to a member of a cluster: connect to that cluster with coterie://")
+    ownership.keep_others_out(path)
+
+
+def _choose_port(directory: LocalDirectory) -> int:
+    """Return a free port, if possible one that the clients know, and record it. The caller has locked the directory."""
+    known = directory.ports()
+    port = next(filter(_is_free, known), None)
+    ports = free_ports(_PORTS) if port is None else [port, *(each for each in known if each != port)]
+    if ports != known:
+        write_durably(directory.ports_file, "".join(f"{each}\n" for each in ports).encode())
+    return ports[0]
+
+
+def _is_free(port: int) -> bool:
+    try:
+        socket.create_server(("127.0.0.1", port)).close()
+    except OSError as error:
+        if error.errno not in (errno.EADDRINUSE, errno.EACCES):
+            raise
+        return False
+    return True
+
+
+def _end_all() -> None:
+    for host in [*_hosts.values()]:
+        host.end()
+
+
+_hosts: dict[LocalDirectory, LocalHost] = {}
+last_at_exit.append(_end_all)
+at_fork(after_in_child=_hosts.clear)
