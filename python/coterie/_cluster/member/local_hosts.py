@@ -15,6 +15,7 @@ from coterie._base.durable import make_directories, write_durably
 from coterie._base.ports import free_ports
 from coterie._base.system import at_fork, ownership
 from coterie._cluster.client.connections import last_at_exit, opening
+from coterie._cluster.client.threads import try_spawn
 from coterie._cluster.connect.directories import LocalDirectory, loopback
 from coterie._cluster.member.embedded import Host
 from coterie._cluster.member.hosting import may_host
@@ -36,7 +37,7 @@ class ClientCore(Protocol):
     """A client's core, as its host sees it."""
 
     #: Closes the core, in any thread.
-    disconnect: Callable[[], object]
+    disconnect: Callable[[], None]
 
 
 def add_client(
@@ -93,8 +94,9 @@ class LocalHost(Host):
     def end(self) -> None:
         """Stop, although there may be clients."""
         # A member that has stopped would not notice that the holders of this process's locks are gone.
-        if self._member is not None or self._is_cut_off():
-            self._disconnect_clients()
+        if self._member is not None and not self._is_cut_off():
+            for core in self._cores():
+                core.disconnect()
         self.stop()
 
     def at_exit(self) -> None:
@@ -127,10 +129,8 @@ class LocalHost(Host):
             time.sleep(_CREATION_INTERVAL)
         return set(ports)
 
-    def _disconnect_clients(self) -> None:
-        for reference in self._clients:
-            if (core := reference()) is not None:
-                core.disconnect()
+    def _cores(self) -> list[ClientCore]:
+        return [core for reference in self._clients if (core := reference()) is not None]
 
     def _is_cut_off(self) -> bool:
         try:
@@ -140,16 +140,25 @@ class LocalHost(Host):
 
     def _check(self) -> None:
         if self._is_cut_off():
-            self._stopping.set()
             _log.warning(
                 "%s was deleted or replaced, or has new ports, so its clients are closed", self._directory
             )
-            self._disconnect_clients()
+            self._stopping.set()
             self._release()
         elif may_host():
             super()._check()
         else:
             self._release()
+
+    def _release(self) -> None:
+        if self._is_cut_off():
+            # A clean shutdown would write to the directory, which may belong to a new store by now.
+            if self._member is not None:
+                runtime_of(self._member).core.kill()
+            # Each client waits for a member that is gone, so they are closed at the same time.
+            for core in self._cores():
+                try_spawn(core.disconnect)
+        super()._release()
 
     def _take_over(self) -> None:
         # A member that others have joined has an address and settings of its own, and `coterie member` runs it.

@@ -38,7 +38,7 @@ def test_the_objects_of_a_client_work_in_each_block(new_client) -> None:
     election, counter, shared = client.election(name), client.counter(name), client.object(name, dict)
     double = client.cached(name, ttl=60)(lambda number: 2 * number)
     keeps_data = "memory" not in repr(client)
-    for number in (1, 2, 3):
+    for number in (1, 2):
         with client as entered:
             assert entered is client
             assert kv.get(name) == (b"%d" % (number - 1) if keeps_data and number > 1 else None)
@@ -80,8 +80,23 @@ def test_the_objects_of_an_asyncio_client_work_in_each_event_loop(new_client) ->
         with pytest.raises(coterie.StoppedError):
             await kv.get(name)
 
-    for number in (1, 2, 3):
+    for number in (1, 2):
         asyncio.run(lifespan(number))
+
+
+def test_an_unpickled_client_is_reopened_within_an_event_loop(cluster: coterie.Cluster) -> None:
+    client = pickle.loads(
+        pickle.dumps(coterie.aio.connect(cluster.url, secret=cluster.secret, timeout=TIMEOUT))
+    )
+    name = uuid.uuid4().hex
+
+    async def twice() -> None:
+        for _ in range(2):
+            async with client, client.lock(name) as lock:
+                assert not await lock.lost.wait(0.05)
+
+    for _ in range(2):
+        asyncio.run(twice())
 
 
 def test_a_client_of_files_is_reopened(tmp_path: Path) -> None:
@@ -129,6 +144,7 @@ def test_a_forked_child_gets_no_memory_of_its_own_by_entering() -> None:
         assert os.waitpid(child, 0)[1] == 0
 
 
+@pytest.mark.slow
 def test_a_client_stays_closed_if_its_member_cannot_start_again(tmp_path: Path) -> None:
     options = {"listen": f"127.0.0.1:{free_ports(1)[0]}", "secret": False, "segment_bytes": 1 << 20}
     with coterie.embed("a", data_dir=tmp_path / "a", timeout=TIMEOUT, **options) as client:

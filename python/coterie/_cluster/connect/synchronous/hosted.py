@@ -35,7 +35,7 @@ def open_hosted(directory: LocalDirectory, origin: Origin) -> Core:
 class _HostedCore:
     """A proxy for a core, which leaves its host when it is closed."""
 
-    def __init__(self, inner: Core, disconnect: Callable[[], object], host: LocalHost) -> None:
+    def __init__(self, inner: Core, disconnect: Callable[[], None], host: LocalHost) -> None:
         self._inner = inner
         self.disconnect = disconnect
         self._host = host

@@ -1,0 +1,344 @@
+"""The address ``local:DIRECTORY``: one store for the processes of a machine, with no server to start."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import pickle
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from ports import free_ports
+from programs import output_of
+from systems import IS_WINDOWS
+from waiting import TIMEOUT, eventually, suspend
+
+import coterie
+import coterie.aio
+from coterie.__main__ import main
+
+# A process that runs each line of its input, and answers each with a line.
+SHELL = f"""
+import sys, coterie
+from coterie._cluster.member.hosting import never_host
+connect = lambda: coterie.connect(sys.argv[1], timeout={TIMEOUT})
+for line in sys.stdin:
+    exec(line)
+    print(flush=True)
+"""
+
+
+class Process(subprocess.Popen[str]):
+    def run(self, code: str) -> str:
+        print(code, file=self.stdin, flush=True)
+        answer = self.stdout.readline()
+        assert answer, f"{code} has failed"
+        return answer.strip()
+
+
+@pytest.fixture
+def directory(tmp_path: Path) -> Path:
+    return tmp_path / "store"
+
+
+@pytest.fixture
+def url(directory: Path) -> str:
+    return f"local:{directory}"
+
+
+@pytest.fixture
+def start(url: str) -> Iterator:
+    """A function that starts a process and runs a first line in it."""
+    with contextlib.ExitStack() as stack:
+
+        def start(code: str = "client = connect(); client.status()") -> Process:
+            command = [sys.executable, "-c", SHELL, url]
+            process = stack.enter_context(
+                Process(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+            )
+            stack.callback(process.kill)
+            process.run(code)
+            return process
+
+        yield start
+
+
+def connect(url: str) -> coterie.client.Client:
+    return coterie.connect(url, timeout=TIMEOUT)
+
+
+def host_of(directory: Path) -> int:
+    return int((directory / "LOCK").read_text() or 0)
+
+
+def ports_of(directory: Path) -> list[int]:
+    return [*map(int, (directory / "local.ports").read_text().split())]
+
+
+def take_port(port: int) -> socket.socket:
+    """Listen on a port as soon as it is free, and never answer."""
+    servers = []
+
+    def is_taken() -> bool:
+        with contextlib.suppress(OSError):
+            servers.append(socket.create_server(("127.0.0.1", port)))
+        return bool(servers)
+
+    eventually(is_taken)
+    return servers[0]
+
+
+def test_the_clients_of_a_process_share_a_store_that_outlasts_them(url: str) -> None:
+    async def read() -> bytes | None:
+        async with coterie.aio.connect(url, timeout=TIMEOUT) as client:
+            return await client.kv.get("color")
+
+    with connect(url) as first, connect(url) as second, second.lock("door") as lock:
+        first.kv["color"] = "red"
+        assert not first.lock("door").acquire(blocking=False)
+        term = first.status().term
+        first.close()
+        assert asyncio.run(read()) == b"red"
+        assert (second.status().term, lock.lost.is_set()) == (term, False)
+    assert "coterie-standby" not in [thread.name for thread in threading.enumerate()]
+    assert asyncio.run(read()) == b"red"
+
+
+def test_a_path_is_taken_literally_and_fixed_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    name = "a b#%20é" + ("" if IS_WINDOWS else "?c=d")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("USERPROFILE" if IS_WINDOWS else "HOME", str(tmp_path))
+    monkeypatch.setenv("COTERIE_URL", f"local:~/new/{name}")
+    for variable in ("SECRET", "CLUSTER", "TLS_KEY"):  # those of another cluster
+        monkeypatch.setenv(f"COTERIE_{variable}", "not for a local store")
+    with connect(f"local:new/{name}") as client:
+        monkeypatch.chdir(tmp_path / "new")
+        client.kv["color"] = "red"
+        with pickle.loads(pickle.dumps(client)) as copy, coterie.connect() as third:
+            assert copy.kv["color"] == third.kv["color"] == b"red"
+        assert main(["status"]) == 0
+    assert [each.name for each in Path.cwd().iterdir()] == [name]
+
+
+@pytest.mark.parametrize(
+    ("address", "options", "complaint"),
+    [
+        ("local:", {}, "must have the form"),
+        ("local://store", {}, "must have the form"),
+        ("local:store", {"secret": b"a secret of some length"}, "its own secret"),
+        ("local:store", {"secret": False}, "its own secret"),
+        ("local:store", {"cluster": "other"}, "its own secret"),
+        ("local:store", {"timeout": -1}, "timeout"),
+        ("local:.", {}, "has other files"),
+        ("local:file", {}, "cannot be used"),
+    ],
+)
+def test_a_wrong_address_or_option_creates_nothing(
+    address, options, complaint, tmp_path, monkeypatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("file").touch()
+    with pytest.raises(coterie.ConfigError, match=complaint):
+        coterie.connect(address, **options)
+    assert [each.name for each in Path.cwd().iterdir()] == ["file"]
+
+
+@pytest.mark.unix("modes")
+def test_only_the_owner_gets_in(url: str, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    directory.mkdir()
+    directory.chmod(0o777)
+    with connect(url) as client:
+        client.kv["color"] = "red"
+        assert not [each for each in (directory, *directory.iterdir()) if each.stat().st_mode & 0o077]
+        for secret in (False, b"a secret of some length"):
+            address = f"coterie://127.0.0.1:{ports_of(directory)[0]}"
+            with coterie.connect(address, secret=secret) as stranger, pytest.raises(coterie.AuthError):
+                stranger.kv.get("color")
+    monkeypatch.setattr(os, "geteuid", lambda: directory.stat().st_uid + 1)
+    with pytest.raises(coterie.ConfigError, match="another user"):
+        connect(url)
+
+
+@pytest.mark.parametrize(
+    "ending", ["kill", *(pytest.param(it, marks=pytest.mark.slow) for it in ("exit", "close"))]
+)
+def test_the_others_lose_no_lock_and_no_try_when_the_host_ends(ending, start, url, directory) -> None:
+    host = start()
+    with connect(url) as client, client.lock("door", ttl=TIMEOUT) as lock:
+        jobs = client.queue("jobs", tries=1, ttl=TIMEOUT)
+        jobs.put("mail")
+        with jobs.get() as job:
+            assert host_of(directory) == host.pid
+            {"kill": host.kill, "exit": host.stdin.close, "close": lambda: host.run("client.close()")}[
+                ending
+            ]()
+            eventually(lambda: host_of(directory) == os.getpid())
+            with connect(url) as rival:
+                assert not rival.lock("door").acquire(timeout=0.2)
+            assert (job.tries, lock.lost.is_set()) == (1, False)
+        assert (jobs.qsize(), jobs.failures()) == (0, [])
+
+
+@pytest.mark.slow
+def test_clients_keep_their_locks_when_the_port_is_taken_between_two_hosts(start, url, directory) -> None:
+    host = start()
+    holder = start("never_host(); client = connect(); lock = client.lock('door', ttl=60); lock.acquire()")
+    with contextlib.ExitStack() as servers:
+        for _ in range(3):
+            port = ports_of(directory)[0]
+            host.kill()
+            servers.enter_context(take_port(port))
+            host = start()
+            assert ports_of(directory)[0] != port
+            assert holder.run("print(len(client.locks()), lock.lost.is_set(), end='')") == "1 False"
+        holder.run("lock.release(); client.kv['color'] = 'red'")
+        host.kill()
+        servers.enter_context(take_port(ports_of(directory)[0]))
+        with connect(url) as client:  # all ports are taken by now
+            assert client.kv["color"] == b"red"
+        eventually(lambda: "closed" in holder.run("print(client, end='')"))
+
+
+@pytest.mark.slow
+def test_many_processes_create_the_store_at_once(start, url) -> None:
+    processes = [start("coterie.connect") for _ in range(8)]
+    for process in processes:
+        print("connect().counter('starts').add(); sys.exit()", file=process.stdin, flush=True)
+    assert [process.wait(TIMEOUT) for process in processes] == [0] * 8
+    with connect(url) as client:
+        assert client.counter("starts").value == 8
+
+
+@pytest.mark.slow
+def test_a_program_may_end_without_closing_and_use_its_client_in_an_exit_handler(url: str) -> None:
+    program = f"""
+import atexit, sys, coterie.client
+atexit.register(lambda: client.queue("jobs").put("mail"))
+client = coterie.connect(sys.argv[1], timeout={TIMEOUT})
+assert client.lock("door", ttl=600).acquire(blocking=False)
+"""
+    for _ in range(2):
+        output_of("-c", program, url)
+    with connect(url) as client:
+        assert client.queue("jobs").qsize() == 2
+
+
+@pytest.mark.slow
+def test_a_process_that_must_not_host_waits_for_one_that_does(start, url, directory) -> None:
+    host = start()
+    job = start("never_host(); client = connect(); client.kv['color'] = 'red'")
+    host.kill()
+    host.wait()
+    job.run(
+        "import pytest; pytest.raises(coterie.UnavailableError, lambda: client.kv.get('color', timeout=1))"
+    )
+    assert host_of(directory) == host.pid
+    with connect(url):
+        assert job.run("print(client.kv['color'], end='')") == "b'red'"
+
+
+@pytest.mark.slow
+@pytest.mark.unix("fork")
+def test_a_forked_child_takes_over_from_its_parent(url: str) -> None:
+    program = f"""
+import os, sys, coterie
+client = coterie.connect(sys.argv[1], timeout={TIMEOUT})
+client.kv["color"] = "red"
+if (child := os.fork()) == 0:
+    client.kv["color"] += b"dish"
+    sys.exit()
+os.waitpid(child, 0)
+client.kv["color"] += b"!"
+if os.fork():
+    os.kill(os.getpid(), 9)
+print(client.kv["color"])
+"""
+    done = subprocess.run(
+        [sys.executable, "-c", program, url], capture_output=True, timeout=TIMEOUT, check=False
+    )
+    assert done.stdout == b"b'reddish!'\n", done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.unix("signals")
+def test_a_suspended_host_is_an_outage_that_ends_when_it_continues(start, url) -> None:
+    host = start()
+    suspend(host.pid)
+    with connect(url) as client:
+        with pytest.raises(coterie.UnavailableError):
+            client.kv.put("color", "red", timeout=0.5)
+        host.send_signal(signal.SIGCONT)
+        assert client.kv.get("color") is None
+
+
+@pytest.mark.unix("open files")
+def test_deleting_the_directory_closes_its_clients(url: str, directory: Path) -> None:
+    with connect(url) as old:
+        old.kv["color"] = "red"
+        shutil.rmtree(directory)
+        with connect(url) as new:
+            assert "color" not in new.kv
+            eventually(lambda: "closed" in repr(old))
+            with pytest.raises(coterie.StoppedError):
+                old.kv.get("color")
+
+
+@pytest.mark.slow
+def test_the_commands_need_no_running_process(url: str, directory: Path, tmp_path: Path) -> None:
+    def command(*words: object) -> str:
+        return output_of("-m", "coterie", *map(str, words), env={"COTERIE_URL": url})
+
+    assert main(["backup", url, str(tmp_path / "backup")]) == 1
+    assert not directory.exists()
+    command("put", "local:color", "red")
+    assert command("get", "local:color").strip() == "red"
+    assert json.loads(command("status", url, "--json"))["members"][0]["name"] == "local"
+    assert "healthy" in command("doctor")
+    assert "local" in command("members")
+    assert "local" in command("logs", "--count")
+    command("roles")
+    command("backup", url, tmp_path / "backup")
+    command("restore", tmp_path / "backup", "--data-dir", tmp_path / "restored", "--name", "local")
+    assert command("get", "--url", f"local:{tmp_path / 'restored'}", "local:color").strip() == "red"
+    if not IS_WINDOWS:
+        assert command("lock", "door", "--", sys.executable, "-m", "coterie", "locks").count("door") == 1
+
+
+@pytest.mark.slow
+def test_the_directory_grows_to_three_members(url: str, directory: Path, tmp_path: Path) -> None:
+    with connect(url) as client:
+        client.queue("jobs").put("mail")
+    addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
+    secret = directory / "local.secret"
+    with contextlib.ExitStack() as stack:
+
+        def start_member(name: str, data_dir: Path, address: str, *more: str) -> subprocess.Popen[bytes]:
+            options = ["--data-dir", data_dir, "--listen", address, "--secret-file", secret, *more]
+            process = stack.enter_context(
+                subprocess.Popen([sys.executable, "-m", "coterie", "member", name, *options])
+            )
+            stack.callback(process.kill)
+            return process
+
+        first = start_member("local", directory, addresses[0])
+        for name, address in zip("bc", addresses[1:], strict=True):
+            start_member(name, tmp_path / name, address, "--join", f"coterie://{addresses[0]}")
+        remote = stack.enter_context(
+            coterie.connect(f"coterie://{','.join(addresses)}", secret=secret, timeout=TIMEOUT)
+        )
+        eventually(lambda: sum(each.vote is not None for each in remote.members) == 3)
+        eventually(lambda: len(json.loads((directory / "member.json").read_text())["members"]) == 3)
+        first.kill()
+        first.wait()
+        with connect(url) as client, client.queue("jobs").get(timeout=TIMEOUT) as job:
+            assert job.value == b"mail"
+        assert (remote.queue("jobs").qsize(), host_of(directory)) == (0, first.pid)
