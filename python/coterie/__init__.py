@@ -74,7 +74,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 from coterie import client as client
-from coterie._base import exports, former
+from coterie._base import exits, exports, former  # noqa: F401 - `exits` registers its handler early
 from coterie.exceptions import (
     AuthError,
     CompactedError,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import os
 import threading
 import weakref
@@ -27,9 +26,6 @@ opening = [threading.RLock()]
 # The client cores inherited from the parent process. They are kept alive, because freeing one could close a
 # descriptor number that has since been reused.
 _inherited: list[object] = []
-#: Functions that run after the exit handlers which may use a client. `atexit` runs the newest handler first, and this
-#: module is imported before any client exists.
-last_at_exit: list[Callable[[], None]] = []
 
 
 class PortableClient(Protocol):
@@ -211,12 +207,6 @@ def open_connections() -> list[Connection[Any]]:
 def origin_of(core: object) -> Origin | None:
     """Return the origin of the client with this core; None if it cannot leave its process."""
     return core.origin if isinstance(core, Connection) and core.is_portable else None
-
-
-@atexit.register
-def _exit() -> None:
-    for function in last_at_exit:
-        function()
 
 
 def _leave_parent() -> None:

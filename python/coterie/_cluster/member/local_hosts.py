@@ -12,9 +12,10 @@ from collections.abc import Callable
 from typing import Protocol
 
 from coterie._base.durable import make_directories, write_durably
+from coterie._base.exits import last_at_exit
 from coterie._base.ports import free_ports
 from coterie._base.system import at_fork, ownership
-from coterie._cluster.client.connections import last_at_exit, opening
+from coterie._cluster.client.connections import opening
 from coterie._cluster.client.threads import try_spawn
 from coterie._cluster.connect.directories import LocalDirectory, loopback
 from coterie._cluster.member.embedded import Host

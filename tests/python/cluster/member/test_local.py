@@ -221,7 +221,7 @@ def test_many_processes_create_the_store_at_once(start, url) -> None:
 @pytest.mark.slow
 def test_a_program_may_end_without_closing_and_use_its_client_in_an_exit_handler(url: str) -> None:
     program = f"""
-import atexit, sys, coterie.client
+import atexit, sys, coterie
 atexit.register(lambda: client.queue("jobs").put("mail"))
 client = coterie.connect(sys.argv[1], timeout={TIMEOUT})
 assert client.lock("door", ttl=600).acquire(blocking=False)
@@ -269,7 +269,7 @@ print(client.kv["color"])
 
 
 @pytest.mark.slow
-@pytest.mark.unix("signals")
+@pytest.mark.unix("pause")
 def test_a_suspended_host_is_an_outage_that_ends_when_it_continues(start, url) -> None:
     host = start()
     suspend(host.pid)

@@ -15,7 +15,7 @@ from coterie._base import simulated
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import File, refused, text, whole_number
 from coterie._cluster.client.bases import Reentrance
-from coterie._cluster.client.connections import Connection, Origin, connection_of, opening
+from coterie._cluster.client.connections import Connection, Origin, connection_of, opening, origin_of
 from coterie._cluster.client.cores import Core
 from coterie._cluster.client.holders import PLACES, lock_infos
 from coterie._cluster.client.keys import encoded, home_of, watched_keys
@@ -548,8 +548,10 @@ class Client(BaseClient):
             if consumer is None or consumer.failure is not None:
                 opener = methodcaller("queue", name, tries=tries, ttl=ttl, retry_delays=settings[2])
                 context = self._context()
-                source = Source(self, opener).if_portable()
+                source = Source(self, opener) if origin_of(self._core) else None
                 consumer = siblings[settings] = QueueConsumer(context, name, settings, siblings, source)
+                if isinstance(self._core, Connection):  # also in memory, where the queue has no source
+                    at_fork(consumer, QueueConsumer._start_over, self._core)  # noqa: SLF001 - only for this hook
             return queue_of(consumer)
 
     def barrier(self, name: str, parties: int, *, ttl: float = 10.0) -> ClusterBarrier:

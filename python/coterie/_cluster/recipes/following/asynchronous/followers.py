@@ -11,7 +11,7 @@ from coterie._base.former import pickled_in
 from coterie._cluster.client.arguments import request_timeout
 from coterie._cluster.client.asynchronous.contexts import BaseClient, context_of
 from coterie._cluster.client.asynchronous.keyvalue import KeyValue
-from coterie._cluster.client.connections import Connection
+from coterie._cluster.client.connections import Connection, origin_of
 from coterie._cluster.client.cores import OUTAGES, STEPS_MAX
 from coterie._cluster.client.loops import Core, WatchCore
 from coterie._cluster.client.tasks import Condition, sleep, spawn
@@ -43,6 +43,13 @@ class Source(NamedTuple):
     def if_portable(self) -> Source | None:
         """Return this source; None if its client can neither be used in another process nor be reopened."""
         return self if isinstance(context_of(self.client).core, Connection) else None
+
+    def __reduce_ex__(self, _protocol: object) -> tuple[object, ...]:
+        if origin_of(context_of(self.client).core) is None:
+            raise TypeError(
+                "an object of a memory: client cannot be copied or pickled; in another process, connect again"
+            )
+        return Source, (*self,)
 
 
 async def persist(request: Callable[[*_Ts], Awaitable[None]], *arguments: *_Ts) -> None:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, Self, TypeVarTuple, cast
 
 from coterie._base.former import pickled_in
 from coterie._cluster.client.arguments import request_timeout
-from coterie._cluster.client.connections import Connection
+from coterie._cluster.client.connections import Connection, origin_of
 from coterie._cluster.client.cores import OUTAGES, STEPS_MAX, Core, WatchCore
 from coterie._cluster.client.mapping import KeyValue
 from coterie._cluster.client.synchronous.contexts import BaseClient, context_of
@@ -43,6 +43,13 @@ class Source(NamedTuple):
     def if_portable(self) -> Source | None:
         """Return this source; None if its client can neither be used in another process nor be reopened."""
         return self if isinstance(context_of(self.client).core, Connection) else None
+
+    def __reduce_ex__(self, _protocol: object) -> tuple[object, ...]:
+        if origin_of(context_of(self.client).core) is None:
+            raise TypeError(
+                "an object of a memory: client cannot be copied or pickled; in another process, connect again"
+            )
+        return Source, (*self,)
 
 
 def persist(request: Callable[[*_Ts], None], *arguments: *_Ts) -> None:
