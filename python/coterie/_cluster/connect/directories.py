@@ -12,6 +12,7 @@ import os
 from pathlib import Path
 from typing import NamedTuple
 
+from coterie._base.durable import write_durably
 from coterie.exceptions import ConfigError
 
 _SCHEME = "local:"
@@ -68,13 +69,21 @@ class LocalDirectory(NamedTuple):
             )
 
     def ports(self) -> list[int]:
-        """Return the member's port, followed by the spare ones. The list is empty if there is no store yet."""
+        """Return the member's port, followed by the spare ones. The list is empty if none were chosen yet."""
         try:
-            return [int(port) for port in self.ports_file.read_bytes().split()]
+            record = json.loads(self.ports_file.read_bytes())
+            # A copy of a directory needs ports of its own. Otherwise its clients could reach the original's member.
+            return [*map(int, record["ports"])] if record["inode"] == self.path.stat().st_ino else []
         except (FileNotFoundError, NotADirectoryError):
             return []
-        except ValueError:
+        except (KeyError, TypeError, ValueError):
             raise ConfigError(f"{self.ports_file} is damaged: delete it, and new ports are chosen") from None
+
+    def write_ports(self, ports: list[int]) -> None:
+        """Record the member's port and the spare ones."""
+        write_durably(
+            self.ports_file, json.dumps({"ports": ports, "inode": self.path.stat().st_ino}).encode()
+        )
 
     def cluster_addresses(self) -> list[str]:
         """Return the addresses of all members if others have ever joined the directory's member; otherwise none."""

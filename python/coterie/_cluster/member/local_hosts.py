@@ -167,7 +167,8 @@ class LocalHost(Host):
             super()._take_over()
 
     def _new_member(self) -> Member:
-        if not self._local.secret_file.exists():
+        # A copy of a directory gets a new secret along with its new ports, so the original's member is a stranger to it.
+        if not self._local.ports() or not self._local.secret_file.exists():
             write_durably(self._local.secret_file, secrets.token_hex(32).encode())
         listen = loopback(_choose_port(self._local))
         member = Member(_NAME, listen=listen, data_dir=self._directory, **self._options)
@@ -201,7 +202,7 @@ def _choose_port(directory: LocalDirectory) -> int:
     port = next(filter(_is_free, known), None)
     ports = free_ports(_PORTS) if port is None else [port, *(each for each in known if each != port)]
     if ports != known:
-        write_durably(directory.ports_file, "".join(f"{each}\n" for each in ports).encode())
+        directory.write_ports(ports)
     return ports[0]
 
 

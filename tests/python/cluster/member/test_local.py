@@ -81,7 +81,7 @@ def host_of(directory: Path) -> int:
 
 
 def ports_of(directory: Path) -> list[int]:
-    return [*map(int, (directory / "local.ports").read_text().split())]
+    return json.loads((directory / "local.ports").read_text())["ports"]
 
 
 def take_port(port: int) -> socket.socket:
@@ -290,6 +290,17 @@ def test_deleting_the_directory_closes_its_clients(url: str, directory: Path) ->
             eventually(lambda: "closed" in repr(old))
             with pytest.raises(coterie.StoppedError):
                 old.kv.get("color")
+
+
+@pytest.mark.slow
+def test_a_copy_of_the_directory_is_another_store(url: str, directory: Path, tmp_path: Path) -> None:
+    with connect(url) as client:
+        client.kv["color"] = "red"
+    shutil.copytree(directory, tmp_path / "copy")
+    with connect(url) as original, connect(f"local:{tmp_path / 'copy'}") as copy:
+        original.kv["color"] = "green"
+        assert copy.kv["color"] == b"red"
+        assert set(ports_of(directory)) != set(ports_of(tmp_path / "copy"))
 
 
 @pytest.mark.slow
