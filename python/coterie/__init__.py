@@ -65,6 +65,8 @@ For all parts
 #   connect                            `connect`, `Client`
 #   backends  recipes                  etcd, Redis, ZooKeeper, files; objects, queues, services, caches
 #   client                             keys, watches, leases, locks, elections
+#
+# A client of `local:` loads `member.local_hosts` by name.
 
 from __future__ import annotations
 
@@ -73,7 +75,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 from coterie import client as client
-from coterie._base import exports, former
+from coterie._base import exits, exports, former  # noqa: F401 - `exits` registers its handler early
 from coterie.exceptions import (
     AuthError,
     CompactedError,
