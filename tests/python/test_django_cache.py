@@ -19,6 +19,7 @@ from waiting import eventually
 
 import coterie
 from coterie._cluster.client.synchronous.keyvalue import KeyValue
+from coterie._cluster.connect import following
 from coterie.django import Cache, _cache
 from coterie.tasks import Tasks
 
@@ -31,8 +32,8 @@ def close_clients():
     """Close the clients that caches keep for the life of their process."""
     yield
     _cache._spaces.get().clear()
-    while _cache._clients.get():
-        _cache._clients.get().popitem()[1].close()
+    while following._shared_clients.get():
+        following._shared_clients.get().popitem()[1].close()
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ from datetime import UTC, datetime
 from typing import Any
 
 from coterie._cli._shared import Parser, counted
-from coterie._cli.keys import client_of, escaped
-from coterie._cli.worker import add_module, load_stores
+from coterie._cli.keys import escaped
+from coterie._cli.worker import add_module, open_stores
 from coterie._cluster.connect.jobs import JobStore
 from coterie._cluster.recipes.queues.backlog import StoredItem, unchanged
 from coterie.exceptions import TaskError
@@ -50,8 +50,8 @@ def run_jobs(args: argparse.Namespace) -> None:
     """Print jobs, or retry or discard some."""
     ids = args.discard if args.retry is None else args.retry
     _check(args, ids)
-    with client_of(args) as client:
-        jobs = _select(load_stores(args, client), args)
+    with open_stores(args) as stores:
+        jobs = _select(stores, args)
         if ids is not None:
             _change(jobs, ids, args)
         elif args.json:

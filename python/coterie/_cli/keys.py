@@ -8,6 +8,7 @@ import itertools
 import json
 import os
 import sys
+from typing import Any
 
 from coterie._cli._shared import Parser, complain, counted, positive, trust, whole_number
 from coterie._cluster.client.values import Entry
@@ -152,8 +153,13 @@ def run_watch(args: argparse.Namespace) -> None:
 
 def client_of(args: argparse.Namespace) -> Client:
     """Return a client configured by the options that `add_client` added."""
+    return connect(args.url, **client_options(args))
+
+
+def client_options(args: argparse.Namespace) -> dict[str, Any]:
+    """Return the keyword arguments of `connect` for the options that `add_client` added."""
     given = {name: getattr(args, name) for name in ("cluster", "timeout") if getattr(args, name) is not None}
-    return connect(args.url, **completed(args.url, **DEFAULTS | given | trust(args)))
+    return completed(args.url, **DEFAULTS | given | trust(args))
 
 
 def escaped(data: bytes, keep: str = "") -> str:

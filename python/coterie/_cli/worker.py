@@ -3,21 +3,23 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from importlib import import_module
 from pathlib import Path
 
 from coterie._base.system import signals
-from coterie._cli._shared import TRUST_OPTIONS, Parser, log_to_stderr, positive, whole_number
-from coterie._cli.keys import client_of
+from coterie._cli._shared import DEFAULT_URL, TRUST_OPTIONS, Parser, log_to_stderr, positive, whole_number
+from coterie._cli.keys import client_options
+from coterie._cluster.connect.directories import LocalDirectory
+from coterie._cluster.connect.following import connect_following, shared_client
 from coterie._cluster.connect.jobs import JobStore, worker_client
-from coterie._cluster.connect.synchronous import Client
 from coterie.exceptions import ConfigError
-from coterie.tasks import _logs, _modules
+from coterie.tasks import _logs, _modules, _worker
 from coterie.tasks._plans import plan_for
-from coterie.tasks._worker import Options, Worker
+from coterie.tasks._worker import Options
 
 _HELP = """
 Runs the jobs of a coterie.tasks.Tasks object, or of a backend of django.tasks, in worker processes.
@@ -56,15 +58,15 @@ def declare_worker(command: Parser) -> None:
 
 def run_worker(args: argparse.Namespace) -> None:
     """Run jobs until a signal arrives."""
-    with client_of(args) as client:
-        stores = load_stores(args, client)
+    with open_stores(args) as stores:
+        _host_local_caches()
         _logs.set_up(log_to_stderr)  # after the import, so that the module's own configuration wins
         plans = {store: plan_for(store, loader, fork=args.fork) for store, loader in stores.items()}
         options = Options(
             args.concurrency, args.time_limit, args.max_jobs, args.burst, args.processes, args.metrics
         )
         with signals.stopped_by_signals():
-            Worker(plans, options).run()
+            _worker.run_worker(plans, options)
 
 
 def add_module(command: Parser) -> None:
@@ -84,17 +86,35 @@ def add_module(command: Parser) -> None:
     )
 
 
-def load_stores(args: argparse.Namespace, client: Client) -> _Loaders:
-    """Return the stores that a command names, each with a function that imports it."""
-    worker_client[:] = [client]  # set before the import, because the module may use the client
-    stores = _load(args.module, args.queue)
-    default = args.commands[args.command].get_default
-    for store in stores:
-        if store.client is not client and any(getattr(args, it) != default(it) for it in _CLIENT_OPTIONS):
-            raise ConfigError(
-                f"{store!r} has its own client: remove it there, or give no options for one here"
-            )
-    return stores
+@contextlib.contextmanager
+def open_stores(args: argparse.Namespace) -> Iterator[_Loaders]:
+    """Provide the stores that a command names, each with a function that imports it."""
+    # The module may have an address of its own. Then nothing must dial the default one.
+    is_lazy = args.url == DEFAULT_URL
+    client = connect_following(args.url, is_lazy=is_lazy, **client_options(args))
+    with contextlib.ExitStack() as stack:
+        if not is_lazy:
+            stack.enter_context(client)
+        worker_client[:] = [client]  # set before the import, because the module may use the client
+        stores = _load(args.module, args.queue)
+        default = args.commands[args.command].get_default
+        for store in stores:
+            if store.client is client:
+                stack.callback(client.close)
+            elif any(getattr(args, name) != default(name) for name in _CLIENT_OPTIONS):
+                raise ConfigError(
+                    f"{store!r} has its own client: remove it there, or give no options for one here"
+                )
+        yield stores
+
+
+def _host_local_caches() -> None:
+    """Connect to the ``local:`` directories of Django's caches, because a job's process cannot run their members."""
+    settings = getattr(sys.modules.get("django.conf"), "settings", None)
+    if settings is not None and settings.configured:
+        for cache in settings.CACHES.values():
+            if LocalDirectory.of(location := cache.get("LOCATION", "")):
+                shared_client(location)
 
 
 def _load(target: str, queues: list[str]) -> _Loaders:

@@ -14,8 +14,9 @@ from coterie._base.simulated import PerProcess
 from coterie._cluster.client.arguments import refused
 from coterie._cluster.client.keys import home_of
 from coterie._cluster.client.synchronous.contexts import context_of
-from coterie._cluster.connect.jobs import test_client, worker_client
-from coterie._cluster.connect.synchronous import Client, connect
+from coterie._cluster.connect.following import shared_client
+from coterie._cluster.connect.jobs import test_client
+from coterie._cluster.connect.synchronous import Client
 from coterie.django._entries import Entries
 from coterie.django._space import Space
 from coterie.exceptions import ConfigError
@@ -24,8 +25,7 @@ _DEFAULT_OPTIONS = {"name": "default", "budget": "64 MiB"}
 # Longer timeouts, in seconds, mean never. The store's limit is about 95 years.
 _TIMEOUT_MAX = 2e9
 
-# Django creates a backend for each thread or task. They share a client for each address, and a space for each cache.
-_clients = PerProcess(dict[str, Client])
+# Django creates a backend for each thread or task. They share a space for each cache.
 _spaces = PerProcess(dict[tuple[str, str, int | str], Space])
 
 
@@ -175,13 +175,4 @@ class Cache(BaseCache):  # type: ignore[misc]
 
 def _client_for(location: str) -> Client:
     """Return this process's client for an address. A forked child can use it, too."""
-    if test_client:
-        return test_client[-1]
-    if worker_client and not location:
-        return worker_client[0]
-    clients = _clients.get()
-    if location not in clients:
-        client = connect(location or None)
-        if clients.setdefault(location, client) is not client:
-            client.close()  # another thread was faster
-    return clients[location]
+    return test_client[-1] if test_client else shared_client(location or None)

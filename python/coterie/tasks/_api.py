@@ -38,7 +38,7 @@ from coterie.tasks._plans import Plan, plan_for
 from coterie.tasks._running import in_seconds
 from coterie.tasks._schedules import Cron, Scheduler
 from coterie.tasks._simulated import SimulatedJobProcess
-from coterie.tasks._worker import Options, Worker
+from coterie.tasks._worker import Options, Worker, run_worker
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -62,7 +62,7 @@ class Tasks(HasStore):
         The name of the queue.
     client
         A client for threads. By default, the client of `coterie worker`. Outside of a worker, ``coterie.connect()`` is
-        called on first use.
+        called on first use. These two clients go on with a cluster that was restored or replaced.
     result_ttl
         Seconds for which the result of a job is kept. Here and elsewhere, a `timedelta` can stand for seconds.
     result_budget
@@ -292,7 +292,7 @@ class Tasks(HasStore):
             Scheduler(self._store).enqueue_due()
             Drain([self._store], skips_delays=False).run()
         else:
-            Worker({self._store: plan_for(self._store, fork=fork, settings=settings)}, options).run()
+            run_worker({self._store: plan_for(self._store, fork=fork, settings=settings)}, options)
 
     def drain(self) -> None:
         """Run all jobs in this process, for a test. Retries and delays pass at once, and no periodic job is enqueued.

@@ -19,6 +19,7 @@ from typing import Any
 
 from coterie._base.system import signals, trees
 from coterie._cluster.connect.jobs import Attempt, Call, JobStore
+from coterie._cluster.member.hosting import never_host
 from coterie.exceptions import StoppedError
 from coterie.tasks._databases import close_connections, uses_databases
 from coterie.tasks._plans import Plan
@@ -31,6 +32,7 @@ _log = logging.getLogger("coterie.tasks")
 
 def main(numbers: Sequence[int], store: JobStore | None = None) -> None:
     """Run jobs until the worker has no more. `store` is given if this process was forked."""
+    never_host()  # this process is killed at a job's time limit
     connection, stacks = trees.enter(numbers)
     # The loop exists before the import, because a module may bind its clients to the current loop.
     runner = asyncio.Runner()

@@ -32,8 +32,8 @@ from django.tasks.signals import task_enqueued, task_finished, task_started
 from django.utils import timezone
 from django.utils.json import normalize_json
 
-from coterie._base.simulated import PerProcess
 from coterie._cluster.client.arguments import refused
+from coterie._cluster.connect.following import shared_client
 from coterie._cluster.connect.jobs import (
     DEFAULT_BUDGET,
     Attempt,
@@ -46,7 +46,7 @@ from coterie._cluster.connect.jobs import (
     to_json,
     worker_client,
 )
-from coterie._cluster.connect.synchronous import Client, connect
+from coterie._cluster.connect.synchronous import Client
 from coterie._cluster.recipes.queues.backlog import Retries, StoredItem, checked_delay, described
 from coterie.exceptions import ConfigError
 from coterie.tasks import _holds
@@ -67,7 +67,6 @@ _STATUSES = {
 }
 # Django creates a backend for each thread. They share their stores, by alias, options and queue.
 _stores: dict[tuple[str, str], dict[str, _QueueStore]] = {}
-_connect = PerProcess(lambda: functools.cache(connect))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,7 +78,7 @@ class DjangoTask(Task):  # type: ignore[misc]
 
 
 class DjangoBackend(BaseTaskBackend):  # type: ignore[misc]
-    """Stores the tasks of `django.tasks` in a cluster. "Django" in :doc:`/tasks` lists its options.
+    """Stores the tasks of `django.tasks` in a cluster. :doc:`/django` lists its options.
 
     A queue's name has at most 30 characters. A return value that is not JSON, or is too large, fails the job without a
     retry. ``task_started`` is sent for each try, and ``task_finished`` after the last, before the new state is stored.
@@ -211,8 +210,7 @@ class _QueueStore(JobStore):
     enqueues_on_commit: bool
 
     def _connect(self) -> Client:
-        # Stores share their clients, because a client has a connection and threads.
-        return _connect.get()(self.url) if self.url or not worker_client else worker_client[0]
+        return shared_client(self.url) if self.url or not worker_client else worker_client[0]
 
     def _most_tries(self) -> int:
         return 1 << 31  # the worker learns of a task only from its jobs

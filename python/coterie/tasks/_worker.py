@@ -18,6 +18,7 @@ from coterie._base.interrupts import Uninterrupted
 from coterie._base.system import signals, trees
 from coterie._cluster.client.cores import OUTAGES
 from coterie._cluster.client.synchronous.contexts import context_of
+from coterie._cluster.connect.following import ClusterReplacedError
 from coterie._cluster.connect.jobs import JobStore
 from coterie._cluster.recipes.queues.synchronous.queues import consumer_of
 from coterie._pool import cpus, forks
@@ -122,6 +123,15 @@ class _Isolation:
     def stop(self) -> None:
         self._process = ""
         self._stack.close()
+
+
+def run_worker(plans: dict[JobStore, Plan], options: Options) -> None:
+    """Run a `Worker`, and another one whenever the client goes on with a restored or new cluster."""
+    while True:
+        try:
+            return Worker(plans, options).run()
+        except ClusterReplacedError:
+            _log.warning("the cluster was restored or replaced, so the worker starts again")
 
 
 class Worker:
@@ -294,6 +304,10 @@ class Worker:
                 step(process)
             except Empty:
                 return False
+            except ClusterReplacedError:
+                if self._stopping.is_set():
+                    return False
+                raise
             except StoppedError:
                 if context_of(source.store.client).core.is_closed():
                     raise

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable
 from typing import Any, cast
 
+from coterie._base import simulated
 from coterie._cluster.client.connections import Origin
 from coterie._cluster.client.cores import Core, WatchCore
 from coterie._cluster.client.values import RawEvent
@@ -15,15 +16,32 @@ from coterie._cluster.connect.synchronous.client import Client, open_client
 from coterie._cluster.connect.urls import capabilities_of, origin_for
 from coterie.exceptions import StoppedError
 
+_shared_clients = simulated.PerProcess(dict[str | None, Client])
 
-def connect_following(url: str | None = None) -> Client:
+
+class ClusterReplacedError(StoppedError):
+    """An object has ended, because its client has gone on with a restored or new cluster."""
+
+
+def connect_following(url: str | None = None, *, is_lazy: bool = False, **options: object) -> Client:
     """Like `connect`, but the client connects anew if its cluster is restored or replaced, instead of closing.
 
     The request that notices the change is sent to the new cluster. Locks and leases are lost. Watches, mirrors and
-    queues that were consuming raise `StoppedError`, and have to be opened again.
+    queues that were consuming raise `StoppedError`, and have to be opened again. A client that `is_lazy` opens no
+    connection before its first use.
     """
-    origin = origin_for(FollowingClient, url, **DEFAULTS, secret=None, tls=None)
-    return open_client(FollowingClient, origin)
+    origin = origin_for(FollowingClient, url, **{**DEFAULTS, "secret": None, "tls": None, **options})
+    return origin.new_client(FollowingClient) if is_lazy else open_client(FollowingClient, origin)
+
+
+def shared_client(url: str | None) -> Client:
+    """Return this process's following client for an address. Django's backends share it, as it has threads of its own."""
+    clients = _shared_clients.get()
+    if url not in clients:
+        client = connect_following(url)
+        if clients.setdefault(url, client) is not client:
+            client.close()  # another thread was faster
+    return clients[url]
 
 
 class FollowingClient(Client):
@@ -110,9 +128,14 @@ class _Watch:
         self._has_left = has_left
 
     def next(self, timeout: float | None) -> list[RawEvent] | None:
-        batch = self._inner.next(timeout)
+        try:
+            batch = self._inner.next(timeout)
+        except StoppedError:
+            if not self._has_left():
+                raise
+            batch = None
         if batch is None and self._has_left():
-            raise StoppedError("the cluster was restored or replaced; open this object again")
+            raise ClusterReplacedError("the cluster was restored or replaced; open this object again")
         return batch
 
     def __getattr__(self, name: str) -> object:

@@ -25,7 +25,8 @@ from coterie._cluster.client.holds import checked_ttl
 from coterie._cluster.client.keys import home_of
 from coterie._cluster.client.rules import NO_RECORDS
 from coterie._cluster.client.synchronous.contexts import context_of
-from coterie._cluster.connect.synchronous import Client, WorkQueue, connect
+from coterie._cluster.connect.following import connect_following
+from coterie._cluster.connect.synchronous import Client, WorkQueue
 from coterie._cluster.recipes.caches.results import Budget, size_of
 from coterie._cluster.recipes.following.synchronous.followers import delete_each
 from coterie._cluster.recipes.queues.backlog import Layout, StoredItem, unchanged
@@ -143,7 +144,6 @@ class JobState(NamedTuple):
 class _Space(Budget):
     """The budget of the results, and what this process knows of the store's size."""
 
-    quota = 0.0
     #: The bytes that this process has written since it measured the free space.
     written = 0
 
@@ -203,7 +203,7 @@ class JobStore:
         return self._client
 
     def _connect(self) -> Client:
-        return worker_client[0] if worker_client else connect()
+        return worker_client[0] if worker_client else connect_following()
 
     @property
     def tries(self) -> int:

@@ -1,0 +1,88 @@
+"""Tasks need no server with a `local:` address, and their own clients outlive their cluster."""
+
+import subprocess
+import sys
+
+import pytest
+from ports import free_ports
+from programs import output_of
+from shops import shop_fixture  # noqa: F401 - a fixture
+from waiting import TIMEOUT, eventually
+
+import coterie
+from coterie.tasks import Tasks
+
+pytestmark = pytest.mark.slow
+
+SHOP = """
+import os, time
+from coterie.tasks import Tasks, current_job
+
+tasks = Tasks("shop", tries=1)
+
+@tasks.task
+def work():
+    open("started", "w").close()
+    while not os.path.exists("go"):
+        time.sleep(0.01)
+    tasks.client.kv["job"] = "has written"
+    return current_job().try_number
+"""
+SETTINGS = """
+TASKS = {"default": {"BACKEND": "coterie.tasks.DjangoBackend", "OPTIONS": {"url": "local:jobs"}}}
+CACHES = {"default": {"BACKEND": "coterie.django.Cache", "LOCATION": "local:cache"}}
+"""
+SITE = """
+from django.core.cache import cache
+from django.tasks import task
+
+@task
+def remember():
+    cache.set("color", "green")
+"""
+
+
+@pytest.mark.ci
+def test_a_job_keeps_its_try_when_the_process_that_hosts_its_store_leaves(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("COTERIE_URL", "local:jobs")
+    (tmp_path / "shop.py").write_text(SHOP)
+    tasks = Tasks("shop")
+    job = tasks.task(lambda: None, name="work").enqueue()
+    with subprocess.Popen(
+        [sys.executable, "-m", "coterie", "worker", "shop", "--burst", "--concurrency=1"]
+    ) as worker:
+        eventually((tmp_path / "started").exists)
+        tasks.client.close()
+        (tmp_path / "go").touch()
+        assert worker.wait(TIMEOUT) == 0
+    with tasks.client as client:
+        assert (job.result(timeout=0), client.kv["job"]) == (1, b"has written")
+
+
+@pytest.mark.requires(package="django")
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="Django 6 needs Python 3.12")
+def test_a_django_site_needs_only_its_settings(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "settings")
+    (tmp_path / "settings.py").write_text(SETTINGS)
+    (tmp_path / "shop.py").write_text(SITE)
+    output_of("-c", "import shop; shop.remember.enqueue()")
+    output_of("-m", "coterie", "worker", "settings", "--burst", "--concurrency=1")
+    assert output_of("-c", "import shop; print(shop.cache.get('color'))") == "green\n"
+
+
+@pytest.mark.parametrize("options", [[], ["--concurrency=2", "--processes=1"]])
+def test_a_producer_and_a_worker_go_on_with_a_new_cluster(shop, monkeypatch, options):
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    monkeypatch.setenv("COTERIE_URL", f"coterie://{address}")
+    monkeypatch.setenv("COTERIE_TIMEOUT", str(TIMEOUT))
+    shop.write("tasks.task(abs)")
+    shop.start("--url", f"coterie://{address}", *options)
+    tasks = Tasks("shop")
+    task = tasks.task(abs)
+    with tasks.client:
+        for number in (1, 2):
+            with coterie.Member("a", listen=address, data_dir=shop.directory / f"data-{number}"):
+                assert task.enqueue(-number).result(timeout=TIMEOUT) == number
+    assert "restored or replaced" in shop.read("log")
