@@ -44,7 +44,7 @@ def test_batches_keep_the_order_and_take_no_more_than_asked():
             taker.take(6, waits=False)
         taker.close()
         items = [item for batch in batches for item in batch]
-        assert [len(batch) for batch in batches] == [1, 1, 2, 4, 6, 6]
+        assert [len(batch) for batch in batches] == [1, 2, 4, 6, 6, 1]
         assert [int(item.value) for item in items] == list(range(20))
         assert finish_together(queue, items[:18], [("put", "finished", b"18")])
         assert (queue.qsize(), client.kv["finished"]) == (2, b"18")

@@ -28,7 +28,8 @@ class Isolation(Protocol):
 class Dispatcher:
     """The slots of one shared process, and of the processes that replace it.
 
-    A job keeps its slot until its end is stored, also while it waits to be tried alone.
+    A job keeps its slot while it waits to be tried alone. When it ends, the next job is taken while its end is stored, so
+    that the members sync both together.
     """
 
     def __init__(self, settler: Settler, slots: int, isolation: Isolation, stopping: threading.Event) -> None:
@@ -37,9 +38,10 @@ class Dispatcher:
         self._slots = slots
         self._isolation = isolation
         self._taker = BatchTaker(settler.queue)
-        # Guards the number of slots in use, and is notified when it falls.
+        # Guards the numbers of used slots and of jobs whose ends are not stored, and is notified when they fall.
         self._changed = threading.Condition()
         self._used = 0
+        self._held = 0
         # The lasting and the ended tries, in the order of the events. None ends each of the two threads.
         self._writes: SimpleQueue[tuple[list[Try], list[Ending]] | None] = SimpleQueue()
         self._victims: SimpleQueue[Try | None] = SimpleQueue()
@@ -56,7 +58,7 @@ class Dispatcher:
 
     def __exit__(self, *_: object) -> None:
         with self._changed:
-            self._changed.wait_for(lambda: not self._used)
+            self._changed.wait_for(lambda: not self._held)
         self._writes.put(None)
         self._victims.put(None)
         for thread in self._threads:
@@ -69,27 +71,27 @@ class Dispatcher:
         """Wait for free slots, and start jobs in them. Unless it `waits`, raise `Empty` when all work is done."""
         process.watch(self)
         with self._changed:
-            self._changed.wait_for(lambda: self._used < self._slots)
-            used = self._used
+            free = self._changed.wait_for(self._count_free)
+            held = self._held
         if self._error is not None:
             raise self._error
         if not process.wait_until_open():
             return
-        free = self._slots - used
         try:
             items = self._taker.take(
                 free if max_jobs is None else min(free, max_jobs - process.jobs), waits=waits
             )
         except Empty:
-            if not used:
+            if not held:
                 raise
             # A running job may enqueue another, or be due again.
             with self._changed:
-                self._changed.wait_for(lambda: self._used < used, timeout=1)
+                self._changed.wait_for(lambda: self._held < held, timeout=1)
             return
         tries = [current for item in items if (current := self._settler.begin(item)) is not None]
         with self._changed:
             self._used += len(tries)
+            self._held += len(tries)
         if tries and not process.submit(tries):
             self.note_ends([(current, Outcome("postponed")) for current in tries])
 
@@ -100,6 +102,9 @@ class Dispatcher:
     def note_ends(self, endings: list[Ending]) -> None:
         """Store the ends of some tries in the background."""
         self._writes.put(([], endings))
+        with self._changed:
+            self._used -= len(endings)
+            self._changed.notify()
 
     def note_victims(self, tries: list[Try], cause: str) -> None:
         """Try jobs again, one at a time, because any of them may have killed their process."""
@@ -110,11 +115,14 @@ class Dispatcher:
         for current in tries:
             self._victims.put(current)
 
+    def _count_free(self) -> int:
+        return min(self._slots - self._used, 2 * self._slots - self._held)
+
     def _write(self) -> None:
         """Store all that has happened during the previous write, so that batches grow with the load."""
         while (first := self._writes.get()) is not None:
             lasting, endings = first
-            # None comes only when no slot is in use, and so never while this thread has work.
+            # None comes only when no job is held, and so never while this thread has work.
             while not self._writes.empty() and (more := self._writes.get()) is not None:
                 lasting += more[0]
                 endings += more[1]
@@ -125,7 +133,7 @@ class Dispatcher:
             except BaseException as error:  # noqa: BLE001 - the thread that takes jobs raises it
                 self._error = self._error or error
             with self._changed:
-                self._used -= len(endings)
+                self._held -= len(endings)
                 self._changed.notify()
 
     def _isolate(self) -> None:

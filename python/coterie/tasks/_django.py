@@ -363,8 +363,16 @@ def _backend(module: str, alias: str) -> DjangoBackend:
 
 def _spec_of(task: Task) -> TaskSpec:
     time_limit = optional_seconds("time_limit", getattr(task, "time_limit", None))
-    spec = TaskSpec(task.func, task.module_path, time_limit, None)
-    spec.tries = optional_count("tries", getattr(task, "tries", None))
+    tries = optional_count("tries", getattr(task, "tries", None))
+    return _new_spec(task.func, task.module_path, time_limit, tries)
+
+
+@functools.lru_cache(1024)
+def _new_spec(
+    function: Callable[..., object], name: str, time_limit: float | None, tries: int | None
+) -> TaskSpec:
+    spec = TaskSpec(function, name, time_limit, None)
+    spec.tries = tries
     return spec
 
 

@@ -15,6 +15,7 @@ import inspect
 import json
 import sys
 import time
+import weakref
 from collections.abc import Callable, Sequence
 from math import inf
 from typing import Any, Literal, NamedTuple
@@ -44,6 +45,9 @@ test_client: list[Client] = []
 #: The keys of the items that this process has enqueued under Django's test runner.
 tested_items: set[bytes] = set()
 
+# Each store's producer, with its client. Opening a queue takes longer than the rest of an enqueue.
+_producers = weakref.WeakKeyDictionary["JobStore", tuple[Client, Producer]]()
+
 DEFAULT_BUDGET = "256 MiB"
 _DEFAULT_TRIES: int = inspect.signature(Client.queue).parameters["tries"].default
 _EXPIRING = "result", "dropped", "canceled", "history"
@@ -57,6 +61,7 @@ _MEASURE_BYTES = 32_768
 _MEASURE_INTERVAL = 1.0
 # How many keys an eviction reads at once.
 _PAGE = 128
+_ENCODER = json.JSONEncoder(ensure_ascii=False)
 
 
 class UnknownTaskError(Exception):
@@ -263,10 +268,19 @@ class JobStore:
         note_enqueued(item.key)
 
     def _producer_for(self, value: bytes) -> Producer:
-        producer = producer_of(self.queue)
+        producer = self._producer()
         producer.check_usable()
         self.reserve(2 * size_of(self.home, value))  # a worker writes the item again when it takes it
         return producer
+
+    def _producer(self) -> Producer:
+        if simulated.current.process is not None:
+            return producer_of(self.queue)
+        client = self.client
+        known = _producers.get(self)
+        if known is None or known[0] is not client:
+            known = _producers[self] = client, producer_of(self.queue)
+        return known[1]
 
     def rewrite_new(self, item: StoredItem) -> None:
         """Replace the item that `add` has stored, unless a worker has taken it or it was canceled."""
@@ -274,7 +288,7 @@ class JobStore:
             self.forward("rewrite_new", item)
             return
         is_new: Compare = "version", "==", item.key, False, 1
-        producer_of(self.queue).add([is_new], [("put", item.key, item.record())])
+        self._producer().add([is_new], [("put", item.key, item.record())])
 
     def make_due(self, item: StoredItem) -> None:
         """End the delay of a waiting job, unless the job has changed."""
@@ -402,4 +416,4 @@ def decoded(value: bytes) -> dict[str, Any]:
 
 def to_json(value: object) -> bytes:
     """Return JSON in UTF-8. Only a lone surrogate, as in an undecodable file name, is escaped."""
-    return json.dumps(value, ensure_ascii=False).encode(errors="backslashreplace")
+    return _ENCODER.encode(value).encode(errors="backslashreplace")

@@ -17,19 +17,23 @@ from coterie.exceptions import OverloadedError, UnavailableError
 
 # The most requests for items that are sent together.
 _BATCH_MAX = 64
+# With a second request, the round trip that takes the only item also shows that the caller can wait.
+_BATCH_MIN = 2
 
 
 class BatchTaker:
     """Takes several items in one round trip, for one thread.
 
-    A batch doubles while the queue fills it. Otherwise it shrinks to one, because even a request that finds no item is
-    an entry in the members' log.
+    A batch asks for twice as many items as the last one got, because even a request that finds no item is an entry in
+    the members' log.
     """
 
     def __init__(self, queue: WorkQueue) -> None:
         self._queue = queue
         self._consumer = consumer_of(queue)
-        self._size = 1
+        self._size = _BATCH_MIN
+        # The last answer, if it was that no item is free.
+        self._empty: Offer | None = None
         self._replies = _coterie.ClientQueue()
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._replies.fileno(), selectors.EVENT_READ)
@@ -38,15 +42,16 @@ class BatchTaker:
         """Return between one and `most` items. If none is free, wait for one, or raise `queue.Empty`."""
         consumer = self._consumer
         while consumer.chooser.current is consumer.chooser.members and (own_id := consumer.lease.valid_id()):
-            count = min(self._size, most)
-            items, others = self._request(own_id, count)
-            self._size = min(2 * count, _BATCH_MAX) if len(items) == count else 1
+            if waits and self._empty is not None:
+                consumer.watch.await_item(self._empty, inf)
+                consumer.watch.wake_next()
+            items, others = self._request(own_id, min(self._size, most))
+            self._size = min(max(2 * len(items), _BATCH_MIN), _BATCH_MAX)
+            self._empty = others[-1] if others and others[-1].kind == "empty" else None
             if items:
                 return items
-            if not (waits and others and others[-1].kind == "empty"):
+            if not waits or self._empty is None:
                 break
-            consumer.watch.await_item(others[-1], inf)
-            consumer.watch.wake_next()
         # `get` handles all rare cases: a new or lost lease, an outage, an item without tries, and other backends.
         return [self._queue.get(timeout=None if waits else 0)]
 
