@@ -65,7 +65,7 @@ TESTS := venv build-tests& set-up-tests build-tests $(PACKAGE) test-rust test-py
 SLOW_TESTS := test-units test-rust-slow wheel test-python-slow $(call on_linux,test-chaos test-power)
 CHECKS := set-up check-pins lint& wheel docs& check-stubs typing lint notebooks docs
 # With .ci/run, these run every test. `coverage` runs all of tests/python and tests/engines, whatever their markers.
-NIGHTLY := coverage test-rust-slow worlds test-applications test-fuzz test-chaos test-power test-upgrade test-next-format test-mixed \
+NIGHTLY := coverage notebooks test-rust-slow worlds test-applications test-fuzz test-chaos test-power test-upgrade test-next-format test-mixed \
 	test-pythons test-lowest test-newest test-source test-doctor soak-pool test-portable-pool test-free-threaded test-scientific \
 	test-released-slow test-released-earlier test-downstream check-macos test-like-macos test-arm check-windows test-windows
 
@@ -188,6 +188,11 @@ $(VENV)/.pins: $(MADE) pyproject.toml $(PINS)
 
 $(VENV)/.bench: $(VENV)/.engines
 	$(INSTALL) --group bench
+	@touch $@
+
+# These get a directory of their own, because arq needs an older client of Redis than Coterie does.
+$(VENV)/.task-peers: benches/task_apps/requirements.txt $(MADE)
+	PIP_CONSTRAINT= $(INSTALL) --upgrade --target $(VENV)/task-peers --requirement $<
 	@touch $@
 
 .PHONY: build
@@ -344,14 +349,14 @@ set-up-ci: set-up
 	$(call make_with,engines,$(ENGINES_PYTHON)) set-up-engines SERVERS=backends
 	$(call make_with,downstream,$(ENGINES_PYTHON)) .venv-downstream/.downstream
 
+.PHONY: check-ci
+check-ci:
+	@$(TIMED) check $(foreach target,$(filter-out notebooks,$(CHECKS)),"$(target)")
+
+# Ray's head fails unless its agents start within 15 seconds, which no setting changes. Beside linters they may not.
 .PHONY: test-engines-ci
 test-engines-ci:
 	$(call make_with,engines,$(ENGINES_PYTHON)) engines SERVERS=backends MARKED="ci and not alone"
-
-# Ray's head fails unless its agents start within 15 seconds, which no setting changes. Beside linters they may not.
-.PHONY: test-engines-alone
-test-engines-alone:
-	$(call make_with,engines,$(ENGINES_PYTHON)) engines SERVERS=backends MARKED="ci and alone"
 
 ## Long tests
 
@@ -511,7 +516,7 @@ bench: ## compare speed with other tools, and write the tables of the docs and t
 	$(call make_with,engines,$(ENGINES_PYTHON)) publish-figures
 
 .PHONY: set-up-bench
-set-up-bench: $(VENV)/.bench set-up-engines wheel
+set-up-bench: $(VENV)/.bench $(VENV)/.task-peers set-up-engines wheel
 	scripts/proxy-tools.sh true
 
 .PHONY: publish-figures

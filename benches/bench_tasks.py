@@ -1,109 +1,159 @@
-"""Compares background tasks with RQ, from the first enqueue to the last result.
+"""Compares background tasks with huey, dramatiq, arq and saq.
 
-    python benches/bench_tasks.py [--jobs 100] [--rounds 5]
+    python benches/bench_tasks.py [--jobs 1000] [--rounds 3]
 
-One task writes the receipt of an order in PostgreSQL, and the other does nothing. Each contestant has one worker, which
-runs one job at a time. Coterie has one member, and Redis runs with `appendfsync always`, so both sync every write.
-
-RQ's default `Worker` forks for each job, which must then connect to the database. Its `SimpleWorker` keeps its
-connection, as Coterie's worker does, but cannot survive a crashing job.
+`make set-up-bench` installs the peers. Each contestant has one worker and stores results. Coterie has one member, and
+Redis runs with `appendfsync always`, so both sync every write. huey acknowledges nothing, so it alone loses the jobs of
+a worker that dies. Memory is the proportional set size of a worker's processes.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
-import functools
+import importlib
 import os
 import subprocess
 import sys
+import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections import defaultdict
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from statistics import median
 
-import rq
-import shop_tasks
-from bench_kit import Contest, contest, postgres_server, publish, redis_server
+# The peers come first on the path, because they have their own version of the client for Redis.
+DIRECTORIES = [str(Path(sys.prefix, "task-peers")), str(Path(__file__).resolve().with_name("task_apps"))]
+sys.path[:0] = DIRECTORIES
 
-import coterie
-from coterie.tasks import Task
+import psutil  # noqa: E402
+from bench_kit import redis_server  # noqa: E402
+from figures import record  # noqa: E402
 
-TASKS = {"write a receipt": shop_tasks.write_receipt, "do nothing": shop_tasks.nothing}
-RQ_WORKERS = ["Worker", "SimpleWorker"]
+import coterie  # noqa: E402
+
+#: For each contestant: its module in `task_apps`, and the arguments of `python -m` for its worker.
+PEERS = {
+    "huey": ("with_huey", "huey.bin.huey_consumer with_huey.huey --quiet --no-periodic --workers {slots}"),
+    "dramatiq": ("with_dramatiq", "dramatiq with_dramatiq --processes 1 --threads {slots}"),
+    "arq": ("with_arq", "arq with_arq.Worker"),
+    "saq": ("with_saq", "saq with_saq.worker --quiet"),
+}
+OURS = {
+    "in one process": ("with_coterie", "coterie worker with_coterie --concurrency {slots} --processes 1"),
+    "in eight processes": ("with_coterie", "coterie worker with_coterie --concurrency {slots}"),
+    "through Django": ("with_django", "coterie worker django_settings --concurrency {slots} --processes 1"),
+}
+CONTESTANTS = PEERS | OURS
+BACKLOG_SLOTS = 8
+WAITING_JOBS = 500
+WAIT = 0.2
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--jobs", type=int, default=100, help="for each measurement")
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--jobs", type=int, default=1000, help="in each backlog")
+    parser.add_argument("--rounds", type=int, default=3)
     options = parser.parse_args()
-    with contextlib.ExitStack() as stack:
-        postgres = stack.enter_context(postgres_server())
-        redis, port = stack.enter_context(redis_server("--appendonly", "yes", "--appendfsync", "always"))
-        cluster = stack.enter_context(coterie.Cluster(1, processes=True))
-        os.environ["SHOP_DATABASE"] = postgres.address
-        os.environ["COTERIE_URL"] = cluster.url
-        os.environ["COTERIE_SECRET"] = cluster.secret.decode()
-        create_orders(options.jobs)
-
-        contestants = {}
-        for kind in RQ_WORKERS:
-            # With `--config`, RQ imports the tasks before it forks, and not for each job.
-            settings = f"--quiet --config shop_tasks --url redis://127.0.0.1:{port} --worker-class rq.{kind}"
-            stack.enter_context(running(f"rq.cli worker {settings} {kind}"))
-            contestants[f"RQ's {kind}"] = functools.partial(run_on_rq, rq.Queue(kind, redis))
-        stack.enter_context(running("coterie worker shop_tasks --concurrency 1"))
-        contestants["Coterie"] = run_on_coterie
-
-        for title, task in TASKS.items():
-            runs: Contest = {
-                name: functools.partial(rate, run, task, options.jobs) for name, run in contestants.items()
-            }
-            rates = contest(title, runs, options.rounds)
-            for kind in RQ_WORKERS:
-                publish(title, rates, f"RQ's {kind}", "Coterie")
+    rates: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
+    memory = {}
+    with servers():
+        for _ in range(options.rounds):
+            for name in CONTESTANTS:
+                rates["enqueue"][name].append(enqueue(name, options.jobs, 0))
+                rates["backlog"][name].append(clear_backlog(name, options.jobs))
+            for name in (*PEERS, "in one process"):
+                rate, memory[name] = run_waiting_jobs(name)
+                rates["waiting"][name].append(rate)
+    compare("enqueue, one after the other", rates["enqueue"], "in one process")
+    for ours in OURS:
+        compare(f"a backlog, {ours}", rates["backlog"], ours)
+    compare(f"{WAITING_JOBS} jobs of 200 ms at once", rates["waiting"], "in one process")
+    print("\nMiB for those:", ", ".join(f"{name} {size / 2**20:.0f}" for name, size in memory.items()))
 
 
-def create_orders(count: int) -> None:
-    """Create orders with ten items each."""
-    shop_tasks.database().execute(f"""
-        CREATE TABLE orders (id int PRIMARY KEY, email text, receipt text);
-        CREATE TABLE items (order_id int, product text, price numeric);
-        CREATE INDEX ON items (order_id);
-        INSERT INTO orders SELECT n, n || '@example.com' FROM generate_series(0, {count - 1}) n;
-        INSERT INTO items SELECT id, 'Product ' || n, n * 1.25 FROM orders, generate_series(1, 10) n;
-    """)
+def compare(title: str, rates: dict[str, list[float]], ours: str) -> None:
+    print(f"\n{title}: Coterie {median(rates[ours]):,.0f}/s")
+    for peer in PEERS:
+        print(
+            f"  {peer:10} {median(rates[peer]):8,.0f}/s   {median(rates[ours]) / median(rates[peer]):5.2f} x"
+        )
+        record(title, peer, "/s", theirs=rates[peer], ours=rates[ours])
 
 
 @contextlib.contextmanager
-def running(command: str) -> Iterator[None]:
-    """Run a Python module with its arguments until the block ends."""
-    with subprocess.Popen([sys.executable, "-m", *command.split()], cwd=Path(__file__).parent) as process:
-        try:
-            yield
-        finally:
-            process.terminate()
+def servers() -> Iterator[None]:
+    """Start Redis and a member, and work in a temporary directory."""
+    with (
+        redis_server("--appendonly", "yes", "--appendfsync", "always") as (_, port),
+        coterie.Cluster(1, processes=True) as cluster,
+        tempfile.TemporaryDirectory() as directory,
+        contextlib.chdir(directory),
+    ):
+        os.environ.update(
+            BENCH_REDIS_PORT=str(port),
+            COTERIE_URL=cluster.url,
+            COTERIE_SECRET=cluster.secret.decode(),
+            DJANGO_SETTINGS_MODULE="django_settings",
+            PYTHONPATH=os.pathsep.join(filter(None, [*DIRECTORIES, os.environ.get("PYTHONPATH")])),
+        )
+        importlib.import_module("with_django")
+        del os.environ["DJANGO_SETTINGS_MODULE"]  # or Coterie's other workers would load Django too
+        yield
 
 
-def run_on_rq(queue: rq.Queue, task: Task[Any, int], count: int) -> list[int]:
-    jobs = [queue.enqueue(task.__wrapped__, order) for order in range(count)]
-    return [job.latest_result(timeout=60).return_value for job in jobs]
-
-
-def run_on_coterie(task: Task[Any, int], count: int) -> list[int]:
-    jobs = [task.enqueue(order) for order in range(count)]
-    return [job.result(timeout=60) for job in jobs]
-
-
-def rate(run: Callable[[Task[Any, int], int], list[int]], task: Task[Any, int], count: int) -> float:
-    """Return the jobs per second, once the worker has started."""
-    run(task, 1)
+def enqueue(name: str, count: int, seconds: float) -> float:
+    """Enqueue jobs, and return how many in each second."""
+    module = importlib.import_module(CONTESTANTS[name][0])
     start = time.perf_counter()
-    results = run(task, count)
-    seconds = time.perf_counter() - start
-    assert results == list(range(count)), "a job has failed"
-    return count / seconds
+    for _ in range(count):
+        module.enqueue(seconds)
+    return count / (time.perf_counter() - start)
+
+
+def clear_backlog(name: str, count: int) -> float:
+    """Run the waiting jobs, and return how many in each second. The first third covers the worker's start."""
+    with worker(name, BACKLOG_SLOTS):
+        ends = await_ends(count)[count // 3 :]
+    return len(ends) / (ends[-1] - ends[0])
+
+
+def run_waiting_jobs(name: str) -> tuple[float, int]:
+    """Return the jobs in each second from the first enqueue to the last end, and the worker's bytes."""
+    with worker(name, WAITING_JOBS) as process:
+        enqueue(name, 1, WAIT)
+        await_ends(1)
+        start = time.time()
+        enqueue(name, WAITING_JOBS, WAIT)
+        rate = WAITING_JOBS / (await_ends(WAITING_JOBS)[-1] - start)
+        return rate, sum(each.memory_full_info().pss for each in [process, *process.children(recursive=True)])
+
+
+def await_ends(count: int) -> list[float]:
+    """Wait until so many jobs have ended, and return their times."""
+    deadline = time.monotonic() + 300
+    while Path("ends").stat().st_size < count * sys.modules["jobs"].LINE_BYTES:
+        assert time.monotonic() < deadline, Path("log").read_text()[-3000:]
+        time.sleep(0.02)
+    times = sorted(map(float, Path("ends").read_text().split()))
+    os.truncate("ends", 0)
+    return times
+
+
+@contextlib.contextmanager
+def worker(name: str, slots: int) -> Iterator[psutil.Process]:
+    command = [sys.executable, "-m", *CONTESTANTS[name][1].format(slots=slots).split()]
+    environment = os.environ | {"BENCH_SLOTS": str(slots)}
+    with Path("log").open("w") as log:
+        process = psutil.Popen(command, env=environment, stdout=log, stderr=subprocess.STDOUT)
+    try:
+        yield process
+    finally:
+        time.sleep(0.5)  # for the last acknowledgments
+        for each in [process, *process.children(recursive=True)]:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                each.kill()
+        process.wait()
 
 
 if __name__ == "__main__":

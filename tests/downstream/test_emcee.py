@@ -1,12 +1,9 @@
 """emcee makes many short maps of a callable object that holds the data."""
 
-import pytest
-
 WALKERS = 16
 STEPS = 100
 
 
-@pytest.mark.ci
 def test_a_seeded_chain_is_identical(run_on_both_pools):
     expected, actual = run_on_both_pools("fit_line", str(WALKERS), str(STEPS), items=WALKERS * (STEPS + 1))
     assert len(set(expected.stdout.splitlines())) == STEPS

@@ -2,13 +2,10 @@
 
 import shutil
 
-import pytest
-
 # These checks infer nothing. Inference depends on the number of environment variables, to which pools add thread limits.
 CHECKS = "bare-except,duplicate-code,format,missing-module-docstring,no-else-return,syntax-error"
 
 
-@pytest.mark.ci
 def test_pylint_reports_the_same_messages(run_on_both_pools, sources, invalid_source, tmp_path):
     duplicate = shutil.copy(tmp_path / "sample/util.py", tmp_path / "sample/duplicate.py")
     files = [*sources, duplicate, invalid_source]

@@ -2,13 +2,11 @@
 
 import json
 
-import pytest
 from programs import output_of
 
 FAILED = -1
 
 
-@pytest.mark.ci
 def test_a_grid_search_has_the_results_of_loky():
     expected = json.loads(output_of("-m", "search_grid", "loky"))
     actual = json.loads(output_of("-m", "search_grid", "coterie"))

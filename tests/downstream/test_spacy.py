@@ -1,11 +1,8 @@
 """A spaCy pipeline is a large callable, and all its documents refer to one vocabulary, which grows with each text."""
 
-import pytest
-
 TEXTS = 24
 
 
-@pytest.mark.ci
 def test_documents_have_the_same_annotations(run_on_both_pools):
     expected, actual = run_on_both_pools("annotate_texts", str(TEXTS), items=TEXTS)
     assert expected.stdout.count('"CITY"') == TEXTS

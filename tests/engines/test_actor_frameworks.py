@@ -178,7 +178,6 @@ def run_site(directory, **variables):
         assert result.returncode == 0, result.stdout + result.stderr
 
 
-@pytest.mark.ci
 def test_a_django_site_runs_on_sqlite(tmp_path):
     run_site(tmp_path)
 

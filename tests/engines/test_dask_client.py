@@ -29,8 +29,6 @@ import coterie.array as da
 import coterie.joblib
 from coterie import bag
 
-pytestmark = pytest.mark.ci
-
 VALUES = np.random.default_rng(0).random((600, 500))
 
 

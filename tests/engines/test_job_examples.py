@@ -104,7 +104,6 @@ def test_the_tests_of_an_example_pass_without_a_worker(site, example):
 
 
 @needs_django
-@pytest.mark.ci
 def test_the_django_site_finishes_each_job(site):
     old = site.release("django_jobs", "old")
     # The new release renames a task, which the old worker does not know. Its models query when they are imported.

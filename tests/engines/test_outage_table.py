@@ -216,6 +216,5 @@ def test_a_silent_or_dead_holder_is_replaced_in_time_and_never_overlaps_with_its
     run_table([("lost_packets", long_outage), ("paused_client", long_outage), ("killed", killed_holder)])
 
 
-@pytest.mark.ci
 def test_members_tell_lost_packets_from_a_dead_holder_on_each_path(run_table):
     run_table([("lost_packets", short_outage), ("killed", killed_holder)], backends=["members"], ttl=6)

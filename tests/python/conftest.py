@@ -25,8 +25,8 @@ import coterie
 
 IS_LINUX_CI = sys.platform == "linux" and "CI" in os.environ
 POOL_TESTS = Path(__file__).with_name("pool").resolve(strict=True)
-# The files about workers that start, die or share memory.
-RACY_POOL_TESTS = ("test_arena", "test_failures", "test_forks", "test_pool")
+# The files about workers that start and die.
+RACY_POOL_TESTS = ("test_failures", "test_pool")
 
 # No example fails because the machine is busy.
 settings.register_profile("patient", deadline=None, suppress_health_check=[HealthCheck.too_slow])

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import pytest
 from programs import run_python
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci]
+pytestmark = pytest.mark.slow
 
 IMPORTS = """
 import argparse, collections, configparser, dataclasses, decimal, enum, functools, logging, os, pathlib, random, re

@@ -140,7 +140,6 @@ def test_clients_leave_an_observer_for_as_long_as_it_is_cut_off():
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_standby_outlasts_many_restarts(start):
     member = start("data")
     with (

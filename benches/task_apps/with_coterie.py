@@ -1,0 +1,13 @@
+"""The jobs as Coterie's tasks."""
+
+import jobs
+
+from coterie.tasks import Tasks
+
+tasks = Tasks("bench")
+block = tasks.task(jobs.block)
+suspend = tasks.task(jobs.suspend)
+
+
+def enqueue(seconds: float) -> None:
+    (suspend if seconds else block).enqueue(seconds)
