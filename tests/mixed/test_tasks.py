@@ -1,0 +1,61 @@
+"""Jobs of a release and of this build run on the workers of both, side by side.
+
+`make test-mixed` runs it. `COTERIE_PYTHON_BEFORE` names a Python with the release.
+"""
+
+import contextlib
+import os
+import subprocess
+import sys
+
+import pytest
+from waiting import TIMEOUT, eventually
+
+import coterie
+from coterie.tasks import Tasks
+
+SHOP = """
+import os, sys, time
+from coterie.tasks import Tasks
+
+tasks = Tasks("shop")
+
+@tasks.task
+def identify(number):
+    # Each job waits until workers of both versions have one, so that neither gets all.
+    open("is-old" if os.environ.get("IS_OLD") else "is-new", "w").close()
+    while not (os.path.exists("is-old") and os.path.exists("is-new")):
+        time.sleep(0.01)
+    return number, bool(os.environ.get("IS_OLD"))
+
+@tasks.task(every=10**9)
+def tick():
+    with open("ticks", "a") as file:
+        file.write("x")
+"""
+
+
+@pytest.mark.parametrize("options", [[], ["--processes=1"]])
+def test_workers_of_both_versions_share_the_jobs_and_the_schedule(tmp_path, monkeypatch, options):
+    (tmp_path / "shop.py").write_text(SHOP)
+    monkeypatch.chdir(tmp_path)
+    release = os.environ["COTERIE_PYTHON_BEFORE"]
+    if subprocess.run([release, "-Ic", "import coterie.tasks"], check=False).returncode:
+        pytest.skip("this release has no tasks")
+    with (
+        coterie.Member("a", listen="127.0.0.1:0", data_dir="data") as member,
+        contextlib.ExitStack() as stack,
+    ):
+        monkeypatch.setenv("COTERIE_URL", member.url)
+        old = os.environ | {"IS_OLD": "yes", "PYTHONPATH": ""}
+        program = "import shop; print(*(shop.identify.enqueue(number).id for number in range(20)))"
+        ids = subprocess.check_output([release, "-c", program], env=old, text=True).split()
+        ids += subprocess.check_output([sys.executable, "-c", program], text=True).split()
+        for python, environment, more in ((release, old, []), (sys.executable, None, options)):
+            command = [python, "-m", "coterie", "worker", "shop", "--concurrency=2", *more]
+            stack.callback(stack.enter_context(subprocess.Popen(command, env=environment)).terminate)
+        tasks = Tasks("shop", member)
+        numbers, versions = zip(*(tasks.job(id).result(timeout=TIMEOUT) for id in ids), strict=True)
+        eventually(lambda: not tasks.queue.qsize())
+    assert (numbers, set(versions)) == (tuple(range(20)) * 2, {False, True})
+    assert (tmp_path / "ticks").read_text() == "x"
