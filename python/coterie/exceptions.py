@@ -319,6 +319,9 @@ class _MembersFullError(OverloadedError, UnavailableError):
 class _LockUnansweredError(UnavailableError):
     """The wait for a lock is over, and no member has said whether the lock is held. It never reaches a user."""
 
+    #: Whether the client had found the cluster unavailable by the end of the caller's own wait.
+    was_unavailable: bool
+
 
 def _refusal_of(error: CoterieError) -> _Refusal | None:
     """Return which refusal an error stands for, where its class does not tell.

@@ -71,7 +71,11 @@ pub(super) fn failure(py: Python<'_>, failure: &ClientFailure) -> PyErr {
     let message = failure.to_string();
     match failure {
         ClientFailure::Unavailable(_) => UnavailableError::new_err(message),
-        ClientFailure::Unanswered(_) => _LockUnansweredError::new_err(message),
+        ClientFailure::Unanswered { was_unavailable, .. } => {
+            with_fields::<_LockUnansweredError>(py, &message, |fields| {
+                fields.set_item("was_unavailable", was_unavailable)
+            })
+        }
         ClientFailure::Replaced(_) => with_refusal::<StoppedError>(py, &message, "cluster_replaced"),
         ClientFailure::Unsupported => with_refusal::<RequestError>(py, &message, "unsupported"),
         ClientFailure::Refused(StoreRefusal::LeaseNotFound) => {

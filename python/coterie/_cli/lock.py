@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import argparse
 import os
-import threading
 from functools import partial
 
 from coterie._base.system import supervision
 from coterie._cli._shared import Parser, complain, positive, with_variables
 from coterie._cli.keys import client_of
-from coterie._cluster.client.synchronous.contexts import context_of
-from coterie._cluster.client.synchronous.locks import Lock, why_unanswered
-from coterie._cluster.connect.synchronous import Client
+from coterie._cluster.client.synchronous.locks import Lock, was_unavailable, why_unanswered
 from coterie.exceptions import ConfigError, CoterieError, LockLostError
 
 # The exit statuses: `_BUSY` if another client holds the lock or --wait has run out, and `_LOST` if the lock was lost.
@@ -74,7 +71,7 @@ def run_lock(args: argparse.Namespace) -> int:
         raise ConfigError("the command is missing: coterie lock NAME -- COMMAND")
     with client_of(args) as client:
         lock = client.lock(os.fsencode(args.name), ttl=args.ttl)
-        if failure := _acquire(client, lock, args):
+        if failure := _acquire(lock, args):
             return failure
         status = supervision.supervise(
             words,
@@ -95,23 +92,12 @@ def run_lock(args: argparse.Namespace) -> int:
     return _LOST if status is None else status
 
 
-def _acquire(client: Client, lock: Lock, args: argparse.Namespace) -> int:
+def _acquire(lock: Lock, args: argparse.Namespace) -> int:
     """Acquire the lock and return 0, or say why that has failed and return the exit status."""
-    # `acquire` waits longer than --wait for a slow member. Scripts tell a timeout from an outage by the exit status,
-    # so it depends only on what the client has found out within --wait.
-    troubles: list[str | None] = []
-    core = context_of(client).core
-    delay = min(0.9 * (args.wait or 0), threading.TIMEOUT_MAX)
-    check = threading.Timer(delay, lambda: troubles.append(core.trouble()))
-    check.start()
-    try:
-        if lock.acquire(not args.no_wait, args.wait):
-            return 0
-    finally:
-        check.cancel()
-        check.join()
+    if lock.acquire(not args.no_wait, args.wait):
+        return 0
     if (trouble := why_unanswered(lock)) is None:
         complain(args, f"{args.name!r} is held by another client, so the command was not run")
         return _BUSY
     complain(args, f"{args.name!r} could not be acquired: {with_variables(trouble, args)}")
-    return _BUSY if args.wait and troubles == [None] else 1
+    return 1 if was_unavailable(lock) else _BUSY

@@ -11,8 +11,13 @@ pub enum ClientFailure {
     #[error("{0}")]
     Unavailable(String),
     /// The wait for a lock is over, and no member has said whether the lock is held.
-    #[error("{0}")]
-    Unanswered(String),
+    #[error("{why}")]
+    Unanswered {
+        /// Why no answer came.
+        why: String,
+        /// Whether the client had found the cluster unavailable by the end of the caller's own wait.
+        was_unavailable: bool,
+    },
     /// The request may have taken effect, or may still do so.
     #[error("the outcome is unknown: no answer came in time, and the request may have taken effect")]
     Unknown,

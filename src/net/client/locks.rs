@@ -136,23 +136,24 @@ impl Acquisition {
         if let Some(lease) = lease {
             self.claim(lease).leave_queue();
         }
-        self.await_last_answer(self.inner.now() + self.acquire.timeout.min(LAST_ANSWER_MAX));
+        let was_unavailable = self.inner.transport.trouble().is_some();
+        self.await_last_answer(self.inner.now() + self.acquire.timeout.min(LAST_ANSWER_MAX), was_unavailable);
         false
     }
 
-    fn await_last_answer(self: &Arc<Self>, until: Instant) {
+    fn await_last_answer(self: &Arc<Self>, until: Instant, was_unavailable: bool) {
         let transport = &self.inner.transport;
         let failure = if self.inner.is_closed() {
             self.inner.stopped()
         } else if transport.is_unavailable() || until <= self.inner.now() {
             let silent = || "no majority of the members answered in time".to_owned();
-            ClientFailure::Unanswered(transport.trouble().unwrap_or_else(silent))
+            ClientFailure::Unanswered { why: transport.trouble().unwrap_or_else(silent), was_unavailable }
         } else {
             // The task must not keep a dropped client alive. A pending request keeps the acquisition alive.
             let this = Arc::downgrade(self);
             return self.inner.run_later(RETRY_DELAY.min(until - self.inner.now()), move |_| {
                 if let Some(this) = this.upgrade().filter(|this| locked(&this.progress).done.is_some()) {
-                    this.await_last_answer(until);
+                    this.await_last_answer(until, was_unavailable);
                 }
             });
         };

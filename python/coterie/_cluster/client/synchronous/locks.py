@@ -46,6 +46,8 @@ class _Lock(BaseLock[Core, Hold]):
     _value = b""
     # The acquisition counts of an `RLock`; None if the lock is not reentrant.
     _state: Reentrance[Lock] | None = None
+    # Of the latest `acquire` that no member has answered: see `_LockUnansweredError`.
+    _was_unavailable = False
 
     def __init__(
         self,
@@ -93,6 +95,7 @@ class _Lock(BaseLock[Core, Hold]):
             )
         except _LockUnansweredError as error:
             silence = str(error)
+            self._was_unavailable = error.was_unavailable
         if hold is None:
             self._holds.was_refused = True
             self._holds.silence = silence
@@ -151,6 +154,13 @@ class _Lock(BaseLock[Core, Hold]):
 def why_unanswered(lock: _Lock) -> str | None:
     """Return why no server answered a lock's latest unsuccessful `acquire`; None if one said that the lock is held."""
     return lock._holds.silence or lock._core.trouble()  # noqa: SLF001 - a method would be public
+
+
+def was_unavailable(lock: _Lock) -> bool:
+    """Return whether the client had found the cluster unavailable when an unsuccessful `acquire` reached its timeout."""
+    if lock._holds.silence is None:  # noqa: SLF001 - a method would be public
+        return why_unanswered(lock) is not None
+    return lock._was_unavailable  # noqa: SLF001 - as above
 
 
 @public("coterie.client")
