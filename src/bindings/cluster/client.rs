@@ -682,6 +682,12 @@ impl ClientCore {
         self.client.here()?.trouble()
     }
 
+    /// Return the cause and the message of the latest failure to connect to an address, or None.
+    #[pyo3(name = "_dial_failure")]
+    fn dial_failure(&self, address: &str) -> Option<(&'static str, String)> {
+        self.client.here()?.dial_failure(address).map(convert::dial_failure)
+    }
+
     /// Turn corking on or off. While it is on, new requests wait briefly, to be sent together.
     fn cork(&self, is_on: bool) {
         if let Some(client) = self.client.here() {

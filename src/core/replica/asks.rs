@@ -323,15 +323,24 @@ pub enum ReplicaError {
     #[error("stopped: {0}")]
     #[tag(9)]
     Stopped(Cow<'static, str>),
-    /// The client could not prove that it belongs to the cluster, or its roles do not permit the request.
+    /// The client could not prove that it belongs to the cluster. Before [`DENIED_FROM`], this also stands for
+    /// [`ReplicaError::Denied`].
     #[error("{0}")]
     #[tag(11)]
     Unauthorized(String),
+    /// The client's roles do not permit the request. For a command, that is the result which its session has stored, so
+    /// it holds for every attempt.
+    #[error("{0}")]
+    #[tag(12)]
+    Denied(String),
     /// The request may have taken effect, or may still do so. A command with a session stamp is safe to resend.
     #[error("the outcome is unknown")]
     #[tag(10)]
     Unknown,
 }
+
+/// The first frame version that has [`ReplicaError::Denied`].
+pub const DENIED_FROM: u16 = 9;
 
 /// The `limit` of [`ReplicaError::Overloaded`] for a client that has too many watches.
 pub const WATCHES_LIMIT: &str = "watches_max";

@@ -8,35 +8,24 @@ use bytes::Bytes;
 use coterie_core::base::time::Instant;
 use coterie_core::store::{
     CommandOutcome, OperationOutcome, Put, PutFailure, PutLease, Revision, StoreAnswer, StoreCommand,
-    StoreRefusal,
 };
 use hashbrown::HashTable;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::calls::{CallHandler, CallResult, ClientInner, CommandQueue, PendingCommand};
+use super::compat::BatchSupport;
 use super::{Client, ClientFailure, OnDone};
 use crate::system::locked;
 
 /// The maximum size of a batch. It is small because a member serves no other request while it applies a batch.
-const BATCH_BYTES_MAX: usize = 64 << 10;
+pub(super) const BATCH_BYTES_MAX: usize = 64 << 10;
 /// The overhead in bytes that each item adds to the size of a batch, on top of its key and value.
 const ITEM_WEIGHT: usize = 64;
 /// How far apart the deadlines of the calls in a batch may be.
 const DEADLINE_SPREAD: Duration = Duration::from_millis(5);
-/// How long a client waits before it asks again whether the members support batches.
-const ASK_AGAIN: Duration = Duration::from_secs(60);
 
 /// The keys and values of one command.
 type PutBatch = Vec<(Bytes, Bytes)>;
-
-/// Whether the members support [`StoreCommand::PutMany`].
-#[derive(Clone, Copy, Default)]
-pub(super) struct BatchSupport {
-    /// The maximum batch size in bytes, or 0 if each item needs its own command.
-    pub(super) bytes_max: usize,
-    /// The time of the next test for batch support. Members that have refused a batch may be upgraded later.
-    test_at: Instant,
-}
 
 impl Client {
     /// Sets the keys, creating one revision per item. A key that appears twice ends with its last value. Passes the
@@ -58,33 +47,6 @@ impl Client {
 }
 
 impl ClientInner {
-    /// Asks whether the members support batches, and passes the maximum batch size to `done`.
-    fn test_batches(self: &Arc<Self>, deadline: Instant, done: impl OnDone<usize>) {
-        // Test with an empty batch. If the members refused a real batch, the client would have to resend its items one
-        // by one, which could reorder writes to the same key.
-        let inner = Arc::clone(self);
-        self.command(&StoreCommand::PutMany(Vec::new()), deadline, move |answer| {
-            let (bytes_max, test_at) = match answer {
-                Ok(StoreAnswer { reply: CommandOutcome::Batch(_), .. }) => (BATCH_BYTES_MAX, Instant::NEVER),
-                Ok(_) | Err(ClientFailure::Refused(StoreRefusal::Malformed)) => (0, inner.now() + ASK_AGAIN),
-                Err(failure) => return done(Err(failure)),
-            };
-            *locked(&inner.batches) = BatchSupport { bytes_max, test_at };
-            done(Ok(bytes_max));
-        });
-    }
-
-    /// Starts that test if it is due. Until it has succeeded, each put is a command of its own.
-    pub(super) fn test_batches_if_due(self: &Arc<Self>) {
-        let mut support = locked(&self.batches);
-        let later = self.now() + ASK_AGAIN;
-        if support.test_at <= self.now() {
-            support.test_at = later;
-            drop(support);
-            self.test_batches(later, drop);
-        }
-    }
-
     /// Sends the items in batches of at most `bytes_max` bytes.
     fn put_all(
         self: &Arc<Self>,

@@ -13,12 +13,13 @@ use coterie_core::replica::asks::{self, MemberRequest, MemberResult, ReplicaErro
 use coterie_core::replica::{Consistency, SessionId, SessionStamp};
 use coterie_core::store::{self, Put, Revision, StoreAnswer, StoreCommand, StoreQuery};
 
-use super::batches::{self, BatchSupport};
-use super::compat::is_denial;
+use super::batches;
+use super::compat::BatchSupport;
 use super::leases::LeaseRenewer;
 use super::stamps::Stamps;
 use super::transport::Transport;
 use super::{ClientFailure, WaitingCall};
+use crate::rpc::DialFailure;
 use crate::system::locked;
 
 /// The settings of a client.
@@ -229,6 +230,11 @@ impl Client {
     /// Returns why the cluster is unavailable, if no member can be reached or there is no leader.
     pub fn trouble(&self) -> Option<String> {
         self.inner.transport.trouble()
+    }
+
+    /// Returns why the latest attempt to connect to an address has failed, unless the client has connected since.
+    pub fn dial_failure(&self, address: &str) -> Option<DialFailure> {
+        self.inner.transport.dial_failure(address)
     }
 
     /// Whether the client belongs to a [`SimulatedCluster`](super::SimulatedCluster).
@@ -529,7 +535,9 @@ impl ClientInner {
             Ok(_) => Err(ClientFailure::Internal("the answer to a command has the wrong type")),
             // This arm must come before the arms that retry. A retry uses a new stamp, so a command that was already
             // applied would be applied again.
-            Err(error) if waiting.uncertain && !is_denial(&error) => Err(ClientFailure::Unknown),
+            Err(error) if waiting.uncertain && !matches!(error, ReplicaError::Denied(_)) => {
+                Err(ClientFailure::Unknown)
+            }
             // The command was not applied in this session, so it is sent in a new one.
             Err(ReplicaError::SessionExpired) if has_tries => return self.send(waiting),
             Err(error) => return self.back_off_or_fail(waiting, self.failure(error)),
@@ -761,12 +769,8 @@ mod tests {
 
     #[test]
     fn a_denial_settles_an_unknown_outcome_but_refused_credentials_do_not() {
-        let retry = |why: &str| put([ReplicaError::Unknown, ReplicaError::Unauthorized(why.to_owned())]);
-        for why in
-            ["the client \"web\" may not write all keys", "a client without a name may not lock anything"]
-        {
-            assert_eq!(retry(why), ClientFailure::Auth(why.to_owned()));
-        }
-        assert_eq!(retry("the certificate of \"n0\" is no longer that of a member"), ClientFailure::Unknown);
+        let why = || "no".to_owned();
+        assert_eq!(put([ReplicaError::Unknown, ReplicaError::Denied(why())]), ClientFailure::Auth(why()));
+        assert_eq!(put([ReplicaError::Unknown, ReplicaError::Unauthorized(why())]), ClientFailure::Unknown);
     }
 }

@@ -3,17 +3,33 @@
 //! The client does not guess a cluster's format. It sends the newest request, which members that do not know it refuse
 //! without any effect.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::replica::asks::ReplicaError;
+use coterie_core::base::time::Instant;
+use coterie_core::replica::asks::{DENIED_FROM, MemberResult, ReplicaError};
 use coterie_core::store::{
     CommandOutcome, LeaseId, LeaseTerms, Put, PutLease, QueuePurpose, StoreAnswer, StoreCommand, StoreQuery,
+    StoreRefusal,
 };
 
+use super::batches::BATCH_BYTES_MAX;
 use super::calls::{CallHandler, CallResult, ClientInner};
 use super::{AcquireOptions, Client, ClientFailure, OnDone};
 use crate::system::locked;
+
+/// How long a client waits before it asks again whether the members support batches.
+const ASK_AGAIN: Duration = Duration::from_secs(60);
+
+/// Whether the members support [`StoreCommand::PutMany`].
+#[derive(Clone, Copy, Default)]
+pub(super) struct BatchSupport {
+    /// The maximum batch size in bytes, or 0 if each item needs its own command.
+    pub(super) bytes_max: usize,
+    /// The time of the next test for batch support. Members that have refused a batch may be upgraded later.
+    pub(super) test_at: Instant,
+}
 
 /// Whether the members have refused a request because they do not know it, or may not serve it yet.
 pub(super) fn is_unsupported(answer: &CallResult) -> bool {
@@ -86,6 +102,33 @@ impl Client {
 }
 
 impl ClientInner {
+    /// Asks whether the members support batches, and passes the maximum batch size to `done`.
+    pub(super) fn test_batches(self: &Arc<Self>, deadline: Instant, done: impl OnDone<usize>) {
+        // Test with an empty batch. If the members refused a real batch, the client would have to resend its items one
+        // by one, which could reorder writes to the same key.
+        let inner = Arc::clone(self);
+        self.command(&StoreCommand::PutMany(Vec::new()), deadline, move |answer| {
+            let (bytes_max, test_at) = match answer {
+                Ok(StoreAnswer { reply: CommandOutcome::Batch(_), .. }) => (BATCH_BYTES_MAX, Instant::NEVER),
+                Ok(_) | Err(ClientFailure::Refused(StoreRefusal::Malformed)) => (0, inner.now() + ASK_AGAIN),
+                Err(failure) => return done(Err(failure)),
+            };
+            *locked(&inner.batches) = BatchSupport { bytes_max, test_at };
+            done(Ok(bytes_max));
+        });
+    }
+
+    /// Starts that test if it is due. Until it has succeeded, each put is a command of its own.
+    pub(super) fn test_batches_if_due(self: &Arc<Self>) {
+        let mut support = locked(&self.batches);
+        let later = self.now() + ASK_AGAIN;
+        if support.test_at <= self.now() {
+            support.test_at = later;
+            drop(support);
+            self.test_batches(later, drop);
+        }
+    }
+
     /// Whether to send only the request types that Coterie's first release supports.
     pub(super) fn is_of_first_release(&self) -> bool {
         // Another member may run a later release.
@@ -116,12 +159,31 @@ pub(super) fn first_release_acquire(
     Some(StoreCommand::Acquire { name: acquire.name.clone(), lease, value, wait })
 }
 
-/// Returns whether the caller's roles forbid a request. For a command, that is the result which its session has
-/// stored, so it holds for every attempt.
-///
-/// Refused credentials say nothing about earlier attempts. Released members tell the two apart only by their text.
-pub(super) fn is_denial(error: &ReplicaError) -> bool {
-    let ReplicaError::Unauthorized(why) = error else { return false };
+/// Translates a reply that has arrived in a frame of this version into its current form.
+pub(super) fn upgrade_reply(reply: MemberResult, version: u16) -> MemberResult {
+    match reply {
+        Err(ReplicaError::Unauthorized(why)) if version < DENIED_FROM && is_denial(&why) => {
+            Err(ReplicaError::Denied(why))
+        }
+        reply => reply,
+    }
+}
+
+/// Whether an earlier release says with this text that the caller's roles forbid a request, and not that its
+/// credentials are refused.
+fn is_denial(why: &str) -> bool {
     let Some((caller, _)) = why.split_once(" may not ") else { return false };
     caller.starts_with("the client ") || caller.starts_with("a client ")
+}
+
+#[test]
+fn only_the_denials_of_earlier_formats_are_recognized_by_their_text() {
+    let refusal = |why: &str| Err(ReplicaError::Unauthorized(why.to_owned()));
+    for why in ["the client \"web\" may not write all keys", "a client without a name may not lock anything"]
+    {
+        assert_eq!(upgrade_reply(refusal(why), DENIED_FROM - 1), Err(ReplicaError::Denied(why.to_owned())));
+        assert_eq!(upgrade_reply(refusal(why), DENIED_FROM), refusal(why));
+    }
+    let former = refusal("the certificate of \"n0\" is no longer that of a member");
+    assert_eq!(upgrade_reply(former.clone(), DENIED_FROM - 1), former);
 }

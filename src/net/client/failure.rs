@@ -91,7 +91,7 @@ impl From<ReplicaError> for ClientFailure {
             ReplicaError::Malformed => Self::Unsupported,
             ReplicaError::Refused(why) => Self::Rejected(why.to_string()),
             ReplicaError::Stopped(why) => Self::Stopped(why.into_owned()),
-            ReplicaError::Unauthorized(why) => Self::Auth(why),
+            ReplicaError::Unauthorized(why) | ReplicaError::Denied(why) => Self::Auth(why),
             // Commands in a session are retried after these errors, so reaching this arm means that no attempts are
             // left.
             ReplicaError::SessionExpired | ReplicaError::Unknown => Self::Unknown,

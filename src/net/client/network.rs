@@ -47,7 +47,7 @@ use super::calls::ClientInner;
 use super::transport::{AnswerHandler, Transport, WatchHandler};
 use super::turns::Turns;
 use super::{WaitingCall, now};
-use crate::rpc::{self, CLIENT_PAYLOAD_MAX, Secret, Tls};
+use crate::rpc::{self, CLIENT_PAYLOAD_MAX, DialFailure, Secret, Tls};
 use crate::system::locked;
 
 /// The addresses of a cluster's members, and the client's credentials for them.
@@ -171,6 +171,10 @@ impl Transport for ClientNetwork {
 
     fn trouble(&self) -> Option<String> {
         locked(&self.shared.trouble).describe()
+    }
+
+    fn dial_failure(&self, address: &str) -> Option<DialFailure> {
+        locked(&self.shared.trouble).unreached.get(address).cloned()
     }
 
     fn is_unavailable(&self) -> bool {

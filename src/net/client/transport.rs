@@ -9,6 +9,7 @@ use coterie_core::store::{LeaseId, StoreAnswer, StoreQuery, WatchQuery};
 
 use super::calls::ClientInner;
 use super::turns::{self, WaitingCall};
+use crate::rpc::DialFailure;
 
 /// The callback that receives the one reply to a request, on a thread of the transport. It must not block.
 pub type AnswerHandler = Box<dyn FnOnce(MemberResult) + Send>;
@@ -80,6 +81,11 @@ pub trait Transport: Send + Sync {
 
     /// Returns why the cluster is unavailable, if the transport knows a reason.
     fn trouble(&self) -> Option<String> {
+        None
+    }
+
+    /// See [`Client::dial_failure`](super::Client::dial_failure).
+    fn dial_failure(&self, _address: &str) -> Option<DialFailure> {
         None
     }
 

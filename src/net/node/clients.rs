@@ -11,7 +11,7 @@ use coterie_core::base::time::Instant;
 use coterie_core::base::wire::frame::{self, Frame};
 use coterie_core::base::wire::{Encode, Malformed};
 use coterie_core::replica::asks::{
-    ASKS, AnswerEnvelope, MemberAnswer, MemberResult, REPLIES, ReplicaError, RequestEnvelope,
+    ASKS, AnswerEnvelope, DENIED_FROM, MemberAnswer, MemberResult, REPLIES, ReplicaError, RequestEnvelope,
 };
 use coterie_core::replica::{ConnectionLeases, ConnectionTerms, Replica};
 use coterie_core::store::{Caller, LeaseId};
@@ -141,6 +141,9 @@ impl ServedConnection {
             }
             // Report an unknown outcome, because any other error would mean that the command had no effect.
             Ok(MemberAnswer::Result { result, .. }) if result.len() > limit => Err(ReplicaError::Unknown),
+            Err(ReplicaError::Denied(why)) if self.version < DENIED_FROM => {
+                Err(ReplicaError::Unauthorized(why))
+            }
             reply => reply,
         }
     }

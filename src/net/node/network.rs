@@ -95,7 +95,7 @@ struct DialledPeer {
     out: OutgoingBytes,
     up: Cell<bool>,
     /// Why the last attempt to connect has failed.
-    trouble: RefCell<Option<String>>,
+    trouble: RefCell<Option<PeerTrouble>>,
     /// Whether the last attempt to connect failed because the two members' settings are incompatible.
     refuses: Cell<bool>,
     /// The version that was agreed on for this connection.
@@ -107,6 +107,14 @@ struct DialledPeer {
     /// Interrupts the pause before the next attempt to dial, or closes the connection if the peer has restarted.
     redial: Notify,
     task: Cell<Option<AbortHandle>>,
+}
+
+/// Why a member cannot connect to a peer.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct PeerTrouble {
+    pub(super) why: String,
+    /// Whether one of the two has refused the other.
+    pub(super) is_refusal: bool,
 }
 
 impl DialledPeer {
@@ -272,7 +280,7 @@ impl MemberNetwork {
 
     /// Returns a member's protocol version and the time when the version last changed. Also returns the
     /// latest error from dialling that member.
-    pub(super) fn state_of(&self, id: NodeId) -> (Option<(u16, Instant)>, Option<String>) {
+    pub(super) fn state_of(&self, id: NodeId) -> (Option<(u16, Instant)>, Option<PeerTrouble>) {
         let peer = self.find(id).and_then(|known| self.peers.borrow().get(&known.name).cloned());
         (self.versions.borrow().get(&id).copied(), peer.and_then(|peer| peer.trouble.borrow().clone()))
     }
@@ -281,7 +289,7 @@ impl MemberNetwork {
     pub(super) fn refusal(&self) -> Option<String> {
         let peers = self.peers.borrow();
         let peer = peers.values().find(|peer| peer.refuses.get())?;
-        Some(format!("cannot connect to {}: {}", peer.name, peer.trouble.borrow().as_ref()?))
+        Some(format!("cannot connect to {}: {}", peer.name, peer.trouble.borrow().as_ref()?.why))
     }
 
     /// Returns the peers to which this member has a connection.
@@ -435,7 +443,10 @@ impl MemberNetwork {
             is_given = !is_given;
             let outcome = self.introduce(&address).await;
             peer.refuses.set(outcome.as_ref().is_err_and(HandshakeError::is_permanent));
-            let note = |level, why: &str| self.note_trouble(&peer, level, &address, why);
+            let is_refusal = peer.refuses.get() || matches!(outcome, Err(HandshakeError::ByPeer(_)));
+            let note = |level, why: &str| {
+                self.note_trouble(&peer, level, &address, PeerTrouble { why: why.to_owned(), is_refusal });
+            };
             match outcome {
                 Ok(connection) if connection.agreement.hello.name == peer.name => {
                     pause = PAUSE_MIN;
@@ -493,10 +504,11 @@ impl MemberNetwork {
 
     /// Records why dialling a peer failed. Also logs the reason, unless the previous attempt failed for the
     /// same reason.
-    fn note_trouble(&self, peer: &DialledPeer, level: LogLevel, address: &str, why: &str) {
-        if peer.trouble.replace(Some(why.to_owned())).as_deref() != Some(why) {
-            self.log.once(level, format!("cannot connect to {} ({address}): {why}", peer.name));
+    fn note_trouble(&self, peer: &DialledPeer, level: LogLevel, address: &str, trouble: PeerTrouble) {
+        if peer.trouble.borrow().as_ref() != Some(&trouble) {
+            self.log.once(level, format!("cannot connect to {} ({address}): {}", peer.name, trouble.why));
         }
+        peer.trouble.replace(Some(trouble));
     }
 
     /// Connects to a peer's address and completes the handshake.

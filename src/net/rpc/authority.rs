@@ -35,7 +35,7 @@ pub struct IssuedCertificate {
 
 impl From<rcgen::Error> for CredentialError {
     fn from(error: rcgen::Error) -> Self {
-        Self(error.to_string())
+        Self::new(error.to_string())
     }
 }
 
@@ -70,7 +70,9 @@ impl Authority {
         if let Some(wrong) = names.iter().find(|name| !is_host(name)) {
             let hint =
                 if wrong.contains('*') { "; a wildcard is `*.` before two labels or more" } else { "" };
-            return Err(CredentialError(format!("{wrong:?} is neither a host name nor an address{hint}")));
+            return Err(CredentialError::new(format!(
+                "{wrong:?} is neither a host name nor an address{hint}"
+            )));
         }
         let key = KeyPair::generate()?;
         let mut params = CertificateParams::new(names.to_vec())?;
@@ -86,7 +88,7 @@ impl Authority {
         let certificate = params.signed_by(&key, &self.issuer)?;
         let unrelated = "the authority's certificate and key do not belong together";
         self.verify_issued(certificate.der())
-            .map_err(|why| CredentialError(format!("{unrelated}: {why}")))?;
+            .map_err(|why| CredentialError::new(format!("{unrelated}: {why}")))?;
         Ok(IssuedCertificate { certificate: certificate.pem(), key: key.serialize_pem() })
     }
 

@@ -21,6 +21,7 @@
 
 mod authority;
 mod counters;
+mod dial_failure;
 mod handshake;
 mod names;
 mod outgoing;
@@ -35,6 +36,7 @@ use std::time::Duration;
 pub use authority::{Authority, IssuedCertificate};
 use coterie_core::base::wire::{Encode, frame};
 pub use counters::{Counters, Statistics};
+pub use dial_failure::{DialCause, DialFailure};
 pub use handshake::{
     Agreement, ConnectionParty, HandshakeError, HandshakeRefusal, Hello, KnownMember, dial_in,
 };
@@ -53,8 +55,18 @@ pub use crate::descriptors::{MarkedDescriptor, OwnedSocket, forks};
 
 /// Why a secret, a certificate or a key cannot be read, created or used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct CredentialError(String);
+#[error("{why}")]
+pub struct CredentialError {
+    why: String,
+    /// Whether the error concerns the authority's certificates or revocation lists.
+    pub is_of_authority: bool,
+}
+
+impl CredentialError {
+    const fn new(why: String) -> Self {
+        Self { why, is_of_authority: false }
+    }
+}
 
 /// The maximum payload size of a frame from a peer, in bytes. A payload may hold a batch of log entries, or a
 /// batch of messages about commands that one member forwards to another.

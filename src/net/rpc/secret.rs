@@ -66,7 +66,7 @@ impl Secret {
         // A member must not use a per-user secret, because that user could then act as a member.
         if party == ConnectionParty::Peer && secret.user.is_some() {
             let why = "has a named secret; members need the cluster's own";
-            return Err(CredentialError(format!("{} {why}", path.display())));
+            return Err(CredentialError::new(format!("{} {why}", path.display())));
         }
         *locked(latest) = secret;
         Ok(())
@@ -81,7 +81,7 @@ impl Secret {
     }
 
     fn read(path: &Path) -> Result<Self, CredentialError> {
-        let file_error = |why: &dyn fmt::Display| CredentialError(format!("{}: {why}", path.display()));
+        let file_error = |why: &dyn fmt::Display| CredentialError::new(format!("{}: {why}", path.display()));
         let ensure = |holds: bool, why: &str| if holds { Ok(()) } else { Err(file_error(&why)) };
         let contents = fs::read(path).map_err(|error| file_error(&error))?;
         let has_first = !contents.trim_ascii_start().starts_with(&ALSO[1..]);

@@ -1,6 +1,7 @@
 //! Mutual TLS 1.3: both ends need a certificate from the cluster's authority.
 
 use std::collections::BTreeSet;
+use std::error::Error;
 use std::fmt::Display;
 use std::io;
 use std::path::PathBuf;
@@ -58,6 +59,7 @@ struct LoadedTls {
 }
 
 const KEY: &str = "the key";
+const AUTHORITY: &str = "the authority";
 const SERVER_ONLY: &str =
     "is for servers only: issue it with the extended key usage clientAuth, which members need, too";
 const UNUSABLE_LIST: &str = "has a revocation list that cannot be used: it must be complete (no delta), of version 2, and name its next update";
@@ -69,7 +71,7 @@ impl Tls {
     /// certificates up to its authority, and `key` holds its private key. The other end of each connection
     /// must present a certificate signed by `authority`.
     pub fn new(certificate: &Pem, key: &Pem, authority: &Pem) -> Result<Self, CredentialError> {
-        let sources = [("the certificate", certificate), (KEY, key), ("the authority", authority)];
+        let sources = [("the certificate", certificate), (KEY, key), (AUTHORITY, authority)];
         let mut sources = sources.map(|(what, pem)| PemSource { what, pem: pem.clone() });
         for source in &mut sources {
             // Make the path absolute, because the program may change its working directory.
@@ -181,13 +183,16 @@ impl Tls {
     /// fail in the same way. Network errors are returned unchanged.
     pub(super) async fn connect(&self, address: &str, stream: TcpStream) -> io::Result<NetworkStream> {
         let host = names::host_of(address);
-        let refused = |why: String| io::Error::new(io::ErrorKind::PermissionDenied, CredentialError(why));
-        let name = ServerName::try_from(host.to_owned()).map_err(|error| refused(error.to_string()))?;
+        let refused =
+            |why: Box<dyn Error + Send + Sync>| io::Error::new(io::ErrorKind::PermissionDenied, why);
+        let name = ServerName::try_from(host.to_owned()).map_err(|error| refused(error.into()))?;
         let loaded = self.current();
         // The other end would refuse a server-only certificate without saying why.
-        loaded.dialling.map_err(|error| refused(error.0))?;
+        loaded.dialling.map_err(|error| refused(error.into()))?;
         match loaded.client.connect(name, stream).await {
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(refused(explained(&error))),
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                Err(refused(tls_error(&error).cloned().map_or_else(|| error.into(), Into::into)))
+            }
             connected => Ok(NetworkStream::Tls(Box::new(connected?.into()))),
         }
     }
@@ -301,10 +306,11 @@ impl PemSource {
     }
 
     fn error(&self, why: impl Display) -> CredentialError {
-        match &self.pem {
-            Pem::File(path) => CredentialError(format!("{}, {}: {why}", self.what, path.display())),
-            Pem::Bytes(_) => CredentialError(format!("{}: {why}", self.what)),
-        }
+        let why = match &self.pem {
+            Pem::File(path) => format!("{}, {}: {why}", self.what, path.display()),
+            Pem::Bytes(_) => format!("{}: {why}", self.what),
+        };
+        CredentialError { why, is_of_authority: self.what == AUTHORITY }
     }
 }
 
@@ -318,9 +324,14 @@ fn separated(mut pem: Vec<u8>) -> Vec<u8> {
     pem
 }
 
+/// Returns the TLS error that has caused an I/O error, if any.
+pub(super) fn tls_error(error: &io::Error) -> Option<&rustls::Error> {
+    error.get_ref()?.downcast_ref()
+}
+
 /// Describes an I/O error. Suggests a fix if one end has refused the other's certificate.
 pub(super) fn explained(error: &io::Error) -> String {
-    match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+    match tls_error(error) {
         Some(rustls::Error::InvalidCertificate(why)) => format!("the other end's certificate {}", defect(why)),
         Some(rustls::Error::InvalidCertRevocationList(_)) => {
             "the revocation list in the authority's file is not signed by the issuer that it names".to_owned()

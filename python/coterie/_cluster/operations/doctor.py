@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import shlex
 import statistics
 import time
@@ -74,18 +73,20 @@ def _access(facts: Facts) -> Iterator[Finding]:
             continue
         name = next((member.name for member in facts.members if member.address == address), address)
         member = address if name == address else f"{name} ({address})"
-        option = REFUSALS[silence.fault][1]
+        option = REFUSALS[silence.fault]
         why = "their secrets differ" if silence.fault == "wrong secret" else silence.why
         text = f"{member} and this client do not trust each other: {why}"
         command = f"coterie doctor … {option}"
-        if silence.fault == "certificate expired":
-            whose = member if "other end's" in why else "this client"
+        fault = silence.fault
+        if fault in ("certificate expired", "own certificate expired"):
+            whose = member if fault == "certificate expired" else "this client"
+            fault = "certificate expired"
             text = f"the certificate of {whose} has expired, by the clock of the other end"
             command = _RENEW
         elif facts.answers:
             text += ". Other members accept this client, so this one was started with other settings"
             command = f"coterie member {name} … {option}  # restart it with the settings of the other members"
-        yield Finding(silence.fault, name, text, command)
+        yield Finding(fault, name, text, command)
 
 
 def _no_answers(facts: Facts) -> Iterator[Finding]:
@@ -203,7 +204,8 @@ def _refusals(facts: Facts) -> Iterator[Finding]:
         (report["name"], names[peer["id"]]): peer["trouble"]
         for report in facts.reports
         for peer in report["peers"]
-        if peer["id"] in names and re.search("certificate|it refuses|this end refused", peer["trouble"] or "")
+        # Members of 0.5 and 0.6 report only that some peer refuses them.
+        if peer["id"] in names and peer["trouble"] and peer.get("is_refused", report.get("refusal"))
     }
     # Blame the member that is involved in the most refused connections.
     for name, _ in Counter(name for pair in pairs for name in pair).most_common(1):
@@ -524,9 +526,10 @@ def _certificates(facts: Facts) -> Iterator[Finding]:
         recheck = f"coterie doctor URL  # again, after you have corrected the file of {name}"
         if trouble := report["certificate_trouble"]:
             text = f"{name} cannot use the files of its certificate ({trouble}). It keeps running for now, but would not start again"
-            if is_of_authority := trouble.startswith("the authority"):
+            is_of_authority = report.get("is_authority_unusable")  # members up to 0.6 do not report it
+            if is_of_authority:
                 text += ", and ignores all changes in that file, revocations too"
-            yield Finding("certificate unusable", name, text, recheck if is_of_authority else _RENEW)
+            yield Finding("certificate unusable", name, text, _RENEW if is_of_authority is False else recheck)
         if trouble := report.get("secret_trouble"):  # members of 0.3 do not report it
             text = f"{name} cannot use the file of its secret ({trouble}). It keeps the earlier one, but would not start again"
             yield Finding("secret unusable", name, text, recheck)

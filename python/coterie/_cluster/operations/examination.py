@@ -36,7 +36,7 @@ from coterie._cluster.member.reports import (
     view_of,
 )
 from coterie._cluster.operations.chains import Certificate, certificates_in, chain_at
-from coterie.exceptions import AuthError, CoterieError
+from coterie.exceptions import AuthError, CoterieError, UnavailableError, UnknownOutcomeError
 
 #: By default, members may run different releases for this many seconds before `coterie doctor` reports it.
 UPGRADE_TIME = 3600.0
@@ -48,17 +48,15 @@ _ELECTION = 1.5
 _CONNECT = 0.5
 #: The address that Debian and Ubuntu give to a machine's own name in /etc/hosts.
 DEBIAN_LOOPBACK = "127.0.1.1"
-# For each kind of refusal: a phrase in its error message, and the option that fixes it. The last entry matches any message.
+# The option that fixes each kind of refusal. `dial_failure` in `src/bindings/cluster/client/convert.rs` names the kinds.
 REFUSALS = {
-    "wrong cluster": ("different clusters", "--cluster NAME"),
-    "no credentials": (
-        "and else `secret`",
-        "--secret-file FILE  # or the --tls options, if the members have certificates",
-    ),
-    "wrong secret": ("secret", "--secret-file FILE  # or set COTERIE_SECRET or COTERIE_SECRET_FILE"),
-    "wrong version": ("protocol versions", "# with the release of the members"),
-    "certificate expired": ("has expired", ""),
-    "wrong certificate": ("", "--tls-certificate FILE --tls-key FILE --tls-authority FILE"),
+    "wrong cluster": "--cluster NAME",
+    "no credentials": "--secret-file FILE  # or the --tls options, if the members have certificates",
+    "wrong secret": "--secret-file FILE  # or set COTERIE_SECRET or COTERIE_SECRET_FILE",
+    "wrong version": "# with the release of the members",
+    "certificate expired": "",
+    "own certificate expired": "",
+    "wrong certificate": "--tls-certificate FILE --tls-key FILE --tls-authority FILE",
 }
 
 
@@ -274,16 +272,23 @@ def _ask(address: str, dialer: Dialer) -> MemberView | Silence:
         core = dialer.open_member(address)
         try:
             return view_of(core, dialer.timeout)
-        except AuthError as refusal:
-            why = str(refusal)
-            return Silence(next(fault for fault, (word, _) in REFUSALS.items() if word in why), why)
         except CoterieError as error:
-            silence = _explain(address, core.trouble() or str(error))
+            cause, why = core._dial_failure(address) or _failure_of_request(error)  # noqa: SLF001 - only members have it
+            if cause in REFUSALS:
+                return Silence(cause, why)
+            silence = _explain(address, cause, why)
             # Retry only if the port is open. With any other fault, the member is unlikely to answer in time.
             if silence.fault != "silent" or time.monotonic() > until:
                 return silence
         finally:
             core.close()
+
+
+def _failure_of_request(error: CoterieError) -> tuple[str, str]:
+    """Return the cause and the message for an error that no failed attempt to connect explains."""
+    if isinstance(error, AuthError):
+        return "wrong certificate", str(error)
+    return "timeout" if isinstance(error, UnavailableError | UnknownOutcomeError) else "other", str(error)
 
 
 def _read_store(facts: Facts, address: str, dialer: Dialer) -> None:
@@ -300,7 +305,7 @@ def _tls_paths(dialer: Dialer) -> list[str]:
     return [os.fsdecode(file) for file in dialer.tls or ()]
 
 
-def _explain(address: str, trouble: str) -> Silence:
+def _explain(address: str, cause: str, reason: str) -> Silence:
     """Return why a member does not answer. A plain connection shows whether its process or its machine is gone."""
     host, _, port = address.rpartition(":")
     is_closed = False
@@ -325,9 +330,8 @@ def _explain(address: str, trouble: str) -> Silence:
         return Silence("unreachable", f"its machine cannot be reached ({error.strerror or error})")
     if is_closed:
         return Silence("stopped", "its port is forwarded, but nothing listens behind it")
-    if "in time" in trouble:
+    if cause == "timeout":
         return Silence("silent", "its port is open, but its process hangs or is suspended")
-    reason = trouble.partition(f"({address}: ")[2].partition("); ")[0] or trouble
     return Silence("silent", f"something listens there, but {reason}")
 
 

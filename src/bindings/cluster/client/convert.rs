@@ -15,6 +15,7 @@ use coterie_core::store::{
     OperationOutcome, Put, PutLease, RangeQuery, StoreAnswer, StoreOperation, WorkOffer,
 };
 use coterie_net::client::HeldLock;
+use coterie_net::rpc::{DialCause, DialFailure};
 use pyo3::IntoPyObjectExt as _;
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
@@ -230,4 +231,20 @@ fn entries_of<'py>(py: Python<'py>, entries: &[KeyEntry]) -> PyResult<Bound<'py,
 /// Returns the fields of an entry, which `PyO3` converts to a tuple.
 fn entry(entry: &KeyEntry) -> (&[u8], &[u8], u64, u64, u64, LeaseId) {
     (&entry.key, &entry.value, entry.create_revision, entry.mod_revision, entry.version, entry.lease)
+}
+
+/// Returns the name of a failure's cause, and its message.
+pub(super) fn dial_failure(failure: DialFailure) -> (&'static str, String) {
+    let cause = match failure.cause {
+        DialCause::WrongCluster => "wrong cluster",
+        DialCause::NoCredentials => "no credentials",
+        DialCause::WrongSecret => "wrong secret",
+        DialCause::WrongVersion => "wrong version",
+        DialCause::OwnCertificateExpired => "own certificate expired",
+        DialCause::PeerCertificateExpired => "certificate expired",
+        DialCause::WrongCertificate => "wrong certificate",
+        DialCause::Timeout => "timeout",
+        DialCause::Other => "other",
+    };
+    (cause, failure.why)
 }

@@ -16,6 +16,7 @@ use super::identity::{ClusterCheck, IDENTITY_REQUEST_ID};
 use super::lifeline::Lifeline;
 use super::search::{MemberSearch, Wanted};
 use super::{NetworkTask, SLACK, sleep_until};
+use crate::client::compat::upgrade_reply;
 use crate::rpc::{self, Counters, FrameReader, OutgoingBytes, Priority, Sending};
 use crate::system::{locked, now};
 
@@ -219,7 +220,7 @@ impl NetworkTask {
                                     None => search.stop(),
                                 }
                             } else {
-                                stopping |= !self.answer(id, reply);
+                                stopping |= !self.answer(id, upgrade_reply(reply, agreement.version));
                             }
                         }
                     }

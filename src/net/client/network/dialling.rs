@@ -16,8 +16,8 @@ use super::choice::{Affiliation, Candidates};
 use super::connection::has_leader;
 use super::{Endpoints, NetworkTask, sleep_until};
 use crate::rpc::{
-    self, Agreement, ConnectionParty, HandshakeError, HandshakeRefusal, Hello, MarkedDescriptor, Protection,
-    Receiving, Sending,
+    self, Agreement, ConnectionParty, DialFailure, HandshakeError, HandshakeRefusal, Hello, MarkedDescriptor,
+    Protection, Receiving, Sending,
 };
 use crate::system::sockets::{RawSocket, raw_socket};
 use crate::system::{locked, now};
@@ -206,7 +206,7 @@ impl NetworkTask {
                 }
             };
             if silent.remove(&address) {
-                locked(&self.shared.trouble).unreached.insert(address, error.to_string());
+                locked(&self.shared.trouble).unreached.insert(address, DialFailure::from(&error));
                 round.errors.push(error);
             }
         }
@@ -218,7 +218,7 @@ impl NetworkTask {
             );
         }
         round.errors.extend((!silent.is_empty()).then_some(HandshakeError::TooSlow));
-        let late = silent.into_iter().map(|address| (address, HandshakeError::TooSlow.to_string()));
+        let late = silent.into_iter().map(|address| (address, DialFailure::from(&HandshakeError::TooSlow)));
         locked(&self.shared.trouble).unreached.extend(late);
         Some(round)
     }

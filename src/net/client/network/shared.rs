@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 use super::lifeline::TiedConnections;
 use super::requests::{AnswerListener, WaitingRequest};
 use crate::client::calls::ClientInner;
-use crate::rpc::Counters;
+use crate::rpc::{Counters, DialFailure};
 use crate::system::{locked, now};
 
 /// The longest that corking may delay a request, in case the caller is busy or blocked and cannot turn corking off.
@@ -40,7 +40,7 @@ pub(super) struct SharedConnection {
 pub(super) struct ConnectionTrouble {
     pub(super) is_connected: bool,
     /// For each address, why the last attempt to connect to it failed.
-    pub(super) unreached: BTreeMap<String, String>,
+    pub(super) unreached: BTreeMap<String, DialFailure>,
     /// Whether all addresses have failed since the last connection.
     pub(super) has_tried_all: bool,
     /// While no member answers, the time from which a slow network no longer explains that.
@@ -95,7 +95,9 @@ impl SharedConnection {
     /// Logs a warning for each address at which no member was reached, once per address.
     pub(super) fn log_unreached(&self) {
         let ConnectionTrouble { unreached, logged, .. } = &mut *locked(&self.trouble);
-        for (address, why) in unreached.iter().filter(|(address, _)| logged.insert((*address).clone())) {
+        for (address, DialFailure { why, .. }) in
+            unreached.iter().filter(|(address, _)| logged.insert((*address).clone()))
+        {
             tracing::warn!("no member could be reached at {address} yet: {why}");
         }
     }
@@ -121,8 +123,11 @@ impl ConnectionTrouble {
             return self.leaderless.clone();
         }
         self.unreached.first_key_value()?;
-        let each: Vec<String> =
-            self.unreached.iter().map(|(address, why)| format!("{address}: {why}")).collect();
+        let each: Vec<String> = self
+            .unreached
+            .iter()
+            .map(|(address, DialFailure { why, .. })| format!("{address}: {why}"))
+            .collect();
         Some(format!(
             "no member could be reached ({}); if none runs, start the members with `coterie member`, each with its usual directory and settings",
             each.join("; ")

@@ -86,7 +86,7 @@ impl Driver {
             Some(lease) => self.with_machine(|machine| machine.state().may_use_lease(caller, lease)),
             None => self.may_administer(caller),
         };
-        (!is_allowed).then(|| ReplicaError::Unauthorized(self.denial(caller, right, b"")))
+        (!is_allowed).then(|| ReplicaError::Denied(self.denial(caller, right, b"")))
     }
 
     pub(super) fn may_administer(&self, caller: &Caller) -> bool {
@@ -102,7 +102,7 @@ impl Driver {
             let explain = |right, key: &[u8]| self.denial(self.caller_of(asker), right, key);
             match &mut answer.reply {
                 CommandOutcome::Denied { right, key } => {
-                    return Err(ReplicaError::Unauthorized(explain(*right, key)));
+                    return Err(ReplicaError::Denied(explain(*right, key)));
                 }
                 CommandOutcome::Batch(failures) => {
                     for (_, failure) in failures {
@@ -129,7 +129,7 @@ impl Driver {
             _ if key.is_empty() => format!("{word} all keys: {grant} PREFIX`"),
             _ => format!("{word} {key:?}: {grant} PREFIX`"),
         };
-        // Clients recognize a denial by these words; see `is_denial` in `client/compat.rs`.
+        // Below format 9, clients recognize a denial by these words; see `is_denial` in `client/compat.rs`.
         let text = format!("{} may not {what}", caller.described());
         self.network.log.once(LogLevel::Warning, format!("refused a request, because {text}"));
         text

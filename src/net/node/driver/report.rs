@@ -104,7 +104,8 @@ impl Driver {
                 "silent_for": age(seen.heard.get(&id).copied().unwrap_or(seen.started)),
                 "format": version.map(|(version, _)| version),
                 "format_for": version.map(|(_, since)| age(since)),
-                "trouble": trouble,
+                "is_refused": trouble.as_ref().is_some_and(|it| it.is_refusal),
+                "trouble": trouble.map(|it| it.why),
             })
         };
         // Records carry monotonic timestamps, so their wall-clock times are computed from their ages.
@@ -115,6 +116,7 @@ impl Driver {
             let store = machine.state();
             (store.bytes(), store.limits().quota, store.semantics(), store.watches())
         });
+        let certificate_trouble = self.network.certificate_trouble();
         let fields = json!({
             "id": own.0,
             "name": config.name,
@@ -139,7 +141,8 @@ impl Driver {
             "quota_setting": config.quota,
             "read_lease": config.read_lease.map(|lease| lease.as_secs_f64()),
             "election_timeout": config.election_timeout.as_secs_f64(),
-            "certificate_trouble": self.network.certificate_trouble(),
+            "is_authority_unusable": certificate_trouble.as_ref().is_some_and(|it| it.is_of_authority),
+            "certificate_trouble": certificate_trouble.map(|it| it.to_string()),
             "secret_trouble": self.network.secret_trouble(),
             "peers": self.work.membership.each().filter(|id| *id != own).map(peer).collect::<Vec<_>>(),
             "refusal": self.network.refusal(),

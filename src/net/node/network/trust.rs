@@ -15,7 +15,9 @@ use tokio::time::sleep;
 
 use super::{AgreedConnection, MemberNetwork};
 use crate::node::log::LogLevel;
-use crate::rpc::{CertificateOwner, ConnectionParty, KnownMember, PresentedCertificate, Secret, Tls};
+use crate::rpc::{
+    CertificateOwner, ConnectionParty, CredentialError, KnownMember, PresentedCertificate, Secret, Tls,
+};
 
 /// A member's view of the members' certificates and of the roles.
 #[derive(Default)]
@@ -203,8 +205,8 @@ impl MemberNetwork {
         Some(error.to_string())
     }
 
-    /// Reloads the certificate files if they have changed. Returns an error message if they cannot be used.
-    pub(in crate::node) fn certificate_trouble(&self) -> Option<String> {
+    /// Reloads the certificate files if they have changed. Returns an error if they cannot be used.
+    pub(in crate::node) fn certificate_trouble(&self) -> Option<CredentialError> {
         let tls = self.tls.as_ref()?;
         let reloaded = tls.reload();
         match &reloaded {
@@ -214,6 +216,6 @@ impl MemberNetwork {
         }
         // A server-only certificate is no problem for a member that is alone, because it dials nobody.
         let dialling = tls.check_dialling().err().filter(|_| self.members.borrow().each().count() > 1);
-        reloaded.err().or(dialling).map(|error| error.to_string())
+        reloaded.err().or(dialling)
     }
 }

@@ -6,6 +6,7 @@ import contextlib
 import io
 import json
 import os
+import re
 import shutil
 import signal
 import socket
@@ -288,7 +289,9 @@ def test_the_doctor_names_the_clock_that_is_wrong(shared: Members) -> None:
     for seconds, word in ((90, "ahead"), (-90, "behind")):
         with shared.faulty("c", "clock", seconds):
             diagnosis = ask(shared)
-            eventually(lambda: f"is 90.0 s {word}" in (shared.directory / "c.log").read_text())  # noqa: B023 - called at once
+            # The skew is only as exact as the round trip by which it was measured.
+            warning = re.compile(rf"is (89|90)\.\d s {word}")
+            eventually(lambda: warning.search((shared.directory / "c.log").read_text()))  # noqa: B023 - called at once
         assert faults(diagnosis) == [("wrong clock", "c")]
         assert f" s {word}" in diagnosis["text"]
     # The times of a member's earlier records do not jump with its clock.
@@ -660,11 +663,26 @@ def test_the_doctor_names_certificates_that_expire_soon_or_are_not_accepted(tmp_
         words += options("ours", "client")
         Path(expiring[1]).write_text("half a key")
         assert first(run(words)) == ("certificate unusable", "n0")
+        assert "revocations" not in run(words)["findings"][0]["text"]
         certificates.issue(tmp_path / "ours", "member")
         assert faults(run(words)) == []
+        # The doctor needs a copy of the authority, so that only the members find theirs damaged.
+        authority = Path(expiring[2])
+        words[words.index("--tls-authority") + 1] = str(shutil.copy(authority, tmp_path))
+        authority.write_text("half an authority")
+        assert "revocations" in run(words)["findings"][0]["text"]
+        shutil.copy(tmp_path / authority.name, authority)
+        issue(tmp_path / "ours", "client", days=0)
+        time.sleep(1.1)
+        finding = run(words)["findings"][0]
+        assert finding["fault"] == "certificate expired"
+        assert "of this client" in finding["text"]
+        certificates.issue(tmp_path / "ours", "client")
         issue(tmp_path / "ours", "member", days=0)
         time.sleep(1.1)
-        assert first(run(words))[0] == "certificate expired"
+        finding = run(words)["findings"][0]
+        assert finding["fault"] == "certificate expired"
+        assert "of this client" not in finding["text"]
 
 
 def issue(directory: Path, name: str, *, days: int) -> tuple[str, str, str]:
