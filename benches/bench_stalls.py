@@ -2,7 +2,7 @@
 
     python benches/bench_stalls.py [--keys 1000000] [--only expire]
 
-Three members run in processes of their own. One client holds a lock, and puts another key again and again.
+Three members run in processes of their own. One client holds a lock with a short ttl, and puts another key again and again.
 
 Targets: while keys expire, no put takes longer than 50 ms. In both cases no lock is lost and no election starts.
 """
@@ -20,6 +20,7 @@ import coterie
 import coterie.aio
 
 PATIENCE = 120.0
+LOCK_TTL = 1.0
 STEPS = 125
 IN_FLIGHT = 8
 # A generous estimate of the keys that are written in a second.
@@ -44,7 +45,7 @@ async def fill(cluster: coterie.Cluster, keys: int, deadline: float | None) -> N
 def observe(name: str, cluster: coterie.Cluster, remove: Callable[[coterie.Client], object]) -> None:
     """Put a key again and again, from the call of `remove` until the keys are gone."""
     with cluster.connect(timeout=PATIENCE) as client, cluster.connect(timeout=PATIENCE) as other:
-        lock = client.lock("job")
+        lock = client.lock("job", ttl=LOCK_TTL)
         lock.acquire()
         term = client.status().term
         removing = threading.Thread(target=remove, args=(other,))

@@ -36,7 +36,7 @@ fn endpoints(addresses: impl IntoIterator<Item = String>) -> Endpoints {
     }
 }
 
-fn connect(group: &Group) -> (Client, Arc<ClientNetwork>) {
+pub(crate) fn connect(group: &Group) -> (Client, Arc<ClientNetwork>) {
     let network = ClientNetwork::start(endpoints(group.peers.values().cloned()), true).expect("a thread");
     let transport: Arc<dyn Transport> = network.clone();
     (Client::new(transport, ClientSettings::default()), network)
@@ -56,7 +56,7 @@ fn get(client: &Client, key: &str) -> Option<Bytes> {
     entries.first().map(|entry| entry.value.clone())
 }
 
-fn acquire(client: &Client, name: &str, queues: bool) -> Option<HeldLock> {
+pub(crate) fn acquire(client: &Client, name: &str, queues: bool) -> Option<HeldLock> {
     let acquire = AcquireOptions {
         purpose: coterie_core::store::QueuePurpose::Lock,
         name: name.to_owned().into(),

@@ -8,6 +8,7 @@ mod cuts;
 mod disk;
 mod group;
 mod life;
+mod load;
 mod processes;
 mod releases;
 mod strangers;

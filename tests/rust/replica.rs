@@ -17,7 +17,7 @@ use coterie_core::replica::{
     ReplicaMessage, ReplicaRequest, ReplicaSettings, ReplicaTimer, RequestToken, SessionId, SessionLimits,
     SessionStamp, SnapshotStore, StateMachine,
 };
-use coterie_core::store::Deferrable;
+use coterie_core::store::{Deferrable, LeaseChange, LeaseTerms};
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
@@ -760,6 +760,49 @@ fn a_follower_accepts_an_answer_about_a_lease_that_comes_after_its_retry() {
         assert_eq!(world.leader(), Some(A));
         assert_eq!(world.answer(asked), Some(&Err(ReplicaError::LeaseNotFound)));
     }
+}
+
+/// Returns three members that know lease 7, and whose applications then stall on a command for two seconds.
+fn stalled_with_a_lease() -> World {
+    let mut world = World::three();
+    let terms = Some(LeaseTerms { ttl: ms(60_000), home: 0, attachment: 1 });
+    for id in [A, B, C] {
+        let leases = vec![LeaseChange { lease: 7, terms }];
+        world.ask(id, ReplicaRequest::Noted { anew: false, leases, revision: 0 });
+        world.members.get_mut(&id).expect("a member").application_free = world.now + ms(2_000);
+    }
+    world.ask(A, ReplicaRequest::Command { session: None, command: "x".into(), deadline: Instant::NEVER });
+    world.run(ms(20));
+    world
+}
+
+const fn renewal(lease: u64) -> ReplicaRequest {
+    ReplicaRequest::Lease { lease, renew: true, deadline: Instant::NEVER }
+}
+
+#[test]
+fn only_the_renewal_of_a_known_lease_overtakes_a_slow_entry() {
+    let mut world = stalled_with_a_lease();
+    let known = [A, B].map(|id| world.ask(id, renewal(7)));
+    let unknown = world.ask(A, renewal(8));
+    world.run(ms(50));
+    for asked in known {
+        assert!(matches!(world.answer(asked), Some(Ok(MemberAnswer::Lease { .. }))));
+    }
+    assert_eq!(world.answer(unknown), None, "the slow entry may grant the lease");
+    world.run(ms(2_000));
+    assert_eq!(world.answer(unknown), Some(&Err(ReplicaError::LeaseNotFound)));
+}
+
+#[test]
+fn no_renewal_overtakes_an_entry_of_an_earlier_leader() {
+    let mut world = stalled_with_a_lease();
+    world.make_leader(B);
+    let asked = world.ask(B, renewal(7));
+    world.run(ms(500));
+    assert_eq!(world.answer(asked), None, "the slow entry may end the lease");
+    world.run(ms(2_000));
+    assert!(matches!(world.answer(asked), Some(Ok(MemberAnswer::Lease { .. }))));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Lease requests (renewals, and queries of the remaining time), from the client to the leader's answer.
 //!
 //! ```text
-//!   request ──► gathered ──► reads (still the leader? read index applied?) ──► answered
+//!   request ──► gathered ──► reads (still the leader? applied far enough?) ──► answered
 //!                 ▲  │
 //!                 │  └─► forwarded (to the leader)
 //!                 └────────┘ lost, refused, or the leader has changed

@@ -8,6 +8,8 @@
 //!   255 │ is trusted u8 │ milliseconds since 1970 u64 │ length u8 │ name │ command or query
 //! ```
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -41,6 +43,11 @@ pub struct Caller {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(super) struct UserId(pub(super) u64);
 
+/// A copy of the leases' owners, by which a member authorizes renewals while another thread has the store. It is `None`
+/// if roles are off.
+#[derive(Debug, Default)]
+pub struct LeaseOwners(Option<BTreeMap<LeaseId, UserId>>);
+
 /// The header that precedes a request and names its caller.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CallerHeader<'a> {
@@ -66,6 +73,10 @@ impl UserId {
     pub(super) fn of(name: &[u8]) -> Self {
         // The lowest bit is set so that the id is never 0, which means no user.
         Self(xxh3_64(name) | 1)
+    }
+
+    fn may_use_lease_of(self, owner: Self) -> bool {
+        owner == self || owner == Self::default()
     }
 }
 
@@ -100,6 +111,15 @@ impl Caller {
     }
 }
 
+impl LeaseOwners {
+    /// Returns whether the copy shows that a caller may use a lease. If not, [`Store::may_use_lease`] decides.
+    pub fn allows(&self, caller: &Caller, lease: LeaseId) -> bool {
+        let Some(owners) = &self.0 else { return true };
+        caller.is_trusted
+            || owners.get(&lease).is_some_and(|owner| caller.served().id.may_use_lease_of(*owner))
+    }
+}
+
 impl<'a> CallerHeader<'a> {
     /// Splits a request into its header and the rest. Returns `None` if there is no header.
     #[inline]
@@ -127,6 +147,12 @@ impl Store {
     /// Returns whether a caller may renew or end a lease.
     pub fn may_use_lease(&self, caller: &Caller, lease: LeaseId) -> bool {
         self.may_administer(caller) || self.check_lease(caller.served().id, lease).is_ok()
+    }
+
+    /// Returns a copy of the leases' owners.
+    pub fn lease_owners(&self) -> LeaseOwners {
+        let owners = || self.leases.iter().map(|(id, lease)| (*id, lease.owner)).collect();
+        LeaseOwners(self.has_roles().then(owners))
     }
 
     /// Returns a user's rights; `None` if the user is unrestricted.
@@ -241,7 +267,7 @@ impl Store {
     fn check_lease(&self, user: UserId, lease: LeaseId) -> Result<(), Denial> {
         // A lease that does not exist passes the check, so that its former holder is told that it has ended.
         let owner = self.leases.get(&lease).map_or(user, |lease| lease.owner);
-        require(owner == user || owner == UserId::default(), Right::Lease, &Bytes::new())
+        require(user.may_use_lease_of(owner), Right::Lease, &Bytes::new())
     }
 }
 

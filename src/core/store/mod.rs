@@ -97,7 +97,7 @@ pub use audit::{AuditHead, AuditLines, write_json_text};
 pub use backup::{
     BackupPages, RESTORED_BY, combine_backups, decode_backup, differential_backup, encode_backup,
 };
-pub use callers::{CALLER_BYTES_MAX, CALLERS_FROM, Caller};
+pub use callers::{CALLER_BYTES_MAX, CALLERS_FROM, Caller, LeaseOwners};
 pub use limits::StoreLimits;
 #[cfg(feature = "mutants")]
 pub use limits::StoreMutant;

@@ -684,7 +684,8 @@ impl Driver {
         let raft = self.replica().raft();
         // Lease reads are allowed only after an entry of the current term has been applied. By then, every
         // entry that was acknowledged in an earlier term has been applied too.
-        let lease = raft.readable_until().map(|until| (raft.term(), until.as_nanos()));
+        let until = raft.readable_until().filter(|_| !self.work.background.has_store());
+        let lease = until.map(|until| (raft.term(), until.as_nanos()));
         debug_assert!(lease.is_none_or(|(_, until)| until > 0) && self.work.now > Instant::ZERO);
         // The lease is stored in separate atomics, so that lease reads do not take the status lock.
         self.shared.lease.publish(lease, raft.commit());
@@ -705,6 +706,7 @@ impl Driver {
                 RaftRole::Follower => MemberPart::Learner,
             };
             status.syncs = self.work.syncs;
+            status.rounds += 1;
         });
     }
 }

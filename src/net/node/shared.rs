@@ -54,6 +54,8 @@ pub struct NodeStatus {
     pub revision: Revision,
     /// The number of syncs of the write-ahead log since the member was started.
     pub syncs: u64,
+    /// How often the member's thread has woken up to handle inputs or timers.
+    pub rounds: u64,
     /// The statistics of the network: connections, bytes and refusals.
     pub network: Statistics,
 }

@@ -143,14 +143,30 @@ impl Replica {
             Ok(RaftAnswer::Read(index)) if leads && index <= self.applied => {
                 self.decide_leases(renewals, out);
             }
-            // Until the read index is applied, a lease that was just granted would seem not to exist.
-            Ok(RaftAnswer::Read(index)) if leads => self.renewals.reads.wait_for(index, renewals),
+            Ok(RaftAnswer::Read(index)) if leads => {
+                let (early, others): (Vec<_>, Vec<_>) =
+                    renewals.into_iter().partition(|renewal| self.may_overtake_application(renewal));
+                self.decide_leases(early, out);
+                // Until the read index is applied, a lease that was just granted would seem not to exist.
+                if !others.is_empty() {
+                    self.renewals.reads.wait_for(index, others);
+                }
+            }
             // A lease request may always be repeated.
             _ => {
                 self.renewals.blocked = true;
                 self.renewals.gathered.extend(renewals);
             }
         }
+    }
+
+    /// Whether the leader may answer a request before the application has caught up, which one slow entry can delay
+    /// for longer than a lease lasts.
+    ///
+    /// A renewal promises only that the lease does not expire. This leader knows which expiries it has proposed itself,
+    /// and those of earlier leaders are applied once an entry of this term is.
+    fn may_overtake_application(&self, renewal: &Renewal) -> bool {
+        renewal.renew && renewal.due.is_some() && self.raft.term_at(self.applied) == Some(self.raft.term())
     }
 
     /// Answers lease requests, as the leader.

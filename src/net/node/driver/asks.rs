@@ -43,7 +43,7 @@ impl Driver {
         {
             self.work.abandoned.extend(locked(&connection.watches).remove(&watch));
         }
-        if self.must_await_store(&ask) {
+        if self.must_await_store(&asker, &ask) {
             return self.hold(HoldReason::Store, (asker, deadline, ask));
         }
         if self.must_await_roles(&asker, &ask) {

@@ -1,7 +1,8 @@
 //! Runs work that touches very many keys on another thread, so that the member keeps sending and answering heartbeats.
 //!
 //! Such a job has the store to itself, so it is as atomic as any other. Whatever needs the store waits in order: the
-//! replica's events here, and the requests of clients with [`HoldReason::Store`].
+//! replica's events here, and the requests of clients with [`HoldReason::Store`]. Lease renewals need no store, so
+//! locks outlast a job of any length.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, PoisonError, mpsc};
@@ -10,7 +11,7 @@ use std::thread::{Builder, JoinHandle};
 use coterie_core::base::time::Instant;
 use coterie_core::raft::RaftEvent;
 use coterie_core::replica::{Machine, ReplicaEvent};
-use coterie_core::store::Store;
+use coterie_core::store::{Caller, LeaseId, LeaseOwners, Store};
 
 use super::Driver;
 use super::callers::HoldReason;
@@ -26,6 +27,8 @@ type Job = Box<dyn FnOnce(&mut Machine<Store>) -> Completion + Send>;
 pub(super) struct BackgroundJob {
     running: Option<(JoinHandle<Completion>, Instant)>,
     events: VecDeque<ReplicaEvent>,
+    /// The owners of the leases when the running job began.
+    owners: LeaseOwners,
 }
 
 /// Tells the driver that a job has ended, also if it has panicked.
@@ -49,6 +52,11 @@ impl BackgroundJob {
         self.running.as_ref().map(|(_, began)| *began)
     }
 
+    /// Whether a job has the store, and a caller is known to be allowed to renew a lease.
+    pub(super) fn allows_renewal(&self, caller: &Caller, lease: LeaseId) -> bool {
+        self.has_store() && self.owners.allows(caller, lease)
+    }
+
     /// Keeps an event until the job has ended, or returns it if it can be handled now.
     #[inline]
     pub(super) fn defer(&mut self, event: ReplicaEvent) -> Option<ReplicaEvent> {
@@ -64,6 +72,7 @@ impl BackgroundJob {
     /// Waits for the running job, and passes its panic on.
     pub(super) fn join(&mut self) -> Option<Completion> {
         let (thread, _) = self.running.take()?;
+        self.owners = LeaseOwners::default();
         Some(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     }
 }
@@ -87,6 +96,10 @@ impl Driver {
             job(&mut end.0.machine.write().unwrap_or_else(PoisonError::into_inner))
         };
         if let Ok(thread) = Builder::new().name("coterie-store".to_owned()).spawn(run) {
+            self.work.background.owners = self.with_machine(|machine| machine.state().lease_owners());
+            // A read under the leader's lease would block until the job has ended. A client in this process makes such
+            // a read on this thread, when its renewal is answered.
+            self.shared.lease.publish(None, 0);
             let _ = sender.send(job);
             self.work.background.running = Some((thread, self.work.now));
         } else {

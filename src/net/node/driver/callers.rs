@@ -83,6 +83,7 @@ impl Driver {
         let caller = Some(self.caller_of(asker)).filter(|caller| !caller.is_trusted)?;
         let (right, lease) = needed_right(ask)?;
         let is_allowed = match lease {
+            Some(lease) if self.work.background.allows_renewal(caller, lease) => true,
             Some(lease) => self.with_machine(|machine| machine.state().may_use_lease(caller, lease)),
             None => self.may_administer(caller),
         };
@@ -225,12 +226,21 @@ impl Driver {
         }
     }
 
-    /// Returns whether a request must wait for the job that has the store. Clients still learn that the member is alive.
+    /// Returns whether a request must wait for the job that has the store. Clients still learn that the member is alive,
+    /// and renew their leases.
     #[inline]
-    pub(super) fn must_await_store(&self, ask: &MemberRequest) -> bool {
+    pub(super) fn must_await_store(&self, asker: &RequestSource, ask: &MemberRequest) -> bool {
         let held = &self.work.held[HoldReason::Store as usize];
-        (self.work.background.has_store() || !held.requests.is_empty())
-            && !matches!(ask, MemberRequest::Members | MemberRequest::Status)
+        let job = &self.work.background;
+        match *ask {
+            MemberRequest::Members | MemberRequest::Status => false,
+            MemberRequest::Lease { lease, renew: true }
+                if job.allows_renewal(self.caller_of(asker), lease) =>
+            {
+                false
+            }
+            _ => job.has_store() || !held.requests.is_empty(),
+        }
     }
 
     /// Holds a request until [`Driver::release`] retries it, or refuses it if too many are held.

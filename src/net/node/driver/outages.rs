@@ -30,7 +30,7 @@ impl Driver {
         // The first election timeout of each pause counts as usual. So leases expire even if all rounds are slow.
         let now = self.work.now;
         let pause = self.work.outages.last_round.map_or(Duration::ZERO, |at| now.since(at));
-        // No lease can be renewed while a job has the store, so such a job is one long pause.
+        // A leader that was elected during a job confirms no renewal until the job has ended, so a job is one long pause.
         let job = self.work.background.began().map_or(Duration::ZERO, |at| now.since(at));
         let stalled = pause.max(job).saturating_sub(self.config.election_timeout).min(pause);
         if !stalled.is_zero() {
