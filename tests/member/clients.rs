@@ -20,7 +20,7 @@ use crate::group::{Group, TIMEOUT, eventually, free_addresses};
 /// The address of the member to which a holder in a child process connects.
 const HOLDER: &str = "COTERIE_TEST_HOLDER";
 
-fn wait<T: Send + 'static>(call: impl FnOnce(Box<dyn FnOnce(T) + Send>)) -> T {
+pub(crate) fn wait<T: Send + 'static>(call: impl FnOnce(Box<dyn FnOnce(T) + Send>)) -> T {
     let (sender, receiver) = crossbeam_channel::unbounded();
     call(Box::new(move |value| drop(sender.send(value))));
     receiver.recv_timeout(TIMEOUT * 2).expect("an answer in time")
@@ -37,7 +37,11 @@ fn endpoints(addresses: impl IntoIterator<Item = String>) -> Endpoints {
 }
 
 pub(crate) fn connect(group: &Group) -> (Client, Arc<ClientNetwork>) {
-    let network = ClientNetwork::start(endpoints(group.peers.values().cloned()), true).expect("a thread");
+    connect_to(group.peers.values().cloned())
+}
+
+pub(crate) fn connect_to(addresses: impl IntoIterator<Item = String>) -> (Client, Arc<ClientNetwork>) {
+    let network = ClientNetwork::start(endpoints(addresses), true).expect("a thread");
     let transport: Arc<dyn Transport> = network.clone();
     (Client::new(transport, ClientSettings::default()), network)
 }
@@ -47,7 +51,7 @@ fn put(client: &Client, key: &str, value: &str) -> Result<StoreAnswer, ClientFai
     wait(|done| client.command(&put, TIMEOUT, done))
 }
 
-fn get(client: &Client, key: &str) -> Option<Bytes> {
+pub(crate) fn get(client: &Client, key: &str) -> Option<Bytes> {
     let query = StoreQuery::Range(RangeQuery::one(key.to_owned().into()));
     let answer = wait(|done| client.query(&query, TIMEOUT, done)).expect("read");
     let CommandOutcome::Done(OperationOutcome::Range { entries, .. }) = answer.reply else {

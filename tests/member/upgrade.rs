@@ -2,11 +2,16 @@
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::time::Duration;
 
 use coterie_core::base::wire::VERSION;
+use coterie_core::state::DEADLINES_FROM;
+use coterie_core::store::Put;
+use coterie_net::client::{self, HeldLock};
 
 use crate::client::{Client, RetryingClient};
-use crate::group::{eventually, put_command};
+use crate::clients::{acquire, connect_to, get, wait};
+use crate::group::{TIMEOUT, eventually, put_command};
 use crate::processes::{Processes, read};
 
 /// Clients write numbers, each to its own keys, while `disturb` disrupts the cluster. Afterwards, all
@@ -44,6 +49,35 @@ pub(crate) fn writes_are_kept(client: impl Fn() -> RetryingClient + Sync, distur
     });
 }
 
+/// A client that holds a lock and has expiring keys throughout an upgrade.
+struct Holder {
+    client: client::Client,
+    lock: HeldLock,
+}
+
+impl Holder {
+    fn start(addresses: Vec<String>) -> Self {
+        let (client, _) = connect_to(addresses);
+        let lock = acquire(&client, "job", false).expect("a free lock");
+        let holder = Self { client, lock };
+        holder.put("lasting", Duration::from_secs(3600));
+        holder
+    }
+
+    fn put(&self, key: &'static str, ttl: Duration) {
+        let put = Put::new(key.into(), "value".into());
+        wait(|done| self.client.put_expiring(put, ttl, TIMEOUT, done)).expect("written");
+    }
+
+    /// Checks that only the key "brief" ends.
+    fn check(&self) {
+        eventually("expiry", || get(&self.client, "brief").is_none().then_some(()));
+        assert!(get(&self.client, "lasting").is_some());
+        assert!(acquire(&self.client, "job", false).is_none());
+        assert!(!self.lock.lost().is_lost());
+    }
+}
+
 /// `make test-upgrade` sets `COTERIE_BUILD_BEFORE` to the test binary of the previous build, which can run
 /// members.
 #[test]
@@ -68,7 +102,13 @@ fn members_of_the_previous_build_and_of_this_one_form_a_cluster() {
             }
         };
         wait(100);
+        // Earlier formats keep no deadlines.
+        let format = Client::connect(&group.peers["a"]).expect("a member").version;
+        let holder = (format >= DEADLINES_FROM).then(|| Holder::start(addresses.clone()));
         for name in ["a", "b", "c"] {
+            if let Some(holder) = &holder {
+                holder.put("brief", Duration::from_secs(2));
+            }
             group.kill(name);
             group.builds.remove(name);
             group.start_one(name);
@@ -83,6 +123,9 @@ fn members_of_the_previous_build_and_of_this_one_form_a_cluster() {
                 wait(100);
             }
             assert!(group.ended().is_empty(), "{:?} could not go on", group.ended());
+            if let Some(holder) = &holder {
+                holder.check();
+            }
         }
     });
 }
