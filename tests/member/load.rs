@@ -67,6 +67,18 @@ fn only_its_owner_renews_a_lease_during_a_large_deletion() {
 }
 
 #[test]
+#[ignore = "slow"]
+fn a_read_under_the_leaders_lease_does_not_block_during_a_large_deletion() {
+    let group = Group::start_with(3, |config| config.read_lease = Some(Duration::from_millis(200)));
+    let member = &group.members[&group.leader()];
+    let has_lease = || member.lease_read(|_| ());
+    eventually("a lease", has_lease);
+    begin_large_deletion(member);
+    assert_eq!(has_lease(), None);
+    eventually("a lease after the deletion", has_lease);
+}
+
+#[test]
 fn a_member_without_a_majority_stays_nearly_idle() {
     const CLIENTS: u64 = 20;
     let mut group = Group::start(3);
