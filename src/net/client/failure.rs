@@ -11,8 +11,13 @@ pub enum ClientFailure {
     #[error("{0}")]
     Unavailable(String),
     /// The wait for a lock is over, and no member has said whether the lock is held.
-    #[error("{0}")]
-    Unanswered(String),
+    #[error("{why}")]
+    Unanswered {
+        /// Why no answer came.
+        why: String,
+        /// Whether the client had found the cluster unavailable by the end of the caller's own wait.
+        was_unavailable: bool,
+    },
     /// The request may have taken effect, or may still do so.
     #[error("the outcome is unknown: no answer came in time, and the request may have taken effect")]
     Unknown,
@@ -86,7 +91,7 @@ impl From<ReplicaError> for ClientFailure {
             ReplicaError::Malformed => Self::Unsupported,
             ReplicaError::Refused(why) => Self::Rejected(why.to_string()),
             ReplicaError::Stopped(why) => Self::Stopped(why.into_owned()),
-            ReplicaError::Unauthorized(why) => Self::Auth(why),
+            ReplicaError::Unauthorized(why) | ReplicaError::Denied(why) => Self::Auth(why),
             // Commands in a session are retried after these errors, so reaching this arm means that no attempts are
             // left.
             ReplicaError::SessionExpired | ReplicaError::Unknown => Self::Unknown,

@@ -83,10 +83,11 @@ impl Driver {
         let caller = Some(self.caller_of(asker)).filter(|caller| !caller.is_trusted)?;
         let (right, lease) = needed_right(ask)?;
         let is_allowed = match lease {
+            Some(lease) if self.work.background.allows_renewal(caller, lease) => true,
             Some(lease) => self.with_machine(|machine| machine.state().may_use_lease(caller, lease)),
             None => self.may_administer(caller),
         };
-        (!is_allowed).then(|| ReplicaError::Unauthorized(self.denial(caller, right, b"")))
+        (!is_allowed).then(|| ReplicaError::Denied(self.denial(caller, right, b"")))
     }
 
     pub(super) fn may_administer(&self, caller: &Caller) -> bool {
@@ -102,7 +103,7 @@ impl Driver {
             let explain = |right, key: &[u8]| self.denial(self.caller_of(asker), right, key);
             match &mut answer.reply {
                 CommandOutcome::Denied { right, key } => {
-                    return Err(ReplicaError::Unauthorized(explain(*right, key)));
+                    return Err(ReplicaError::Denied(explain(*right, key)));
                 }
                 CommandOutcome::Batch(failures) => {
                     for (_, failure) in failures {
@@ -129,7 +130,7 @@ impl Driver {
             _ if key.is_empty() => format!("{word} all keys: {grant} PREFIX`"),
             _ => format!("{word} {key:?}: {grant} PREFIX`"),
         };
-        // Clients recognize a denial by these words; see `is_denial` in `client/compat.rs`.
+        // Below format 9, clients recognize a denial by these words; see `is_denial` in `client/compat.rs`.
         let text = format!("{} may not {what}", caller.described());
         self.network.log.once(LogLevel::Warning, format!("refused a request, because {text}"));
         text
@@ -225,12 +226,21 @@ impl Driver {
         }
     }
 
-    /// Returns whether a request must wait for the job that has the store. Clients still learn that the member is alive.
+    /// Returns whether a request must wait for the job that has the store. Clients still learn that the member is alive,
+    /// and renew their leases.
     #[inline]
-    pub(super) fn must_await_store(&self, ask: &MemberRequest) -> bool {
+    pub(super) fn must_await_store(&self, asker: &RequestSource, ask: &MemberRequest) -> bool {
         let held = &self.work.held[HoldReason::Store as usize];
-        (self.work.background.has_store() || !held.requests.is_empty())
-            && !matches!(ask, MemberRequest::Members | MemberRequest::Status)
+        let job = &self.work.background;
+        match *ask {
+            MemberRequest::Members | MemberRequest::Status => false,
+            MemberRequest::Lease { lease, renew: true }
+                if job.allows_renewal(self.caller_of(asker), lease) =>
+            {
+                false
+            }
+            _ => job.has_store() || !held.requests.is_empty(),
+        }
     }
 
     /// Holds a request until [`Driver::release`] retries it, or refuses it if too many are held.
