@@ -195,3 +195,14 @@ def run_example(directory, **variables):
 
 def test_the_example_runs_on_sqlite(tmp_path):
     run_example(tmp_path)
+
+
+def test_uvloop_is_refused():
+    uvloop = pytest.importorskip("uvloop")
+
+    async def write():
+        async with coterie.aio.connect("memory:") as client:
+            await client.kv.put("color", "red")
+
+    with pytest.raises(coterie.ConfigError, match="uvloop cannot wait in simulated time"):
+        running(lambda: uvloop.run(write()))()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Iterable
-from typing import NamedTuple, TypedDict
+from typing import NamedTuple, NotRequired, TypedDict
 
 from coterie._cluster.client.cores import Core
 from coterie._cluster.client.rules import NO_RECORDS
@@ -41,6 +41,7 @@ class PeerReport(TypedDict):
     format: int | None
     format_for: float
     trouble: str | None
+    is_refused: NotRequired[bool]
 
 
 class Report(TypedDict, total=False):
@@ -71,6 +72,7 @@ class Report(TypedDict, total=False):
     read_lease: float | None
     election_timeout: float
     certificate_trouble: str | None
+    is_authority_unusable: bool
     secret_trouble: str | None
     peers: list[PeerReport]
     refusal: str | None

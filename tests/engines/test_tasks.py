@@ -1,0 +1,31 @@
+"""Workers that take and finish jobs in batches also run on stores that lack some of those requests."""
+
+import contextlib
+
+import pytest
+
+import coterie
+from coterie.tasks import Tasks
+
+
+@pytest.fixture(params=["etcd", 5, 6, 8])
+def client(request, tmp_path):
+    """A client of etcd, or of a member with an earlier format."""
+    with contextlib.ExitStack() as stack:
+        if request.param == "etcd":
+            url = request.getfixturevalue("servers")("etcd").url
+        else:
+            member = coterie.Member(
+                "a", listen="127.0.0.1:0", data_dir=tmp_path, format_version=request.param
+            )
+            url = stack.enter_context(member).url
+        yield stack.enter_context(coterie.connect(url, timeout=30))
+
+
+def test_jobs_share_a_process(client):
+    tasks = Tasks("shared", client, tries=2, retry_delays=[0])
+    invert = tasks.task(lambda number: 1 / number, name="invert")
+    jobs = [invert.enqueue(number) for number in range(40)]
+    tasks.work(concurrency=8, processes=1, burst=True)
+    assert [job.result(timeout=0) for job in jobs[1:]] == [1 / number for number in range(1, 40)]
+    assert ([failure.tries for failure in tasks.failures()], tasks.queue.qsize()) == ([2], 0)
