@@ -1,8 +1,9 @@
-"""Workers that take and finish jobs in batches also run on stores that lack some of those requests."""
+"""Workers run on stores that lack some requests of a batch, and report to Sentry."""
 
 import contextlib
 
 import pytest
+from shops import shop_fixture  # noqa: F401 - a fixture
 
 import coterie
 from coterie.tasks import Tasks
@@ -29,3 +30,36 @@ def test_jobs_share_a_process(client):
     tasks.work(concurrency=8, processes=1, burst=True)
     assert [job.result(timeout=0) for job in jobs[1:]] == [1 / number for number in range(1, 40)]
     assert ([failure.tries for failure in tasks.failures()], tasks.queue.qsize()) == ([2], 0)
+
+
+@pytest.mark.parametrize("reporter", ["worker", "log", "hook"])
+def test_sentry_gets_each_failure_once(shop, reporter):
+    shop.write(f"""
+        import json, logging, sentry_sdk
+        from sentry_sdk.integrations.logging import LoggingIntegration
+
+        class ToNotes(sentry_sdk.transport.Transport):
+            def capture_envelope(self, envelope):
+                if event := envelope.get_event():
+                    [error] = event["exception"]["values"]
+                    note(error["type"], error["stacktrace"]["frames"][-1]["function"], event.get("tags", {{}}).get("task"))
+
+        reads_log = {reporter == "log"}
+        sentry_sdk.init(transport=ToNotes(), integrations=[LoggingIntegration(event_level=logging.ERROR)] * reads_log)
+
+        @tasks.task(tries=1)
+        def divide():
+            return 1 / 0
+
+        @tasks.around_job
+        def report():
+            try:
+                yield
+            except Exception:
+                if {reporter == "hook"}:
+                    sentry_sdk.capture_exception(tags={{"task": "hook"}})
+                raise
+    """)
+    shop.enqueue("divide")
+    shop.burst()
+    assert shop.read() == f"ZeroDivisionError divide {'hook' if reporter == 'hook' else 'divide'}\n"

@@ -164,10 +164,11 @@ def test_clear_spares_other_caches_keys_locks_and_jobs(url, cache, client):
     assert (client.kv["key"], job.status()) == (b"mine", "waiting")
 
 
-def test_a_value_that_cannot_be_stored_removes_the_old_one(cache):
+def test_a_value_that_cannot_be_stored_removes_the_old_one(cache, caplog):
     cache.set_many(dict.fromkeys("abcde", "old"))
-    with pytest.raises(coterie.QuotaError, match="the limit is 1,500,000"):
-        cache.set("a", bytes(1_500_000))
+    cache.set("a", bytes(1_500_000))
+    assert len(cache.get_or_set("a", lambda: bytes(1_500_000))) == 1_500_000
+    assert caplog.text.count("the limit is 1,500,000") == 2
     assert cache.set_many({"b": bytes(1_500_000), "c": bytes(1_499_000)}) == ["b"]
     with pytest.raises(TypeError, match="pickle"):
         cache.set("d", threading.Lock())
@@ -213,7 +214,7 @@ def test_a_full_store_refuses_writes_and_keeps_no_old_value(member):
     cache = Cache(member.url, {})
     cache.set_many({"a": "old", "b": "old"})
     with pytest.raises(coterie.QuotaError, match="the limit is 15,625"):
-        cache.set("c", bytes(QUOTA // 128))
+        cache.add("c", bytes(QUOTA // 128))
     fill_store(member.kv)
     with pytest.raises(coterie.QuotaError):
         cache.set("a", "new")

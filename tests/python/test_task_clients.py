@@ -32,6 +32,19 @@ SETTINGS = """
 TASKS = {"default": {"BACKEND": "coterie.tasks.DjangoBackend", "OPTIONS": {"url": "local:jobs"}}}
 CACHES = {"default": {"BACKEND": "coterie.django.Cache", "LOCATION": "local:cache"}}
 """
+DATABASES = 'DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "shop.db"}}'
+ROLLBACKS = """
+from django.db import transaction
+from django.tasks import task
+
+@task
+def count_down(number):
+    print(number)
+    with transaction.atomic():
+        if number:
+            count_down.enqueue(number - 1)
+        transaction.set_rollback(True)
+"""
 SITE = """
 from django.core.cache import cache
 from django.tasks import task
@@ -86,3 +99,15 @@ def test_a_producer_and_a_worker_go_on_with_a_new_cluster(shop, monkeypatch, opt
             with coterie.Member("a", listen=address, data_dir=shop.directory / f"data-{number}"):
                 assert task.enqueue(-number).result(timeout=TIMEOUT) == number
     assert "restored or replaced" in shop.read("log")
+
+
+@pytest.mark.requires(package="django")
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="Django 6 needs Python 3.12")
+def test_the_end_of_a_program_or_a_job_releases_the_jobs_of_its_rollback(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "settings")
+    (tmp_path / "settings.py").write_text(SETTINGS + DATABASES)
+    (tmp_path / "shop.py").write_text(ROLLBACKS)
+    output_of("-c", "import shop; shop.count_down.call(2)")
+    assert output_of("-m", "coterie", "worker", "settings", "--burst", "--concurrency=1") == "1\n0\n"
+    assert (tmp_path / "jobs/.gitignore").read_text() == "*\n"

@@ -287,3 +287,48 @@ def test_each_job_has_database_connections_of_its_own(shop):
     jobs = [shop.enqueue(name) for name in ("query", "query_later") * 2]
     shop.burst(*shared(4))
     assert len({job.result(timeout=0) for job in jobs}) == 4
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seconds", [1.4, 600])
+def test_a_coroutine_that_blocks_the_loop_costs_its_neighbors_no_try(shop, seconds):
+    shop.write(f"""
+        arrived = []
+
+        @tasks.task(tries=1, time_limit=2 if {seconds} > 2 else 60)
+        async def block():
+            while len(arrived) < 3:
+                await asyncio.sleep(0.01)
+            time.sleep({seconds})
+
+        @tasks.task(tries=1, time_limit=1.3)
+        async def neighbor():
+            arrived.append(1)
+            for _ in range(10):
+                await asyncio.sleep(0.02)
+            return current_job().try_number
+    """)
+    shop.enqueue("block")
+    jobs = [shop.enqueue("neighbor") for _ in range(3)]
+    shop.burst(*shared(4))
+    assert [job.result(timeout=0) for job in jobs] == [1, 1, 1]
+    assert len(shop.tasks.failures()) == (seconds == 600)
+
+
+@pytest.mark.slow
+def test_after_a_time_limit_the_neighbors_start_again_together(shop):
+    shop.write("""
+        import threading
+        barrier = threading.Barrier(2)
+        tasks.task(lambda: pathlib.Path(f"doomed-{os.getpid()}").touch() or time.sleep(600), name="hang", tries=1, time_limit=0.2)
+
+        @tasks.task(tries=1, time_limit=30)
+        def meet():
+            while [*pathlib.Path().glob("doomed-*")] in ([], [pathlib.Path(f"doomed-{os.getpid()}")]):
+                time.sleep(0.01)
+            return barrier.wait()
+    """)
+    jobs = [shop.enqueue("meet") for _ in range(2)]
+    shop.enqueue("hang")
+    shop.burst(*shared(3))
+    assert {job.result(timeout=0) for job in jobs} == {0, 1}

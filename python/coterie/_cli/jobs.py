@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 from typing import Any
 
-from coterie._cli._shared import Parser, counted
+from coterie._cli._shared import Parser, complain, counted
 from coterie._cli.keys import escaped
 from coterie._cli.worker import add_module, open_stores
 from coterie._cluster.connect.jobs import JobStore
@@ -39,7 +39,9 @@ def declare_jobs(command: Parser) -> None:
         default="failed",
         help="only the jobs in this state (default failed)",
     )
-    command.add_argument("--task", metavar="NAME", help="only the jobs of this task")
+    command.add_argument(
+        "--task", metavar="NAME", help="only the jobs of this task; in Django, its dotted path"
+    )
     actions = command.add_mutually_exclusive_group()
     actions.add_argument("--retry", nargs="*", metavar="ID", help="enqueue failed jobs again")
     actions.add_argument("--discard", nargs="*", metavar="ID", help="delete failed or waiting jobs")
@@ -72,12 +74,17 @@ def _check(args: argparse.Namespace, ids: list[str] | None) -> None:
 
 
 def _select(stores: Iterable[JobStore], args: argparse.Namespace) -> Iterator[tuple[JobStore, _Row]]:
+    names = set()
     for store in stores:
         if args.status == "failed":
             rows = [failure._asdict() for failure in failures_of(store)]
         else:
             rows = _read_live_jobs(store, args.status)
         yield from ((store, row) for row in rows if args.task in (None, row["task"]))
+        names |= {row["task"] for row in rows}
+    if names and args.task not in (None, *names):
+        others = escaped(", ".join(sorted(names)).encode(errors="replace"))
+        complain(args, f"no {args.status} job has the task {args.task!r}; the others are those of {others}")
 
 
 def _read_live_jobs(store: JobStore, status: str) -> list[_Row]:

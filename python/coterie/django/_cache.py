@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import contextlib
+from collections.abc import Iterable, Iterator, Mapping
 from math import inf
 from typing import Any
 from urllib.parse import quote
@@ -18,12 +19,13 @@ from coterie._cluster.connect.following import shared_client
 from coterie._cluster.connect.jobs import test_client
 from coterie._cluster.connect.synchronous import Client
 from coterie.django._entries import Entries
-from coterie.django._space import Space
+from coterie.django._space import EntryTooLargeError, Space, log
 from coterie.exceptions import ConfigError
 
 _DEFAULT_OPTIONS = {"name": "default", "budget": "64 MiB"}
 # Longer timeouts, in seconds, mean never. The store's limit is about 95 years.
 _TIMEOUT_MAX = 2e9
+_MISSING = object()
 
 # Django creates a backend for each thread or task. They share a space for each cache.
 _spaces = PerProcess(dict[tuple[str, str, int | str], Space])
@@ -89,8 +91,20 @@ class Cache(BaseCache):  # type: ignore[misc]
     def set(
         self, key: str, value: object, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> None:
-        """Set a key. Without room, delete its old value and raise `QuotaError`."""
-        self._entries().set(self._key(key, version), value, self._ttl(timeout))
+        """Set a key. Without room, delete its old value and raise `QuotaError`; for a value that is too large, warn."""
+        with _skipping_large_value(key):
+            self._entries().set(self._key(key, version), value, self._ttl(timeout))
+
+    def get_or_set(
+        self, key: str, default: object, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> Any:
+        """Return the value of a key. If there is none, store and return `default`, or what it returns."""
+        if (value := self.get(key, _MISSING, version)) is not _MISSING:
+            return value
+        value = default() if callable(default) else default
+        with _skipping_large_value(key):
+            self.add(key, value, timeout, version)
+        return self.get(key, value, version)  # another caller may have been faster
 
     def set_many(
         self, data: Mapping[str, object], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -171,6 +185,15 @@ class Cache(BaseCache):  # type: ignore[misc]
 
     def __repr__(self) -> str:
         return f"<Cache {self._name!r} with the key prefix {self.key_prefix!r}>"
+
+
+@contextlib.contextmanager
+def _skipping_large_value(key: str) -> Iterator[None]:
+    """Leave a value uncached, as memcached does, so that a large page is still served."""
+    try:
+        yield
+    except EntryTooLargeError as error:
+        log.warning("%r is not cached: %s", key, error)
 
 
 def _client_for(location: str) -> Client:

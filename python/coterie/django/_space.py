@@ -28,6 +28,10 @@ _MEASURE_SHARE = 1 / 64
 _PAGE = 512
 
 
+class EntryTooLargeError(QuotaError):
+    """A value would not fit even into an empty cache."""
+
+
 class Space:
     """The room for the keys with one prefix, as one process knows it. The process's threads share it."""
 
@@ -47,7 +51,7 @@ class Space:
     def reserve(self, context: Context, size: int) -> None:
         """Make room for a write, or raise `QuotaError`. An overwrite counts too, because the old version stays."""
         if size > (limit := self.write_limit(context)):
-            raise QuotaError(
+            raise EntryTooLargeError(
                 f"the cache entry has {size:,} bytes, and the limit is {limit:,.0f}: cache a smaller value"
             )
         self._written += size

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import logging
 import threading
 from queue import Empty, SimpleQueue
@@ -45,6 +46,8 @@ class Dispatcher:
         # The lasting and the ended tries, in the order of the events. None ends each of the two threads.
         self._writes: SimpleQueue[tuple[list[Try], list[Ending]] | None] = SimpleQueue()
         self._victims: SimpleQueue[Try | None] = SimpleQueue()
+        # The latest jobs that went back to the queue because of another job's time limit.
+        self._requeued = collections.deque[str](maxlen=4 * slots)
         self._error: BaseException | None = None
         self._threads = [
             threading.Thread(target=self._write, name="coterie-results"),
@@ -106,14 +109,20 @@ class Dispatcher:
             self._used -= len(endings)
             self._changed.notify()
 
-    def note_victims(self, tries: list[Try], cause: str) -> None:
-        """Try jobs again, one at a time, because any of them may have killed their process."""
+    def note_victims(self, tries: list[Try], cause: str, *, may_be_guilty: bool) -> None:
+        """Try jobs again: alone if any of them may have killed their process, and otherwise through the queue."""
         if not self._stopping.is_set():
+            how = " alone" if may_be_guilty else ""
             _log.warning(
-                "%s; each of its %d jobs starts again alone, without using up a try", cause, len(tries)
+                "%s; each of its %d jobs starts again%s, without using up a try", cause, len(tries), how
             )
         for current in tries:
-            self._victims.put(current)
+            # A long job among many that hang would never end, if it went back to the queue each time.
+            if may_be_guilty or current.attempt.job in self._requeued:
+                self._victims.put(current)
+            else:
+                self._requeued.append(current.attempt.job)
+                self.note_ends([(current, Outcome("postponed"))])
 
     def _count_free(self) -> int:
         return min(self._slots - self._used, 2 * self._slots - self._held)
@@ -141,6 +150,7 @@ class Dispatcher:
             outcome = Outcome("postponed")
             try:
                 if not self._stopping.is_set():
+                    victim.restart()
                     outcome = self._isolation.run(victim)
             except BaseException as error:  # noqa: BLE001 - the thread that takes jobs raises it
                 self._error = self._error or error

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import unittest
+from collections.abc import Sequence
+from math import inf
 from typing import Any
 
 from django.test.runner import DiscoverRunner, ParallelTestSuite, RemoteTestResult, RemoteTestRunner
@@ -10,6 +12,8 @@ from django.test.runner import DiscoverRunner, ParallelTestSuite, RemoteTestResu
 from coterie._cluster.connect.jobs import test_client
 from coterie._cluster.connect.synchronous import Client, connect
 
+# A key, its value and its time to live.
+_Key = tuple[bytes, bytes, float]
 # The client that this module has given to the tasks.
 _current: list[Client] = []
 
@@ -21,16 +25,36 @@ def _drop_client() -> None:
         client.close()
 
 
-def _replace_client() -> None:
-    """Give all tasks a new, empty store."""
+def _replace_client(keys: Sequence[_Key] = ()) -> None:
+    """Give all tasks a new store with these keys."""
     _drop_client()
-    _current.append(connect("memory:", timeout=60))
-    test_client.append(_current[0])
+    client = connect("memory:", timeout=60)
+    for key, value, ttl in keys:
+        client.kv.put(key, value, ttl=ttl)
+    _current.append(client)
+    test_client.append(client)
+
+
+def _read_keys() -> list[_Key]:
+    """Return the keys of the present store, in the order of their creation. Those of leases end with their client."""
+    kv = _current[0].kv
+    entries = sorted(kv.range(), key=lambda entry: entry.create_revision)
+    ttls = [kv.ttl(entry.key) if entry.lease else inf for entry in entries]
+    pairs = zip(entries, ttls, strict=True)
+    return [(entry.key, entry.value, ttl) for entry, ttl in pairs if ttl and (ttl < inf or not entry.lease)]
 
 
 class _IsolatingResult(unittest.TestResult):
+    """Begins each test with the keys that the set-up of its class has left."""
+
+    _test_class: type | None = None
+    _class_keys: Sequence[_Key] = ()
+
     def startTest(self, test: unittest.TestCase) -> None:  # noqa: N802 - as in unittest
-        _replace_client()
+        if type(test) is not self._test_class:
+            self._test_class = type(test)
+            self._class_keys = _read_keys()
+        _replace_client(self._class_keys)
         super().startTest(test)
 
     def stopTest(self, test: unittest.TestCase) -> None:  # noqa: N802 - as in unittest
@@ -57,7 +81,7 @@ class _ParallelSuite(ParallelTestSuite):  # type: ignore[misc]
 
 
 class DjangoTestRunner(DiscoverRunner):  # type: ignore[misc]
-    """Django's test runner, which also gives each test an empty ``memory:`` store for all its jobs.
+    """Django's test runner, which also gives each test its own ``memory:`` store, with the jobs of its class's set-up.
 
     Choose it with ``TEST_RUNNER = "coterie.tasks.DjangoTestRunner"``, or derive your own runner from it.
     """
@@ -73,6 +97,11 @@ class DjangoTestRunner(DiscoverRunner):  # type: ignore[misc]
         """Also give the tasks their own clients back."""
         _drop_client()
         super().teardown_test_environment(**options)
+
+    def run_suite(self, suite: unittest.TestSuite, **options: object) -> Any:
+        """Run the tests, without the jobs that the migrations have enqueued."""
+        _replace_client()
+        return super().run_suite(suite, **options)
 
     def get_resultclass(self) -> type[unittest.TestResult]:
         """Return a class of results that replaces the store around each test."""

@@ -1,12 +1,12 @@
-"""The event that ends each try, whatever the cause, and its line in the log."""
+"""The event that ends each try, whatever the cause, and its listeners: the log and Sentry."""
 
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Callable
 from typing import NamedTuple
 
-from coterie.tasks._exceptions import rebuild_exception
 from coterie.tasks._running import Outcome
 
 _log = logging.getLogger("coterie.tasks")
@@ -22,9 +22,18 @@ class TryEnd(NamedTuple):
     outcome: Outcome
     #: How long the try took; None if it ran on a worker that was lost.
     seconds: float | None
+    #: The exception of a failure. All listeners get the same object, so that Sentry reports it once.
+    error: BaseException | None
 
 
 Listener = Callable[[TryEnd], None]
+
+
+def report_to_sentry(end: TryEnd) -> None:
+    """Report a failure, if the program has imported Sentry. Since version 3, it no longer reads the log by default."""
+    if end.error is not None and (sentry := sys.modules.get("sentry_sdk")) is not None:
+        job = {"id": end.job, "task": end.task, "try": end.number}
+        sentry.capture_exception(end.error, tags={"task": end.task}, contexts={"job": job})
 
 
 def log_end(end: TryEnd) -> None:
@@ -35,19 +44,17 @@ def log_end(end: TryEnd) -> None:
     elif outcome.kind == "postponed":
         _log.info("%s %s is postponed by %g s", end.task, end.job, outcome.delay)
     else:
-        log_error(
-            outcome, "%s %s has failed in try %d: %s", end.task, end.job, end.number, outcome.reason[:300]
-        )
+        message = "%s %s has failed in try %d: %s"
+        log_error(end.error, outcome.trace, message, end.task, end.job, end.number, outcome.reason[:300])
 
 
-def log_error(outcome: Outcome, message: str, *args: object) -> None:
-    """Log an error with the exception of an outcome."""
+def log_error(error: BaseException | None, trace: str, message: str, *args: object) -> None:
+    """Log an error with an exception and the text of its traceback."""
     if not _log.isEnabledFor(logging.ERROR):
         return
-    error = None if outcome.exception is None else rebuild_exception(outcome.exception)
     info = None if error is None else (type(error), error, error.__traceback__)
     file, line, function, _ = _log.findCaller(stacklevel=2)
     record = _log.makeRecord(_log.name, logging.ERROR, file, line, message, args, info, function)
     # Formatters print this text. Unlike the rebuilt exception, it has the notes and the members of a group.
-    record.exc_text = outcome.trace.rstrip() or None
+    record.exc_text = trace.rstrip() or None
     _log.handle(record)

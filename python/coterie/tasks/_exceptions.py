@@ -17,6 +17,9 @@ from typing import NamedTuple
 _FRAMES_MAX = 100
 _CAUSES_MAX = 5
 _MESSAGE_MAX = 4_000
+# Since version 3, Sentry sets this private attribute, and reports no exception that has it. Without it, an exception
+# that the job's process has reported is reported again.
+_SENTRY_MARK = "_handled_by_sentry"
 _OWN_FRAME = compile("get_frame()", "", "eval")
 
 
@@ -39,6 +42,8 @@ class ExceptionRecord(NamedTuple):
     argument: str
     frames: list[FrameRecord]
     cause: ExceptionRecord | None
+    #: Whether Sentry has reported it already.
+    is_reported: bool
 
 
 def record_frames(frames: Iterable[tuple[FrameType, int]]) -> list[FrameRecord]:
@@ -66,12 +71,17 @@ def record_exception(
     )
     kind = type(error)
     lines = record_frames(traceback.walk_tb(frames))
-    return ExceptionRecord(str(kind.__module__), kind.__qualname__, message, argument, lines, cause_record)
+    is_reported = _SENTRY_MARK in vars(error)
+    return ExceptionRecord(
+        str(kind.__module__), kind.__qualname__, message, argument, lines, cause_record, is_reported
+    )
 
 
 def rebuild_exception(record: ExceptionRecord) -> BaseException:
     """Return an exception with the recorded class, message, frames and causes. Its frames have no variables."""
     error = _new_instance(record)
+    if record.is_reported:
+        vars(error)[_SENTRY_MARK] = True
     if record.cause is not None:
         error.__cause__ = rebuild_exception(record.cause)
     frames = None

@@ -5,6 +5,7 @@ A held job is an ordinary delayed job. The enqueuing thread releases it by endin
 
 from __future__ import annotations
 
+import atexit
 import functools
 import logging
 import threading
@@ -39,8 +40,9 @@ def hold(store: JobStore, item: StoredItem, until: float) -> None:
     """Store a job that is due when this thread's transactions have ended, and at the latest at a given time."""
     store.add(item._replace(due=until))
     _holds.jobs[store.public_id(item.name.decode())] = store, item
+    _release_at_exit()
     for database in filter(_will_commit, _databases_in_blocks()):
-        database.on_commit(_release_after_transactions)
+        database.on_commit(release_after_transactions)
 
 
 def release(job: str) -> None:
@@ -63,7 +65,8 @@ def after_commit(action: Callable[[], None]) -> None:
     action()
 
 
-def _release_after_transactions(**_: object) -> None:
+def release_after_transactions(**_: object) -> None:
+    """Release all jobs that this thread holds, unless it is still in a transaction."""
     if not _holds.jobs or is_in_transaction():
         return
     try:
@@ -73,6 +76,12 @@ def _release_after_transactions(**_: object) -> None:
     ) as error:  # the data is committed and the jobs are stored, so the request must not fail
         _log.warning("%d jobs wait until their hold_timeout is over: %s", len(_holds.jobs) + 1, error)
         _holds.jobs.clear()
+
+
+@functools.cache
+def _release_at_exit() -> None:
+    # The newest handler runs first, so this one is registered after those that close the client.
+    atexit.register(release_after_transactions)
 
 
 def _databases_in_blocks() -> list[Any]:
@@ -86,4 +95,4 @@ def _will_commit(database: Any) -> bool:
 
 
 # Django calls nothing after a rollback.
-request_finished.connect(_release_after_transactions)
+request_finished.connect(release_after_transactions)

@@ -26,6 +26,8 @@ _TRACE_MAX = 16_000
 _MESSAGE_END = 1_500
 # The packages whose frames lie between a worker and a task.
 _CALLERS = "coterie", "asgiref", "concurrent", "contextlib", "importlib"
+#: The steps in which the time limit of a coroutine is counted down, if other jobs share its event loop.
+SHARED_LIMIT_STEPS = 10
 
 
 #: How a try ends if it is cut short: before the function starts, while it runs, and after it has returned.
@@ -158,11 +160,25 @@ def exceeded(limit: float) -> TimeoutError:
     return TimeoutError(f"the time limit of {limit:g} seconds was exceeded")
 
 
-async def within_limit(limit: float | None, coroutine: Awaitable[object]) -> object:
-    """Await the coroutine of a task, and cancel it at its time limit."""
+async def within_limit(limit: float | None, coroutine: Awaitable[object], *, steps: int = 1) -> object:
+    """Await the coroutine of a task, and cancel it at its time limit.
+
+    The limit is counted down in `steps`. Another job that blocks the event loop then costs it only one of them.
+    """
     if limit is None:
         return await coroutine
-    timeout = asyncio.timeout(limit)
+    loop = asyncio.get_running_loop()
+    timeout = asyncio.timeout(None)
+    timer: asyncio.TimerHandle
+
+    def count_down(left: int) -> None:
+        nonlocal timer
+        if left:
+            timer = loop.call_later(limit / steps, count_down, left - 1)
+        else:
+            timeout.reschedule(loop.time())
+
+    timer = loop.call_later(limit / steps, count_down, steps - 1)
     try:
         async with timeout:
             return await coroutine
@@ -170,6 +186,8 @@ async def within_limit(limit: float | None, coroutine: Awaitable[object]) -> obj
         if timeout.expired():
             raise exceeded(limit) from error.__cause__  # the cancellation shows where the task was
         raise
+    finally:
+        timer.cancel()
 
 
 class _Wakeup(asyncio.Future[None]):
@@ -360,7 +378,7 @@ async def run_call_in_loop(store: JobStore, attempt: Attempt, call: Call, limit:
                 await _enter_in_loop(stack, hook)
             stage = "failed"
             coroutine: Any = call.task.function(*call.args, **call.kwargs)
-            call.value = await within_limit(limit, coroutine)
+            call.value = await within_limit(limit, coroutine, steps=SHARED_LIMIT_STEPS)
             stage = "given up"
     except BaseException as error:  # noqa: BLE001 - even `SystemExit` only fails the try
         return _outcome_of_error(stage, error)

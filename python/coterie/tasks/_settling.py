@@ -20,7 +20,7 @@ from coterie._cluster.recipes.queues.backlog import REQUEST_MAX, Return, StoredI
 from coterie._cluster.recipes.queues.items import count_as_try, stored_item_of
 from coterie._cluster.recipes.queues.workers import finish_together
 from coterie.exceptions import CompactedError, LockLostError, RequestError, StoppedError
-from coterie.tasks._events import Listener, TryEnd, log_end, log_error
+from coterie.tasks._events import Listener, TryEnd, log_end, log_error, report_to_sentry
 from coterie.tasks._exceptions import rebuild_exception
 from coterie.tasks._running import LOST_WORKER, Outcome
 from coterie.tasks._schedules import is_too_late
@@ -66,6 +66,11 @@ class Try:
             self.follows_loss = False
             self._settler.emit(self.attempt.job, task, self.attempt.number - 1, LOST_WORKER, None)
 
+    def restart(self) -> None:
+        """Note that this try begins again, because its process has died."""
+        self.attempt = self.attempt._replace(started=time.time())
+        self.record["started"] = self.attempt.started
+
     def store_start(self) -> None:
         """Add this try to the job's history."""
         self._settler.store_starts([self])
@@ -84,7 +89,7 @@ class Settler:
         self._retry_delay = 0.0 if skips_delays else None
         self._worker = f"{socket.gethostname()}:{os.getpid()}"
         self.queue = store.worker_queue()
-        self.listeners: list[Listener] = [log_end]
+        self.listeners: list[Listener] = [report_to_sentry, log_end]
         #: The tries that have begun and not ended, by job. The lock also guards their lists of items.
         self.running: dict[str, Try] = {}
         self._lock = threading.Lock()
@@ -160,11 +165,12 @@ class Settler:
         if item.consumer and (job := item.name.decode()) not in self.running:
             self.emit(job, _task_of(item.value), item.tries, LOST_WORKER, None)
 
-    def emit(self, job: str, task: str, number: int, outcome: Outcome, seconds: float | None) -> None:
+    def emit(self, job: str, task: str, number: int, outcome: Outcome, seconds: float | None) -> TryEnd:
         """Tell the listeners of the end of a try."""
-        end = TryEnd(self._store.public_id(job), task, number, outcome, seconds)
+        end = TryEnd(self._store.public_id(job), task, number, outcome, seconds, _error_of(outcome))
         for listener in self.listeners:
             listener(end)
+        return end
 
     def _announce(self, current: Try, outcome: Outcome) -> None:
         if outcome.kind in ("unknown", "not started"):
@@ -174,12 +180,12 @@ class Settler:
         current.record |= {"finished": now, "error": outcome.error, "trace": outcome.trace}
         task = current.task or _task_of(attempt.value)
         if outcome == LOST_WORKER:  # the try that has ended is the previous one
-            self.emit(attempt.job, task, attempt.number - 1, outcome, None)
+            end = self.emit(attempt.job, task, attempt.number - 1, outcome, None)
         else:
-            self.emit(attempt.job, task, attempt.number, outcome, now - attempt.started)
-        if outcome.is_interrupted and outcome.exception and _is_final_failure(current, outcome):
+            end = self.emit(attempt.job, task, attempt.number, outcome, now - attempt.started)
+        if outcome.is_interrupted and end.error is not None and _is_final_failure(current, outcome):
             tries = [*attempt.history, current.record] if current.tries else attempt.history
-            self._store.report_failure(attempt, tries, rebuild_exception(outcome.exception))
+            self._store.report_failure(attempt, tries, end.error)
 
     def _end_items(self, current: Try, store_end: Callable[[WorkItem], None] | None) -> None:
         """Store the end of a try through the first of its items that is still ours, unless the end is stored."""
@@ -308,7 +314,12 @@ class Settler:
                 details = f"{outcome.reason}. One of them is {job}\n{outcome.trace}".rstrip()
                 _log.warning("jobs wait for another worker, because %s", details)
             else:
-                log_error(outcome, "jobs wait, because they cannot start: %s", outcome.reason[:300])
+                log_error(
+                    _error_of(outcome),
+                    outcome.trace,
+                    "jobs wait, because they cannot start: %s",
+                    outcome.reason[:300],
+                )
             first = first if now < logged + 3 * _LOG_INTERVAL else now
             self._obstacles = {
                 key: it for key, it in self._obstacles.items() if now < it[1] + 3 * _LOG_INTERVAL
@@ -354,6 +365,10 @@ def _encode_history(current: Try, *, is_last: bool) -> bytes:
     return to_json(
         {"tries": [*attempt.history, current.record], "job": decoded(attempt.value) if is_last else None}
     )
+
+
+def _error_of(outcome: Outcome) -> BaseException | None:
+    return None if outcome.exception is None else rebuild_exception(outcome.exception)
 
 
 def _is_final_failure(current: Try, outcome: Outcome) -> bool:

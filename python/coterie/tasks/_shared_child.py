@@ -26,6 +26,7 @@ from coterie.exceptions import StoppedError
 from coterie.tasks._databases import close_connections, uses_databases
 from coterie.tasks._plans import Plan
 from coterie.tasks._running import (
+    SHARED_LIMIT_STEPS,
     Outcome,
     Scope,
     flush_streams,
@@ -103,6 +104,7 @@ class SharedChild:
         )
         coroutines = []
         for attempt, call in calls:
+            self._stacks.places[attempt.job] = Place(None, lambda: None)
             if uses_databases() and inspect.iscoroutinefunction(call.task.function):
                 call.hooks.append(_use_own_database_thread)
             if _needs_no_thread(store, call):
@@ -175,7 +177,9 @@ class _ThreadScope(Scope):
 
     def call_task(self, call: Call) -> Any:
         value = self.call_plain(functools.partial(call.task.function, *call.args, **call.kwargs))
-        return self.wait(within_limit(self._limit, value)) if inspect.iscoroutine(value) else value
+        if inspect.iscoroutine(value):
+            return self.wait(within_limit(self._limit, value, steps=SHARED_LIMIT_STEPS))
+        return value
 
 
 def _refuse_call(*_: object) -> NoReturn:

@@ -33,8 +33,8 @@ class Receiver(Protocol):
     def note_ends(self, endings: list[Ending]) -> None:
         """Note the ends of some tries."""
 
-    def note_victims(self, tries: list[Try], cause: str) -> None:
-        """Note that the process has died during some tries."""
+    def note_victims(self, tries: list[Try], cause: str, *, may_be_guilty: bool) -> None:
+        """Note that the process has ended during some tries, perhaps because of one of them."""
 
 
 @dataclass
@@ -56,6 +56,7 @@ class SharedProcess(JobProcess):
         self._changed = threading.Condition()
         self._is_watched = False
         self._has_overdue_job = False
+        self._has_culprit = False
         self._stop_deadline = inf
         self._watcher: threading.Thread | None = None
 
@@ -100,7 +101,7 @@ class SharedProcess(JobProcess):
             self._send(message)
 
     def _watch(self, receiver: Receiver) -> None:
-        cause = "the job's process was killed for another job's time limit"
+        cause = "the job's process was killed at a time limit"
         try:
             self._follow(receiver)
         except (EOFError, OSError):
@@ -111,7 +112,7 @@ class SharedProcess(JobProcess):
             with self._changed:
                 self._is_watched = False
                 if victims := [slot.current for slot in self._slots.values()]:
-                    receiver.note_victims(victims, cause)
+                    receiver.note_victims(victims, cause, may_be_guilty=not self._has_culprit)
                 self._slots.clear()
                 self._changed.notify_all()
 
@@ -180,8 +181,11 @@ class SharedProcess(JobProcess):
         endings = []
         with self._changed:
             for slot, stack in zip(overdue, stacks, strict=True):
+                if stack.is_waiting:  # another job may have blocked the event loop
+                    continue
                 del self._slots[slot.current.attempt.job]
                 stage: Stage = "failed" if slot.current.tries else "not started"
                 endings.append((slot.current, outcome_of_time_limit(stage, slot.limit, stack)))
             receiver.note_ends(endings)
+        self._has_culprit = bool(endings)
         return True

@@ -28,12 +28,15 @@ class Stack(NamedTuple):
     #: The beginning of a traceback, or the reason why there is none.
     lines: list[str]
     frames: list[FrameRecord]
+    #: Whether the job is suspended or has not begun, so that it cannot be what blocks its process.
+    is_waiting: bool = False
 
 
 class Place(NamedTuple):
     """Where to look for a job."""
 
-    thread: int
+    #: None until the job has begun.
+    thread: int | None
     #: Returns the coroutine that the job is waiting for, if there is one.
     awaited: Callable[[], object]
 
@@ -69,19 +72,16 @@ class StackServer:
             connection.send([*map(self._stack_of, connection.recv())])
 
     def _stack_of(self, job: str) -> Stack:
-        frames = self._frames(self.places.get(job) or Place(self._loop_thread, lambda: None))
+        thread, find_awaited = self.places.get(job) or Place(self._loop_thread, lambda: None)
+        if inspect.iscoroutine(awaited := find_awaited()):
+            thread = self._loop_thread if awaited.cr_running else None
+        if thread is None:
+            frames = [*filter(_is_not_caller, _suspended_frames(awaited))]
+        else:
+            stack = traceback.walk_stack(sys._current_frames()[thread])  # noqa: SLF001 - documented, despite its name
+            frames = [*itertools.takewhile(_is_not_caller, stack)][::-1]
         lines = traceback.StackSummary.extract(frames).format()
-        return Stack(["Traceback (most recent call last):\n", *lines], record_frames(frames))
-
-    def _frames(self, place: Place) -> list[tuple[FrameType, int]]:
-        """Return the frames of the task or hook with their lines, the outermost first."""
-        thread = place.thread
-        if inspect.iscoroutine(awaited := place.awaited()):
-            if not awaited.cr_running:
-                return [*filter(_is_not_caller, _suspended_frames(awaited))]
-            thread = self._loop_thread
-        stack = traceback.walk_stack(sys._current_frames()[thread])  # noqa: SLF001 - documented, despite its name
-        return [*itertools.takewhile(_is_not_caller, stack)][::-1]
+        return Stack(["Traceback (most recent call last):\n", *lines], record_frames(frames), thread is None)
 
 
 def _is_not_caller(line: tuple[FrameType, int]) -> bool:

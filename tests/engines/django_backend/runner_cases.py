@@ -43,9 +43,14 @@ class Draining(SimpleTestCase):
 
 
 class Isolated(SimpleTestCase):
+    @classmethod
+    def setUpClass(cls):
+        super().setUpClass()
+        greet.enqueue("for each test")
+
     def test_one(self):
         greet.enqueue("left behind")
         remind.enqueue("left behind")
-        assert tasks.queue.qsize() == 1
+        assert tasks.queue.qsize() == 2
 
     test_two = test_one

@@ -41,6 +41,7 @@ def test_failed_jobs_are_listed_retried_and_discarded_by_task(tasks, jobs):
     assert [job["args"] for job in json.loads(jobs("--task", "bake", "--json"))] == [[0], [2]]
     assert jobs("--task", "bake", "--retry") == "retried 2 jobs\n"
     [failure] = tasks.failures()
+    assert "the others are those of ship" in jobs("--task", "shp")
     assert "no failed job has the id" in jobs("--task", "bake", "--discard", failure.id, status=1)
     assert jobs("--discard", failure.id) == "discarded 1 job\n"
     assert tasks.queue.counts() == {"waiting": 2, "running": 0, "failed": 0}

@@ -170,6 +170,9 @@ class LocalHost(Host):
         # A copy of a directory gets a new secret along with its new ports, so the original's member is a stranger to it.
         if not self._local.ports() or not self._local.secret_file.exists():
             write_durably(self._local.secret_file, secrets.token_hex(32).encode())
+        # The directory is often inside a project. Its secret and its data must not be committed.
+        if not (ignored := self._local.path / ".gitignore").exists():
+            write_durably(ignored, b"*\n")
         listen = loopback(_choose_port(self._local))
         member = Member(_NAME, listen=listen, data_dir=self._directory, **self._options)
         runtime_of(member).keep_at_exit()
