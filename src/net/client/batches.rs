@@ -5,7 +5,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::base::time::Instant;
 use coterie_core::store::{
     CommandOutcome, OperationOutcome, Put, PutFailure, PutLease, Revision, StoreAnswer, StoreCommand,
 };
@@ -19,6 +18,9 @@ use crate::system::locked;
 
 /// The maximum size of a batch. It is small because a member serves no other request while it applies a batch.
 pub(super) const BATCH_BYTES_MAX: usize = 64 << 10;
+/// A wave takes no more batches once it has this many keys. A member applies all the batches that it has received before
+/// it sends its next heartbeat.
+const WAVE_KEYS: usize = 8192;
 /// The overhead in bytes that each item adds to the size of a batch, on top of its key and value.
 const ITEM_WEIGHT: usize = 64;
 /// How far apart the deadlines of the calls in a batch may be.
@@ -31,16 +33,16 @@ impl Client {
     /// Sets the keys, creating one revision per item. A key that appears twice ends with its last value. Passes the
     /// latest revision to `done`, or 0 if `items` is empty.
     /// If some items fail, the rest are still set, and `done` gets the error of the first failed item in `items`.
+    /// Each wave of batches has the whole `timeout`.
     pub fn put_many(&self, items: Vec<(Bytes, Bytes)>, timeout: Duration, done: impl OnDone<Revision>) {
         let inner = Arc::clone(&self.inner);
-        let deadline = self.inner.now() + timeout;
         let done = Box::new(done);
         let BatchSupport { bytes_max, test_at } = *locked(&inner.batches);
         if items.len() < 2 || self.inner.now() < test_at {
-            return inner.put_all(items, bytes_max, deadline, done);
+            return inner.put_all(items, bytes_max, timeout, done);
         }
-        self.inner.test_batches(deadline, move |tested| match tested {
-            Ok(bytes_max) => inner.put_all(items, bytes_max, deadline, done),
+        self.inner.test_batches(self.inner.now() + timeout, move |tested| match tested {
+            Ok(bytes_max) => inner.put_all(items, bytes_max, timeout, done),
             Err(failure) => done(Err(failure)),
         });
     }
@@ -52,17 +54,18 @@ impl ClientInner {
         self: &Arc<Self>,
         items: Vec<(Bytes, Bytes)>,
         bytes_max: usize,
-        deadline: Instant,
+        timeout: Duration,
         done: CallHandler<Revision>,
     ) {
         let waves = waves_of(batches_of(items, bytes_max));
-        self.put_next_wave(Outcome { waves, deadline, done: Some(done), ..Outcome::default() });
+        self.put_next_wave(Outcome { waves, timeout, done: Some(done), ..Outcome::default() });
     }
 
     /// Sends the batches of the next wave concurrently. If none is left, reports the outcome.
     fn put_next_wave(self: &Arc<Self>, mut outcome: Outcome) {
         let Some(wave) = outcome.waves.pop_front() else { return outcome.report() };
-        let Outcome { sent, deadline, .. } = outcome;
+        let sent = outcome.sent;
+        let deadline = self.now() + outcome.timeout;
         outcome.sent += wave.len();
         outcome.left = wave.len();
         let outcome = Arc::new(Mutex::new(outcome));
@@ -109,7 +112,7 @@ fn waves_of(batches: impl Iterator<Item = PutBatch>) -> VecDeque<Vec<PutBatch>> 
     for batch in batches {
         let hashes: Vec<u64> = batch.iter().map(|(key, _)| xxh3_64(key)).collect();
         let repeats_key = hashes.iter().any(|hash| taken.find(*hash, |other| other == hash).is_some());
-        if let Some(wave) = waves.back_mut().filter(|_| !repeats_key) {
+        if let Some(wave) = waves.back_mut().filter(|_| !repeats_key && taken.len() < WAVE_KEYS) {
             wave.push(batch);
         } else {
             waves.push_back(vec![batch]);
@@ -182,7 +185,7 @@ const fn weight((key, value): &(Bytes, Bytes)) -> usize {
 struct Outcome {
     /// The waves that have not been sent.
     waves: VecDeque<Vec<PutBatch>>,
-    deadline: Instant,
+    timeout: Duration,
     /// The number of commands that have been sent, and of those that have not been answered.
     sent: usize,
     left: usize,
@@ -214,5 +217,19 @@ impl Outcome {
         if let Some(done) = self.done {
             done(self.failures.pop_first().map_or(Ok(self.revision), |(_, failure)| Err(failure)));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_keys_are_sent_in_waves_of_a_bounded_size() {
+        let items = (0..100_000).map(|number: u32| (Bytes::from(number.to_string()), Bytes::new())).collect();
+        let waves = waves_of(batches_of(items, BATCH_BYTES_MAX));
+        let sizes: Vec<usize> = waves.iter().map(|wave| wave.iter().map(Vec::len).sum()).collect();
+        assert_eq!(sizes.iter().sum::<usize>(), 100_000);
+        assert!(sizes.iter().all(|size| *size < WAVE_KEYS + BATCH_BYTES_MAX / ITEM_WEIGHT), "{sizes:?}");
     }
 }

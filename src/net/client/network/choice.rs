@@ -68,21 +68,18 @@ impl Candidates {
     }
 
     /// Returns the connection to the cluster with the most addresses, and these addresses. Fails if two clusters have
-    /// equally many, unless `accepts_tie` is set.
-    pub(super) fn choose(
-        self,
-        accepts_tie: bool,
-    ) -> Option<Result<(OpenConnection, BTreeSet<String>), String>> {
+    /// equally many.
+    pub(super) fn choose(self) -> Option<Result<(OpenConnection, BTreeSet<String>), String>> {
         let mut candidates: Vec<Candidate> = self.0.into_values().collect();
         candidates.sort_by_key(|candidate| candidate.addresses.len());
         let best = candidates.pop()?;
         if let Some(next) = candidates.pop() {
             let (chosen, other) = (&best.line.address, &next.line.address);
             let complaint = format!("the URL names two clusters, one at {chosen} and one at {other}");
-            if next.addresses.len() == best.addresses.len() && !accepts_tie {
+            if next.addresses.len() == best.addresses.len() {
                 return Some(Err(format!("{complaint}: leave out the addresses of one")));
             }
-            tracing::warn!("{complaint}; this client uses the first");
+            tracing::warn!("{complaint}; this client uses the one at {chosen}");
         }
         Some(Ok((best.line, best.addresses)))
     }

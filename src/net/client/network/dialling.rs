@@ -146,8 +146,7 @@ impl NetworkTask {
             if let Some(line) = round.own.or(round.successor) {
                 return Some(line);
             }
-            // The clients that do not wait are those of tools such as `coterie status`, which must work with such a URL.
-            match round.candidates.choose(!self.waits) {
+            match round.candidates.choose() {
                 Some(Ok((line, addresses))) => {
                     self.cluster.addresses = addresses;
                     return Some(line);

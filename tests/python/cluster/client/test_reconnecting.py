@@ -8,6 +8,7 @@ from ports import free_ports
 from waiting import TIMEOUT, eventually
 
 import coterie
+from coterie.__main__ import main
 
 SECRET = b"s" * 32
 
@@ -58,7 +59,7 @@ def test_a_client_takes_the_cluster_to_which_most_addresses_belong(cluster, tmp_
             assert "trial" not in client.kv
 
 
-def test_a_client_refuses_a_tie_between_two_clusters_and_later_skips_the_other_one(start, tmp_path):
+def test_a_client_refuses_a_tie_between_two_clusters_and_later_skips_the_other_one(start, tmp_path, capsys):
     [port] = free_ports(1)
     settings = {"secret": SECRET, "timeout": TIMEOUT}
     with start("data") as member:
@@ -72,6 +73,10 @@ def test_a_client_refuses_a_tie_between_two_clusters_and_later_skips_the_other_o
             coterie.connect(url, **settings) as new,
         ):
             new.kv.get("color")
+        (tmp_path / "secret").write_bytes(SECRET)
+        for command in (["backup", url, str(tmp_path / "backup")], ["roles", "enable", "--url", url], ["status", url]):
+            assert main([*command, "--secret-file", str(tmp_path / "secret")]) == 1
+            assert "names two clusters" in capsys.readouterr().err
     with trial, client:
 
         def trouble():

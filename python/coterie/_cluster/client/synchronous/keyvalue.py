@@ -119,6 +119,7 @@ class KeyValue(Requester[Core]):
         """Set many keys with few requests, and return the last revision. Each key is set independently.
 
         After an exception, some keys may be set and others not. To set all keys or none, use `transaction`.
+        Members get several thousand keys at a time, and `timeout` applies to each such part.
         """
         return self._core.put_many(pairs_of(items), self._wait(timeout))
 
