@@ -103,7 +103,7 @@ def test_a_producer_and_a_worker_go_on_with_a_new_cluster(shop, monkeypatch, opt
 
 @pytest.mark.requires(package="django")
 @pytest.mark.skipif(sys.version_info < (3, 12), reason="Django 6 needs Python 3.12")
-def test_the_end_of_a_program_or_a_job_releases_the_jobs_of_its_rollback(tmp_path, monkeypatch):
+def test_the_jobs_of_a_rollback_run_without_a_request(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "settings")
     (tmp_path / "settings.py").write_text(SETTINGS + DATABASES)

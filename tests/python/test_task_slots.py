@@ -332,3 +332,21 @@ def test_after_a_time_limit_the_neighbors_start_again_together(shop):
     shop.enqueue("hang")
     shop.burst(*shared(3))
     assert {job.result(timeout=0) for job in jobs} == {0, 1}
+
+
+@pytest.mark.slow
+def test_a_thread_of_a_canceled_coroutine_is_killed_and_the_next_try_runs_alone(shop):
+    shop.write("""
+        def hang():
+            note(os.getpid())
+            time.sleep(600)
+
+        @tasks.task(tries=2, time_limit=0.3)
+        async def delegate():
+            await asyncio.to_thread(hang)
+    """)
+    shop.enqueue("delegate")
+    shop.burst(*shared(2))
+    first, second = shop.read().split()
+    assert (first != second, shop.tasks.failures()[0].tries) == (True, 2)
+    assert "in hang" in shop.read("log")

@@ -26,11 +26,11 @@ from coterie._cluster.connect.jobs import (
     JobStore,
     TaskSpec,
     decoded,
-    note_enqueued,
 )
 from coterie._cluster.connect.synchronous import Client, WorkQueue
 from coterie._cluster.recipes.queues.backlog import StoredItem, checked_delay, unchanged
 from coterie._cluster.recipes.queues.synchronous.queues import producer_of
+from coterie._cluster.recipes.queues.tested import note_enqueued
 from coterie.exceptions import ConfigError, QuotaError, TaskError
 from coterie.tasks._draining import Drain
 from coterie.tasks._modules import HasStore, running_module

@@ -21,7 +21,7 @@ from coterie._base.system import signals, trees
 from coterie._cluster.connect.jobs import Attempt, Call, JobStore
 from coterie._cluster.member.hosting import never_host
 from coterie.exceptions import StoppedError
-from coterie.tasks._databases import close_connections, release_held_jobs, uses_databases
+from coterie.tasks._databases import close_connections, uses_databases
 from coterie.tasks._plans import Plan
 from coterie.tasks._running import Outcome, Scope, Stage, flush_streams, outcome_of, run
 from coterie.tasks._shared_child import SharedChild
@@ -89,7 +89,6 @@ class _Child:
             self._close_databases(lambda database: not database.is_usable())
             context.run(_create_caches)
             outcome = self._run_job(store, attempt, Scope(self._run, context))
-            release_held_jobs()  # before the worker of a burst can find the queue empty
             signals.cancel_alarm()  # it would kill the next job
             if self._loop.is_closed():  # by a task that took it for its own
                 self._loop = asyncio.new_event_loop()

@@ -1,4 +1,4 @@
-"""Does around a job what Django does around a request: it closes old database connections, and ends holds."""
+"""Closes Django's old database connections around a job, as Django does around a request."""
 
 from __future__ import annotations
 
@@ -16,19 +16,10 @@ def uses_databases() -> bool:
     return has_layer and bool(sys.modules["django.conf"].settings.configured)
 
 
-def release_held_jobs() -> None:
-    """Release the jobs that this thread has enqueued in transactions that were rolled back."""
-    if (
-        holds := sys.modules.get("coterie.tasks._holds")
-    ) is not None:  # it is not imported here, as it needs Django
-        holds.release_after_transactions()
-
-
 def close_connections(should_close: Callable[[Any], bool]) -> None:
     """Close this thread's connections that are broken or old, and those that `should_close`."""
     if not uses_databases():
         return
-    release_held_jobs()
     for database in sys.modules["django.db"].connections.all(initialized_only=True):
         try:
             database.close_if_unusable_or_obsolete()

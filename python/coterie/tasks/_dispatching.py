@@ -48,6 +48,8 @@ class Dispatcher:
         self._victims: SimpleQueue[Try | None] = SimpleQueue()
         # The latest jobs that went back to the queue because of another job's time limit.
         self._requeued = collections.deque[str](maxlen=4 * slots)
+        # The latest jobs that have cost a process. Their next tries run alone.
+        self._culprits = collections.deque[str](maxlen=4 * slots)
         self._error: BaseException | None = None
         self._threads = [
             threading.Thread(target=self._write, name="coterie-results"),
@@ -95,6 +97,12 @@ class Dispatcher:
         with self._changed:
             self._used += len(tries)
             self._held += len(tries)
+            culprits = [
+                each for each in tries if each.attempt.number > 1 and each.attempt.job in self._culprits
+            ]
+        for current in culprits:
+            tries.remove(current)
+            self._victims.put(current)
         if tries and not process.submit(tries):
             self.note_ends([(current, Outcome("postponed")) for current in tries])
 
@@ -104,8 +112,9 @@ class Dispatcher:
 
     def note_ends(self, endings: list[Ending]) -> None:
         """Store the ends of some tries in the background."""
-        self._writes.put(([], endings))
         with self._changed:
+            self._culprits += (current.attempt.job for current, outcome in endings if outcome.is_interrupted)
+            self._writes.put(([], endings))
             self._used -= len(endings)
             self._changed.notify()
 

@@ -5,16 +5,17 @@ A held job is an ordinary delayed job. The enqueuing thread releases it by endin
 
 from __future__ import annotations
 
-import atexit
 import functools
 import logging
 import threading
+import weakref
 from collections.abc import Callable
 from typing import Any
 
 from django.core.signals import request_finished
 from django.db import connections
 
+from coterie._base import simulated
 from coterie._cluster.connect.jobs import JobStore
 from coterie._cluster.recipes.queues.backlog import StoredItem
 from coterie.exceptions import CoterieError
@@ -40,9 +41,8 @@ def hold(store: JobStore, item: StoredItem, until: float) -> None:
     """Store a job that is due when this thread's transactions have ended, and at the latest at a given time."""
     store.add(item._replace(due=until))
     _holds.jobs[store.public_id(item.name.decode())] = store, item
-    _release_at_exit()
     for database in filter(_will_commit, _databases_in_blocks()):
-        database.on_commit(release_after_transactions)
+        _release_at_end(database)
 
 
 def release(job: str) -> None:
@@ -65,7 +65,7 @@ def after_commit(action: Callable[[], None]) -> None:
     action()
 
 
-def release_after_transactions(**_: object) -> None:
+def _release_after_transactions(**_: object) -> None:
     """Release all jobs that this thread holds, unless it is still in a transaction."""
     if not _holds.jobs or is_in_transaction():
         return
@@ -78,10 +78,23 @@ def release_after_transactions(**_: object) -> None:
         _holds.jobs.clear()
 
 
-@functools.cache
-def _release_at_exit() -> None:
-    # The newest handler runs first, so this one is registered after those that close the client.
-    atexit.register(release_after_transactions)
+class _Release:
+    """The callback of one transaction."""
+
+    def __call__(self) -> None:
+        _release_after_transactions()
+
+
+def _release_at_end(database: Any) -> None:
+    """Release this thread's jobs when a database's transaction ends."""
+    callbacks = database.run_on_commit
+    if callbacks and isinstance(callbacks[0][1], _Release):
+        return
+    # `on_commit` would drop the callback when a savepoint is rolled back, and skip it after another callback's error.
+    callbacks.insert(0, (set(), release := _Release(), False))
+    # Django tells nobody of a rollback, but it drops the callbacks. A simulated fault must not strike in a finalizer.
+    if simulated.current.process is None:
+        weakref.finalize(release, _release_after_transactions).atexit = False
 
 
 def _databases_in_blocks() -> list[Any]:
@@ -94,5 +107,5 @@ def _will_commit(database: Any) -> bool:
     return bool(database.commit_on_exit) and not is_test
 
 
-# Django calls nothing after a rollback.
-request_finished.connect(release_after_transactions)
+# This covers a connection that was closed in the middle of its transaction.
+request_finished.connect(_release_after_transactions)

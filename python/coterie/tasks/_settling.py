@@ -173,7 +173,7 @@ class Settler:
         return end
 
     def _announce(self, current: Try, outcome: Outcome) -> None:
-        if outcome.kind in ("unknown", "not started"):
+        if outcome.kind in ("unknown", "not started") or (outcome.kind == "postponed" and not current.tries):
             return
         attempt = current.attempt
         now = time.time()

@@ -14,9 +14,11 @@ import logging
 import os
 import sys
 import threading
+import time
 from collections.abc import AsyncIterator, Callable, Coroutine
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from importlib import import_module
+from math import inf
 from queue import SimpleQueue
 from typing import Any, NoReturn
 
@@ -29,6 +31,7 @@ from coterie.tasks._running import (
     SHARED_LIMIT_STEPS,
     Outcome,
     Scope,
+    current_job,
     flush_streams,
     prepare_call,
     run_call,
@@ -38,6 +41,8 @@ from coterie.tasks._running import (
 from coterie.tasks._stacks import Place, StackServer
 
 _log = logging.getLogger("coterie.tasks")
+# Seconds between two checks whether the threads of a canceled job have ended.
+_THREAD_INTERVAL = 0.05
 
 
 class SharedChild:
@@ -52,7 +57,8 @@ class SharedChild:
         self._loop = loop
         self._threads = ThreadPoolExecutor(plan.slots, "coterie-job")
         # `asyncio.to_thread` and the resolution of host names would otherwise limit the coroutines.
-        loop.set_default_executor(ThreadPoolExecutor(plan.slots + 32, "asyncio"))
+        self._executor = _LoopExecutor(plan.slots + 32)
+        loop.set_default_executor(self._executor)
         # The loop keeps only weak references to its tasks.
         self._tasks: set[asyncio.Task[None]] = set()
         self._outcomes: SimpleQueue[tuple[str, Outcome]] = SimpleQueue()
@@ -125,7 +131,8 @@ class SharedChild:
     async def _run_in_loop(self, store: JobStore, attempt: Attempt, call: Call) -> None:
         coroutine = run_call_in_loop(store, attempt, call, self._limit_of(call))
         self._stacks.places[attempt.job] = Place(threading.get_ident(), lambda: coroutine)
-        self._end(attempt, await coroutine)
+        deadline = self._deadline_of(call)
+        self._end(attempt.job, await coroutine, deadline)
 
     def _run_in_thread(
         self, store: JobStore, attempt: Attempt, call: Call, context: contextvars.Context
@@ -133,9 +140,10 @@ class SharedChild:
         scope = _ThreadScope(self._run_coroutine, context, self._limit_of(call))
         self._stacks.places[attempt.job] = Place(threading.get_ident(), lambda: scope.awaited)
         close_connections(lambda database: not database.is_usable())
+        deadline = self._deadline_of(call)
         outcome = run_call(store, attempt, call, scope, lambda *_: None)
         close_connections(lambda _: False)
-        self._end(attempt, outcome)
+        self._end(attempt.job, outcome, deadline)
 
     def _run_coroutine(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
@@ -143,9 +151,20 @@ class SharedChild:
     def _limit_of(self, call: Call) -> float | None:
         return call.task.time_limit or self._plan.time_limit
 
-    def _end(self, attempt: Attempt, outcome: Outcome) -> None:
-        del self._stacks.places[attempt.job]
-        self._outcomes.put((attempt.job, outcome))
+    def _deadline_of(self, call: Call) -> float:
+        return time.monotonic() + (self._limit_of(call) or inf)
+
+    def _end(self, job: str, outcome: Outcome, deadline: float) -> None:
+        # Canceling `asyncio.to_thread` does not stop the thread. Such a job still runs, until the worker kills it.
+        is_overdue = outcome.kind == "failed" and time.monotonic() >= deadline
+        if is_overdue and (thread := self._executor.find_thread(job)) is not None:
+            self._stacks.places[job] = Place(thread, lambda: None)
+            self._loop.call_soon_threadsafe(
+                self._loop.call_later, _THREAD_INTERVAL, self._end, job, outcome, deadline
+            )
+            return
+        del self._stacks.places[job]
+        self._outcomes.put((job, outcome))
 
     def _send_outcomes(self) -> None:
         """Send outcomes in batches. A job does not send its own, because a full pipe would block the event loop."""
@@ -161,6 +180,29 @@ class SharedChild:
     def _send(self, kind: str, content: object) -> None:
         with self._sending:
             self._connection.send((kind, content))
+
+
+class _LoopExecutor(ThreadPoolExecutor):
+    """The default executor of the event loop. It knows for which job each thread works."""
+
+    def __init__(self, threads: int) -> None:
+        super().__init__(threads, "asyncio")
+        self._jobs: dict[int, str] = {}
+
+    def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        job = current_job()
+        return super().submit(self._call, job.id if job else "", functools.partial(function, *args, **kwargs))
+
+    def find_thread(self, job: str) -> int | None:
+        """Return a thread that works for a job."""
+        return next((thread for thread, owner in self._jobs.copy().items() if owner == job), None)
+
+    def _call(self, job: str, function: Callable[[], object]) -> object:
+        self._jobs[threading.get_ident()] = job
+        try:
+            return function()
+        finally:
+            del self._jobs[threading.get_ident()]
 
 
 class _ThreadScope(Scope):

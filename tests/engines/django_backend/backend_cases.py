@@ -253,13 +253,24 @@ def test_a_job_is_stored_at_once_and_held_until_the_last_commit(coterie_tasks):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_after_a_rollback_a_job_is_held_until_the_end_of_the_request(coterie_tasks, settings):
+def test_a_job_is_held_beyond_a_savepoint_and_released_by_a_rollback(coterie_tasks, settings):
     configure(settings, hold_timeout=timedelta(minutes=1))
-    with transaction.atomic():
+    for rolls_back in (True, False):
+        with transaction.atomic():
+            with transaction.atomic():
+                echo.enqueue()
+                transaction.set_rollback(True)
+            request_finished.send(None)
+            assert due_in(coterie_tasks)[-1] == 60
+            transaction.set_rollback(rolls_back)
+        assert set(due_in(coterie_tasks)) == {0}
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_callback_that_fails_does_not_keep_a_job_held(coterie_tasks):
+    with pytest.raises(ZeroDivisionError), transaction.atomic():  # noqa: PT012 - the commit raises it
+        transaction.on_commit(lambda: 1 / 0)
         echo.enqueue()
-        transaction.set_rollback(True)
-    assert due_in(coterie_tasks) == [60]
-    request_finished.send(None)
     assert due_in(coterie_tasks) == [0]
 
 

@@ -41,6 +41,15 @@ class Draining(SimpleTestCase):
         tasks.drain()
         assert calls == ["first", "second", "later", "classic"]
 
+    def test_a_drain_runs_the_failures_that_a_test_retries(self):
+        results = [0, 1]
+        flaky = Tasks("flaky", tries=1)
+        flaky.task(lambda: 1 / results.pop(0)).enqueue()
+        flaky.drain()
+        assert flaky.queue.retry_failures() == 1
+        flaky.drain()
+        assert results == []
+
 
 class Isolated(SimpleTestCase):
     @classmethod

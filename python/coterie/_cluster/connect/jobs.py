@@ -13,7 +13,6 @@ import contextlib
 import functools
 import inspect
 import json
-import sys
 import time
 import weakref
 from collections.abc import Callable, Sequence
@@ -33,6 +32,7 @@ from coterie._cluster.recipes.following.synchronous.followers import delete_each
 from coterie._cluster.recipes.queues.backlog import Layout, StoredItem, unchanged
 from coterie._cluster.recipes.queues.synchronous.producers import Producer
 from coterie._cluster.recipes.queues.synchronous.queues import producer_of
+from coterie._cluster.recipes.queues.tested import note_enqueued
 from coterie.exceptions import CompactedError, QuotaError, RequestError, StoppedError
 
 JobStatus = Literal["waiting", "running", "done", "failed", "canceled", "unknown"]
@@ -42,8 +42,6 @@ Hook = Callable[[], object]
 worker_client: list[Client] = []
 #: The client of the fixture `coterie_tasks`, which replaces that of every `Tasks` object.
 test_client: list[Client] = []
-#: The keys of the items that this process has enqueued under Django's test runner.
-tested_items: set[bytes] = set()
 
 # Each store's producer, with its client. Opening a queue takes longer than the rest of an enqueue.
 _producers = weakref.WeakKeyDictionary["JobStore", tuple[Client, Producer]]()
@@ -390,19 +388,6 @@ class JobStore:
 
     def __repr__(self) -> str:
         return f"Tasks({self._name!r})"
-
-
-def is_django_testing() -> bool:
-    """Return whether Django's test runner, or pytest-django, has set up this process for tests."""
-    # Django has no public sign for this. `mail.outbox` also exists wherever the locmem backend is used.
-    state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)
-    return hasattr(state, "saved_data")
-
-
-def note_enqueued(key: bytes) -> None:
-    """Remember the key of a job that a test of Django has enqueued."""
-    if is_django_testing():
-        tested_items.add(key)
 
 
 def decoded(value: bytes) -> dict[str, Any]:

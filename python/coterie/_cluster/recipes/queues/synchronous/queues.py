@@ -17,6 +17,7 @@ from coterie._cluster.recipes.queues.backlog import Return, StoredItem, due_afte
 from coterie._cluster.recipes.queues.items import ItemState, TakenItem
 from coterie._cluster.recipes.queues.synchronous.consumers import QueueConsumer
 from coterie._cluster.recipes.queues.synchronous.producers import Producer
+from coterie._cluster.recipes.queues.tested import note_enqueued
 from coterie.exceptions import CoterieError, LockLostError, OverloadedError, RequestError
 
 # The `WorkQueue` objects, keyed by the ids of their consumers. A consumer may outlive its `WorkQueue`.
@@ -268,7 +269,9 @@ class WorkQueue(Uncopied, Closing):
         """Put all failed items back into the queue with their tries reset, and return how many there were."""
         count = 0
         for failure in map(StoredItem.of, self._kv.range(self._keys.failed)):
-            steps = self._keys.revival(failure, self._keys.revived(failure))
+            item = self._keys.revived(failure)
+            note_enqueued(item.key)
+            steps = self._keys.revival(failure, item)
             # If several callers retry at once, the condition lets only one of them move the item.
             count += self._producer.add([unchanged(failure)], steps)
         return count
