@@ -194,6 +194,7 @@ class DjangoBackend(BaseTaskBackend):  # type: ignore[misc]
         store.hold_timeout = checked_delay("hold_timeout", in_seconds(hold_timeout))
         store.enqueues_on_commit = on_commit
         store.alias = self.alias
+        store.sender = type(self)
         store.queue_name = queue
         return store
 
@@ -205,6 +206,8 @@ class _QueueStore(JobStore):
     imports_tasks = True
     url: str | None
     alias: str
+    #: The class of the backend, which sends Django's signals.
+    sender: type
     queue_name: str
     hold_timeout: float
     enqueues_on_commit: bool
@@ -232,7 +235,7 @@ class _QueueStore(JobStore):
         result = self.result(task, attempt.job, job, TaskResultStatus.RUNNING, tries)
         context = [TaskContext(task_result=result)] if task.takes_context else []
         call = Call(_spec_of(task), self.tries, [*context, *job["args"]], job["kwargs"])
-        call.hooks.append(functools.partial(_signals, call, result))
+        call.hooks.append(functools.partial(_signals, self.sender, call, result))
         return call
 
     def report_failure(self, attempt: Attempt, tries: list[dict[str, Any]], error: BaseException) -> None:
@@ -248,7 +251,7 @@ class _QueueStore(JobStore):
         try:
             raise error  # noqa: TRY301 - Django's receivers read `sys.exc_info()`
         except BaseException:  # noqa: BLE001 - it was raised just now
-            task_finished.send_robust(type(result.task.get_backend()), task_result=result)
+            task_finished.send_robust(self.sender, task_result=result)
         finally:
             close_connections(lambda _: True)
 
@@ -261,6 +264,9 @@ class _QueueStore(JobStore):
             if not isinstance(task, Task):
                 raise TypeError("it is not a task")  # noqa: TRY301 - it gets the same message as the other errors
             run_after = job["run_after"] and datetime.fromisoformat(job["run_after"])
+            fields = job["priority"], self.queue_name, self.alias, run_after
+            if (task.priority, task.queue_name, task.backend, task.run_after) == fields:
+                return task
             return replace(
                 task,
                 priority=job["priority"],
@@ -376,9 +382,8 @@ def _new_spec(
     return spec
 
 
-def _signals(call: Call, result: TaskResult) -> Iterator[None]:
+def _signals(sender: type, call: Call, result: TaskResult) -> Iterator[None]:
     """Send Django's signals around a try. An error in a receiver is logged, and does not affect the job."""
-    sender = type(result.task.get_backend())
     task_started.send_robust(sender, task_result=result)
     has_returned = False
     try:

@@ -6,6 +6,7 @@ import contextlib
 import logging
 import multiprocessing
 import os
+import pickle
 import subprocess
 import sys
 import threading
@@ -65,7 +66,7 @@ class JobProcess:
     def prepare(self, stopping: threading.Event) -> str:
         """Wait until the process has imported the tasks and run its hooks. Return why it could not, or ""."""
         try:
-            self._send(self._plan)
+            self._connection.send(self._plan)
             # An import or a hook may hang, which must not hold up a stop.
             while not (self._poll(0.1) or stopping.is_set()):
                 pass
@@ -129,7 +130,7 @@ class JobProcess:
 
     def _send(self, message: object) -> None:
         with self._sending:
-            self._connection.send(message)
+            self._connection.send_bytes(pickle.dumps(message))
 
     def _request_stacks(self, jobs: Sequence[str]) -> list[Stack]:
         return request_stacks(self._stacks, jobs)

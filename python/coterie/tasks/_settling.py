@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import logging
 import os
@@ -101,8 +102,11 @@ class Settler:
         """Run one try of a job, and finish its item or give it back."""
         if (current := self.begin(item)) is None:
             return
-        with self._abandoning(current):
+        try:
             outcome = runner(current)
+        except BaseException as error:
+            self._abandon(current, error)
+            raise
         self.end([(current, outcome)])
 
     # Beginning
@@ -116,7 +120,7 @@ class Settler:
             if (earlier := self.running.setdefault(job, current)) is not current:
                 earlier.items.append(item)
                 return None
-        with self._abandoning(current):
+        try:
             if item.tries > 1:
                 current.attempt.history.extend(self._history(job, item.tries))
                 current.follows_loss = self._was_held(stored)
@@ -124,6 +128,9 @@ class Settler:
                 _log.warning("%s %s is canceled, because it is too late", _task_of(item.value), job)
                 self._end_items(current, self._cancel)
                 return None
+        except BaseException as error:
+            self._abandon(current, error)
+            raise
         return current
 
     def store_starts(self, tries: Sequence[Try]) -> None:
@@ -149,16 +156,19 @@ class Settler:
 
     def end(self, endings: Sequence[Ending]) -> None:
         """Emit the events of tries, and store their ends. Those of successful jobs share a transaction."""
-        with contextlib.ExitStack() as stack:
+        try:
             for current, outcome in endings:
-                stack.enter_context(self._abandoning(current))
                 self._announce(current, outcome)
             finished = self._finish_together([each for each in endings if each[1].result])
             for current, outcome in endings:
                 if current in finished:
                     self._end_items(current, None)
                 else:
-                    self._end_items(current, lambda item: self._store_end(item, current, outcome))  # noqa: B023 - it is called at once
+                    self._end_items(current, functools.partial(self._store_end, current, outcome))
+        except BaseException as error:
+            for current, _ in endings:
+                self._abandon(current, error)
+            raise
 
     def note_exhausted(self, item: StoredItem) -> None:
         """Emit the event of a job that the queue has failed, because its last try was lost with its worker."""
@@ -220,15 +230,10 @@ class Settler:
                 del self.running[current.attempt.job]
             return None
 
-    @contextlib.contextmanager
-    def _abandoning(self, current: Try) -> Iterator[None]:
-        """If the block raises an exception, end the items of a try as a ``with`` statement would."""
-        try:
-            yield
-        except BaseException as error:
-            while (item := self._next_item(current)) is not None:
-                item.__exit__(type(error), error, error.__traceback__)
-            raise
+    def _abandon(self, current: Try, error: BaseException) -> None:
+        """End the items of a try as their ``with`` statements would after an exception."""
+        while (item := self._next_item(current)) is not None:
+            item.__exit__(type(error), error, error.__traceback__)
 
     def _finish_together(self, endings: Sequence[Ending]) -> set[Try]:
         """Store results and remove their jobs in few transactions. Return the tries for which that has worked."""
@@ -243,7 +248,7 @@ class Settler:
                     finished.update(current for current, _ in batch)
         return finished
 
-    def _store_end(self, item: WorkItem, current: Try, outcome: Outcome) -> None:
+    def _store_end(self, current: Try, outcome: Outcome, item: WorkItem) -> None:
         if outcome.kind == "done":
             self._finish(item, current, outcome)
         elif outcome.kind == "postponed":
@@ -362,9 +367,8 @@ class Settler:
 def _encode_history(current: Try, *, is_last: bool) -> bytes:
     """Return the tries so far. After the last one, add the call, because the job's item is about to be deleted."""
     attempt = current.attempt
-    return to_json(
-        {"tries": [*attempt.history, current.record], "job": decoded(attempt.value) if is_last else None}
-    )
+    tries = to_json([*attempt.history, current.record])
+    return b'{"tries": %b, "job": %b}' % (tries, attempt.value if is_last else b"null")
 
 
 def _error_of(outcome: Outcome) -> BaseException | None:

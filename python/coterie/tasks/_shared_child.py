@@ -1,7 +1,7 @@
 """Runs many jobs at a time in a job's process: coroutines on its event loop, and functions in threads.
 
 The worker sends "run" with a list of attempts, and None when all have ended and no more follow. The process answers
-"started" with the tasks that it has found, and "ended" with some outcomes. A "reply" answers its "call".
+with "progress": the tasks that it has found, and the outcomes of tries. A "reply" answers its "call".
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import functools
 import inspect
 import logging
 import os
+import pickle
 import sys
 import threading
 import time
@@ -20,7 +21,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from importlib import import_module
 from math import inf
 from queue import SimpleQueue
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 from coterie._base.system.trees import Pipe
 from coterie._cluster.connect.jobs import Attempt, Call, JobStore
@@ -45,6 +46,22 @@ _log = logging.getLogger("coterie.tasks")
 _THREAD_INTERVAL = 0.05
 
 
+class Start(NamedTuple):
+    """Tells the worker that the task of a job was found."""
+
+    job: str
+    task: str
+    tries: int
+    limit: float | None
+
+
+class End(NamedTuple):
+    """Tells the worker how a try has ended."""
+
+    job: str
+    outcome: Outcome
+
+
 class SharedChild:
     """The main thread runs the event loop. One more thread receives jobs, and another sends their outcomes."""
 
@@ -55,13 +72,13 @@ class SharedChild:
         self._stacks = stacks
         self._plan = plan
         self._loop = loop
-        self._threads = ThreadPoolExecutor(plan.slots, "coterie-job")
+        self._threads = _JobThreads()
         # `asyncio.to_thread` and the resolution of host names would otherwise limit the coroutines.
         self._executor = _LoopExecutor(plan.slots + 32)
         loop.set_default_executor(self._executor)
         # The loop keeps only weak references to its tasks.
         self._tasks: set[asyncio.Task[None]] = set()
-        self._outcomes: SimpleQueue[tuple[str, Outcome]] = SimpleQueue()
+        self._outbox: SimpleQueue[Start | End] = SimpleQueue()
         self._sending = threading.Lock()
         self._calling = threading.Lock()
         self._replies: SimpleQueue[object] = SimpleQueue()
@@ -74,11 +91,11 @@ class SharedChild:
             self._receive(store, context)
             self._loop.call_soon_threadsafe(stopped.set)
 
-        for function in (receive, self._send_outcomes):
+        for function in (receive, self._send_progress):
             threading.Thread(target=_exit_on_error, args=[function], name="coterie-pipe", daemon=True).start()
         await stopped.wait()
         store.forward = store.forward and _refuse_call
-        self._threads.shutdown()
+        self._threads.close()
 
     def forward(self, method: str, *args: object) -> object:
         """Call a method of the worker's store."""
@@ -101,13 +118,15 @@ class SharedChild:
         calls: list[tuple[Attempt, Call]] = []
         for attempt in attempts:
             if isinstance(call := prepare_call(store, attempt, context.run), Outcome):
-                self._outcomes.put((attempt.job, call))
+                self._outbox.put(End(attempt.job, call))
             else:
                 calls.append((attempt, call))
-        # The worker must know the time limits before any of these jobs can seize the GIL.
-        self._send(
-            "started", [(it.job, call.task.name, call.tries, call.task.time_limit) for it, call in calls]
-        )
+        starts = [Start(it.job, call.task.name, call.tries, self._limit_of(call)) for it, call in calls]
+        if any(start.limit for start in starts):
+            self._send("progress", starts)  # before any of these jobs can seize the GIL
+        else:
+            for start in starts:
+                self._outbox.put(start)
         coroutines = []
         for attempt, call in calls:
             self._stacks.places[attempt.job] = Place(None, lambda: None)
@@ -116,8 +135,8 @@ class SharedChild:
             if _needs_no_thread(store, call):
                 coroutines.append((self._run_in_loop(store, attempt, call), context.copy()))
             else:
-                self._threads.submit(
-                    _exit_on_error, self._run_in_thread, store, attempt, call, context.copy()
+                self._threads.start(
+                    functools.partial(self._run_in_thread, store, attempt, call, context.copy())
                 )
         if coroutines:
             self._loop.call_soon_threadsafe(self._create_tasks, coroutines)
@@ -164,22 +183,55 @@ class SharedChild:
             )
             return
         del self._stacks.places[job]
-        self._outcomes.put((job, outcome))
+        self._outbox.put(End(job, outcome))
 
-    def _send_outcomes(self) -> None:
-        """Send outcomes in batches. A job does not send its own, because a full pipe would block the event loop."""
+    def _send_progress(self) -> None:
+        """Send the outbox in batches. A job does not send its own outcome, because a full pipe would block the loop."""
         while True:
-            outcomes = [self._outcomes.get()]
-            while not self._outcomes.empty():
-                outcomes.append(self._outcomes.get())
+            progress = [self._outbox.get()]
+            while not self._outbox.empty():
+                progress.append(self._outbox.get())
             for problem in self._plan.take_problems():  # of the modules that the jobs have imported
                 _log.warning("%s", problem)
             flush_streams()
-            self._send("ended", outcomes)
+            self._send("progress", progress)
 
     def _send(self, kind: str, content: object) -> None:
         with self._sending:
-            self._connection.send((kind, content))
+            self._connection.send_bytes(pickle.dumps((kind, content)))
+
+
+class _JobThreads:
+    """As many threads as functions have run at a time. The futures of an executor would double the cost of a short job."""
+
+    def __init__(self) -> None:
+        self._functions: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self._threads: list[threading.Thread] = []
+        # One entry for each thread that has ended its function, and that no new function counts on.
+        self._idle: list[None] = []
+
+    def start(self, function: Callable[[], None]) -> None:
+        """Call a function in a thread. Only one thread may call this method."""
+        self._functions.put(function)
+        if self._idle:
+            self._idle.pop()
+        else:
+            self._threads.append(
+                threading.Thread(target=_exit_on_error, args=[self._serve], name="coterie-job", daemon=False)
+            )
+            self._threads[-1].start()
+
+    def close(self) -> None:
+        """End the threads."""
+        for _ in self._threads:
+            self._functions.put(None)
+        for thread in self._threads:
+            thread.join()
+
+    def _serve(self) -> None:
+        while (function := self._functions.get()) is not None:
+            function()
+            self._idle.append(None)
 
 
 class _LoopExecutor(ThreadPoolExecutor):
@@ -245,10 +297,10 @@ async def _use_own_database_thread() -> AsyncIterator[None]:
             await asgiref.sync_to_async(close_connections)(lambda _: True)
 
 
-def _exit_on_error(function: Callable[..., None], *args: Any) -> None:
+def _exit_on_error(function: Callable[[], None]) -> None:
     """Call a function whose failure would leave the worker waiting for ever."""
     try:
-        function(*args)
+        function()
     except BaseException as error:  # noqa: BLE001 - the worker tries the jobs again
         if not isinstance(error, (EOFError, OSError)):
             sys.excepthook(type(error), error, error.__traceback__)

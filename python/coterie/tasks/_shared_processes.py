@@ -8,13 +8,14 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from math import inf
-from typing import Any, Protocol
+from typing import Protocol
 
 from coterie._cluster.connect.jobs import JobStore
 from coterie.tasks._plans import Plan
 from coterie.tasks._processes import ANSWER_TIMEOUT, JobProcess, outcome_of_time_limit
 from coterie.tasks._running import Stage
 from coterie.tasks._settling import START_DELAY, Ending, Try
+from coterie.tasks._shared_child import End, Start
 
 # Seconds that a job gets after its time limit, in which a canceled coroutine can end.
 _CANCEL_TIMEOUT = 1.0
@@ -127,13 +128,10 @@ class SharedProcess(JobProcess):
             if not self._poll(max(check_at - time.monotonic(), 0)):
                 continue
             kind, content = self._connection.recv()
-            if kind == "started":
-                self._note_starts(content)
-                check_at = min(check_at, time.monotonic() + START_DELAY)
-            elif kind == "ended":
-                with self._changed:
-                    receiver.note_ends([(self._slots.pop(job).current, outcome) for job, outcome in content])
-                    self._changed.notify_all()
+            if kind == "progress":
+                self._note_progress(content, receiver)
+                if self._store.keeps_history:
+                    check_at = min(check_at, time.monotonic() + START_DELAY)
             elif kind == "call":
                 # This thread must keep reading, or both sides could wait for room in the pipe.
                 threading.Thread(target=self._answer, args=content, daemon=True).start()
@@ -144,14 +142,18 @@ class SharedProcess(JobProcess):
     def _answer(self, method: str, args: Sequence[object]) -> None:
         self._try_to_send(("reply", self._call_store(method, args)))
 
-    def _note_starts(self, starts: list[tuple[str, str, int, Any]]) -> None:
+    def _note_progress(self, progress: list[Start | End], receiver: Receiver) -> None:
         now = time.monotonic()
-        for job, task, tries, own_limit in starts:
-            slot = self._slots[job]
-            slot.limit = own_limit or self._plan.time_limit or inf
+        for start in (each for each in progress if isinstance(each, Start)):
+            slot = self._slots[start.job]
+            slot.limit = start.limit or inf
             slot.deadline = now + slot.limit
             slot.lasts_at = now + START_DELAY
-            slot.current.note_start(task, tries)
+            slot.current.note_start(start.task, start.tries)
+        if ends := [each for each in progress if isinstance(each, End)]:
+            with self._changed:
+                receiver.note_ends([(self._slots.pop(job).current, outcome) for job, outcome in ends])
+                self._changed.notify_all()
 
     def _report_lasting(self, receiver: Receiver, now: float) -> float:
         """Report the tries that have become lasting, and return the time of the next check."""

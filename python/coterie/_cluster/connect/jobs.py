@@ -83,6 +83,8 @@ class TaskSpec:
     """A registered function and its settings."""
 
     tries: int | None = None
+    # The last arguments that the function was found to take: their number, and the names of those by keyword.
+    _accepted: tuple[int, tuple[str, ...]] | None = None
     priority = 0
     #: Seconds after the start of its period, from which on a periodic job no longer starts.
     max_lateness = inf
@@ -101,7 +103,7 @@ class TaskSpec:
     def encoded(self, args: Sequence[object], kwargs: dict[str, object]) -> bytes:
         """Return the value of the queue item for a job with these arguments."""
         try:
-            self._signature.bind(*args, **kwargs)
+            self._bind(args, kwargs)
             return to_json({"task": self.name, "args": args, "kwargs": kwargs})
         except (TypeError, ValueError) as error:
             raise TypeError(
@@ -111,9 +113,14 @@ class TaskSpec:
     def check(self, args: Sequence[object], kwargs: dict[str, object]) -> None:
         """Raise `UnknownTaskError` if the arguments are those of another version of the function."""
         try:
-            self._signature.bind(*args, **kwargs)
+            self._bind(args, kwargs)
         except TypeError as error:
             raise UnknownTaskError(f"the task {self.name!r} takes other arguments here: {error}") from None
+
+    def _bind(self, args: Sequence[object], kwargs: dict[str, object]) -> None:
+        if (shape := (len(args), tuple(kwargs))) != self._accepted:
+            self._signature.bind(*args, **kwargs)
+            self._accepted = shape
 
 
 class Call:

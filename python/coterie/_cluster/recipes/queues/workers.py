@@ -24,8 +24,8 @@ _BATCH_MIN = 2
 class BatchTaker:
     """Takes several items in one round trip, for one thread.
 
-    A batch asks for twice as many items as the last one got, because even a request that finds no item is an entry in
-    the members' log.
+    Batches double while the queue fills them. Otherwise they shrink, because even a request that finds no item is an entry
+    in the members' log.
     """
 
     def __init__(self, queue: WorkQueue) -> None:
@@ -46,7 +46,7 @@ class BatchTaker:
                 consumer.watch.await_item(self._empty, inf)
                 consumer.watch.wake_next()
             items, others = self._request(own_id, min(self._size, most))
-            self._size = min(max(2 * len(items), _BATCH_MIN), _BATCH_MAX)
+            self._size = min(max(2 * len(items), _BATCH_MIN if others else self._size), _BATCH_MAX)
             self._empty = others[-1] if others and others[-1].kind == "empty" else None
             if items:
                 return items
