@@ -38,6 +38,11 @@ class Paxos(Group, Playable):
         The members, in order.
     value : object
         The chosen value; None until a value is chosen.
+    proposals : list of (int, object)
+        The ``(ballot, value)`` pairs that were proposed, in order. These ballots count from 1, and are the `id` that
+        ``receive_proposal`` gets. :meth:`play` labels each attempt of a proposal with its round and its node instead.
+    accepted_values : list
+        The values that were decided: none at first, and then only the chosen value.
 
     Examples
     --------
@@ -47,6 +52,8 @@ class Paxos(Group, Playable):
     'blue'
     >>> paxos.propose("green")
     'blue'
+    >>> paxos.proposals, paxos.accepted_values
+    ([(1, 'blue'), (2, 'green')], ['blue'])
     """
 
     _members: TextbookPaxos
@@ -56,6 +63,11 @@ class Paxos(Group, Playable):
         self.value: Any = None
         self._members = replayable(TextbookPaxos, len(self.nodes), seed)
         self._values: list[object] = []
+        # The lists are filled through private names, because a subclass may use the public ones for its own data.
+        self._proposals: list[tuple[int, Any]] = []
+        self._decided: list[Any] = []
+        self.proposals = self._proposals
+        self.accepted_values = self._decided
         # The indexes of the nodes that have received the chosen value.
         self._informed: set[int] = set()
 
@@ -125,6 +137,7 @@ class Paxos(Group, Playable):
             # Propose each value's sequence number instead of the value itself, so that a value can be any object.
             self._values.append(value)
             number = len(self._values)
+            self._proposals.append((number, value))
             numbered.append((index + 1, number))
             for receiver in running:
                 call_if_defined(self.nodes[receiver], "receive_proposal", value, number)
@@ -132,6 +145,7 @@ class Paxos(Group, Playable):
         if chosen is None:
             raise UnavailableError("no value was chosen: fewer than a majority of the nodes are running")
         self.value = self._values[chosen - 1]
+        self._decided[:] = [self.value]
         self._inform(running)
         return self.value
 

@@ -184,6 +184,38 @@ def test_one_value_is_chosen_and_all_are_told() -> None:
     assert len({id for _, id in nodes[4].proposals}) == 3
 
 
+def test_paxos_lists_each_proposal_and_the_one_decision() -> None:
+    nodes = [Listener() for _ in range(3)]
+    paxos = textbook.Paxos(nodes)
+    assert (paxos.proposals, paxos.accepted_values) == ([], [])
+    chosen = paxos.propose_all([(0, "tea"), (2, None)])
+    paxos.decide("milk")
+    assert paxos.proposals == [(1, "tea"), (2, None), (3, "milk")]
+    assert paxos.proposals == [(ballot, value) for value, ballot in nodes[1].proposals]
+    assert paxos.accepted_values == [chosen]
+
+
+def test_paxos_lists_no_decision_without_a_majority_and_no_proposal_of_a_crashed_node() -> None:
+    paxos = textbook.Paxos("abc")
+    paxos.crash("a")
+    paxos.crash("b")
+    for node in "ac":
+        with pytest.raises(UnavailableError):
+            paxos.propose(f"of {node}", node=node)
+    assert (paxos.proposals, paxos.accepted_values) == ([(1, "of c")], [])
+
+
+def test_a_subclass_of_paxos_keeps_its_own_proposals() -> None:
+    class Mine(textbook.Paxos):
+        def __init__(self, nodes):
+            super().__init__(nodes)
+            self.proposals, self.accepted_values = {}, set()
+
+    paxos = Mine("abc")
+    assert paxos.propose("tea") == "tea"
+    assert (paxos.proposals, paxos.accepted_values) == ({}, set())
+
+
 def test_a_minority_may_crash_and_a_majority_may_not() -> None:
     paxos = textbook.Paxos("abcde")
     paxos.crash("a")
