@@ -2,7 +2,8 @@
 
 Text must be equal, and so must our own drawings: SVG, and the HTML around it. Other pictures only have to be
 in the same places, because their bytes depend on the version of the library that draws them. Of a player, only the
-sentences must be equal, so that a change of its script does not outdate every notebook.
+sentences must be equal, so that a change of its script does not outdate every notebook. The output of
+a live player is not saved, because it works only with its kernel.
 """
 
 import argparse
@@ -17,6 +18,7 @@ from nbclient import NotebookClient
 
 DIRECTORY = Path("notebooks")
 BYTES_MAX = 1_000_000
+WIDGET = "application/vnd.jupyter.widget-view+json"
 PLAYER = re.compile(r"<coterie-player-.*?<pre>(.*?)</pre>.*?</script>", flags=re.DOTALL)
 
 
@@ -57,6 +59,8 @@ def execute(path: Path) -> Any:
     ).execute()
     for cell in notebook.cells:
         cell.metadata.pop("execution", None)  # time stamps
+        if cell.cell_type == "code":
+            cell.outputs = [output for output in cell.outputs if WIDGET not in output.get("data", {})]
     notebook.metadata = {
         "kernelspec": notebook.metadata.get("kernelspec", {}),
         "language_info": {"name": "python"},

@@ -1,0 +1,46 @@
+"""What a visitor finds in the committed notebooks. `scripts/notebooks.py` runs them."""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+NOTEBOOKS = sorted((ROOT / "notebooks").glob("*.ipynb"))
+EXERCISES = (ROOT / "docs/protocols.md").read_text(encoding="utf-8").split("## Find an exercise")[1]
+ROWS = EXERCISES.strip().split("\n\n")[0].splitlines()[2:]
+
+
+def code_cells(path):
+    cells = json.loads(path.read_text(encoding="utf-8"))["cells"]
+    return [cell for cell in cells if cell["cell_type"] == "code"]
+
+
+@pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
+def test_a_notebook_has_a_picture_without_scripts(path):
+    outputs = [output.get("data", {}) for cell in code_cells(path) for output in cell["outputs"]]
+    # An untrusted notebook shows no SVG.
+    assert any("image/png" in output for output in outputs)
+    # Viewers prefer HTML to a picture, and then remove its scripts and its SVG.
+    for output in outputs:
+        assert "text/html" not in output or not any(kind.startswith("image/") for kind in output)
+
+
+def test_the_notebooks_that_the_readme_offers_to_disturb_have_a_live_player():
+    paragraphs = (ROOT / "README.md").read_text(encoding="utf-8").split("\n\n")
+    [offer] = [paragraph for paragraph in paragraphs if "disturb" in paragraph]
+    links = re.findall(r"notebooks/\w+\.ipynb", offer)
+    assert links
+    for link in links:
+        [live] = [cell for cell in code_cells(ROOT / link) if "live=True" in "".join(cell["source"])]
+        assert live["outputs"] == [], "a saved widget shows an error, because its kernel has ended"
+
+
+@pytest.mark.parametrize("row", ROWS, ids=lambda row: row.split("|")[1].strip())
+def test_an_exercise_leads_to_an_import_and_a_notebook(row):
+    _, statement, links = row.strip("|").split("|")
+    exec(statement.strip(" `"), {})  # noqa: S102 - the manual's own code
+    paths = [(ROOT / "docs" / link).resolve() for link in re.findall(r"\]\((.*?)\)", links)]
+    assert paths
+    assert set(paths) <= {path.resolve() for path in NOTEBOOKS}
