@@ -40,7 +40,7 @@ def test_the_notebooks_that_the_readme_offers_to_disturb_have_a_live_player():
 @pytest.mark.parametrize("row", ROWS, ids=lambda row: row.split("|")[1].strip())
 def test_an_exercise_leads_to_an_import_and_a_notebook(row):
     _, statement, links = row.strip("|").split("|")
-    exec(statement.strip(" `"), {})  # noqa: S102 - the manual's own code
+    exec(statement.strip(" `"), {})
     paths = [(ROOT / "docs" / link).resolve() for link in re.findall(r"\]\((.*?)\)", links)]
     assert paths
     assert set(paths) <= {path.resolve() for path in NOTEBOOKS}
