@@ -1,12 +1,14 @@
 """`make bench` writes the tables of the docs and of the README."""
 
 import importlib
+import json
 import re
 import shutil
 from pathlib import Path
 from xml.etree import ElementTree as ET
 
 import pytest
+from browser import open_browser
 
 ROOT = Path(__file__).parents[2]
 
@@ -77,3 +79,15 @@ def test_a_run_replaces_each_table_and_the_chart_and_no_other_text(publish, tmp_
     assert between.sub("", after) == between.sub("", before)
     chart = "".join(ET.parse(tmp_path / "docs/pictures/speed.svg").getroot().itertext())
     assert chart.count("7.0×") == len(publish.HEADLINES)
+
+
+@pytest.mark.slow
+def test_the_chart_clips_no_label_in_a_wide_font(publish, tmp_path: Path) -> None:
+    rows = [(title, peer, 0.012 * 3**n) for n, (title, peer, *_) in enumerate(publish.HEADLINES)]
+    chart = publish.chart([*rows, ("a very long title " * 9, "peer", 1.0)])
+    page = f"<style>text {{ font: bold 16px monospace }}</style>{chart}"
+    boxes = "[...document.querySelectorAll('text')].map(t => t.getBBox()).map(b => [b.x, b.x + b.width])"
+    with open_browser(tmp_path) as browser:
+        spans = browser.evaluate(f"document.body.innerHTML = {json.dumps(page)}; {boxes}")
+    assert len(spans) == 2 * len(rows) + 3
+    assert all(2 < left < right < 638 for left, right in spans)

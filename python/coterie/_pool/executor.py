@@ -45,7 +45,7 @@ R = TypeVar("R")
 # thread delivers the result. That costs two extra thread wake-ups, which are negligible for such a long call.
 _DIRECT_WAIT = 0.001
 # The names of the options that an executor passes on to its pool.
-_POOL_OPTIONS = tuple(Pool.__init__.__kwdefaults__ or ())
+_POOL_OPTIONS = tuple(vars(Pool.__init__)["__wrapped__"].__kwdefaults__)
 
 
 class BrokenWorkerError(WorkerDiedError, BrokenProcessPool):

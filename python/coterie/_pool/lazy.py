@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 from coterie._pool.functions import ONE, CallStyle, Function
 from coterie._pool.progress import bar as new_bar
 from coterie._pool.read_ahead import WINDOW_MAX, ReadAhead
+from coterie._pool.remedies import capped_chunksize
 from coterie._pool.results import CHUNK_MAX, seconds_until
 from coterie._pool.runtime import Runtime
 from coterie._pool.submitter import Submitter
@@ -80,9 +81,9 @@ class Feed:
         outcomes: bool = False,
         window: int | None = None,
     ) -> None:
+        chunksize = capped_chunksize(chunksize, CHUNK_MAX)
         if chunksize < 1:
             raise ValueError(f"Chunksize must be 1+, not {chunksize!r}")
-        chunksize = min(chunksize, CHUNK_MAX)
         iterable = _copy_if_mutable(iterable) if window is None else iterable
         total = _length_of(iterable)
         self.submitter = Submitter(

@@ -13,6 +13,7 @@ from coterie._base.borrowed.stdlib import CLOSE, INIT, RUN, TERMINATE
 from coterie._pool import forks, progress as bars
 from coterie._pool.functions import ONE, STAR, loads
 from coterie._pool.options import DASK_BAG, MULTIPROCESSING, PoolOptions, check_options, parse_memory_limit
+from coterie._pool.remedies import refuses_max_workers
 from coterie._pool.results import AsyncResult, CallResult, MapResult, typed_as, wait_for
 from coterie._pool.runtime import Runtime
 from coterie.exceptions import StoppedError
@@ -162,6 +163,7 @@ class Pool(multiprocessing.pool.Pool):
     # This is a class attribute, so that `__del__` and `__repr__` work even if `__init__` has rejected its arguments.
     _state = INIT
 
+    @refuses_max_workers
     def __init__(
         self,
         processes: int | None = None,

@@ -16,6 +16,7 @@ from coterie._coterie import PoolFunction
 from coterie._pool.chunks import Chunks
 from coterie._pool.functions import ONE, CallStyle, Function
 from coterie._pool.progress import INTERVAL, Bar, bar as new_bar
+from coterie._pool.remedies import capped_chunksize
 from coterie._pool.runtime import Calls, Runtime, TerminatedError
 from coterie._pool.whole_chunks import WholeChunks
 
@@ -307,7 +308,7 @@ class MapResult(AsyncResult[list[R]]):
         if chunksize is None:
             # The default of multiprocessing: four chunks for each worker, rounded up.
             chunksize = -(-self._count // (4 * runtime.backend.expected_size))
-        chunksize = max(1, min(chunksize, CHUNK_MAX))
+        chunksize = max(1, capped_chunksize(chunksize, CHUNK_MAX))
         self._chunksize = chunksize
         if runtime.backend.options.whole_chunks and chunksize > 1:
             self._whole = WholeChunks(func, style, chunksize)

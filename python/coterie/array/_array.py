@@ -12,7 +12,7 @@ import pickle
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from importlib import import_module
 from types import MethodType, ModuleType
-from typing import Any, ClassVar, SupportsIndex, TypeVar
+from typing import Any, ClassVar, SupportsIndex, TypeVar, cast
 
 import numpy as np
 
@@ -43,13 +43,13 @@ from coterie.array._routines import (
 from coterie.array._routines.arguments import axes_of
 
 _T = TypeVar("_T")
-_Operator = Callable[[interface.Array, object], Any]
+_Operator = Callable[[interface.Array, Any], interface.Array]
 
 
 def _operator(name: str, ufunc: np.ufunc, is_reflected: bool = False) -> _Operator:
     """Return the method for a binary operator that applies a ufunc. If reflected, the array is the right operand."""
 
-    def method(self: interface.Array, other: object) -> Any:
+    def method(self: interface.Array, other: interface.Operand) -> interface.Array:
         # NotImplemented makes Python try the other operand's method, so xarray and pandas objects keep their labels.
         if not elementwise.is_operand(other):
             return NotImplemented
@@ -455,13 +455,13 @@ class Array(interface.Array):
     __gt__ = _operator("__gt__", np.greater)
     __ge__ = _operator("__ge__", np.greater_equal)
 
-    def __divmod__(self, other: object) -> Any:
+    def __divmod__(self, other: interface.Operand) -> tuple[interface.Array, interface.Array]:
         return self // other, self % other
 
-    def __rdivmod__(self, other: object) -> Any:
-        return other // self, other % self
+    def __rdivmod__(self, other: interface.Operand) -> tuple[interface.Array, interface.Array]:
+        return other // self, other % self  # type: ignore[return-value]  # NumPy defers to this class
 
-    def __pow__(self, other: Any) -> Any:
+    def __pow__(self, other: interface.Operand) -> interface.Array:
         # Use cheaper operations for common exponents, because a general power takes about twenty times as long as a
         # product. NumPy also special-cases -1, 0.5, 1 and 2.
         if type(other) in (int, float) and self.dtype.kind in "biufc":
@@ -480,11 +480,19 @@ class Array(interface.Array):
                 return square * self if other == 3 else square * square
         return self._power(other)
 
-    def __matmul__(self, other: Any) -> Any:
-        return products.matmul(self, other) if elementwise.is_operand(other) else NotImplemented
+    def __matmul__(self, other: interface.Operand) -> interface.Array:
+        return (
+            products.matmul(self, cast("ArrayLike", other))
+            if elementwise.is_operand(other)
+            else NotImplemented
+        )
 
-    def __rmatmul__(self, other: Any) -> Any:
-        return products.matmul(other, self) if elementwise.is_operand(other) else NotImplemented
+    def __rmatmul__(self, other: interface.Operand) -> interface.Array:
+        return (
+            products.matmul(cast("ArrayLike", other), self)
+            if elementwise.is_operand(other)
+            else NotImplemented
+        )
 
     def __neg__(self) -> interface.Array:
         return elementwise.apply(np.negative, self)

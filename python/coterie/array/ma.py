@@ -21,7 +21,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from importlib import import_module
-from typing import Any
+from typing import Any, overload
 
 import numpy as np
 
@@ -298,6 +298,12 @@ def nonzero(a: ArrayLike) -> tuple[Array, ...]:
     return indexing.nonzero(masking.filled(elementwise.asarray(a), 0))
 
 
+@overload
+def where(condition: ArrayLike, x: None = None, y: None = None) -> tuple[Array, ...]: ...
+@overload
+def where(condition: ArrayLike, x: ArrayLike, y: ArrayLike) -> Array: ...
+@overload
+def where(condition: ArrayLike, x: object = None, y: object = None) -> Any: ...
 def where(condition: ArrayLike, x: object = None, y: object = None) -> Any:
     """Take elements and their masks from `x` or `y`, as :func:`numpy.ma.where` does.
 

@@ -76,7 +76,7 @@ class _Sample:
     def sum(self, terms: ArrayLike) -> Array:
         return reductions.sum(terms, self.axes, keepdims=True, where=self._kept)
 
-    def moment(self, order: int, center: ArrayLike | None = None) -> Array:
+    def moment(self, order: int, center: Any = None) -> Array:
         return self.sum((self.x - (self.mean if center is None else center)) ** order) / self.count
 
     def standardized(self, order: int) -> Array:
@@ -323,7 +323,7 @@ def ttest_ind(
         variance = pooled * (1 / one.count + 1 / other.count)
     else:
         parts = [each.moment(2) / (each.count - 1) for each in both]
-        variance = sum(parts)
+        variance = parts[0] + parts[1]
         # The Welch–Satterthwaite equation gives the degrees of freedom.
         degrees = variance**2 / (parts[0] ** 2 / (one.count - 1) + parts[1] ** 2 / (other.count - 1))
         # With zero variance, any degrees of freedom give the same p-value.

@@ -10,7 +10,7 @@ import json
 import operator
 import sys
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from datetime import timedelta, tzinfo
 from math import inf
 from typing import Any, Generic, NamedTuple, ParamSpec, Self, TypeVar, cast, overload
@@ -32,6 +32,7 @@ from coterie._cluster.recipes.queues.backlog import StoredItem, checked_delay, u
 from coterie._cluster.recipes.queues.synchronous.queues import producer_of
 from coterie._cluster.recipes.queues.tested import note_enqueued
 from coterie.exceptions import ConfigError, QuotaError, TaskError
+from coterie.tasks._cells import may_replace_task, note_task, with_hook
 from coterie.tasks._draining import Drain
 from coterie.tasks._modules import HasStore, running_module
 from coterie.tasks._plans import Plan, plan_for
@@ -42,6 +43,7 @@ from coterie.tasks._worker import Options, Worker, run_worker
 
 P = ParamSpec("P")
 R = TypeVar("R")
+R_co = TypeVar("R_co", covariant=True)
 _Hook = TypeVar("_Hook", bound=Hook)
 _Store = TypeVar("_Store", bound=JobStore)
 
@@ -149,6 +151,9 @@ class Tasks(HasStore):
     ) -> object:
         """Register a function as a task. Use it as a decorator, with or without arguments.
 
+        A name can be registered only once. But a notebook's cell may replace a task that an earlier run of a cell has
+        registered. Waiting jobs and earlier `Task` objects then use the new function and its settings.
+
         Parameters
         ----------
         function
@@ -186,7 +191,7 @@ class Tasks(HasStore):
         if not callable(function):
             raise refused("function", function, "a function; give a name as name=…")
         name = function.__name__ if name is None else text("name", name)
-        if name in self._store.tasks:
+        if name in self._store.tasks and not may_replace_task(self._store, name):
             raise ConfigError(f"{self!r} already has a task {name!r}: give one of them another name=")
         if cron is not None and every is not None:
             raise ConfigError(f"the task {name!r} has both every= and cron=: remove one of them")
@@ -194,6 +199,8 @@ class Tasks(HasStore):
             raise ConfigError(f"the task {name!r} has timezone= without cron=: add a cron expression")
         if cron is None and every is None and max_lateness is not None:
             raise ConfigError(f"the task {name!r} has max_lateness= but no schedule: add every= or cron=")
+        if isinstance(function, Task) and function.name == name and name in self._store.tasks:
+            function = self._store.tasks[name].function  # or ``add = tasks.task(add)`` would call itself
         spec = TaskSpec(
             function, name, optional_seconds("time_limit", time_limit), optional_seconds("every", every)
         )
@@ -204,6 +211,7 @@ class Tasks(HasStore):
         if spec.every or spec.cron:
             spec.encoded((), {})
         self._store.tasks[name] = spec
+        note_task(self._store, name)
         return Task(self._store, spec, function)
 
     def around_process(self, hook: _Hook) -> _Hook:
@@ -215,8 +223,11 @@ class Tasks(HasStore):
         If the hook raises an exception at the start, the worker logs it and starts another process; a burst fails
         instead. After a stop or ``max_jobs``, a process finishes its hooks and exits normally, so ``atexit`` handlers run.
         It is killed if its threads keep it alive for five more seconds.
+
+        In a notebook, a hook replaces the one that an earlier run of the cell has registered, or one of the same name.
         """
-        self._store.process_hooks += (_checked_hook(hook),)
+        store = self._store
+        store.process_hooks = with_hook(store, "process hook", store.process_hooks, _checked_hook(hook))
         return hook
 
     def around_job(self, hook: _Hook) -> _Hook:
@@ -225,7 +236,8 @@ class Tasks(HasStore):
         If the hook raises an exception before the task, the job waits and keeps its tries. If it raises one after the
         task has returned, the job fails at once, and is not retried.
         """
-        self._store.job_hooks += (_checked_hook(hook),)
+        store = self._store
+        store.job_hooks = with_hook(store, "job hook", store.job_hooks, _checked_hook(hook))
         return hook
 
     def failures(self) -> list[Failure]:
@@ -317,7 +329,7 @@ class Tasks(HasStore):
         return repr(self._store)
 
 
-class Task(Generic[P, R]):
+class Task(Generic[P, R_co]):
     """A function that `Tasks.task` has registered. Calling it runs the function in this process.
 
     Attributes
@@ -339,19 +351,27 @@ class Task(Generic[P, R]):
     Hello, Ann waiting
     """
 
-    def __init__(self, store: JobStore, spec: TaskSpec, function: Callable[P, R]) -> None:
+    def __init__(self, store: JobStore, spec: TaskSpec, function: Callable[P, R_co]) -> None:
         functools.update_wrapper(self, function)
         self.name = spec.name
         self._store = store
-        self._spec = spec
-        self._function = function
-        self._options: dict[str, Any] = {"priority": spec.priority}
+        self._first_spec = spec
+        self._options: dict[str, Any] = {}
 
-    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+    @property
+    def _spec(self) -> TaskSpec:
+        """The latest definition. A worker's store lacks the tasks that could not be sent to it."""
+        return self._store.tasks.get(self.name, self._first_spec)
+
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R_co:
         """Run the function in this process."""
-        return self._function(*args, **kwargs)
+        return cast("R_co", self._spec.function(*args, **kwargs))
 
-    def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
+    @overload
+    def enqueue(self: Task[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> Job[R]: ...
+    @overload
+    def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Job[R_co]: ...
+    def enqueue(self, /, *args: Any, **kwargs: Any) -> Job[Any]:
         """Add a job that calls the function with these arguments.
 
         Raises
@@ -361,7 +381,9 @@ class Task(Generic[P, R]):
         QuotaError
             If less than an eighth of the store is free.
         """
-        return Job(self._store, self._store.put(self._spec.encoded(args, kwargs), self._options))
+        spec = self._spec
+        options = {"priority": spec.priority, **self._options}
+        return Job(self._store, self._store.put(spec.encoded(args, kwargs), options))
 
     def options(
         self, *, priority: int | None = None, delay: float | timedelta | None = None, key: str | None = None

@@ -13,6 +13,7 @@ from typing import Generic, SupportsIndex, TypeVar
 from coterie._cluster.client.arguments import applying, checked_name, request_timeout
 from coterie._cluster.client.connections import Closable, Origin, origin_of
 from coterie._cluster.client.cores import Capabilities, HoldState, WatchState
+from coterie._cluster.client.deadlocks import HeldLocks
 from coterie._cluster.client.holders import Labels
 from coterie._cluster.client.holds import Holds, checked_ttl, shown
 from coterie._cluster.client.values import Event, Key
@@ -137,6 +138,7 @@ class ClientState(Requester[_Closable], Generic[_Closable, _L]):
         self._reentrances = weakref.WeakValueDictionary[bytes, Reentrance[_L]]()
         self._reentrances_lock = threading.Lock()
         self._reentered: set[Reentrance[_L]] = set()
+        self._held_locks = HeldLocks(url, core)
         self._loop_hook: object = None
 
     def _leave_parent(self) -> None:

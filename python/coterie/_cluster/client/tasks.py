@@ -8,7 +8,7 @@ import os
 import weakref
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Final, Generic, TypeVar, TypeVarTuple, cast
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, TypeVarTuple, cast
 
 from coterie import _coterie
 from coterie._base import simulated
@@ -26,6 +26,14 @@ owner = asyncio.current_task
 sleep = asyncio.sleep
 #: Whether operators such as ``x[key] = value`` may block while they wait for the cluster.
 OPERATORS_WAIT: Final = False
+
+# What type checkers see of a shared object: `Any`, because no type can say that only its changes are awaited.
+if TYPE_CHECKING:
+    from typing_extensions import TypeAliasType
+
+    Shared = TypeAliasType("Shared", Any, type_params=(_T,))
+else:
+    Shared = _T | Any  # `Any` itself takes no subscript
 
 
 def is_shutdown(error: BaseException) -> bool:

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 from queue import Empty, SimpleQueue
 from threading import Thread
-from typing import Final, Generic, TypeVar, TypeVarTuple, cast
+from typing import Annotated, Final, Generic, TypeAlias, TypeVar, TypeVarTuple, cast
 
 from coterie import _coterie
 from coterie._base import simulated
@@ -26,6 +26,8 @@ Condition = threading.Condition
 Mutex = threading.Lock
 owner = threading.get_ident
 sleep = time.sleep
+#: What type checkers see of a shared object: its own class.
+Shared: TypeAlias = Annotated[_T, "shared"]
 #: Whether operators such as ``x[key] = value`` may block while they wait for the cluster.
 OPERATORS_WAIT: Final = True
 # Seconds that an exiting program waits for each background thread.

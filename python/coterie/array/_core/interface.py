@@ -7,8 +7,11 @@ Routines return an `Array`, and its methods call routines. So that this is no cy
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Protocol, SupportsIndex, TypeAlias, TypedDict
+from collections.abc import Mapping, Sequence
+from datetime import date, timedelta
+from typing import Any, Protocol, SupportsIndex, TypeAlias, TypedDict
+
+import numpy as np
 
 from coterie.array._core.state import BaseArray
 from coterie.array._core.types import ArrayLike, NDArray
@@ -19,6 +22,20 @@ Array = BaseArray
 
 Out: TypeAlias = Array | NDArray | None
 SplitEvery: TypeAlias = SupportsIndex | Mapping[int, int] | None
+
+
+class Chunked(Protocol):
+    """An array of Dask, Zarr or a similar library."""
+
+    @property
+    def chunks(self) -> tuple[Any, ...]:
+        """The lengths of the chunks."""
+
+    def __array__(self) -> Any: ...
+
+
+# The operands with which an operator returns an `Array`. The objects of xarray and pandas decide the result themselves.
+Operand: TypeAlias = Array | NDArray | Chunked | np.generic | complex | Sequence[Any] | date | timedelta
 
 
 class Options(TypedDict, total=False):

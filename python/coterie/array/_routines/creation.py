@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypedDict, Unpack
+from typing import Any, Literal, TypedDict, Unpack, overload
 
 import numpy as np
 
@@ -292,6 +292,28 @@ def _dates(start: object, stop: object, step: object, kind: DType, chunks: Chunk
     return elementwise.astype(arange(first, last, every, chunks=chunks, dtype=np.int64), kind)
 
 
+@overload
+def linspace(
+    start: Any,
+    stop: Any,
+    num: int = 50,
+    endpoint: bool = True,
+    retstep: Literal[False] = False,
+    chunks: ChunksLike = "auto",
+    dtype: DTypeLike | None = None,
+    **layout: Unpack[Layout],
+) -> Array: ...
+@overload
+def linspace(
+    start: Any,
+    stop: Any,
+    num: int = 50,
+    endpoint: bool = True,
+    retstep: bool = False,
+    chunks: ChunksLike = "auto",
+    dtype: DTypeLike | None = None,
+    **layout: Unpack[Layout],
+) -> Any: ...
 def linspace(
     start: Any,
     stop: Any,

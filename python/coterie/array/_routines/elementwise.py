@@ -9,7 +9,7 @@ import warnings
 from collections.abc import Callable, Iterable, Sequence
 from copy import deepcopy
 from datetime import date, timedelta
-from typing import Any
+from typing import Any, overload
 
 import numpy as np
 
@@ -338,6 +338,12 @@ def angle(x: ArrayLike, deg: bool = False) -> Array:
     return radians * (180 / np.pi) if deg else radians
 
 
+@overload
+def where(condition: ArrayLike, x: None = None, y: None = None) -> tuple[Array, ...]: ...
+@overload
+def where(condition: ArrayLike, x: ArrayLike, y: ArrayLike) -> Array: ...
+@overload
+def where(condition: ArrayLike, x: object = None, y: object = None) -> Any: ...
 @ignores_dask_masks
 def where(condition: ArrayLike, x: object = None, y: object = None) -> Any:
     """Take elements of `x` where the condition is true, and of `y` elsewhere, as :func:`numpy.where` does.

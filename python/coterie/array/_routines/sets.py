@@ -6,7 +6,7 @@ import contextlib
 import functools
 import math
 from collections.abc import Sequence
-from typing import Any, Literal
+from typing import Any, Literal, overload
 
 import numpy as np
 
@@ -26,6 +26,18 @@ from coterie.array._routines.shapes import concatenate
 __all__ = ["digitize", "isin", "searchsorted", "union1d", "unique"]
 
 
+@overload
+def unique(ar: ArrayLike, *, axis: int | None = None, equal_nan: bool = True) -> Array: ...
+@overload
+def unique(
+    ar: ArrayLike,
+    return_index: bool = False,
+    return_inverse: bool = False,
+    return_counts: bool = False,
+    axis: int | None = None,
+    *,
+    equal_nan: bool = True,
+) -> Any: ...
 @like(np.unique)
 def unique(
     ar: ArrayLike,

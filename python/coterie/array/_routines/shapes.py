@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from itertools import pairwise
 from numbers import Integral
-from typing import Any
+from typing import Any, overload
 
 import numpy as np
 
@@ -366,6 +366,10 @@ def _at_least(arrays: Sequence[object], ndim: int, keys: Sequence[tuple[slice | 
     return results[0] if len(results) == 1 else tuple(results)
 
 
+@overload
+def atleast_1d(array: object, /) -> Array: ...
+@overload
+def atleast_1d(*arys: object) -> Any: ...
 def atleast_1d(*arys: object) -> Any:
     """Return arrays with at least one axis, as :func:`numpy.atleast_1d` does.
 
@@ -375,6 +379,10 @@ def atleast_1d(*arys: object) -> Any:
     return _at_least(arys, 1, [(None,)])
 
 
+@overload
+def atleast_2d(array: object, /) -> Array: ...
+@overload
+def atleast_2d(*arys: object) -> Any: ...
 def atleast_2d(*arys: object) -> Any:
     """Return arrays with at least two axes, as :func:`numpy.atleast_2d` does.
 
@@ -384,6 +392,10 @@ def atleast_2d(*arys: object) -> Any:
     return _at_least(arys, 2, [(None, None), (None, slice(None))])
 
 
+@overload
+def atleast_3d(array: object, /) -> Array: ...
+@overload
+def atleast_3d(*arys: object) -> Any: ...
 def atleast_3d(*arys: object) -> Any:
     """Return arrays with at least three axes, as :func:`numpy.atleast_3d` does.
 

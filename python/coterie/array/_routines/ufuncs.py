@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from itertools import combinations
-from typing import Any
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 import numpy as np
 
@@ -13,6 +13,7 @@ from coterie._base.borrowed.xarray import LABELED_ARRAYS
 from coterie.array._core import replay
 from coterie.array._core.base import Array, arrays_in
 from coterie.array._core.foreign import admit, admit_all, is_dask_array, is_delayed
+from coterie.array._core.interface import Operand
 from coterie.array._core.sources import has_unit
 from coterie.array._core.stored import is_from
 
@@ -28,6 +29,14 @@ __all__ = [
     "rint", "sign", "signbit", "sin", "sinh", "spacing", "sqrt", "square", "subtract", "tan", "tanh",
     "true_divide", "trunc",
 ]  # fmt: skip
+
+# The result for lazy operands. The `TypeVar` of Python 3.11 and 3.12 takes no default.
+if TYPE_CHECKING:
+    import typing_extensions
+
+    _Result = typing_extensions.TypeVar("_Result", default=Array)
+else:
+    _Result = TypeVar("_Result")
 
 
 def _admit_operands(operands: Sequence[Any]) -> Sequence[Any]:
@@ -65,7 +74,7 @@ def _need_alignment(operands: Sequence[Any]) -> bool:
     return False
 
 
-class Ufunc:
+class Ufunc(Generic[_Result]):
     """A NumPy ufunc. It returns a lazy array if an operand is lazy, and NumPy's result otherwise.
 
     It also has the attributes and the other methods of NumPy's ufunc.
@@ -87,8 +96,14 @@ class Ufunc:
         ones = ", ".join(["da.ones(3, dtype=int)"] * ufunc.nin)
         self.__doc__ = f"Apply :data:`numpy.{name}` lazily.\n\n>>> lazy = da.{name}({ones})"
 
+    @overload
+    def __call__(self, first: Array, /, *others: Operand, **settings: Any) -> _Result: ...
+    @overload
+    def __call__(self, first: Operand, second: Array, /, **settings: Any) -> _Result: ...
+    @overload
+    def __call__(self, /, *args: Any, **settings: Any) -> Any: ...
     @replay.record
-    def __call__(self, *args: Any, **settings: Any) -> Any:
+    def __call__(self, /, *args: Any, **settings: Any) -> Any:
         operands = _admit_operands(args)
         return self._ufunc(*operands, **(admit_all(settings) if arrays_in(operands) else settings))
 
@@ -108,7 +123,7 @@ class Ufunc:
         return f"<coterie.array.{self.__name__}>"
 
 
-def frompyfunc(func: Callable[..., object], nin: int, nout: int) -> Ufunc:
+def frompyfunc(func: Callable[..., object], nin: int, nout: int) -> Ufunc[Any]:
     """Return a ufunc that calls a Python function for each element, as :func:`numpy.frompyfunc` does.
 
     Its results are Python objects, so they are computed in memory.
@@ -140,7 +155,7 @@ cosh = Ufunc(np.cosh)
 deg2rad = Ufunc(np.deg2rad)
 degrees = Ufunc(np.degrees)
 divide = Ufunc(np.divide)
-divmod = Ufunc(np.divmod)
+divmod: Ufunc[tuple[Array, Array]] = Ufunc(np.divmod)
 equal = Ufunc(np.equal)
 exp = Ufunc(np.exp)
 exp2 = Ufunc(np.exp2)
@@ -152,7 +167,7 @@ floor_divide = Ufunc(np.floor_divide)
 fmax = Ufunc(np.fmax)
 fmin = Ufunc(np.fmin)
 fmod = Ufunc(np.fmod)
-frexp = Ufunc(np.frexp)
+frexp: Ufunc[tuple[Array, Array]] = Ufunc(np.frexp)
 greater = Ufunc(np.greater)
 greater_equal = Ufunc(np.greater_equal)
 hypot = Ufunc(np.hypot)
@@ -176,7 +191,7 @@ logical_or = Ufunc(np.logical_or)
 logical_xor = Ufunc(np.logical_xor)
 maximum = Ufunc(np.maximum)
 minimum = Ufunc(np.minimum)
-modf = Ufunc(np.modf)
+modf: Ufunc[tuple[Array, Array]] = Ufunc(np.modf)
 multiply = Ufunc(np.multiply)
 negative = Ufunc(np.negative)
 nextafter = Ufunc(np.nextafter)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, NoReturn, Self
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import checked_name, wait_timeout, whole_number
 from coterie._cluster.client.bases import BaseLock, BaseLost, Reentrance
+from coterie._cluster.client.deadlocks import HeldLocks
 from coterie._cluster.client.holders import Labels
 from coterie._cluster.client.holds import checked_ttl, lock_timeout, lost_error, shown, timeout_error
 from coterie._cluster.client.loops import Core, Hold
@@ -59,11 +60,14 @@ class _Lock(BaseLock[Core, Hold]):
         timeout: float | None,
         request_seconds: float,
         labels: Labels | None = None,
+        held_locks: HeldLocks | None = None,
     ) -> None:
         super().__init__(core, name, ttl, request_seconds)
         # `_block_timeout` is how many seconds `async with` waits for the lock. `_timeout` limits each request.
         self._block_timeout = lock_timeout(timeout, blocking=True)
         self._labels = labels
+        # Semaphores and the locks of recipes have none, and so never warn.
+        self._held_locks = held_locks
         self._scopes = Scopes()
 
     @property
@@ -89,6 +93,8 @@ class _Lock(BaseLock[Core, Hold]):
             If `blocking` is false and no quorum answered.
         """
         wait = lock_timeout(timeout, blocking=blocking)
+        if wait is None and self._held_locks is not None:
+            self._held_locks.warn_if_held(self._name, self._purpose, owner())
         value = self._value if self._labels is None else self._labels.new()
         hold = silence = None
         try:
@@ -103,6 +109,8 @@ class _Lock(BaseLock[Core, Hold]):
             self._holds.silence = silence
             return False
         self._holds.add(owner(), hold)
+        if self._held_locks is not None:
+            self._held_locks.add(self._name, self._purpose, owner(), hold)
         return True
 
     async def release(self) -> None:
@@ -119,6 +127,8 @@ class _Lock(BaseLock[Core, Hold]):
         """
         if (hold := self._holds.take(owner())) is None:
             raise RuntimeError("release unlocked lock")
+        if self._held_locks is not None:
+            self._held_locks.remove(self._name, self._purpose, hold)
         if await hold.release(self._timeout) is False:
             raise lost_error(self._name, hold.token)
 
@@ -295,8 +305,10 @@ class RWLock:
         timeout: float | None,
         request_seconds: float,
         labels: Labels | None = None,
+        held_locks: HeldLocks | None = None,
     ) -> None:
-        self._arguments = core, checked_name(name), checked_ttl(ttl), timeout, request_seconds, labels
+        name = checked_name(name)
+        self._arguments = core, name, checked_ttl(ttl), timeout, request_seconds, labels, held_locks
 
     @property
     def name(self) -> Key:

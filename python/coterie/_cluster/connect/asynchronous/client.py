@@ -6,9 +6,9 @@ import builtins
 import functools
 import os
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from operator import methodcaller
-from typing import Any, Literal, Self, cast
+from typing import Any, Literal, ParamSpec, Self, TypeVar, cast
 
 from coterie._base import simulated
 from coterie._base.exports import public
@@ -25,7 +25,7 @@ from coterie._cluster.client.connections import Connection, Origin, connection_o
 from coterie._cluster.client.holders import PLACES, lock_infos
 from coterie._cluster.client.keys import encoded, home_of, watched_keys
 from coterie._cluster.client.loops import Core
-from coterie._cluster.client.tasks import adapt_core, at_loop_end, first_revision, has_loop_ended
+from coterie._cluster.client.tasks import Shared, adapt_core, at_loop_end, first_revision, has_loop_ended
 from coterie._cluster.client.values import Key, LockInfo, Status
 from coterie._cluster.connect.asynchronous.hosted import open_hosted
 from coterie._cluster.connect.directories import LocalDirectory
@@ -33,18 +33,22 @@ from coterie._cluster.connect.environment import DEFAULTS
 from coterie._cluster.connect.urls import capabilities_of, open_core, origin_for
 from coterie._cluster.recipes.barriers.asynchronous.barriers import ClusterBarrier
 from coterie._cluster.recipes.caches.asynchronous.caches import cached, origins
+from coterie._cluster.recipes.caches.asynchronous.interface import CachedFunction
 from coterie._cluster.recipes.counters import Tally
 from coterie._cluster.recipes.following.asynchronous.followers import Follower, Source, flush_all
 from coterie._cluster.recipes.following.copies import at_fork, start_over
 from coterie._cluster.recipes.mirrors.asynchronous.mirrors import Mirror
 from coterie._cluster.recipes.mirrors.views import MirrorView
 from coterie._cluster.recipes.objects.asynchronous.calls import ObjectFollower
-from coterie._cluster.recipes.objects.asynchronous.objects import open_object, shared_object
+from coterie._cluster.recipes.objects.asynchronous.objects import SharedCounter, open_object, shared_object
 from coterie._cluster.recipes.objects.replicas import Replica
 from coterie._cluster.recipes.queues.asynchronous.consumers import QueueConsumer, Siblings
 from coterie._cluster.recipes.queues.asynchronous.queues import WorkQueue, queue_of
 from coterie._cluster.recipes.services.asynchronous.services import Service, ServiceFollower
 from coterie.exceptions import RequestError
+
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
 
 _RECIPES = ("barrier", "cached", "counter", "object", "queue", "service")
 
@@ -313,7 +317,7 @@ class Client(BaseClient):
         Each holder and each waiter has a key in the store, and the revision that created it is the fencing token. Reads
         and deletions by prefix skip these keys, unless the prefix names them.
         """
-        return Lock(self._core, name, ttl, timeout, self._timeout, self._labels)
+        return Lock(self._core, name, ttl, timeout, self._timeout, self._labels, self._held_locks)
 
     def rlock(self, name: Key, *, ttl: float = 10.0, timeout: float | None = None) -> RLock:
         """Return a reentrant cluster-wide lock, which its owning task can acquire again.
@@ -321,7 +325,8 @@ class Client(BaseClient):
         The parameters are those of `lock`. All objects that this client returns for the same name share one
         lock, which has the `ttl` of the first call.
         """
-        fresh = Reentrance(Lock(self._core, name, ttl, None, self._timeout, self._labels), self._reentered)
+        lock = Lock(self._core, name, ttl, None, self._timeout, self._labels, self._held_locks)
+        fresh = Reentrance(lock, self._reentered)
         with self._reentrances_lock:  # a weak dictionary's `setdefault` is not atomic
             return RLock(self._reentrances.setdefault(encoded(name), fresh), timeout)
 
@@ -331,7 +336,7 @@ class Client(BaseClient):
         The parameters are those of `lock`. Requests are served in order, so a reader that arrives after a
         waiting writer also waits.
         """
-        return RWLock(self._core, name, ttl, timeout, self._timeout, self._labels)
+        return RWLock(self._core, name, ttl, timeout, self._timeout, self._labels, self._held_locks)
 
     def semaphore(
         self, name: Key, permits: int, *, ttl: float = 10.0, timeout: float | None = None
@@ -423,14 +428,14 @@ class Client(BaseClient):
     async def object(
         self,
         name: str,
-        factory: Callable[[], builtins.object],
+        factory: type[_T] | Callable[[], _T],
         *,
         linearizable: bool = False,
         codec: Literal["pickle", "json"] = "pickle",
         version: int = 0,
         migrate: Callable[[Any, int], builtins.object] | None = None,
         replay: bool = False,
-    ) -> Any:
+    ) -> Shared[_T]:
         """Open an object that several processes share, such as a dict or an instance of your own class.
 
         Parameters
@@ -476,9 +481,10 @@ class Client(BaseClient):
         replica = functools.partial(Replica, text("name", name), factory, codec, version, migrate)
         modes = {"linearizable": linearizable, "replay": replay}
         opener = methodcaller("object", name, factory, codec=codec, version=version, migrate=migrate, **modes)
-        return await open_object(Source(self, opener, os.urandom(16)), replica, **modes)
+        shared = await open_object(Source(self, opener, os.urandom(16)), replica, **modes)
+        return cast("Shared[_T]", shared)
 
-    async def counter(self, name: str) -> Any:
+    async def counter(self, name: str) -> SharedCounter:
         """Open an integer that several processes share.
 
         `add` increases the counter and returns the total, and `value` reads it. A counter is a shared object,
@@ -501,7 +507,7 @@ class Client(BaseClient):
         if follower is None or not await follower.is_current():
             follower = ObjectFollower(self._context(), "counter", Replica(name, Tally))
             self._counters[name] = await follower.open()
-        return shared_object(follower, Source(self, methodcaller("counter", name)))
+        return cast("SharedCounter", shared_object(follower, Source(self, methodcaller("counter", name))))
 
     async def lease(self, ttl: float = 10.0, *, outlasts_outages: bool = False) -> KeyLease:
         """Return a lease, which sets keys that are deleted when this process exits.
@@ -577,7 +583,7 @@ class Client(BaseClient):
         stale: float = 0.0,
         budget: int | str = "64 MiB",
         ignore: Iterable[str] = (),
-    ) -> Callable[[Any], Any]:
+    ) -> Callable[[Callable[_P, Awaitable[_T]]], CachedFunction[_P, _T]]:
         """Return a decorator that caches a function's results for all processes.
 
         One process runs the function while the others wait for its result. If the function raises an

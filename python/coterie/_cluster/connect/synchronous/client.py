@@ -9,7 +9,7 @@ import os
 import weakref
 from collections.abc import Callable, Iterable
 from operator import methodcaller
-from typing import Any, Literal, Self, cast
+from typing import Any, Literal, ParamSpec, Self, TypeVar, cast
 
 from coterie._base import simulated
 from coterie._base.exports import public
@@ -26,7 +26,7 @@ from coterie._cluster.client.synchronous.locks import Lock, RLock, RWLock, Semap
 from coterie._cluster.client.synchronous.members import Members
 from coterie._cluster.client.synchronous.roles import Roles
 from coterie._cluster.client.synchronous.watches import Watch
-from coterie._cluster.client.threads import adapt_core, at_loop_end, first_revision, has_loop_ended
+from coterie._cluster.client.threads import Shared, adapt_core, at_loop_end, first_revision, has_loop_ended
 from coterie._cluster.client.values import Key, LockInfo, Status
 from coterie._cluster.connect.directories import LocalDirectory
 from coterie._cluster.connect.environment import DEFAULTS
@@ -34,6 +34,7 @@ from coterie._cluster.connect.synchronous.hosted import open_hosted
 from coterie._cluster.connect.urls import capabilities_of, open_core, origin_for
 from coterie._cluster.recipes.barriers.synchronous.barriers import ClusterBarrier
 from coterie._cluster.recipes.caches.synchronous.caches import cached, origins
+from coterie._cluster.recipes.caches.synchronous.interface import CachedFunction
 from coterie._cluster.recipes.counters import Tally
 from coterie._cluster.recipes.following.copies import at_fork, start_over
 from coterie._cluster.recipes.following.synchronous.followers import Follower, Source, flush_all
@@ -41,11 +42,14 @@ from coterie._cluster.recipes.mirrors.synchronous.mirrors import Mirror
 from coterie._cluster.recipes.mirrors.views import MirrorView
 from coterie._cluster.recipes.objects.replicas import Replica
 from coterie._cluster.recipes.objects.synchronous.calls import ObjectFollower
-from coterie._cluster.recipes.objects.synchronous.objects import open_object, shared_object
+from coterie._cluster.recipes.objects.synchronous.objects import SharedCounter, open_object, shared_object
 from coterie._cluster.recipes.queues.synchronous.consumers import QueueConsumer, Siblings
 from coterie._cluster.recipes.queues.synchronous.queues import WorkQueue, queue_of
 from coterie._cluster.recipes.services.synchronous.services import Service, ServiceFollower
 from coterie.exceptions import RequestError
+
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
 
 _RECIPES = ("barrier", "cached", "counter", "object", "queue", "service")
 
@@ -308,7 +312,7 @@ class Client(BaseClient):
         Each holder and each waiter has a key in the store, and the revision that created it is the fencing token. Reads
         and deletions by prefix skip these keys, unless the prefix names them.
         """
-        return Lock(self._core, name, ttl, timeout, self._timeout, self._labels)
+        return Lock(self._core, name, ttl, timeout, self._timeout, self._labels, self._held_locks)
 
     def rlock(self, name: Key, *, ttl: float = 10.0, timeout: float | None = None) -> RLock:
         """Return a reentrant cluster-wide lock, which its owning thread can acquire again.
@@ -316,7 +320,8 @@ class Client(BaseClient):
         The parameters are those of `lock`. All objects that this client returns for the same name share one
         lock, which has the `ttl` of the first call.
         """
-        fresh = Reentrance(Lock(self._core, name, ttl, None, self._timeout, self._labels), self._reentered)
+        lock = Lock(self._core, name, ttl, None, self._timeout, self._labels, self._held_locks)
+        fresh = Reentrance(lock, self._reentered)
         with self._reentrances_lock:  # a weak dictionary's `setdefault` is not atomic
             return RLock(self._reentrances.setdefault(encoded(name), fresh), timeout)
 
@@ -326,7 +331,7 @@ class Client(BaseClient):
         The parameters are those of `lock`. Requests are served in order, so a reader that arrives after a
         waiting writer also waits.
         """
-        return RWLock(self._core, name, ttl, timeout, self._timeout, self._labels)
+        return RWLock(self._core, name, ttl, timeout, self._timeout, self._labels, self._held_locks)
 
     def semaphore(
         self, name: Key, permits: int, *, ttl: float = 10.0, timeout: float | None = None
@@ -415,14 +420,14 @@ class Client(BaseClient):
     def object(
         self,
         name: str,
-        factory: Callable[[], builtins.object],
+        factory: type[_T] | Callable[[], _T],
         *,
         linearizable: bool = False,
         codec: Literal["pickle", "json"] = "pickle",
         version: int = 0,
         migrate: Callable[[Any, int], builtins.object] | None = None,
         replay: bool = False,
-    ) -> Any:
+    ) -> Shared[_T]:
         """Open an object that several processes share, such as a dict or an instance of your own class.
 
         Parameters
@@ -468,9 +473,10 @@ class Client(BaseClient):
         replica = functools.partial(Replica, text("name", name), factory, codec, version, migrate)
         modes = {"linearizable": linearizable, "replay": replay}
         opener = methodcaller("object", name, factory, codec=codec, version=version, migrate=migrate, **modes)
-        return open_object(Source(self, opener, os.urandom(16)), replica, **modes)
+        shared = open_object(Source(self, opener, os.urandom(16)), replica, **modes)
+        return cast("Shared[_T]", shared)
 
-    def counter(self, name: str) -> Any:
+    def counter(self, name: str) -> SharedCounter:
         """Open an integer that several processes share.
 
         `add` increases the counter and returns the total, and `value` reads it. A counter is a shared object,
@@ -490,7 +496,7 @@ class Client(BaseClient):
         if follower is None or not follower.is_current():
             follower = ObjectFollower(self._context(), "counter", Replica(name, Tally))
             self._counters[name] = follower.open()
-        return shared_object(follower, Source(self, methodcaller("counter", name)))
+        return cast("SharedCounter", shared_object(follower, Source(self, methodcaller("counter", name))))
 
     def lease(self, ttl: float = 10.0, *, outlasts_outages: bool = False) -> KeyLease:
         """Return a lease, which sets keys that are deleted when this process exits.
@@ -566,7 +572,7 @@ class Client(BaseClient):
         stale: float = 0.0,
         budget: int | str = "64 MiB",
         ignore: Iterable[str] = (),
-    ) -> Callable[[Any], Any]:
+    ) -> Callable[[Callable[_P, _T]], CachedFunction[_P, _T]]:
         """Return a decorator that caches a function's results for all processes.
 
         One process runs the function while the others wait for its result. If the function raises an

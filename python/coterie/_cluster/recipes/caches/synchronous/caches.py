@@ -10,6 +10,7 @@ import json
 import os
 import time
 from collections.abc import Callable, Iterable
+from typing import Any
 
 from coterie._base.simulated import PerProcess
 from coterie._cluster.client.arguments import refused, seconds
@@ -49,7 +50,7 @@ _Compute = Callable[[], None]
 
 def cached(
     client: BaseClient, name: str, ttl: float, stale: float, budget: int | str, ignore: Iterable[str]
-) -> Callable[[_Function], _Function]:
+) -> Callable[[_Function], Any]:
     """Return the decorator for `Client.cached`."""
     home = home_of("cached", name)
     ignore = results.checked_names(ignore)

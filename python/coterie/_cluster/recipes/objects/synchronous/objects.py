@@ -6,7 +6,7 @@ from __future__ import annotations
 import contextlib
 import weakref
 from collections.abc import Callable
-from typing import Any, Self, cast
+from typing import TYPE_CHECKING, Any, Self, cast
 
 from coterie._base.exports import public
 from coterie._base.former import pickled_in
@@ -163,6 +163,30 @@ class SharedObject(Proxy):
     def _reopen_and_call(self, name: str, args: Arguments, named: Keywords) -> object:
         self._reopen()
         return self._call(name, *args, **named)
+
+
+if TYPE_CHECKING:
+
+    class SharedCounter(SharedObject):
+        """What type checkers see of a counter: a shared object with the methods of `counters.Tally`."""
+
+        @property
+        def value(self) -> int:
+            """The total in the local copy."""
+
+        def add(self, number: int = 1) -> int:
+            """Add a number, and return the total."""
+
+        def __int__(self) -> int: ...
+        def __lt__(self, other: object) -> bool: ...
+        def __le__(self, other: object) -> bool: ...
+        def __gt__(self, other: object) -> bool: ...
+        def __ge__(self, other: object) -> bool: ...
+        def __eq__(self, other: object) -> bool: ...
+        def __hash__(self) -> int: ...
+
+else:
+    SharedCounter = SharedObject
 
 
 @pickled_in("coterie._cluster.recipes.synchronous.objects")

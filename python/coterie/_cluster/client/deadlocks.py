@@ -1,0 +1,73 @@
+"""Warns a thread or a task that is about to wait without a limit for a lock that it holds itself."""
+
+from __future__ import annotations
+
+import threading
+import weakref
+
+from coterie._base import simulated
+from coterie._base.system import at_fork
+from coterie._base.warning import warn_caller
+from coterie._cluster.client.connections import Connection
+from coterie._cluster.client.cores import HoldState
+from coterie._cluster.client.holders import PURPOSES
+from coterie._cluster.client.holds import shown
+from coterie._cluster.client.values import Key
+
+# The store, the name and the purpose of a lock.
+_LockId = tuple[object, Key, str]
+
+# The client of this process that has last acquired each lock. The references are weak, because a client that is
+# garbage collected releases its locks.
+_holders: dict[_LockId, weakref.ref[HeldLocks]] = {}
+at_fork(after_in_child=_holders.clear)
+
+
+class HeldLocks:
+    """The locks that one client holds. They outlive their lock objects, as when a notebook's cell runs again."""
+
+    def __init__(self, url: str, core: object) -> None:
+        # Clients with the same address share a store, except for ``memory:``. A member's address is only its name.
+        self._store = url if isinstance(core, Connection) and url != "memory:" else object()
+        self._reference = weakref.ref(self)
+        # The thread is recorded, too, because a new thread may get the identifier of one that has ended.
+        self._holds: dict[_LockId, tuple[object, threading.Thread, HoldState]] = {}
+
+    def add(self, name: Key, purpose: str, owner: object, hold: HoldState) -> None:
+        """Record an acquisition."""
+        if simulated.current.process is None:  # a simulation reports its deadlocks itself
+            lock = self._store, name, purpose
+            self._holds[lock] = owner, threading.current_thread(), hold
+            _holders[lock] = self._reference
+
+    def remove(self, name: Key, purpose: str, hold: HoldState) -> None:
+        """Forget an acquisition, before it is released."""
+        lock = self._store, name, purpose
+        entry = self._holds.get(lock)
+        if entry is not None and entry[2] is hold:
+            self._holds.pop(lock, None)
+            _holders.pop(lock, None)
+
+    def warn_if_held(self, name: Key, purpose: str, owner: object) -> None:
+        """Warn if `owner` holds a lock that blocks this request, through any client of the same store."""
+        if not _holders:
+            return
+        for rival in PURPOSES[purpose][1]:
+            lock = self._store, name, rival
+            if lock in _holders and _is_held_by(lock, owner):
+                warn_caller(
+                    f"this call waits for the lock {shown(name)}, which the same thread or task already holds, so it "
+                    "may wait forever: release the lock first, as a `with` block does, or close the client that holds "
+                    "it; to nest acquisitions, use client.rlock()"
+                )
+                return
+
+
+def _is_held_by(lock: _LockId, owner: object) -> bool:
+    reference = _holders.get(lock)
+    client = None if reference is None else reference()
+    entry = None if client is None else client._holds.get(lock)  # noqa: SLF001 - a class of this module
+    if entry is None:
+        return False
+    holder, thread, hold = entry
+    return holder == owner and thread is threading.current_thread() and not hold.is_lost()
