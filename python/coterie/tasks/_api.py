@@ -355,17 +355,16 @@ class Task(Generic[P, R_co]):
         functools.update_wrapper(self, function)
         self.name = spec.name
         self._store = store
-        self._first_spec = spec
+        self._spec = spec
         self._options: dict[str, Any] = {}
 
-    @property
-    def _spec(self) -> TaskSpec:
-        """The latest definition. A worker's store lacks the tasks that could not be sent to it."""
-        return self._store.tasks.get(self.name, self._first_spec)
+    def _latest_spec(self) -> TaskSpec:
+        """Return the latest definition. A worker's store lacks the tasks that could not be sent to it."""
+        return self._store.tasks.get(self.name, self._spec)
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R_co:
         """Run the function in this process."""
-        return cast("R_co", self._spec.function(*args, **kwargs))
+        return cast("R_co", self._latest_spec().function(*args, **kwargs))
 
     @overload
     def enqueue(self: Task[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> Job[R]: ...
@@ -381,7 +380,7 @@ class Task(Generic[P, R_co]):
         QuotaError
             If less than an eighth of the store is free.
         """
-        spec = self._spec
+        spec = self._latest_spec()
         options = {"priority": spec.priority, **self._options}
         return Job(self._store, self._store.put(spec.encoded(args, kwargs), options))
 
