@@ -9,6 +9,7 @@
 
 mod dataclass;
 mod declaration;
+mod describe;
 mod line;
 mod settings;
 mod shielded;
@@ -34,6 +35,12 @@ pub fn wire(input: TokenStream) -> TokenStream {
 #[proc_macro_derive(Line, attributes(line))]
 pub fn line(input: TokenStream) -> TokenStream {
     expand(input, line::expand)
+}
+
+/// Derives the value that a trace holds for a type: the name of the struct or the variant, and its fields.
+#[proc_macro_derive(Describe)]
+pub fn describe(input: TokenStream) -> TokenStream {
+    expand(input, |declaration| Ok(describe::expand(declaration)))
 }
 
 /// Derives a Python dataclass for a struct, or a family of dataclasses for an enum.

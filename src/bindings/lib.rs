@@ -77,6 +77,8 @@ mod _coterie {
     #[pymodule_export]
     use super::textbook_runs::textbook_trace;
     #[pymodule_export]
+    use super::values::trace_value;
+    #[pymodule_export]
     use super::verification::check::{CheckHistory, CheckPart};
     #[pymodule_export]
     use super::verification::process::{SimOutbox, SimRandom};

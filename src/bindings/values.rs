@@ -4,8 +4,10 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use coterie_core::base::wire::Encode;
+use bytes::Bytes;
 use coterie_core::base::wire::value::{DEPTH_MAX, Integer, WireValue};
+use coterie_core::base::wire::{Decode as _, Encode, VERSION};
+use coterie_macros::shielded;
 use pyo3::exceptions::{PyTypeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{
@@ -140,30 +142,7 @@ impl Classes {
 
     /// Decodes a value to a Python object.
     pub(super) fn decode<'py>(&self, py: Python<'py>, value: &WireValue) -> PyResult<Bound<'py, PyAny>> {
-        let all = |items: &[WireValue]| {
-            items.iter().map(|item| self.decode(py, item)).collect::<PyResult<Vec<_>>>()
-        };
-        Ok(match value {
-            WireValue::None => py.None().into_bound(py),
-            WireValue::Bool(truth) => PyBool::new(py, *truth).to_owned().into_any(),
-            WireValue::Int(number) => python_int(py, number)?,
-            WireValue::Float(bits) => PyFloat::new(py, f64::from_bits(*bits)).into_any(),
-            WireValue::Str(text) => PyString::new(py, text).into_any(),
-            WireValue::Bytes(bytes) => PyBytes::new(py, bytes).into_any(),
-            WireValue::List(items) => PyList::new(py, all(items)?)?.into_any(),
-            WireValue::Tuple(items) => PyTuple::new(py, all(items)?)?.into_any(),
-            WireValue::Dict(pairs) => {
-                let dict = PyDict::new(py);
-                for (key, value) in pairs {
-                    dict.set_item(self.decode(py, key)?, self.decode(py, value)?)?;
-                }
-                dict.into_any()
-            }
-            WireValue::Set(items) => PySet::new(py, all(items)?)?.into_any(),
-            WireValue::FrozenSet(items) => PyFrozenSet::new(py, all(items)?)?.into_any(),
-            WireValue::Member(names) => self.named(py, &names.0)?.get_item(&names.1)?,
-            WireValue::Record { name, fields } => self.instance(&self.named(py, name)?, fields)?,
-        })
+        decode(py, Some(self), value)
     }
 
     /// Returns the class that was registered under this name.
@@ -196,6 +175,60 @@ impl Classes {
         }
         Ok(instance)
     }
+}
+
+/// Return the value that a row of a trace holds, or None if it is nested too deeply.
+#[shielded]
+#[pyfunction]
+pub(super) fn trace_value<'py>(py: Python<'py>, encoded: &[u8]) -> PyResult<Bound<'py, PyAny>> {
+    let value = WireValue::from_bytes(Bytes::copy_from_slice(encoded), VERSION);
+    decode(py, None, &value.unwrap_or(WireValue::None))
+}
+
+/// Decodes a value. Without `classes`, each record and each member of an enum becomes a `coterie.sim.Value`.
+fn decode<'py>(py: Python<'py>, classes: Option<&Classes>, value: &WireValue) -> PyResult<Bound<'py, PyAny>> {
+    let all = |items: &[WireValue]| {
+        items.iter().map(|item| decode(py, classes, item)).collect::<PyResult<Vec<_>>>()
+    };
+    Ok(match value {
+        WireValue::None => py.None().into_bound(py),
+        WireValue::Bool(truth) => PyBool::new(py, *truth).to_owned().into_any(),
+        WireValue::Int(number) => python_int(py, number)?,
+        WireValue::Float(bits) => PyFloat::new(py, f64::from_bits(*bits)).into_any(),
+        WireValue::Str(text) => PyString::new(py, text).into_any(),
+        WireValue::Bytes(bytes) => PyBytes::new(py, bytes).into_any(),
+        WireValue::List(items) => PyList::new(py, all(items)?)?.into_any(),
+        WireValue::Tuple(items) => PyTuple::new(py, all(items)?)?.into_any(),
+        WireValue::Dict(pairs) => {
+            let dict = PyDict::new(py);
+            for (key, value) in pairs {
+                dict.set_item(decode(py, classes, key)?, decode(py, classes, value)?)?;
+            }
+            dict.into_any()
+        }
+        WireValue::Set(items) => PySet::new(py, all(items)?)?.into_any(),
+        WireValue::FrozenSet(items) => PyFrozenSet::new(py, all(items)?)?.into_any(),
+        WireValue::Member(names) => match classes {
+            Some(classes) => classes.named(py, &names.0)?.get_item(&names.1)?,
+            None => trace_record(py, &names.1, &[])?,
+        },
+        WireValue::Record { name, fields } => match classes {
+            Some(classes) => classes.instance(&classes.named(py, name)?, fields)?,
+            None => trace_record(py, name, fields)?,
+        },
+    })
+}
+
+fn trace_record<'py>(
+    py: Python<'py>,
+    kind: &str,
+    fields: &[(String, WireValue)],
+) -> PyResult<Bound<'py, PyAny>> {
+    let table = PyDict::new(py);
+    for (name, value) in fields {
+        table.set_item(name, decode(py, None, value)?)?;
+    }
+    class!(py, "coterie.sim", "Value")?.call1((kind, table))
 }
 
 /// Returns whether a value is a named tuple without further attributes, which its encoding would lose.

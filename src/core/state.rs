@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_macros::Wire;
+use coterie_macros::{Describe, Wire};
 
 /// The newest version of the command semantics that this build supports.
 pub const SEMANTICS: u16 = 9;
@@ -41,7 +41,7 @@ pub type Milliseconds = u64;
 pub type LeaseId = u64;
 
 /// The properties of a lease, not including the keys attached to it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire, Describe)]
 pub struct LeaseTerms {
     /// How long the lease lasts without being renewed.
     pub ttl: Duration,
@@ -62,7 +62,7 @@ impl LeaseTerms {
 }
 
 /// A change of a lease.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Describe)]
 pub struct LeaseChange {
     /// The lease that changed.
     pub lease: LeaseId,
@@ -71,7 +71,7 @@ pub struct LeaseChange {
 }
 
 /// A compaction request from a state machine whose history has exceeded its limit.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Describe)]
 pub struct HistoryExcess {
     /// The revision before which history should be dropped.
     pub revision: Revision,

@@ -32,6 +32,7 @@ from coterie.sim._player.player import Player
 from coterie.sim._processes import Outbox, Process, Random
 from coterie.sim._rows import Row
 from coterie.sim._trace import Diagram, Trace
+from coterie.sim._values import Value
 from coterie.sim._world import Shrunk, World, replay
 
 __all__ = [
@@ -44,6 +45,7 @@ __all__ = [
     "Row",
     "Shrunk",
     "Trace",
+    "Value",
     "World",
     "replay",
 ]

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
-from typing import Literal, TypeAlias
+from dataclasses import dataclass, field, fields
+from itertools import zip_longest
+from typing import Any, Literal, TypeAlias
+
+from coterie._coterie import trace_value
+from coterie.sim._values import kind_of
 
 #: A step that a diagram highlights, such as a violation: (step number, time, process, text).
 MarkedStep: TypeAlias = tuple[int, float, int, str]
@@ -59,6 +63,13 @@ class Row:
         The new role of a member ("become"), such as "Leader".
     term : int or None
         The term in which the process has that role.
+    message_id : int or None
+        The same number in all rows that send, receive or lose one message.
+    deadline : float or None
+        In a recording, the simulation's time at which a timer will expire: the timer that the row sets, or the election
+        timer of a Raft node after a batch of inputs.
+    encoded : bytes or None
+        The stored form of :attr:`value`.
 
     Examples
     --------
@@ -79,6 +90,22 @@ class Row:
     sent: float | None = None
     role: str | None = None
     term: int | None = None
+    message_id: int | None = field(default=None, compare=False, repr=False)
+    deadline: float | None = field(default=None, compare=False, repr=False)
+    encoded: bytes | None = field(default=None, compare=False, repr=False)
+
+    @property
+    def value(self) -> Any:
+        """The message, record, timer, request, answer, event or fault: a :class:`Value`, or plain data.
+
+        Unless the simulation was created with ``record=True``, only faults have a value, and other rows return None.
+        """
+        return None if self.encoded is None else trace_value(self.encoded)
+
+    @property
+    def kind(self) -> str:
+        """The kind of :attr:`value`: its field "type" or "kind", its class, or its first item. Empty if it has none."""
+        return kind_of(self.value)
 
     def __str__(self) -> str:
         subject = "world" if self.node is None else f"n{self.node}"
@@ -87,4 +114,15 @@ class Row:
         return f"{self.step:>7} {self.at:>14.9f} {subject} {self.verb}{peer} {words}"
 
 
-COLUMNS = tuple(field.name for field in fields(Row))
+def _set_state(row: Row, state: list[object]) -> None:
+    # The pickles of releases up to 0.6 lack the last fields.
+    for name, value in zip_longest(FIELDS, state):
+        object.__setattr__(row, name, value)
+
+
+# Early releases of Python 3.11 replace this method if the class itself defines it.
+Row.__setstate__ = _set_state  # type: ignore[attr-defined]
+
+FIELDS = tuple(it.name for it in fields(Row))
+#: The fields that `Trace.columns` returns.
+COLUMNS = tuple(it.name for it in fields(Row) if it.compare)

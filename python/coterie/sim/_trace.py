@@ -13,7 +13,8 @@ from coterie._base.types import check_int
 from coterie.exceptions import ConfigError, UnknownNodeError
 from coterie.sim._diagram import drawing, story, terminal
 from coterie.sim._diagram.choice import choose
-from coterie.sim._rows import COLUMNS, MarkedStep, Row, VerbName
+from coterie.sim._rows import COLUMNS, FIELDS, MarkedStep, Row, VerbName
+from coterie.sim._timeline import Columns, Timeline
 
 # Events with a lasting effect, such as a crash or a new role. A slice of a trace gets its initial state from them.
 _LASTING = frozenset({"start", "crash", "begin", "end", "become"})
@@ -49,10 +50,22 @@ class Trace(Sequence[Row]):
         before: Mapping[str, Sequence[Any]] | None = None,
         violation: MarkedStep | None = None,
     ) -> None:
-        # Keep the columns in the order of the fields of `Row`, because rows are built by position.
-        self._columns = {name: list(columns[name]) for name in COLUMNS}
-        self._before = {name: list(before[name]) if before else [] for name in COLUMNS}
+        self._columns = _complete(columns)
+        self._before = _complete(before or dict.fromkeys(COLUMNS, ()))
         self._violation = violation
+
+    def __getstate__(self) -> dict[str, Any]:
+        # Releases up to 0.6 build rows from all columns, so the newer columns are stored beside them.
+        state = dict(vars(self))
+        for table in ("_columns", "_before"):
+            state[f"{table}_details"] = {name: state[table][name] for name in FIELDS if name not in COLUMNS}
+            state[table] = {name: state[table][name] for name in COLUMNS}
+        return state
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        for table in ("_columns", "_before"):
+            state[table] = _complete(state[table] | state.pop(f"{table}_details", {}))
+        vars(self).update(state)
 
     def filter(
         self,
@@ -155,12 +168,12 @@ class Trace(Sequence[Row]):
         return self.plot(events=120)._repr_html_()
 
     def columns(self) -> dict[str, list[Any]]:
-        """Return each field of :class:`Row` as a list: ``pandas.DataFrame(trace.columns())``."""
-        return {name: list(values) for name, values in self._columns.items()}
+        """Return each field of :class:`Row` up to ``term`` as a list: ``pandas.DataFrame(trace.columns())``."""
+        return {name: list(self._columns[name]) for name in COLUMNS}
 
     def to_json(self) -> str:
         """Return the rows with one JSON object per line."""
-        rows = zip(*self._columns.values(), strict=True)
+        rows = zip(*self.columns().values(), strict=True)
         return "".join(f"{json.dumps(dict(zip(COLUMNS, row, strict=True)))}\n" for row in rows)
 
     def __len__(self) -> int:
@@ -189,6 +202,23 @@ class Trace(Sequence[Row]):
 
     def __repr__(self) -> str:
         return f"<Trace of {len(self)} rows>"
+
+
+def _complete(columns: Mapping[str, Sequence[Any]]) -> Columns:
+    """Return all columns in the order of the fields of `Row`. Those that old traces lack are filled with None."""
+    missing = [None] * len(columns["at"])
+    return {name: list(columns[name] if name in COLUMNS else columns.get(name, missing)) for name in FIELDS}
+
+
+def timeline_of(trace: Trace) -> Timeline:
+    """Return the timeline of a trace."""
+    return Timeline(trace._columns, trace._before)  # noqa: SLF001 - this module's
+
+
+def trace_of(rows: Iterable[Row]) -> Trace:
+    """Return a trace of some rows."""
+    rows = list(rows)
+    return Trace({name: [getattr(row, name) for row in rows] for name in FIELDS})
 
 
 class Diagram:
@@ -269,7 +299,7 @@ class Diagram:
             check_int("width", width, 200, 100_000)
         if scale not in ("events", "time"):
             raise ConfigError(f'scale is {scale!r}; it must be "events" or "time"')
-        contents = story.Story(trace.columns(), trace.before.columns())
+        contents = story.Story(timeline_of(trace))
         shown_nodes = (
             contents.nodes if nodes is None else list(dict.fromkeys(node.__index__() for node in nodes))
         )

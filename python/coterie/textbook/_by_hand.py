@@ -9,6 +9,8 @@ from typing import NamedTuple
 from coterie.sim import Player
 from coterie.sim._player.attributes import shown
 from coterie.sim._player.recording import Event, Message, State
+from coterie.sim._player.texts import digest_of, text_of
+from coterie.textbook._narrators import all_needed
 
 # How many of its last exchanges an object keeps.
 _KEPT = 200
@@ -25,13 +27,16 @@ class Exchange(NamedTuple):
     message: str
     #: The receiver's answer or value afterwards.
     result: str
+    #: Stands for the whole result, of which `result` may show only a part.
+    digest: str = ""
 
 
 def noted(
     exchanges: tuple[Exchange, ...], peer: object, message: object, result: object
 ) -> tuple[Exchange, ...]:
     """Return the exchanges with one more. `peer` is None for a write."""
-    new = Exchange(next(_numbers), None if peer is None else id(peer), shown(message), shown(result))
+    peer_id = None if peer is None else id(peer)
+    new = Exchange(next(_numbers), peer_id, shown(message), shown(result), digest_of(text_of(result)))
     return (*exchanges[1 - _KEPT :], new)
 
 
@@ -40,14 +45,17 @@ def gossip_player(
 ) -> Player:
     """Return the player of the writes of some nodes, and of the values that each has received."""
     name_of = dict(zip(map(id, nodes), names, strict=True))
-    values = dict.fromkeys(names, "0")
-    colors = {"0": 0}
-    events = [Event(0.0, "The run begins.", None, "key", dict.fromkeys(names, State(facts={"value": "0"})))]
+    values = dict.fromkeys(names, digest_of("0"))
+    colors = {digest_of("0"): 0}
+    initial = State(facts={"value": "0"}, digests={"value": digest_of("0")})
+    events = [Event(0.0, "The run begins.", None, "key", dict.fromkeys(names, initial))]
     merged = sorted((exchange, name) for name, own in zip(names, exchanges, strict=True) for exchange in own)
-    for (_, peer, value, result), name in merged:
-        is_new = result != values[name]
-        values[name] = result
-        state = State(facts={"value": result}, color=colors.setdefault(result, len(colors)))
+    for (_, peer, value, result, stored_digest), name in merged:
+        digest = stored_digest or digest_of(result)  # the pickles of earlier releases have none
+        is_new = digest != values[name]
+        values[name] = digest
+        color = colors.setdefault(digest, len(colors))
+        state = State(facts={"value": result}, color=color, digests={"value": digest})
         event = Event(
             len(events) / 1000, f"{name} writes {value}.", name, "key" if is_new else "normal", {name: state}
         )
@@ -89,13 +97,15 @@ def commit_player(exchanges: Sequence[Exchange]) -> Player:
             sentence = f"{name} receives {word}{f' and replies {answer}' if reply else ''}."
             events.append(Event(len(events) / 1000, sentence, name, "normal", {name: state}, reply, message))
             replies += reply
-        for message in replies:
-            events.append(
-                Event(
-                    len(events) / 1000,
-                    f"c receives {message.label} from {message.sender}.",
-                    "c",
-                    arrives=message,
-                )
-            )
+        for count, message in enumerate(replies, 1):
+            sentence = f"c receives {message.label} from {message.sender}."
+            events.append(Event(len(events) / 1000, sentence, "c", arrives=message))
+            if word == "prepare":
+                events[-1].explanation = _count_of_votes(replies[:count], len(names))
     return Player(states, events)
+
+
+def _count_of_votes(votes: Sequence[Message], total: int) -> str:
+    if any(vote.label != "yes" for vote in votes):
+        return "One vote against is enough to abort."
+    return all_needed("c", len(votes), total, "votes")

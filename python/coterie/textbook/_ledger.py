@@ -20,7 +20,8 @@ from coterie.exceptions import (
     UnavailableError,
     UnknownOutcomeError,
 )
-from coterie.sim import Diagram, Player, Trace
+from coterie.sim import Diagram, Player
+from coterie.sim._trace import trace_of
 from coterie.textbook._group import Group, index_of
 from coterie.textbook._narrators import LedgerNarrator
 from coterie.textbook._playing import replay, replayable
@@ -503,10 +504,9 @@ def picture(
     trace = textbook_trace(protocol, nodes, seed)
     if trace is None:
         raise ConfigError(f'protocol is {protocol!r}; it must be "commit", "paxos" or "ledger"')
-    columns = trace.columns()
-    deliveries = [at for at, row in enumerate(trace) if row.verb == "receive" and row.node != row.peer]
-    indexes = [at for at, row in enumerate(trace) if row.verb == "request"] + deliveries
-    return Trace({name: [values[at] for at in indexes] for name, values in columns.items()}).plot()
+    requests = [row for row in trace if row.verb == "request"]
+    deliveries = [row for row in trace if row.verb == "receive" and row.node != row.peer]
+    return trace_of([*requests, *deliveries]).plot()
 
 
 # The fields of the first line of a saved ledger, and of the lines for its blocks.

@@ -30,6 +30,8 @@ pub(super) fn check_thread(client: &Client) -> PyResult<()> {
     Ok(())
 }
 
+type StoredVersion = (Revision, Vec<u8>, Option<Vec<u8>>);
+
 /// A member and its network in simulated time.
 #[pyclass(frozen, name = "SimulatedCluster", module = "coterie._coterie")]
 pub(crate) struct PySimulatedCluster {
@@ -55,6 +57,17 @@ impl PySimulatedCluster {
     #[getter]
     fn revision(&self) -> Revision {
         self.cluster.revision()
+    }
+
+    /// Return the versions of all keys as (revision, key, value), and the revision up to which they were compacted.
+    /// The value of a deletion is None.
+    fn history(&self) -> (Vec<StoredVersion>, Revision) {
+        let contents = self.cluster.contents();
+        let versions = contents.versions.into_iter().map(|entry| {
+            let value = (entry.create_revision > 0).then(|| entry.value.to_vec());
+            (entry.mod_revision, entry.key.to_vec(), value)
+        });
+        (versions.collect(), contents.compacted)
     }
 
     /// Return a new client of a process. Its calls must not block, so each needs a queue and a future.

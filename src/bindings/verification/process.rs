@@ -4,6 +4,7 @@ use std::fmt::{self, Debug, Display};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
+use coterie_core::base::describe::Describe;
 use coterie_core::base::id::{NodeId, RequestId};
 use coterie_core::base::protocol::{Application, Effect, Outbox, PeerLink, Protocol};
 use coterie_core::base::random::Random;
@@ -12,7 +13,7 @@ use coterie_core::base::wire::Encode;
 use coterie_core::base::wire::value::WireValue;
 use coterie_core::raft::{self, Raft, RaftRequest};
 use coterie_core::verification::sim::standard::{KeyWrites, SpeaksRaft};
-use coterie_core::verification::sim::{Fingerprint, ProcessRole, of_debug};
+use coterie_core::verification::sim::{Fingerprint, ProcessRole, TraceSubject, of_debug};
 use coterie_macros::shielded;
 use pyo3::exceptions::{PyRuntimeError, PyTypeError, PyValueError};
 use pyo3::prelude::*;
@@ -74,7 +75,22 @@ impl<N: PythonValue> WorldMessage<N> {
     }
 }
 
+impl<N: Describe> Describe for WorldMessage<N> {
+    fn describe(&self) -> WireValue {
+        match self {
+            Self::Native(word) => word.describe(),
+            Self::Value(value) => value.clone(),
+        }
+    }
+}
+
 impl<N: Display> Debug for WorldMessage<N> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        Display::fmt(self, f)
+    }
+}
+
+impl<N: Display> Display for WorldMessage<N> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Native(word) => Display::fmt(word, f),
@@ -99,6 +115,15 @@ impl Debug for AlarmName {
         match self {
             Self::Native(timer) => Debug::fmt(timer, f),
             Self::Named(bytes, len) => f.write_str(&String::from_utf8_lossy(&bytes[..usize::from(*len)])),
+        }
+    }
+}
+
+impl Describe for AlarmName {
+    fn describe(&self) -> WireValue {
+        match self {
+            Self::Native(timer) => timer.describe(),
+            Self::Named(..) => WireValue::Str(format!("{self:?}")),
         }
     }
 }
@@ -371,6 +396,14 @@ impl Protocol for WorldMember {
 }
 
 impl Fingerprint for WorldMember {
+    fn value(subject: TraceSubject<'_, Self>) -> Option<WireValue> {
+        Some(subject.value())
+    }
+
+    fn hidden_deadline(&self) -> Option<Instant> {
+        self.machine()?.hidden_deadline()
+    }
+
     fn of_message(message: &Self::Message) -> u64 {
         message.fingerprint(Raft::of_message)
     }

@@ -519,5 +519,8 @@ fn columns<'py>(py: Python<'py>, rows: &[Row]) -> PyResult<Bound<'py, PyDict>> {
     table.set_item("sent", column(rows, |row| row.sent.map(seconds_of)))?;
     table.set_item("role", column(rows, |row| row.part.map(|part| part.role)))?;
     table.set_item("term", column(rows, |row| row.part.map(|part| part.term)))?;
+    table.set_item("message_id", column(rows, |row| row.message))?;
+    table.set_item("deadline", column(rows, |row| row.deadline.map(seconds_of)))?;
+    table.set_item("encoded", column(rows, |row| row.value.as_deref()))?;
     Ok(table)
 }

@@ -27,6 +27,8 @@
 use std::fmt::Debug;
 use std::hash::Hash;
 
+use coterie_macros::Describe;
+
 use crate::base::id::{NodeId, RequestId};
 use crate::base::random::Random;
 use crate::base::time::Instant;
@@ -95,7 +97,7 @@ pub trait Protocol: Sized {
 }
 
 /// The state of the connection to a peer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Describe)]
 pub enum PeerLink {
     /// Established.
     Up,

@@ -6,7 +6,9 @@ use super::{
     CommandBatch, Entries, Heartbeat, Membership, Position, RaftRequest, Run, RunPayload, Snapshot,
     SnapshotId,
 };
+use crate::base::describe::Describe;
 use crate::base::line::{LineDisplay, LineValue, displayed};
+use crate::base::wire::value::WireValue;
 
 /// Implements `Display` by delegating to `Debug`.
 macro_rules! display_as_debug {
@@ -78,6 +80,18 @@ impl LineValue for Entries {
 
     fn is_nothing(&self) -> bool {
         self.is_empty()
+    }
+}
+
+impl Describe for Entries {
+    fn describe(&self) -> WireValue {
+        self.runs().to_vec().describe()
+    }
+}
+
+impl Describe for CommandBatch {
+    fn describe(&self) -> WireValue {
+        self.shared().collect::<Vec<_>>().describe()
     }
 }
 

@@ -29,6 +29,11 @@ pub(super) struct LeasePromise {
 }
 
 impl Raft {
+    /// Returns when the election timer expires; [`Instant::NEVER`] for a leader.
+    pub const fn election_deadline(&self) -> Instant {
+        self.timers.due(RaftTimer::Election)
+    }
+
     /// Returns the leader, unless this member has lost contact with it.
     ///
     /// A voter forgets a silent leader when it campaigns. A member that never campaigns keeps its [`Raft::leader`]

@@ -8,7 +8,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use coterie_macros::{Dataclass, Wire};
+use coterie_macros::{Dataclass, Describe, Wire};
 use smallvec::SmallVec;
 
 use super::Membership;
@@ -20,7 +20,7 @@ pub type Index = u64;
 
 /// The term and index of a log entry. Positions compare by term, then by index, so a log with a greater last
 /// position is "more up-to-date" in the sense of the thesis (§3.6.1).
-#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Wire, Dataclass)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Wire, Dataclass, Describe)]
 #[python(module = "coterie.raft.log")]
 pub struct Position {
     /// The term in which the entry was appended.
@@ -203,7 +203,7 @@ impl CommandBatchBuilder {
 }
 
 /// The content of a run's entries.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire, Describe)]
 pub enum RunPayload {
     /// One entry without a command: the first entry of a new leader (thesis §6.4).
     #[tag(1)]
@@ -218,7 +218,7 @@ pub enum RunPayload {
 }
 
 /// Consecutive log entries of one term.
-#[derive(Clone, PartialEq, Eq, Hash, Wire, Dataclass)]
+#[derive(Clone, PartialEq, Eq, Hash, Wire, Dataclass, Describe)]
 #[python(module = "coterie.raft.log")]
 pub struct Run {
     /// The term of the entries.

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use coterie_macros::Dataclass;
+use coterie_macros::{Dataclass, Describe};
 
 use crate::base::id::NodeId;
 use crate::base::quorum::{VoteStatus, both, majority_vote, reached_by_majority};
@@ -19,7 +19,7 @@ pub type Weight = u8;
 pub const WEIGHT: Weight = 1;
 
 /// The voters and learners of a cluster, and the outgoing voters while a change is in progress.
-#[derive(Clone, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Default, PartialEq, Eq, Hash, Describe)]
 pub struct Membership {
     /// The voters and their weights; during a change, only the new voters. Kept as a sorted list, because the
     /// leader iterates over them for each commit.
@@ -31,7 +31,7 @@ pub struct Membership {
 }
 
 /// A change to one member. A list of changes is applied atomically.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Dataclass)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Dataclass, Describe)]
 #[python(module = "coterie.raft.membership", name = "Change")]
 pub enum MembershipChange {
     /// Adds a member that gets the log and does not vote.
@@ -47,7 +47,7 @@ pub enum MembershipChange {
 }
 
 /// The reason why a change is refused. The membership stays as it is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error, Describe)]
 pub enum InvalidChange {
     /// The list was empty, or would leave the membership as it is.
     #[error("it would change nothing")]

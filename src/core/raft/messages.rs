@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coterie_macros::{Dataclass, Line, Wire};
+use coterie_macros::{Dataclass, Describe, Line, Wire};
 
 use super::{CommandBatch, Entries, Index, InvalidChange, Membership, MembershipChange, Position, Term};
 use crate::base::id::NodeId;
@@ -24,7 +24,7 @@ pub type ReadToken = u64;
 /// >>> print(Heartbeat(round=7, sent=0.05))
 /// 7@50ms
 /// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire, Dataclass)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire, Dataclass, Describe)]
 #[python(module = "coterie.raft.messages", formerly = "Beat")]
 pub struct Heartbeat {
     /// The round that this heartbeat belongs to.
@@ -43,7 +43,7 @@ pub struct Heartbeat {
 /// >>> print(messages.RequestVote(term=2, last=Position(1, 3)))
 /// RequestVote term=2 last=1/3
 /// ```
-#[derive(Clone, Debug, PartialEq, Hash, Wire, Dataclass, Line)]
+#[derive(Clone, Debug, PartialEq, Hash, Wire, Dataclass, Line, Describe)]
 #[python(module = "coterie.raft.messages", name = "Message")]
 pub enum RaftMessage {
     /// Asks whether the receiver would vote for the candidate in `term` (thesis §9.6).
@@ -270,7 +270,7 @@ impl RaftMessage {
 /// >>> print(records.HardState(term=2, vote=1))
 /// HardState term=2 vote=1
 /// ```
-#[derive(Clone, Debug, PartialEq, Hash, Wire, Dataclass, Line)]
+#[derive(Clone, Debug, PartialEq, Hash, Wire, Dataclass, Line, Describe)]
 #[python(module = "coterie.raft.records", name = "Record")]
 pub enum RaftRecord {
     /// The first record of a write-ahead log, which identifies its cluster and its member.
@@ -304,7 +304,7 @@ pub enum RaftRecord {
 /// >>> print(HardState(term=2))
 /// HardState term=2
 /// ```
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Wire, Dataclass, Line)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Wire, Dataclass, Line, Describe)]
 #[python(module = "coterie.raft.records")]
 pub struct HardState {
     /// The latest term that the member has seen.
@@ -319,7 +319,7 @@ pub struct HardState {
 /// >>> print(Checkpoint(0, 1, HardState(2), None, Position(0, 0), (0, Membership.of([1, 2]))))
 /// Checkpoint cluster=0 id=1 term=2 base=0/0 membership=0:{1 2}
 /// ```
-#[derive(Clone, Debug, PartialEq, Hash, Wire, Dataclass, Line)]
+#[derive(Clone, Debug, PartialEq, Hash, Wire, Dataclass, Line, Describe)]
 #[python(module = "coterie.raft.records")]
 pub struct Checkpoint {
     /// The cluster's id.
@@ -342,7 +342,7 @@ pub struct Checkpoint {
 
 /// The id of a snapshot: the last entry that it covers, and the member that made it. The member is included
 /// because two members may encode the same state as different bytes.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Wire, Dataclass)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Wire, Dataclass, Describe)]
 #[python(module = "coterie.raft.log")]
 pub struct SnapshotId {
     /// The last entry that the snapshot covers.
@@ -358,7 +358,7 @@ impl fmt::Debug for SnapshotId {
 }
 
 /// A snapshot's metadata. The application stores the snapshot's bytes.
-#[derive(Clone, Debug, PartialEq, Hash, Wire, Dataclass)]
+#[derive(Clone, Debug, PartialEq, Hash, Wire, Dataclass, Describe)]
 #[python(module = "coterie.raft.log")]
 pub struct Snapshot {
     /// The snapshot's id.
@@ -370,7 +370,7 @@ pub struct Snapshot {
 }
 
 /// The timers of a member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Line)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Line, Describe)]
 pub enum RaftTimer {
     /// Fires when a follower has waited too long for a leader, or when a candidate should ask for votes
     /// again.
@@ -386,7 +386,7 @@ pub enum RaftTimer {
 }
 
 /// The role of a member.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Wire, Line)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Wire, Line, Describe)]
 pub enum RaftRole {
     /// Accepts the leader's entries.
     #[default]
@@ -410,7 +410,7 @@ pub enum RaftRole {
 /// >>> print(events.Role("Leader", term=2, leader=1))
 /// Role Leader term=2 leader=1
 /// ```
-#[derive(Clone, Debug, PartialEq, Hash, Dataclass, Line)]
+#[derive(Clone, Debug, PartialEq, Hash, Dataclass, Line, Describe)]
 #[python(module = "coterie.raft.events", name = "Event")]
 pub enum RaftEvent {
     /// The member has restarted: restore the state from this snapshot. Later events deliver the entries after it.
@@ -497,7 +497,7 @@ pub enum RaftEvent {
 /// >>> requests.Propose((b"x", b"y"), deadline=2.5).commands
 /// (b'x', b'y')
 /// ```
-#[derive(Clone, Debug, PartialEq, Hash, Dataclass)]
+#[derive(Clone, Debug, PartialEq, Hash, Dataclass, Describe)]
 #[python(module = "coterie.raft.requests", name = "Request")]
 pub enum RaftRequest {
     /// Start a new cluster with these members. The member's write-ahead log must be empty.
@@ -580,7 +580,7 @@ pub enum RaftRequest {
 /// >>> print(answers.Committed(Position(2, 9)))
 /// Committed 2/9
 /// ```
-#[derive(Clone, Debug, PartialEq, Hash, Dataclass, Line)]
+#[derive(Clone, Debug, PartialEq, Hash, Dataclass, Line, Describe)]
 #[python(module = "coterie.raft.answers", name = "Answer")]
 pub enum RaftAnswer {
     /// The request was carried out.
@@ -623,7 +623,7 @@ pub enum RaftAnswer {
 /// >>> print(errors.NotLeader(term=2, leader=3))
 /// this member does not lead term 2
 /// ```
-#[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error, Dataclass)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error, Dataclass, Describe)]
 #[python(module = "coterie.raft.errors", name = "Error")]
 pub enum RaftError {
     /// Only the leader accepts this request. Ask `leader`, if known.

@@ -14,7 +14,7 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_macros::Wire;
+use coterie_macros::{Describe, Wire};
 
 use super::{Consistency, ReplicaRequest, SessionId, SessionStamp};
 use crate::base::id::NodeId;
@@ -175,7 +175,7 @@ pub enum MemberChange {
 }
 
 /// A member's answer to a request that succeeded.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire, Describe)]
 pub enum MemberAnswer {
     /// The request was carried out.
     #[tag(1)]
@@ -232,7 +232,7 @@ pub enum MemberAnswer {
 }
 
 /// A member's own view of its status.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Wire)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Wire, Describe)]
 pub struct MemberStatus {
     /// The cluster's random identity; a hash of its name until it has one.
     pub cluster: u64,
@@ -257,7 +257,7 @@ pub struct MemberStatus {
 }
 
 /// A member of the cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire, Describe)]
 pub struct MemberInfo {
     /// The member's id.
     pub id: NodeId,
@@ -271,7 +271,7 @@ pub struct MemberInfo {
 
 /// The reason why a member did not carry out a request. Every error except [`ReplicaError::Unknown`] means
 /// that the request had no effect and never will.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error, Wire)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error, Wire, Describe)]
 pub enum ReplicaError {
     /// Only the leader accepts this request. Ask `leader`, if known.
     #[error("this member does not lead term {term}")]
@@ -405,7 +405,7 @@ impl MemberRequest {
 
 /// The Raft error that caused a request to be refused. It is sent over the wire as text. Simulations skip
 /// that conversion, so Python code that runs in a simulation sees the original error class.
-#[derive(Clone, PartialEq, Eq, Hash, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, Hash, thiserror::Error, Describe)]
 pub enum RefusalReason {
     /// The original Raft error, before it is sent over the wire.
     #[error(transparent)]

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_macros::Wire;
+use coterie_macros::{Describe, Wire};
 
 use crate::base::id::{NodeId, RequestId};
 use crate::base::time::Instant;
@@ -18,7 +18,7 @@ pub type SessionId = Index;
 pub type RequestToken = u64;
 
 /// Identifies a command of a session, so that it is applied exactly once, however often it is sent (§6.3).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire, Describe)]
 pub struct SessionStamp {
     /// The session to which the command belongs.
     pub session: SessionId,
@@ -30,7 +30,7 @@ pub struct SessionStamp {
 }
 
 /// How recent the queried state must be.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire, Describe)]
 pub enum Consistency {
     /// The query sees every write that was acknowledged before the query arrived. The leader first confirms
     /// its leadership with a quorum (§6.4).
@@ -46,7 +46,7 @@ pub enum Consistency {
 }
 
 /// A message from one member to another.
-#[derive(Clone, Debug, PartialEq, Hash, Wire)]
+#[derive(Clone, Debug, PartialEq, Hash, Wire, Describe)]
 pub enum ReplicaMessage {
     /// A message of the inner Raft machine.
     #[tag(1)]
@@ -132,7 +132,7 @@ impl ReplicaMessage {
 }
 
 /// The status of a lease, as reported by the leader.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire, Describe)]
 pub enum LeaseReply {
     /// The lease is alive.
     #[tag(1)]
@@ -156,7 +156,7 @@ pub enum LeaseReply {
 }
 
 /// The result of one forwarded command.
-#[derive(Clone, Debug, PartialEq, Hash, Wire)]
+#[derive(Clone, Debug, PartialEq, Hash, Wire, Describe)]
 pub enum ForwardReply {
     /// The command was committed and applied.
     #[tag(1)]
@@ -178,7 +178,7 @@ pub enum ForwardReply {
 }
 
 /// The outcome of applying one entry, which is the same on every member.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire, Describe)]
 pub enum EntryOutcome {
     /// The entry holds no command.
     #[tag(1)]
@@ -223,7 +223,7 @@ pub enum EntryOutcome {
 }
 
 /// The timers of a member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Describe)]
 pub enum ReplicaTimer {
     /// A timer of the inner Raft machine.
     Raft(raft::RaftTimer),
@@ -240,7 +240,7 @@ pub enum ReplicaTimer {
 }
 
 /// An event for the application. Events must be handled in order.
-#[derive(Clone, Debug, PartialEq, Hash)]
+#[derive(Clone, Debug, PartialEq, Hash, Describe)]
 pub enum ReplicaEvent {
     /// An event of the inner Raft machine. Committed entries arrive as [`ReplicaEvent::Apply`] instead. After
     /// restoring or installing a snapshot, send [`ReplicaRequest::Applied`] with `through` set to the index
@@ -278,7 +278,7 @@ pub enum ReplicaEvent {
 }
 
 /// A request to a member, from clients or from its application.
-#[derive(Clone, Debug, PartialEq, Hash)]
+#[derive(Clone, Debug, PartialEq, Hash, Describe)]
 pub enum ReplicaRequest {
     /// A request to the inner Raft machine. Proposals and reads are not allowed, because only the replica makes them.
     Raft(raft::RaftRequest),

@@ -6,11 +6,13 @@ pub mod ledger;
 pub mod paxos;
 pub mod replication;
 
+use coterie_macros::Describe;
+
 use crate::base::id::NodeId;
 use crate::base::protocol::{Outbox, Protocol};
 
 /// The error that a node returns if it is not a member of the group. Only members can propose, write or vote.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error, Describe)]
 #[error("this node is not a member")]
 pub struct NotAMember;
 

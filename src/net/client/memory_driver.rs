@@ -14,7 +14,7 @@ use coterie_core::replica::asks::{MemberAnswer, MemberInfo, MemberRequest, Membe
 use coterie_core::replica::{
     ConnectionLeases, Machine, Replica, ReplicaRequest, ReplicaSettings, SessionLimits, SnapshotStore,
 };
-use coterie_core::store::{Store, StoreLimits};
+use coterie_core::store::{Contents, Store, StoreLimits};
 
 use super::transport::AnswerHandler;
 
@@ -112,6 +112,11 @@ impl MemoryDriver {
     /// Returns the store's revision.
     pub(super) fn revision(&self) -> u64 {
         self.machine.state().revision()
+    }
+
+    /// Returns the store's whole state.
+    pub(super) fn contents(&self) -> Contents {
+        self.machine.state().contents()
     }
 
     /// Answers a request that need not be submitted to the replica.

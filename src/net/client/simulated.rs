@@ -14,7 +14,7 @@ use coterie_core::base::time::Instant;
 use coterie_core::base::wire::Encode;
 use coterie_core::raft::RaftSettings;
 use coterie_core::replica::asks::{MemberRequest, MemberResult, ReplicaError};
-use coterie_core::store::{LeaseId, Revision, StoreCommand};
+use coterie_core::store::{Contents, LeaseId, Revision, StoreCommand};
 
 use super::calls::ClientInner;
 use super::memory_driver::{MEMBER, MemoryDriver, MemoryInput};
@@ -114,6 +114,11 @@ impl SimulatedCluster {
     /// Returns the store's revision.
     pub fn revision(&self) -> Revision {
         locked(&self.member).revision()
+    }
+
+    /// Returns the store's whole state, with the earlier versions of its keys.
+    pub fn contents(&self) -> Contents {
+        locked(&self.member).contents()
     }
 
     /// Opens a connection of a host.

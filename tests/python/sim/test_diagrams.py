@@ -21,7 +21,8 @@ import coterie
 from coterie import raft, sim
 from coterie.raft import events, messages
 from coterie.sim._diagram.axis import Axis
-from coterie.sim._diagram.story import fault, name_of
+from coterie.sim._diagram.story import band_of
+from coterie.sim._old_traces import fault_of, name_of
 
 SVG = "{http://www.w3.org/2000/svg}"
 
@@ -347,7 +348,7 @@ def test_planned_and_manual_pauses_are_hatched() -> None:
     ],
 )  # fmt: skip
 def test_faults_are_described_in_words(words: str, nodes: set[int], label: str) -> None:
-    band = fault(words, [1, 2, 3, 4, 5])
+    band = band_of(fault_of(words), words, [1, 2, 3, 4, 5])
     assert (band.nodes, band.label) == (nodes, label)
 
 
@@ -364,7 +365,8 @@ def test_every_kind_of_fault_has_words_of_its_own() -> None:
     world = sim.World(raft.Node, members=3, seed=4, faults=plan)
     world.run(1.5)
     rows = [*world.trace.before, *world.trace]
-    labels = {fault(row.text, [1, 2, 3]).label for row in rows if row.verb == "begin"}
+    labels = {band_of(row.value, "", [1, 2, 3]).label for row in rows if row.verb == "begin"}
+    assert labels == {band_of(fault_of(row.text), "", [1, 2, 3]).label for row in rows if row.verb == "begin"}
     assert len(labels) == len(plan)
     assert not [label for label in labels if re.search("[{}]|[a-z][A-Z]", label)]
     ET.fromstring(world.plot().svg)

@@ -2,7 +2,7 @@
 
 ::
 
-    rows ──► story.py: the processes' uptimes and roles, messages, faults
+    timeline ──► story.py: the processes' uptimes and roles, messages, faults
                └──► choice.py: the most informative events, and a count of the others
                       ├──► drawing.py: SVG
                       └──► terminal.py: text

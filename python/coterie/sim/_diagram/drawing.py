@@ -13,7 +13,8 @@ from unicodedata import east_asian_width
 
 from coterie.sim._diagram.axis import NANOSECOND, Axis
 from coterie.sim._diagram.choice import Choice
-from coterie.sim._diagram.story import Band, Mark, Message, name_of, shape_of, short
+from coterie.sim._diagram.story import Band, Mark, Message, shape_of
+from coterie.sim._values import short
 
 LEFT = 40
 RIGHT = 22
@@ -356,10 +357,10 @@ class Drawing:
         """Yield names beside arrows, as long as there is room. Rare names come first."""
         named = [item for item in self.choice.drawn if isinstance(item, Message) and item.words]
         messages = [message for message in named if message.sender != message.receiver]
-        counts = Counter(name_of(message.words) for message in messages)
+        counts = Counter(message.name for message in messages)
         written = Counter[str]()
-        for message in sorted(messages, key=lambda message: counts[name_of(message.words)]):
-            name = name_of(message.words)
+        for message in sorted(messages, key=lambda message: counts[message.name]):
+            name = message.name
             # Limit how often each message name is written. After a few labels, readers recognize the arrow.
             most = 3 if shape_of(message) in self.beats else 16
             if written[name] < most and (label := self.label(message, name)):
@@ -481,7 +482,7 @@ def kind_of(item: Message | Mark) -> str:
             return "events"
         return f"{item.kind}s"
     lost = "lost " if item.fate == "lost" else ""
-    return lost + (name_of(item.words) if item.words else "messages")
+    return lost + (item.name if item.words else "messages")
 
 
 def titled(title: str, inside: str, kind: str = "") -> str:

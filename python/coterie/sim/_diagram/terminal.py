@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from math import inf
 
 from coterie.sim._diagram.choice import Choice
-from coterie.sim._diagram.story import Mark, Message, Moment, Part, name_of
+from coterie.sim._diagram.story import Mark, Message, Moment, Part
 
 SIGNS = {
     "up": "│", "leads": "┃", "down": " ", "paused": "░", "line": "─", "lost": "╌", "right": "▶", "left": "◀",
@@ -123,8 +123,8 @@ class Lanes(Words):
         match event:
             case Message(sender=sender, receiver=receiver) if sender != receiver:
                 self.arrow(row, event)
-            case Message(receiver=node, words=words):
-                self.beside(row, node, f"{self.signs['own']} {name_of(words)}")
+            case Message(receiver=node, name=name):
+                self.beside(row, node, f"{self.signs['own']} {name}")
             case Mark(kind="notify", node=node, words=words) if words:  # this text needs no verb before it
                 self.beside(row, node, words)
             case Mark(kind=kind, node=node, words=words):
@@ -158,7 +158,7 @@ class Lanes(Words):
         first, last = (tail + 1, head - 1) if right else (head + 1, tail - 1)
         length = last + 1 - first
         row[first : last + 1] = self.signs["lost" if lost else "line"] * length
-        name = self.plain(name_of(message.words))[: max(length - 2, 0)]
+        name = self.plain(message.name)[: max(length - 2, 0)]
         middle = first + (length - len(name)) // 2
         row[middle : middle + len(name)] = name
         row[last if right else first] = self.signs["cross" if lost else "right" if right else "left"]

@@ -2,7 +2,7 @@
 
 ::
 
-    trace ──► reading ──► recording ──► player ──► player.js
-                 ▲        (events)         ▲
-             narrators                    live: runs the simulation again after each click
+    timeline ──► reading ──► recording ──► player ──► player.js
+                    ▲        (events)         ▲
+                narrators                    live: runs the simulation again after each click
 """

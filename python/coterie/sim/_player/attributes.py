@@ -3,17 +3,24 @@
 from __future__ import annotations
 
 import enum
-import reprlib
 from collections.abc import Callable
-from types import MemberDescriptorType
 from typing import Any
 
 from coterie.sim._player.recording import LOG_SHOWN, Entry, State
+from coterie.sim._player.texts import (
+    SHOWN_MAX,
+    abridged,
+    attributes_of,
+    digest_of,
+    items_of,
+    text_of,
+    texts_of,
+)
 from coterie.sim._processes import Process, Random
+from coterie.sim._values import short
 
-_REPR = reprlib.Repr()
-_REPR.maxother = 60
-_REPR.maxstring = 60
+#: The whole texts of the values in each attribute that is a dict, by the texts of their keys.
+_Dicts = dict[str, dict[str, str]]
 
 
 def _input(name: str) -> Callable[..., Any]:
@@ -23,9 +30,7 @@ def _input(name: str) -> Callable[..., Any]:
             return getattr(self.process, name)(*arguments)
         finally:
             # A flush has no row in the trace, so its changes count for the input before it.
-            if name == "flush":
-                self.snapshots.pop()
-            self.note()
+            self.note(replaces_last=name == "flush")
 
     return handle
 
@@ -46,44 +51,76 @@ class Observed(Process):
     def __init__(self, process: Process, snapshots: list[State]) -> None:
         self.process = process
         self.snapshots = snapshots
-        members = (item for kind in type(process).__mro__ for item in vars(kind).items())
-        self._slots = [name for name, member in members if isinstance(member, MemberDescriptorType)]
+        # The dicts after the last input, and before it.
+        self._dicts: _Dicts = {}
+        self._earlier_dicts: _Dicts = {}
 
-    def note(self) -> None:
+    def note(self, *, replaces_last: bool) -> None:
         """Add the current state. Equal states share one object."""
-        attributes = {
-            name: getattr(self.process, name) for name in self._slots if hasattr(self.process, name)
-        }
-        state = _state_of(attributes | vars(self.process))
+        if replaces_last:
+            self.snapshots.pop()
+        else:
+            self._earlier_dicts = self._dicts
+        self._dicts = {}
+        state = self._state()
         self.snapshots.append(self.snapshots[-1] if self.snapshots[-1:] == [state] else state)
 
+    def _state(self) -> State:
+        """Return the public attributes as facts. Those named `role`, `term` and `log` are drawn as such."""
+        attributes = attributes_of(self.process)
+        role = ""
+        log = None
+        first = 1
+        facts = {}
+        digests = {}
+        for name, value in attributes.items():
+            if name == "role" and isinstance(value, str | enum.Enum):
+                role = value.name.lower() if isinstance(value, enum.Enum) else value
+            elif name == "log" and isinstance(value, list | tuple):
+                entries = texts_of(value, (id(self.process),))
+                log = [Entry(text) for text in entries[-LOG_SHOWN:]]
+                first = len(value) - len(log) + 1
+                digests[name] = digest_of("\n".join(entries))
+            elif not (
+                name.startswith("_")
+                or name in {"id", "peers"}
+                or isinstance(value, Random)
+                or callable(value)
+            ):
+                facts[name], digests[name] = self._fact(name, value)
+        term = attributes.get("term")
+        color = term % 1024 if isinstance(term, int) else None
+        return State(role, facts, color=color, log=log, first=first, digests=digests, edits=self._edits())
 
-def _state_of(attributes: dict[str, object]) -> State:
-    """Return the public attributes as facts. Those named `role`, `term` and `log` are drawn as such."""
-    role = ""
-    log = None
-    first = 1
-    facts = {}
-    for name, value in attributes.items():
-        if name == "role" and isinstance(value, str | enum.Enum):
-            role = value.name.lower() if isinstance(value, enum.Enum) else value
-        elif name == "log" and isinstance(value, list | tuple):
-            log = [Entry(shown(entry)) for entry in value[-LOG_SHOWN:]]
-            first = len(value) - len(log) + 1
-        elif not (
-            name.startswith("_") or name in {"id", "peers"} or isinstance(value, Random) or callable(value)
-        ):
-            facts[name] = shown(value)
-    term = attributes.get("term")
-    return State(role, facts, color=term % 1024 if isinstance(term, int) else None, log=log, first=first)
+    def _fact(self, name: str, value: object) -> tuple[str, str]:
+        """Return the short text of an attribute, and the digest of its whole value."""
+        within = (id(self.process), id(value))
+        if isinstance(value, dict):
+            self._dicts[name] = dict(
+                zip(texts_of(value, within), texts_of(value.values(), within), strict=True)
+            )
+            items = list(map(": ".join, self._dicts[name].items()))
+            # Two dicts are equal even if their keys were added in different orders.
+            return abridged(value, items), digest_of("\n".join(sorted(items)))
+        if (listed := items_of(value, within)) is not None:
+            return abridged(value, listed), digest_of("\n".join(listed))
+        text = text_of(value, within[:1])
+        return short(text, SHOWN_MAX), digest_of(text)
+
+    def _edits(self) -> dict[str, str]:
+        """Return a clause for each dict in which the last input has changed exactly one key."""
+        edits = {}
+        for name, items in self._dicts.items():
+            earlier = self._earlier_dicts.get(name, items)
+            keys = set() if earlier == items else {key for key, _ in earlier.items() ^ items.items()}
+            if len(keys) == 1:
+                [key] = keys
+                item = f"{name}[{short(key, 30)}]"
+                edits[name] = f"sets {item} to {short(items[key], 40)}" if key in items else f"deletes {item}"
+        return edits
 
 
 def shown(value: object) -> str:
     """Return a short text for any value."""
-    # The default `repr` has an address, which differs between equal runs.
-    if type(value).__repr__ is object.__repr__:
-        return f"<{type(value).__name__}>"
-    try:
-        return _REPR.repr(value)
-    except Exception:  # noqa: BLE001 - showing a value must not change the run
-        return f"<{type(value).__name__}>"
+    items = items_of(value, (id(value),))
+    return short(text_of(value), SHOWN_MAX) if items is None else abridged(value, items)

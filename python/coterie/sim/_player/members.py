@@ -2,25 +2,16 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import ClassVar
+from typing import Any, ClassVar
 
-from coterie.sim._diagram.story import short
-from coterie.sim._player.narrator import STARTED, Narrator, joined, unescaped
+from coterie.sim._player.narrator import Narrator, joined
+from coterie.sim._player.raft_explanations import RaftExplainer
 from coterie.sim._player.recording import LOG_SHOWN, Entry, State
 from coterie.sim._rows import Row
+from coterie.sim._values import Value, short, unwrapped
 
-# Rows have two notations: `term: 1` if all members are Raft nodes, and `term=1` otherwise. The patterns match both.
-_STRING = r'"((?:\\.|[^"\\])*)"'
-# Strings are matched too, so that no text inside a command is taken for a run.
-_RUN_OR_STRING = re.compile(rf'(\d+)/(\d+)(?:\.\.(\d+))? (blank|\{{|\[|(?="))|{_STRING}')
-_HARD_STATE = re.compile(r"term[:=] ?(\d+)(?:,? vote[:=] ?(?:Some\(n)?(\d+))?")
-_SNAPSHOT = re.compile(r"snapshot[:=] ?(?:Some\(Snapshot \{ id: )?\d+/(\d+)@")
-_BASE = re.compile(r"base[:=] ?\d+/(\d+)")
-_COMMITTED = re.compile(r"(Raft\()?Committed|Apply ")
-_HEARTBEAT = re.compile(r".*beat(: Some.*entries: \[\] \}\)?|=\S+)$")
 _INPUTS = frozenset({"receive", "expire", "request", "link"})
 
 
@@ -48,27 +39,31 @@ class WorldNarrator(Narrator):
         self._roles: dict[int, tuple[str, int | None]] = {}
         # The entries of each Raft node by index, in ascending order.
         self._logs: dict[int, dict[int, Entry]] = {}
+        self._explainers: dict[int, RaftExplainer] = {}
         super().__init__(names)
 
     def initial(self, node: int) -> State:
         if node in self._snapshots:
             return State()
         self._logs[node] = {}
+        self._explainers[node] = RaftExplainer(node, self.names)
         return State("follower", {"term": "0", "voted for": "–"}, color=0, log=(), committed=0)
 
-    def read(self, node: int, row: Row) -> None:
+    def read(self, node: int, row: Row, value: Any) -> None:
         if node in self._snapshots:
-            self._read_process(node, row)
+            self._read_process(node, row, value)
             return
-        super().read(node, row)
-        if row.verb == "become":
-            self.update(node, role=_role(row))
-        elif row.verb == "notify" and _COMMITTED.match(row.text):
-            self._commit(node, max(self._entries(row.text), default=0))
+        super().read(node, row, value)
+        match row.verb, unwrapped(value):
+            case "become", _:
+                self.update(node, role=_role(row))
+            case "notify", Value("Committed", {"0": runs}) | Value("Apply", {"entries": runs}):
+                self._commit(node, max(self._entries(runs), default=0))
+            case _:
+                pass
 
-    def _read_process(self, node: int, row: Row) -> None:
-        has_started = row.verb == "start" and STARTED.fullmatch(row.text)
-        if has_started:
+    def _read_process(self, node: int, row: Row, value: object) -> None:
+        if row.verb == "start" and value:
             self._roles.pop(node, None)
         elif row.verb == "become":
             self._roles[node] = (_role(row), row.term)
@@ -81,80 +76,100 @@ class WorldNarrator(Narrator):
             role, term = self._roles[node]
             self.states[node] = replace(self.states[node], role=role, color=term)
 
-    def apply(self, node: int, record: str) -> None:
+    def apply(self, node: int, record: Value) -> None:
+        if record.kind == "HardState":
+            self._set_hard_state(node, record[0])
+        elif record.kind == "Append":
+            self._append(node, record[0], 1)
+        elif record.kind == "Checkpoint":
+            checkpoint = record[0]
+            self._set_hard_state(node, checkpoint["hard"])
+            self._logs[node].clear()
+            self._explainers[node].restore(checkpoint)
+            snapshot = checkpoint["snapshot"]
+            self._commit(node, snapshot["id"]["last"]["index"] if snapshot else 0)
+            self._append(node, checkpoint["entries"], checkpoint["base"]["index"] + 1)
+
+    def _set_hard_state(self, node: int, hard: Value) -> None:
+        self._explainers[node].hard = hard
+        facts = {"term": str(hard["term"]), "voted for": self.names.get(hard["vote"], "–")}
+        self.update(node, facts, color=hard["term"])
+
+    def _append(self, node: int, runs: Sequence[Value], first_if_empty: int) -> None:
         log = self._logs[node]
-        if record.startswith(("HardState", "Checkpoint")) and (hard := _HARD_STATE.search(record)):
-            vote = self.names.get(int(hard[2] or 0), "–")
-            self.update(node, {"term": hard[1], "voted for": vote}, color=int(hard[1]))
-        if record.startswith("Checkpoint"):
-            log.clear()
-            snapshot = _SNAPSHOT.search(record)
-            self._commit(node, int(snapshot[1]) if snapshot else 0)
-        elif not record.startswith("Append"):
-            return
-        entries = self._entries(record)
-        base = _BASE.search(record)
-        first = min(entries, default=int(base[1]) + 1 if base else 1)
+        entries = self._entries(runs)
+        first = min(entries, default=first_if_empty)
         while log and next(reversed(log)) >= first:
             log.popitem()
         log.update(entries)
         end = max(entries, default=first - 1) + 1
+        self._explainers[node].append(runs, end - 1)
         last_entries = [log[index] for index in range(end - LOG_SHOWN, end) if index in log]
         self.update(node, log=last_entries, first=end - len(last_entries))
 
     def _commit(self, node: int, index: int) -> None:
         self.update(node, committed=max(index, self.states[node].committed or 0))
 
-    def _entries(self, text: str) -> dict[int, Entry]:
-        """Parse runs such as ``[1/2 blank, 1/3..4 ["x", "y"]]``."""
+    def _entries(self, runs: Sequence[Value]) -> dict[int, Entry]:
         entries = {}
-        term = index = 0
-        is_listed = False
-        for match in _RUN_OR_STRING.finditer(text):
-            if match[1] is None:
-                entries[index] = Entry(self._shown(match[5], is_listed=is_listed), term)
-                index += 1
-                continue
-            term = int(match[1])
-            index = int(match[2])
-            is_listed = match[4] == "["
-            if match[4] == "blank":
-                label = "no-op"
-            elif match[4] == "{":
-                label = "config"
+        for run in runs:
+            payload = run["payload"]
+            if payload.kind == "Commands":
+                texts = list(map(self._shown, payload[0]))
             else:
-                label = ""
-            entries[index] = Entry(label, term)
+                texts = ["no-op" if payload.kind == "Blank" else "config"]
+            entries.update(
+                {index: Entry(text, run["term"]) for index, text in enumerate(texts, run["first"])}
+            )
         return entries
 
-    def _shown(self, command: str, *, is_listed: bool = True) -> str:
-        # A command in brackets is escaped twice.
-        value = unescaped(unescaped(command).decode() if is_listed else command)
-        text = value.decode(errors="replace")
+    def _shown(self, command: bytes) -> str:
+        text = command.decode(errors="replace")
         return self._command(text) if text.isprintable() and "\ufffd" not in text else "data"
 
-    def label(self, message: str) -> str:
-        label = super().label(message)
-        return "Heartbeat" if label == "Append" and _HEARTBEAT.match(message) else label
+    def explain(self, node: int, row: Row, message: Any) -> str | None:
+        if node in self._snapshots:
+            return None
+        return self._explainers[node].explain(row, unwrapped(message), self.states[node])
 
-    def heard_itself(self, node: int, message: str) -> str:
+    def words(self, value: Any) -> str:
+        return super().words(unwrapped(value))
+
+    def label(self, message: Any) -> str:
+        match unwrapped(message):
+            case Value("Append", {"beat": Value(), "entries": ()}):
+                return "Heartbeat"
+            case _:
+                return super().label(message)
+
+    def shows_timer(self, node: int, name: str) -> bool:
+        # A Raft node postpones its election timer without setting it again, so its inputs carry the deadline.
+        return node in self._snapshots and super().shows_timer(node, name)
+
+    def heard_itself(self, node: int, message: Any) -> str:
         if node in self._snapshots:
             return f"receives {self.label(message)} from itself"
         return super().heard_itself(node, message)
 
-    def asked(self, request: str) -> str:
-        if request.startswith("Propose { commands") and (commands := re.findall(_STRING, request)):
-            return f"is asked to append {short(joined([repr(self._shown(command)) for command in commands]), 50)}"
-        if request.startswith(("Command { session", "Query { query")):
-            return f"gets a {'write' if request.startswith('Command') else 'read'} from a client"
-        return super().asked(request)
+    def asked(self, request: Any) -> str:
+        match request:
+            case Value("Propose", {"commands": [bytes(), *_] as commands, "deadline": _}):
+                return f"is asked to append {short(joined([repr(self._shown(it)) for it in commands]), 50)}"
+            case Value("Command" | "Query" as kind, {"deadline": _}) if not self._snapshots:
+                return f"gets a {'write' if kind == 'Command' else 'read'} from a client"
+            case _:
+                return super().asked(request)
 
-    def answered(self, answer: str) -> str | None:
-        if self._logs and answer.startswith(("Ok(Committed", "Ok(Result {", "Ok(Queried(")):
-            return "answers the client"
-        if self._logs and answer.startswith("Err(NotLeader"):
-            return "refuses, because it is not the leader"
-        return super().answered(answer)
+    def answered(self, answer: Value) -> str | None:
+        match answer["value"] if self._logs else None:
+            case Value("Committed" | "Result" | "Queried") if answer.kind == "Ok":
+                return "answers the client"
+            case Value("NotLeader"):
+                return "refuses, because it is not the leader"
+            case Value() if answer.kind == "Err":
+                return f"answers with an error ({short(answer['reason'], 80)})"
+            case _:
+                return super().answered(answer)
 
     def changes(self, before: State, after: State) -> tuple[list[str], bool]:
         if after.committed is None:
@@ -201,11 +216,12 @@ def _changes_of_role(before: State, after: State) -> list[str]:
 def _changes_of_process(before: State, after: State) -> tuple[list[str], bool]:
     has_new_role = bool(after.role) and after.role != before.role
     clauses = [f"becomes {after.role}"] if has_new_role else []
-    changed = [label for label, value in after.facts.items() if before.facts.get(label) != value]
-    if after.log != before.log:
+    changed = after.changed_since(before)
+    if after.log is not None and after.digests.get("log") != before.digests.get("log"):
         changed.append("log")
     if len(changed) == 1 and changed[0] in after.facts:
-        clauses.append(f"sets {changed[0]} to {short(after.facts[changed[0]], 40)}")
+        [label] = changed
+        clauses.append(after.edits.get(label) or f"sets {label} to {after.facts[label]}")
     elif changed:
         clauses.append(f"changes its state ({short(', '.join(changed), 50)})")
     return clauses, has_new_role

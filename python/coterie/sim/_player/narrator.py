@@ -8,13 +8,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, ClassVar
 
-from coterie.sim._diagram.story import name_of, short
 from coterie.sim._player.recording import State
+from coterie.sim._player.texts import text_of
 from coterie.sim._rows import Row
+from coterie.sim._values import Value, kind_of, name_of, short
 
-#: The text of a row in which a process starts.
-STARTED = re.compile(r"life (\d+), (\d+) records")
-_ESCAPES = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"0": b"\0"}
 _HEARTBEAT = re.compile(r"heartbeat|keep_?alive", re.IGNORECASE)
 
 
@@ -35,22 +33,22 @@ class Narrator:
         self.names = dict(enumerate(names, 1))
         self.states = {node: self.initial(node) for node in self.names}
         # Each member's records since its last checkpoint, and those that the checkpoint has replaced.
-        self._records: defaultdict[int, list[str]] = defaultdict(list)
-        self._replaced: defaultdict[int, list[str]] = defaultdict(list)
+        self._records: defaultdict[int, list[Value]] = defaultdict(list)
+        self._replaced: defaultdict[int, list[Value]] = defaultdict(list)
 
     def initial(self, node: int) -> State:  # noqa: ARG002 - for subclasses
         """Return the state of a member without records."""
         return State()
 
-    def read(self, node: int, row: Row) -> None:
+    def read(self, node: int, row: Row, value: Any) -> None:
         """Update the state of a member."""
         if row.verb == "checkpoint":
             self._replaced[node] = self._records.pop(node, [])
         if row.verb in {"persist", "checkpoint"}:
-            self._records[node].append(row.text)
-            self.apply(node, row.text)
-        elif row.verb == "start" and (started := STARTED.fullmatch(row.text)):
-            self._recover(node, int(started[2]))
+            self._records[node].append(value)
+            self.apply(node, value)
+        elif row.verb == "start" and value:
+            self._recover(node, value["records"])
 
     def _recover(self, node: int, count: int) -> None:
         # If more records are recovered than the last checkpoint has left, the crash has lost that checkpoint.
@@ -60,7 +58,7 @@ class Narrator:
         for record in self._records[node]:
             self.apply(node, record)
 
-    def apply(self, node: int, record: str) -> None:
+    def apply(self, node: int, record: Value) -> None:
         """Update the state of a member that writes or recovers a record."""
 
     def update(self, node: int, facts: Mapping[str, str] | None = None, **fields: Any) -> None:
@@ -68,42 +66,55 @@ class Narrator:
         state = self.states[node]
         self.states[node] = replace(state, facts={**state.facts, **(facts or {})}, **fields)
 
-    def words(self, text: str) -> str:
-        """Return the text of a message, a request or an answer as readers should see it."""
-        return text
+    def explain(self, node: int, row: Row, message: Any) -> str | None:  # noqa: ARG002 - for subclasses
+        """Return a sentence about a message that a member receives or sends: a count, or the reason for a refusal."""
+        return None
 
-    def label(self, message: str) -> str:
+    def words(self, value: Any) -> str:
+        """Return the text of a message, a request or an answer."""
+        return text_of(value)
+
+    def label(self, message: Any) -> str:
         """Return a word or two for a message."""
         return name_of(message)
 
-    def is_heartbeat(self, message: str) -> bool:
+    def is_heartbeat(self, message: Any) -> bool:
         """Return whether a message only repeats what is known."""
         return _HEARTBEAT.search(self.label(message)) is not None
 
-    def remark(self, message: str) -> str | None:  # noqa: ARG002 - for subclasses
+    def timer_name(self, timer: Any) -> str:
+        """Return the name of a timer."""
+        return kind_of(timer)
+
+    def shows_timer(self, node: int, name: str) -> bool:  # noqa: ARG002 - for subclasses
+        """Return whether the ring around a member shows a timer that the member sets."""
+        return _HEARTBEAT.search(name) is None
+
+    def remark(self, message: Any) -> str | None:  # noqa: ARG002 - for subclasses
         """Return what a message reveals about its sender, if its label leaves that out."""
         return None
 
-    def heard_application(self, request: str) -> str:  # noqa: ARG002 - for subclasses
+    def heard_application(self, request: Any) -> str:  # noqa: ARG002 - for subclasses
         """Return what happens to a member that gets a request from its own application."""
         return "hears from its application"
 
-    def heard_itself(self, node: int, message: str) -> str:  # noqa: ARG002 - for subclasses
+    def heard_itself(self, node: int, message: Any) -> str:  # noqa: ARG002 - for subclasses
         """Return what a message to itself means for a member. The built-in protocols wait for their disks this way."""
         return "has written to its disk"
 
-    def asked(self, request: str) -> str:
+    def asked(self, request: Any) -> str:
         """Return what happens to a member that gets a request."""
         return f"gets the request {short(self.words(request), 50)}"
 
-    def answered(self, answer: str) -> str | None:
-        """Return what a member does when it answers ``Ok(…)`` or ``Err(…)``; None if that is not worth telling."""
-        verb = "answers" if answer.startswith("Ok") else "answers with the error"
-        return f"{verb} {short(self.words(answer.partition('(')[2][:-1]), 50)}"
+    def answered(self, answer: Value) -> str | None:
+        """Return what a member does when it answers with "Ok" or "Err"; None if that is not worth telling."""
+        if answer.kind == "Ok":
+            return f"answers {short(self.words(answer['value']), 50)}"
+        return f"answers with the error {short(answer['reason'], 80)}"
 
     def changes(self, before: State, after: State) -> tuple[list[str], bool]:
         """Return what a member has done to get from one state to another, and whether that is a key event."""
-        changed = {label: value for label, value in after.facts.items() if before.facts.get(label) != value}
+        changed = {label: after.facts[label] for label in after.changed_since(before)}
         clauses = [
             self.PHRASES[label].format(value) for label, value in changed.items() if label in self.PHRASES
         ]
@@ -113,13 +124,10 @@ class Narrator:
         return clauses, has_new_role or not self.KEY_FACTS.isdisjoint(changed)
 
 
-def unescaped(text: str) -> bytes:
-    """Return the bytes for which Rust has written a string with escape sequences."""
-
-    def byte(match: re.Match[bytes]) -> bytes:
-        return bytes.fromhex(match[1].decode()) if match[1] else _ESCAPES.get(match[2], match[2])
-
-    return re.sub(rb"\\(?:x([0-9a-f]{2})|(.))", byte, text.encode())
+def counted(count: int, total: int, things: str) -> str:
+    """Return "3 of 5 votes, a majority" or "2 of 5 votes, and needs 3"."""
+    needed = total // 2 + 1
+    return f"{count} of {total} {things}, {'a majority' if count >= needed else f'and needs {needed}'}"
 
 
 def joined(parts: Iterable[str]) -> str:

@@ -12,6 +12,15 @@ const colorOf = (number) => (number ? COLORS[1 + ((number - 1) % (COLORS.length 
 const endOfLog = ({ first, log }) => first + (log?.length ?? 0);
 const clamp = (value, low, high) => Math.max(low, Math.min(high, value));
 
+// Whether a member's value differs from another's, and is not that of most members. A member without one has undefined.
+function differs(values, member) {
+  const known = values.filter((value) => value !== undefined);
+  return values[member] !== undefined && 2 * known.filter((value) => value === values[member]).length <= known.length;
+}
+const factAt = ({ facts }, label) => facts.findIndex(([other]) => other === label);
+const entryAt = ({ entries, first }, index) => entries[index - first];
+const marks = (isChanged, isDifferent) => `${isChanged ? "changed" : ""} ${isDifferent ? "differs" : ""}`;
+
 // Attributes that begin with "on" are listeners. Strings among the children become text nodes.
 function fill(element, attributes, children) {
   for (const [name, value] of Object.entries(attributes)) {
@@ -37,10 +46,10 @@ class Timeline {
     const { events } = recording;
     const isHidden = (index) => !showsHeartbeats && events[index]?.importance === "routine";
     const stepOfEvent = [];
-    const lastActive = [];
     let state = { states: [], cuts: [], faults: [] };
     this.steps = [];
-    this.timers = [];
+    // For each member, the times at which its timer was set and will expire. Hidden heartbeats reset timers, too.
+    this.timers = recording.members.map(() => []);
     events.forEach((event, index) => {
       state = {
         states: Object.assign([...state.states], event.states),
@@ -51,8 +60,7 @@ class Timeline {
       if (isShown) this.steps.push({ ...event, ...state });
       const step = this.steps.length - 1;
       stepOfEvent.push(step);
-      if (isShown && event.timeout) this.timers.push({ member: event.member, from: lastActive[event.member] ?? 0, to: step });
-      lastActive[event.member] = step;
+      for (const [member, start, due] of event.timers) this.timers[member].push({ start, due });
     });
     this.last = this.steps.length - 1;
     this.messages = recording.messages
@@ -188,8 +196,8 @@ class Stage {
     const step = timeline.steps[Math.floor(position)];
     const reach = this.radius + 3;
     this.taken = this.points.map(({ x, y }) => ({ x, y, width: 2 * reach, height: 2 * reach }));
-    const timers = timeline.timers.filter(({ from, to }) => from <= position && position < to);
-    const parts = timers.map((timer) => this.timer(timer, position));
+    const time = timeline.timeAt(position);
+    const parts = timeline.timers.flatMap((timers, member) => this.timer(member, timers, time));
     parts.push(...this.captions.flatMap((lines, index) => this.caption(lines, index)));
     // A message stays for a moment after its arrival. The earliest arrivals get their labels first.
     const flying = timeline.messages.filter(({ leaves, arrives }) => leaves <= position && position < arrives + 0.3);
@@ -199,9 +207,11 @@ class Stage {
     this.moving.replaceChildren(...parts);
   }
 
-  timer({ member, from, to }, position) {
+  timer(member, timers, time) {
+    const { start, due } = timers.findLast((timer) => timer.start <= time) ?? {};
+    if (!(due > time)) return [];
     const { x, y } = this.points[member];
-    const left = (to - position) / (to - from);
+    const left = (due - time) / (due - start);
     const transform = `translate(${x} ${y}) rotate(-90)`;
     return svg("circle", { class: "timer", r: this.radius + 5, pathLength: 1, "stroke-dasharray": `${left} 1`, transform });
   }
@@ -292,29 +302,42 @@ class Cards {
     this.indexes.hidden = !step.states.some(({ log }) => log);
     const commits = step.states.some(({ log, committed }) => log && committed !== null);
     const hasTerms = step.states.some(({ log }) => log?.some(([, term]) => term !== null));
-    const hints = [commits ? "Solid: known to be committed. Dashed: not yet." : "", hasTerms ? "t1:\u00a0term\u00a01." : ""];
-    this.legend.textContent = hints.join(" ");
     this.indexes.replaceChildren(...indexes.map((index) => html("span", {}, index)));
     this.cards.forEach((card, member) => {
       const state = step.states[member];
-      const earlier = new Map(before.states[member].facts);
+      const earlier = before.states[member];
       card.element.className = `card ${state.status} ${step.member === member ? "active" : ""}`;
       card.role.textContent = state.status === "up" ? state.role : state.status;
-      const facts = state.facts.map(([label, value]) =>
-        html("span", { class: earlier.get(label) === value ? "" : "changed" }, html("span", { class: "label" }, label), ` ${value}`),
-      );
+      const facts = state.facts.map(([label, text], index) => {
+        const isChanged = earlier.values[factAt(earlier, label)] !== state.values[index];
+        const values = step.states.map((other) => (other.status === "down" ? undefined : other.values[factAt(other, label)]));
+        const isCompared = step.states.some((other) => other.compared[factAt(other, label)]);
+        const attributes = { class: marks(isChanged, isCompared && differs(values, member)) };
+        return html("span", attributes, html("span", { class: "label" }, label), ` ${text}`);
+      });
+      const cell = (index) => {
+        const entries = step.states.map((other) => entryAt(other, index));
+        return this.cell(state, index, marks(entryAt(earlier, index) !== entries[member], differs(entries, member)));
+      };
       card.facts.replaceChildren(...facts);
-      card.log.replaceChildren(...(state.log ? indexes.map((index) => this.cell(state, index)) : []));
+      card.log.replaceChildren(...(state.log ? indexes.map(cell) : []));
     });
+    const hints = [
+      commits ? "Solid: known to be committed. Dashed: not yet." : "",
+      hasTerms ? "t1:\u00a0term\u00a01." : "",
+      this.element.querySelector(".changed") ? "Yellow: changed by this step." : "",
+      this.element.querySelector(".differs") ? "≠:\u00a0differs from other members." : "",
+    ];
+    this.legend.textContent = hints.join(" ");
   }
 
-  cell({ log, first, committed }, index) {
+  cell({ log, first, committed }, index, marked) {
     if (!log[index - first]) return html("span", {}, index < first ? "…" : "");
     const [text, term] = log[index - first];
     const isPending = committed !== null && index > committed;
     const details = [`Entry ${index}`, term === null ? "" : `term ${term}`, isPending ? "not known to be committed" : ""];
     const title = `${details.filter(Boolean).join(", ")}: ${text}`;
-    const attributes = { class: `entry ${isPending ? "pending" : ""}`, style: `--color:${colorOf(term ?? 1)}`, title };
+    const attributes = { class: `entry ${isPending ? "pending" : ""} ${marked}`, style: `--color:${colorOf(term ?? 1)}`, title };
     return html("span", attributes, text, html("small", {}, term === null ? "" : `t${term}`));
   }
 }
@@ -477,7 +500,7 @@ class Player {
       this.shown = index;
       this.stage.show(step);
       this.cards.show(step, this.timeline.steps[index - 1] ?? step);
-      this.sentence.textContent = step.sentence;
+      this.sentence.replaceChildren(step.sentence, ...(step.explanation ? [" ", html("b", {}, step.explanation)] : []));
       this.sentence.className = `sentence ${step.importance}`;
       this.faults.replaceChildren(...step.faults.map((label) => html("span", {}, label)));
       this.slider.value = index;

@@ -12,8 +12,8 @@ from os import PathLike
 from pathlib import Path
 
 from coterie.exceptions import ConfigError
-from coterie.sim._diagram.story import short
 from coterie.sim._player.recording import Event, encode
+from coterie.sim._values import short
 
 #: The greatest number of members that fit into the picture.
 MEMBERS_MAX = 32
@@ -41,9 +41,9 @@ class Player:
     >>> world.run(seconds=1)
     >>> print(world.play())
     0.000000 s  The run begins.
-    0.002598 s  n3 receives PreVote yes from n1, starts an election for term 1 and sends RequestVote to n1 and n2.
-    0.003171 s  n3 receives Vote yes from n1, becomes the leader of term 1, appends entry 2 and sends Append to n1 and n2.
-    0.003515 s  n3 receives Appended from n2, commits entries 1 to 2 and sends Append to n2.
+    0.002598 s  n3 receives PreVote yes from n1, starts an election for term 1 and sends RequestVote to n1 and n2. n3 has 2 of 3 pre-votes, a majority.
+    0.003171 s  n3 receives Vote yes from n1, becomes the leader of term 1, appends entry 2 and sends Append to n1 and n2. n3 has 2 of 3 votes, a majority.
+    0.003515 s  n3 receives Appended from n2, commits entries 1 to 2 and sends Append to n2. n3 has 2 of 3 acknowledgments of entry 2, a majority.
     1.000000 s  The recording ends.
     """
 
@@ -100,7 +100,10 @@ class Player:
     def _summary(self, most: int) -> str:
         """Return the sentences of the last key events."""
         key = [event for event in self._events if event.importance == "key" and event.at >= self._start]
-        lines = [f"{event.at:.6f} s  {short(event.sentence, 240)}" for event in key[-most:]]
+        lines = [
+            f"{event.at:.6f} s  {short(event.sentence, 240)} {event.explanation}".rstrip()
+            for event in key[-most:]
+        ]
         return "\n".join(lines if len(key) <= most else [f"… {len(key) - most:,} earlier key events", *lines])
 
     def _repr_html_(self) -> str:

@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-import re
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
-from itertools import permutations
 from math import inf
+from typing import NamedTuple
 
-from coterie.sim._diagram.story import FIELD, LOSS_REASON, Band, fault
-from coterie.sim._player.narrator import STARTED, Narrator, joined
+from coterie.sim._fault_labels import cuts_of, is_of_links, label_of, nodes_of, sides_of
+from coterie.sim._player.countdowns import Countdowns
+from coterie.sim._player.narrator import Narrator, joined
 from coterie.sim._player.recording import Event, Message, State
 from coterie.sim._rows import Row
-from coterie.sim._trace import Trace
+from coterie.sim._timeline import Entry, Flight
+from coterie.sim._trace import Trace, timeline_of
+from coterie.sim._values import Value, unwrapped
 
-_SKIPPED = frozenset({"set", "cancel", "synced"})
+_SILENT = frozenset({"set", "cancel", "synced"})
 _BATCHED = frozenset({"receive", "expire", "request", "link"})
 # If a batch has more kinds of inputs, its sentence only counts them.
 _CAUSES_MAX = 3
@@ -26,13 +28,10 @@ _OWN_REQUESTS = 1 << 63
 def events_of(trace: Trace, narrator: Narrator, end: float) -> list[Event]:
     """Return the events of a trace up to the time `end`."""
     reader = _Reader(narrator)
-    for values in zip(*trace.columns().values(), strict=True):
-        if values[0] > end:
+    for entry in timeline_of(trace).entries():
+        if entry.row.at > end:
             break
-        if values[3] in _SKIPPED:  # the verb; most rows need no `Row` object
-            reader.end_batch()
-        else:
-            reader.read(Row(*values))
+        reader.read(entry)
     reader.finish()
     violation = trace._violation  # noqa: SLF001 - private to this package
     if violation is not None and violation[1] <= end:
@@ -44,17 +43,18 @@ def events_of(trace: Trace, narrator: Narrator, end: float) -> list[Event]:
     return [*reader.events, Event(end, "The recording ends.", importance="key")]
 
 
-@dataclass(slots=True)
-class _InFlight:
-    """A message that a member has handed over, at a time between `earliest` and `latest`."""
+class _InFlight(NamedTuple):
+    """A message that a member has handed over at an event."""
 
     message: Message
-    text: str
     is_heartbeat: bool
-    earliest: float
-    #: A promise waits for the disk, so it may leave at any time before its sender crashes.
-    latest: float
     event: Event
+
+
+class _ActiveFault(NamedTuple):
+    value: Value
+    #: The links that it still cuts.
+    cuts: set[tuple[int, int]]
 
 
 @dataclass(slots=True)
@@ -78,6 +78,7 @@ class _Step:
     #: The messages that it sends, except for heartbeats.
     news: list[Message] = field(default_factory=list)
     answers: list[str] = field(default_factory=list)
+    explanations: list[str] = field(default_factory=list)
 
 
 class _Reader:
@@ -92,34 +93,42 @@ class _Reader:
         # The last input, until a row follows that shows the end of its batch.
         self._batched: _Step | None = None
         self._last_fault = Event(-inf, "")
-        self._in_flight: defaultdict[tuple[int, int], list[_InFlight]] = defaultdict(list)
-        # The active faults, each with the links that it cuts.
-        self._faults: list[tuple[Band, set[tuple[int, int]]]] = []
+        self._in_flight: dict[Flight, _InFlight] = {}
+        # The time of each member's last crash.
+        self._crashes: dict[int, float] = {}
+        self._faults: list[_ActiveFault] = []
+        self._countdowns = Countdowns(narrator)
 
-    def read(self, row: Row) -> None:
+    def read(self, entry: Entry) -> None:
+        row = entry.row
         node = row.node
         previous = self._batched
-        self.end_batch()
+        self._batched = None
         if node is None:
             self._close_step()
-            self._read_fault(row)
-        elif row.verb == "lost":
-            self._read_loss(node, row)
+            self._read_fault(row, entry.value)
+            return
+        if row.verb == "lost" and entry.flight:
+            self._read_loss(row, entry.flight)
         elif row.verb == "crash":
             self._read_crash(node, row)
         elif row.verb == "start" or row.verb in _BATCHED:
             self._close_step()
-            self._step = self._open_step(node, row)
+            self._step = self._open_step(node, entry)
             if row.verb in _BATCHED:
                 self._add_to_batch(self._step, previous)
             self.events.append(self._step.event)
-            self._narrator.read(node, row)
-        elif self._step is not None:
-            self._narrator.read(node, row)
-            self._read_effect(self._step, row)
+            self._narrate(self._step, entry)
+        elif self._step is not None and row.verb not in _SILENT:
+            self._narrate(self._step, entry)
+            self._read_effect(self._step, entry)
+        self.events[-1].countdowns += self._countdowns.read(node, row, entry.value)
 
-    def end_batch(self) -> None:
-        self._batched = None
+    def _narrate(self, step: _Step, entry: Entry) -> None:
+        self._narrator.read(step.node, entry.row, entry.value)
+        explanation = entry.flight and self._narrator.explain(step.node, entry.row, entry.value)
+        if explanation and explanation not in step.explanations:
+            step.explanations.append(explanation)
 
     def _add_to_batch(self, step: _Step, previous: _Step | None) -> None:
         if previous and previous.node == step.node and previous.event.at == step.event.at:
@@ -129,63 +138,58 @@ class _Reader:
     def finish(self) -> None:
         self._close_step()
         # A promise that was waiting for the disk when its sender crashed has never left.
-        for waiting in self._in_flight.values():
-            for flight in waiting:
-                if flight.earliest < flight.latest < inf:
-                    flight.event.sends.remove(flight.message)
+        for flight, (message, _, event) in self._in_flight.items():
+            if flight.promised is not None and flight.promised <= self._crashes.get(flight.sender, -inf):
+                event.sends.remove(message)
 
-    def _open_step(self, node: int, row: Row) -> _Step:
+    def _open_step(self, node: int, entry: Entry) -> _Step:
         narrator = self._narrator
+        _, row, value, flight = entry
         step = _Step(node, Event(row.at, "", self._names[node]), narrator.states[node], "")
         if row.verb == "start":
-            started = STARTED.fullmatch(row.text)
-            step.is_setup = started is not None and started[1] == "1" and step.before.status == "up"
+            # The row has no value if the member cannot start.
+            step.is_setup = value is not None and value["life"] == 1 and step.before.status == "up"
             step.cause = "starts" if step.is_setup else "restarts with what is on its disk"
-            step.cause = step.cause if started else "cannot read its disk and stays down"
+            step.cause = step.cause if value else "cannot read its disk and stays down"
             step.event.importance = "normal" if step.is_setup else "key"
         elif row.verb == "expire":
-            timer = re.sub(r"^Raft\((.*)\)$", r"\1", row.text)
+            timer = narrator.timer_name(value)
             step.cause = narrator.TIMERS.get(timer, f"reaches its timer {timer!r}")
             step.is_minor = True
             step.is_routine = True
-            step.event.timeout = True
         elif row.verb == "link":
-            change = "is up" if row.text == "Up" else "is down"
+            change = "is up" if value.kind == "Up" else "is down"
             step.cause = f"notices that its connection to {self._names.get(row.peer or 0)} {change}"
             step.is_minor = True
-        elif row.verb == "request":
-            request = re.sub(r"^r\d+ ", "", row.text)
-            step.is_setup = row.at < 0.001 and request.startswith(("Bootstrap(", "Raft(Bootstrap("))
+        elif flight is None:
+            request = unwrapped(value)
+            step.is_setup = row.at < 0.001 and isinstance(request, Value) and request.kind == "Bootstrap"
             # A request with a peer comes from the member's own application.
             step.is_minor = row.peer is not None
             step.cause = narrator.heard_application(request) if step.is_minor else narrator.asked(request)
             step.event.importance = "normal" if step.is_minor else "key"
         elif row.peer == node:
-            step.cause = narrator.heard_itself(node, row.text)
+            step.cause = narrator.heard_itself(node, value)
             step.is_minor = True
         else:
-            message, step.is_routine = self._land(row.peer or 0, node, row)
+            message, step.is_routine = self._land(row, flight)
             step.event.arrives = message
-            remark = narrator.remark(row.text)
+            remark = narrator.remark(value)
             step.source = f"{message.sender} ({remark})" if remark else message.sender
             step.cause = f"receives {message.label} from {step.source}"
         return step
 
-    def _read_effect(self, step: _Step, row: Row) -> None:
-        narrator = self._narrator
-        if row.verb in {"send", "promise"} and row.peer in self._names and row.peer != step.node:
-            message = self._message(step.node, row.peer, row.text)
-            is_heartbeat = narrator.is_heartbeat(row.text)
-            latest = row.at if row.verb == "send" else inf
-            flight = _InFlight(message, row.text, is_heartbeat, row.at, latest, step.event)
-            self._in_flight[step.node, row.peer].append(flight)
+    def _read_effect(self, step: _Step, entry: Entry) -> None:
+        _, row, value, flight = entry
+        if flight and row.peer in self._names and row.peer != step.node:
+            message = self._message(flight)
+            is_heartbeat = self._narrator.is_heartbeat(value)
+            self._in_flight[flight] = _InFlight(message, is_heartbeat, step.event)
             step.event.sends.append(message)
             if not is_heartbeat:
                 step.news.append(message)
-        elif row.verb == "answer":
-            id, _, answer = row.text.partition(" ")
-            if int(id[1:]) < _OWN_REQUESTS and (clause := narrator.answered(answer)):
-                step.answers.append(clause)
+        elif row.verb == "answer" and value and value["request"] < _OWN_REQUESTS:
+            step.answers += filter(None, [self._narrator.answered(value)])
 
     def _close_step(self) -> None:
         """Write the sentence of the last input, or remove its event if there is nothing to tell."""
@@ -203,16 +207,20 @@ class _Reader:
             if step.before.status != "down" and not step.is_setup:
                 clauses, is_key = self._narrator.changes(step.before, after)
         if step.is_setup and not event.sends and len(self.events) == 2:
-            self.events[0].states.update(self.events.pop().states)
+            self._merge_last_event()
             return
-        if step.is_minor and not (event.states or event.sends or step.answers) and self.events[-1] is event:
-            self.events.pop()
+        has_effects = event.states or event.sends or step.answers
+        if step.is_minor and not (has_effects or step.explanations) and self.events[-1] is event:
+            self._merge_last_event()
             return
+        # The effects of a batch follow its last input, and so does the count that has caused them.
+        counts = [it for earlier in step.earlier for it in earlier.explanations] if has_effects else []
+        event.explanation = " ".join(step.explanations[:2] or counts[-1:])
         if is_key or step.answers:
             event.importance = "key"
         elif (
             step.is_routine
-            and not step.news
+            and not (step.news or event.explanation)
             and (event.sends or event.arrives)
             and after.log == step.before.log
         ):
@@ -227,34 +235,35 @@ class _Reader:
         else:
             event.sentence = f"At the same moment, {name} {joined(causes)}. It {joined(clauses[:3])}."
 
-    def _message(self, sender: int, receiver: int, text: str) -> Message:
-        narrator = self._narrator
-        return Message(self._names[sender], self._names[receiver], narrator.label(text), narrator.words(text))
+    def _merge_last_event(self) -> None:
+        event = self.events.pop()
+        self.events[-1].states.update(event.states)
+        self.events[-1].countdowns += event.countdowns
 
-    def _land(self, sender: int, receiver: int, row: Row) -> tuple[Message, bool]:
+    def _message(self, flight: Flight) -> Message:
+        sender = self._names[flight.sender]
+        receiver = self._names[flight.receiver]
+        return Message(
+            sender, receiver, self._narrator.label(flight.value), self._narrator.words(flight.value)
+        )
+
+    def _land(self, row: Row, flight: Flight) -> tuple[Message, bool]:
         """Return the message that arrives or is lost in a row, and whether it is a heartbeat."""
-        sent = row.at if row.sent is None else row.sent
-        text = LOSS_REASON.sub("", row.text) if row.verb == "lost" else row.text
-        waiting = self._in_flight[sender, receiver]
-        possible = (flight for flight in waiting if flight.earliest <= sent <= flight.latest)
-        # The row of a damaged message describes the damage instead of the message.
-        is_damaged = row.verb == "lost" and int(row.fingerprint, 16) == 1
-        flight = next((flight for flight in possible if is_damaged or flight.text == text), None)
-        if flight is None:
-            copy = self._message(sender, receiver, text)
-            return replace(copy, label=f"{copy.label} (copy)"), self._narrator.is_heartbeat(text)
-        waiting.remove(flight)
-        flight.message.sent = sent
-        return flight.message, flight.is_heartbeat
+        if flight not in self._in_flight:
+            copy = self._message(flight)
+            return replace(copy, label=f"{copy.label} (copy)"), self._narrator.is_heartbeat(flight.value)
+        message, is_heartbeat, _ = self._in_flight.pop(flight)
+        message.sent = row.at if row.sent is None else row.sent
+        return message, is_heartbeat
 
-    def _read_loss(self, node: int, row: Row) -> None:
-        # The row belongs to the receiver if the message got that far.
-        link = (node, row.peer or 0) if row.sent is None else (row.peer or 0, node)
-        message, is_heartbeat = self._land(*link, row)
+    def _read_loss(self, row: Row, flight: Flight) -> None:
+        message, is_heartbeat = self._land(row, flight)
         reason = ""
-        if row.text.startswith("receiver down"):
+        if row.encoded is None:
+            reason = ", because it is damaged"
+        elif row.sent is not None:
             reason = f", because {message.receiver} is down"
-        elif any(link in cuts for _, cuts in self._faults):
+        elif any((flight.sender, flight.receiver) in cuts for _, cuts in self._faults):
             reason = ", because the link is cut"
         start = f"{message.label} from {message.sender} to "
         end = f" is lost{reason}."
@@ -273,32 +282,28 @@ class _Reader:
 
     def _read_crash(self, node: int, row: Row) -> None:
         self._close_step()
-        for receiver in self._names:
-            for flight in self._in_flight[node, receiver]:
-                flight.latest = min(flight.latest, row.at + 1e-10)
+        self._crashes[node] = row.at
         name = self._names[node]
         self._narrator.update(node, status="down")
         self.events.append(
             Event(row.at, f"{name} crashes.", name, "key", {name: self._narrator.states[node]})
         )
 
-    def _read_fault(self, row: Row) -> None:
-        band = fault(row.text, list(self._names))
-        if band.kind == "Crash":  # the crash and the restart have their own rows
+    def _read_fault(self, row: Row, fault: Value) -> None:
+        if fault.kind == "Crash":  # the crash and the restart have their own rows
             return
-        cuts = _cuts(band, set(self._names))
         if row.verb == "end":
-            ended = [active for active in self._faults if active[0].words == row.text]
+            ended = [active for active in self._faults if active.value == fault]
             if not ended:
                 return
             self._faults.remove(ended[0])
-        elif band.kind == "Heal":
-            self._heal(band.nodes)
+        elif fault.kind == "Heal":
+            self._heal(nodes_of(fault, self._names))
         else:
-            self._faults.append((band, cuts))
-        event = Event(row.at, self._sentence(band, ends=row.verb == "end"), importance="key")
+            self._faults.append(_ActiveFault(fault, cuts_of(fault, self._names)))
+        event = Event(row.at, self._sentence(fault, ends=row.verb == "end"), importance="key")
         event.faults = [self._label(active) for active, _ in self._faults]
-        if band.kind == "Drop" and row.verb == "end" and row.at - self._last_fault.at < 1e-8:
+        if fault.kind == "Drop" and row.verb == "end" and row.at - self._last_fault.at < 1e-8:
             # A live player has dropped one message. That loss has its own event.
             self._last_fault.importance = "routine"
             event.importance = "routine"
@@ -307,7 +312,7 @@ class _Reader:
         event.cuts = {
             (self._names[one], self._names[other]) for _, cuts in self._faults for one, other in cuts
         }
-        paused = {node for active, _ in self._faults if active.kind == "Pause" for node in active.nodes}
+        paused = {active["node"] for active, _ in self._faults if active.kind == "Pause"}
         for node, state in self._narrator.states.items():
             if state.status != "down" and (state.status == "paused") != (node in paused):
                 self._narrator.update(node, status="paused" if node in paused else "up")
@@ -317,50 +322,29 @@ class _Reader:
     def _heal(self, core: frozenset[int]) -> None:
         """End the faults of some members and of the links among them."""
         remaining = []
-        for band, cuts in self._faults:
+        for fault, cuts in self._faults:
             left = {link for link in cuts if not core.issuperset(link)}
-            if left or (not cuts and not band.nodes <= core):
-                remaining.append((band, left))
+            if left or (not cuts and not nodes_of(fault, self._names) <= core):
+                remaining.append(_ActiveFault(fault, left))
         self._faults = remaining
 
-    def _sentence(self, band: Band, *, ends: bool) -> str:
-        label = self._label(band)
-        if band.kind in {"Partition", "Bridge"}:
-            one, other = (
-                self._listed(map(int, re.findall(r"n(\d+)", side))) for side in band.label.split("|")
-            )
+    def _sentence(self, fault: Value, *, ends: bool) -> str:
+        if fault.kind in {"Partition", "Bridge"}:
+            one, other = map(self._listed, sides_of(fault, self._names))
             return f"The network {'reconnects' if ends else 'separates'} {one} {'with' if ends else 'from'} {other}."
-        if band.kind == "Pause":
-            return f"{self._listed(band.nodes)} {'resumes' if ends else 'is paused'}."
-        if band.kind == "Heal":
-            return f"The faults of {self._listed(band.nodes)} end."
-        return f"A fault {'ends' if ends else 'begins'}: {label}."
+        nodes = self._listed(nodes_of(fault, self._names))
+        if fault.kind == "Pause":
+            return f"{nodes} {'resumes' if ends else 'is paused'}."
+        if fault.kind == "Heal":
+            return f"The faults of {nodes} end."
+        return f"A fault {'ends' if ends else 'begins'}: {self._label(fault)}."
 
     def _listed(self, nodes: Iterable[int]) -> str:
         return joined([self._names[node] for node in sorted(nodes) if node in self._names] or ["nobody"])
 
-    def _label(self, band: Band) -> str:
-        label = band.label if band.of_links else f"n{min(band.nodes)} {band.label}"
-        return re.sub(r"\bn(\d+)\b", lambda match: self._names.get(int(match[1]), match[0]), label)
-
-
-def _cuts(band: Band, everybody: set[int]) -> set[tuple[int, int]]:
-    """Return the directed links that a fault cuts."""
-    groups = {name: set(map(int, re.findall(r"n(\d+)", value))) for name, value in FIELD.findall(band.words)}
-    if band.kind == "OneWay":
-        senders = groups["from"] or everybody
-        receivers = groups["to"] or everybody
-        return {link for link in permutations(everybody, 2) if link[0] in senders and link[1] in receivers}
-    if band.kind == "Partition":
-        groups = {"left": groups["side"], "right": everybody - groups["side"]}
-    elif band.kind != "Bridge":
-        return set()
-    across = {
-        link
-        for link in permutations(everybody, 2)
-        if link[0] in groups["left"] and link[1] in groups["right"]
-    }
-    return across | {(other, one) for one, other in across}
+    def _label(self, fault: Value) -> str:
+        label = label_of(fault, self._names)
+        return label if is_of_links(fault) else f"{self._listed(nodes_of(fault, self._names))} {label}"
 
 
 def _causes(batch: list[_Step]) -> list[str]:

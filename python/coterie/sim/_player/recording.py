@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import base64
+import itertools
 import json
 import zlib
+from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
-from coterie.sim._diagram.story import short
+from coterie.sim._values import short
 
 #: The greatest number of events in a player.
 EVENTS_MAX = 5_000
@@ -43,6 +45,26 @@ class State:
     first: int = 1
     #: The index of the last committed entry; None if the log has no such notion.
     committed: int | None = None
+    #: Digests of the whole values of the facts that replicas are compared by, and of the "log".
+    digests: Mapping[str, str] = field(default_factory=dict)
+    #: What the last input has done to some facts, such as "sets data['x'] to 1".
+    edits: Mapping[str, str] = field(default_factory=dict, compare=False)
+
+    def changed_since(self, before: State) -> list[str]:
+        """Return the labels of the facts whose values differ from those of an earlier state."""
+        return [label for label in self.facts if self.value_of(label) != before.value_of(label)]
+
+    def value_of(self, label: str) -> str | None:
+        """Return a text that is equal only for equal values of a fact."""
+        return self.digests.get(label, self.facts.get(label))
+
+
+class Countdown(NamedTuple):
+    """The timer that a member's ring shows from the time `start` on. `due` is None if no timer runs."""
+
+    member: str
+    start: float
+    due: float | None
 
 
 @dataclass(slots=True, eq=False)
@@ -91,12 +113,14 @@ class Event:
     arrives: Message | None = None
     #: The messages that are lost.
     lost: list[Message] = field(default_factory=list)
-    #: Whether a timer of the member expires. A ring around the member counts down to this event.
-    timeout: bool = False
+    #: The timers that are set or stopped, at this event or before the next one.
+    countdowns: list[Countdown] = field(default_factory=list)
     #: All links that are cut from now on, as (sender, receiver); None if they do not change.
     cuts: Collection[tuple[str, str]] | None = None
     #: The labels of all faults that are active from now on; None if they do not change.
     faults: Sequence[str] | None = None
+    #: Sentences that count votes, or give the reason for a refusal.
+    explanation: str = ""
 
 
 def encode(members: Sequence[str], events: Sequence[Event], start: float) -> tuple[str, int]:
@@ -127,6 +151,10 @@ def _table(members: Sequence[str], events: Sequence[Event], kept: set[int]) -> d
     states = dict.fromkeys(members, State())
     changes: dict[str, Any] = {}
     in_flight: dict[Message, int] = {}
+    # The last countdown of each member among the events that were left out since the last row.
+    skipped: dict[str, Countdown] = {}
+    # The browser compares values by these numbers, because the texts that it gets are cut.
+    ids: defaultdict[object, int] = defaultdict(itertools.count().__next__)
     for index, event in enumerate(events):
         states.update(event.states)
         if event.cuts is not None:
@@ -136,6 +164,11 @@ def _table(members: Sequence[str], events: Sequence[Event], kept: set[int]) -> d
         ending = [*event.lost, event.arrives] if event.arrives else event.lost
         leaves = {message: in_flight.pop(message, len(rows) - 1) for message in ending}
         if index not in kept:
+            for countdown in event.countdowns:
+                if rows and countdown.member not in skipped:
+                    # Hide the ring, which would otherwise run out although its timer was set again.
+                    rows[-1]["timers"].append(_countdown(countdown._replace(due=None), number))
+                skipped[countdown.member] = countdown
             continue
         messages += [
             _message(it, number, leaves[it], len(rows), lost=it is not event.arrives) for it in ending
@@ -146,24 +179,36 @@ def _table(members: Sequence[str], events: Sequence[Event], kept: set[int]) -> d
             "sentence": short(event.sentence, 240),
             "member": None if event.member is None else number[event.member],
             "importance": event.importance,
-            "timeout": event.timeout,
-            "states": {number[name]: _state(state) for name, state in states.items()},
+            "explanation": short(event.explanation, 240),
+            "timers": [_countdown(it, number) for it in (*skipped.values(), *event.countdowns)],
+            "states": {number[name]: _state(state, ids) for name, state in states.items()},
         }
         rows.append(row | changes)
         states = {}
         changes = {}
+        skipped = {}
     messages += [_message(message, number, sent, None, lost=False) for message, sent in in_flight.items()]
     return {"members": [short(name, 40) for name in members], "events": rows, "messages": messages}
 
 
-def _state(state: State) -> dict[str, Any]:
+def _countdown(countdown: Countdown, number: Mapping[str, int]) -> tuple[int, float, float | None]:
+    member, start, due = countdown
+    return number[member], start, due and round(due, 6)
+
+
+def _state(state: State, ids: Mapping[object, int]) -> dict[str, Any]:
     facts = list(state.facts.items())
+    values: list[object] = [state.value_of(label) for label in state.facts]
     if len(facts) > 12:
+        values[11:] = [tuple(values[11:])]
         facts[11:] = [("and", f"{len(facts) - 11} more")]
     log = None if state.log is None else list(state.log[-LOG_SHOWN:])
     return {
         "role": short(state.role, 24),
-        "facts": [(short(label, 24), short(value, 80)) for label, value in facts],
+        "facts": [(short(label, 60), short(value, 80)) for label, value in facts],
+        "values": [ids[value] for value in values],
+        "compared": [label in state.digests for label, _ in facts],
+        "entries": [ids[entry] for entry in log or ()],
         "status": state.status,
         "color": state.color,
         "log": log and [(short(text, 60), term) for text, term in log],

@@ -23,7 +23,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use coterie_macros::Wire;
+use coterie_macros::{Describe, Wire};
 
 use super::{peers, send_durably};
 use crate::base::id::{NodeId, RequestId};
@@ -85,7 +85,7 @@ pub enum CommitMutant {
 }
 
 /// The progress of a member in the transaction.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Wire)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Wire, Describe)]
 pub enum CommitState {
     /// The transaction has not begun for this member.
     #[default]
@@ -120,7 +120,7 @@ impl CommitState {
 }
 
 /// The messages between members.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire, Describe)]
 pub enum CommitMessage {
     /// Asks a participant for its vote.
     #[tag(1)]
@@ -155,14 +155,14 @@ pub enum CommitMessage {
 }
 
 /// The only timer of the protocol.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Describe)]
 pub enum CommitTimer {
     /// An expected message has not arrived in time.
     Silence,
 }
 
 /// The events for the application.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Describe)]
 pub enum CommitEvent {
     /// Asks a participant's application for its vote. The application replies with [`CommitRequest::Vote`].
     Prepare,
@@ -172,7 +172,7 @@ pub enum CommitEvent {
 }
 
 /// The requests that a member accepts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Describe)]
 pub enum CommitRequest {
     /// Asks the coordinator to commit the transaction. The answer says whether it was committed.
     Commit,
@@ -183,7 +183,7 @@ pub enum CommitRequest {
 }
 
 /// Why a request failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error, Describe)]
 pub enum CommitError {
     /// The node is not the coordinator. Only the coordinator accepts `Commit` and `Abort` requests.
     #[error("this node is not the coordinator")]

@@ -13,7 +13,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use coterie_macros::Wire;
+use coterie_macros::{Describe, Wire};
 
 use super::{NotAMember, peers, send_durably};
 use crate::base::id::{NodeId, RequestId};
@@ -26,7 +26,7 @@ use crate::base::time::Instant;
 pub type ElectionTerm = u64;
 
 /// The messages between members.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire, Describe)]
 pub enum ElectionMessage {
     /// Asks for a vote.
     #[tag(1)]
@@ -55,7 +55,7 @@ pub enum ElectionMessage {
 }
 
 /// The record in the write-ahead log: a vote.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Wire)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Wire, Describe)]
 pub struct ElectionVote {
     /// The term of the election.
     pub term: ElectionTerm,
@@ -64,7 +64,7 @@ pub struct ElectionVote {
 }
 
 /// The timers of the protocol.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Describe)]
 pub enum ElectionTimer {
     /// Starts a campaign, because this member has not heard from a leader that is heavier than itself.
     Election,
@@ -73,7 +73,7 @@ pub enum ElectionTimer {
 }
 
 /// The events for the application.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Describe)]
 pub enum ElectionEvent {
     /// A leader was elected for this term.
     Elected {
@@ -85,7 +85,7 @@ pub enum ElectionEvent {
 }
 
 /// The requests that a member accepts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Describe)]
 pub enum ElectionRequest {
     /// Sets the member's weight.
     Weigh(u64),

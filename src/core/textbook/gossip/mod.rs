@@ -13,7 +13,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_macros::Wire;
+use coterie_macros::{Describe, Wire};
 
 use super::{NotAMember, peers, send_durably};
 use crate::base::id::{NodeId, RequestId};
@@ -22,7 +22,7 @@ use crate::base::random::Random;
 use crate::base::time::Instant;
 
 /// The version of a write. No two writes share a version.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Wire)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Wire, Describe)]
 pub struct GossipVersion {
     /// The logical clock, greater than every clock that the writer had seen.
     pub clock: u64,
@@ -31,7 +31,7 @@ pub struct GossipVersion {
 }
 
 /// A value and its version.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Wire)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Wire, Describe)]
 pub struct Versioned {
     /// The version of the write.
     pub version: GossipVersion,
@@ -40,7 +40,7 @@ pub struct Versioned {
 }
 
 /// The messages between members.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire, Describe)]
 pub enum GossipMessage {
     /// Announces the version of the sender's value.
     #[tag(1)]
@@ -51,14 +51,14 @@ pub enum GossipMessage {
 }
 
 /// The only timer of the protocol.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Describe)]
 pub enum GossipTimer {
     /// Starts an exchange with a random member.
     Round,
 }
 
 /// The events for the application.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Describe)]
 pub enum GossipEvent {
     /// The member has a new value.
     Changed {
@@ -70,7 +70,7 @@ pub enum GossipEvent {
 }
 
 /// The requests that a member accepts.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Describe)]
 pub enum GossipRequest {
     /// Writes a value in place of the current one. The answer comes when the value is on this member's disk.
     Write(Bytes),

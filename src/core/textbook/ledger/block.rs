@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use bytes::Bytes;
-use coterie_macros::Wire;
+use coterie_macros::{Describe, Wire};
 
 use crate::base::id::NodeId;
 use crate::base::protocol::planted;
 use crate::base::wire::Encode;
 
 /// An entry of the ledger. Equal entries count as duplicates, and the ledger stores only one of them.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Wire)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Wire, Describe)]
 pub struct LedgerEntry {
     /// A number that distinguishes entries with the same data.
     pub number: u64,
@@ -20,7 +20,7 @@ pub struct LedgerEntry {
 }
 
 /// The id of a block.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Wire)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Wire, Describe)]
 pub struct BlockId {
     /// The height: the number of the round in which the members voted on the block. Rounds without a block
     /// leave gaps in the chain.
@@ -41,7 +41,7 @@ pub struct BlockHeader {
 }
 
 /// A block of the chain.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire, Describe)]
 pub struct LedgerBlock {
     /// The height of the block.
     pub height: u64,
@@ -52,7 +52,7 @@ pub struct LedgerBlock {
 }
 
 /// What a vote says about a height or its block.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Wire)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Wire, Describe)]
 pub enum BallotKind {
     /// The block is valid, and it is the first block that the voter has received for this height.
     #[tag(1)]
@@ -66,7 +66,7 @@ pub enum BallotKind {
 }
 
 /// A vote, without its signature.
-#[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Wire)]
+#[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Wire, Describe)]
 pub struct LedgerBallot {
     /// The height.
     pub height: u64,
@@ -96,7 +96,7 @@ impl fmt::Debug for LedgerBallot {
 }
 
 /// The signatures of a quorum on the same ballot.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire, Describe)]
 pub struct LedgerCertificate {
     /// The vote that was signed.
     pub ballot: LedgerBallot,
@@ -105,7 +105,7 @@ pub struct LedgerCertificate {
 }
 
 /// A certificate, together with the block that it notarizes, if any.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire, Describe)]
 pub struct CertifiedHeight {
     /// The certificate.
     pub certificate: LedgerCertificate,

@@ -32,7 +32,7 @@ pub use block::{
     LedgerEntry, LedgerHash, LedgerKeys, LedgerProof, SignatureScheme,
 };
 use bytes::Bytes;
-use coterie_macros::Wire;
+use coterie_macros::{Describe, Wire};
 pub use liar::{LedgerLiar, LedgerMember};
 
 use super::{NotAMember, peers};
@@ -42,7 +42,7 @@ use crate::base::random::Random;
 use crate::base::time::Instant;
 
 /// The messages between members.
-#[derive(Clone, PartialEq, Eq, Hash, Wire)]
+#[derive(Clone, PartialEq, Eq, Hash, Wire, Describe)]
 pub enum LedgerMessage {
     /// Asks the members to write these entries.
     #[tag(1)]
@@ -87,7 +87,7 @@ impl fmt::Debug for LedgerMessage {
 }
 
 /// The records in the write-ahead log.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire, Describe)]
 pub enum LedgerRecord {
     /// The member has voted. A vote to notarize is stored with its block, so that the voter still has the
     /// block after a restart.
@@ -99,7 +99,7 @@ pub enum LedgerRecord {
 }
 
 /// The timers of the protocol.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Describe)]
 pub enum LedgerTimer {
     /// When this timer expires, the member votes to skip the current height.
     Skip,
@@ -108,14 +108,14 @@ pub enum LedgerTimer {
 }
 
 /// The events for the application. After a restart, they are replayed, starting with the first block.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Describe)]
 pub enum LedgerEvent {
     /// This block is final, as are all before it.
     Finalized(LedgerBlock),
 }
 
 /// The requests that a member accepts.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Describe)]
 pub enum LedgerRequest {
     /// Writes an entry, unless the ledger already contains it. Once the entry's block is final, the member
     /// answers with the height of that block.

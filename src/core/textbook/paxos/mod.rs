@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_macros::Wire;
+use coterie_macros::{Describe, Wire};
 
 use super::{NotAMember, peers};
 use crate::base::id::{NodeId, RequestId};
@@ -25,7 +25,7 @@ use crate::base::random::Random;
 use crate::base::time::Instant;
 
 /// Identifies one attempt to get a value chosen. No two attempts share a ballot.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Wire)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Wire, Describe)]
 pub struct Ballot {
     /// The round, greater than every round that the proposer had seen.
     pub round: u64,
@@ -37,7 +37,7 @@ pub struct Ballot {
 pub type AcceptedValue = (Ballot, Bytes);
 
 /// The messages between members.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire, Describe)]
 pub enum PaxosMessage {
     /// Asks the receiver to promise not to accept any ballot lower than this one.
     #[tag(1)]
@@ -73,7 +73,7 @@ pub enum PaxosMessage {
 }
 
 /// The records in the write-ahead log.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire, Describe)]
 pub enum PaxosRecord {
     /// The member has promised to accept nothing below this ballot.
     #[tag(1)]
@@ -87,21 +87,21 @@ pub enum PaxosRecord {
 }
 
 /// The only timer of the protocol.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Describe)]
 pub enum PaxosTimer {
     /// Expires if replies are missing. The member then starts a new attempt, or resends the chosen value.
     Retry,
 }
 
 /// The events for the application.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Describe)]
 pub enum PaxosEvent {
     /// This value was chosen. A member repeats the event after a restart.
     Chosen(Bytes),
 }
 
 /// The requests that a member accepts.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Describe)]
 pub enum PaxosRequest {
     /// Proposes a value. The answer is the value that was chosen, which may differ from the proposed one.
     Propose(Bytes),

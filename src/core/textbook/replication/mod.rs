@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_macros::Wire;
+use coterie_macros::{Describe, Wire};
 
 use super::send_durably;
 use crate::base::id::{NodeId, RequestId};
@@ -27,7 +27,7 @@ use crate::base::random::Random;
 use crate::base::time::Instant;
 
 /// The primary and its backups, in one epoch.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Wire)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Wire, Describe)]
 pub struct PrimaryView {
     /// The number of the view, greater than that of every earlier view.
     pub epoch: u64,
@@ -38,7 +38,7 @@ pub struct PrimaryView {
 }
 
 /// The number of a write.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Wire)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Wire, Describe)]
 pub struct WriteVersion {
     /// The epoch in which the write was made.
     pub epoch: u64,
@@ -47,7 +47,7 @@ pub struct WriteVersion {
 }
 
 /// The messages between members.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire, Describe)]
 pub enum ReplicationMessage {
     /// Carries a write. The receiver stores it only if it is newer than the last write that it stored.
     #[tag(1)]
@@ -68,7 +68,7 @@ pub enum ReplicationMessage {
 }
 
 /// The records in the write-ahead log.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire, Describe)]
 pub enum ReplicationRecord {
     /// The member entered this view, and accepts no writes of earlier epochs.
     #[tag(1)]
@@ -79,21 +79,21 @@ pub enum ReplicationRecord {
 }
 
 /// The only timer of the protocol.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Describe)]
 pub enum ReplicationTimer {
     /// Sends the last write again to the backups that have not confirmed it.
     Retry,
 }
 
 /// The events for the application.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Describe)]
 pub enum ReplicationEvent {
     /// The member has a new value. The write may not be acknowledged yet.
     Changed(WriteVersion, Bytes),
 }
 
 /// The requests that a member accepts.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Describe)]
 pub enum ReplicationRequest {
     /// Makes this member the primary of a view. The request completes once all members of the view have the
     /// primary's value.
@@ -105,7 +105,7 @@ pub enum ReplicationRequest {
 }
 
 /// The answer to a request that was carried out.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Describe)]
 pub enum ReplicationAnswer {
     /// The primary of the new view now accepts requests.
     Serves,
@@ -116,7 +116,7 @@ pub enum ReplicationAnswer {
 }
 
 /// Why a request failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error, Describe)]
 pub enum ReplicationError {
     /// Another member is the primary, or there is none.
     #[error("this node is not the primary; {0} is, as far as it knows")]

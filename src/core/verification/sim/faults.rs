@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use coterie_macros::Dataclass;
+use coterie_macros::{Dataclass, Describe};
 
 use super::latency::nanos;
 use crate::base::id::NodeId;
@@ -14,7 +14,7 @@ use crate::base::random::{Random, mix};
 use crate::base::time::Instant;
 
 /// A kind of fault, with its parameters.
-#[derive(Clone, Debug, PartialEq, Dataclass)]
+#[derive(Clone, Debug, PartialEq, Dataclass, Describe)]
 #[python(module = "coterie.sim", name = "a fault")]
 pub enum FaultKind {
     /// Splits the network in two: the processes in `side` are cut off from the rest, in both directions.
@@ -146,7 +146,7 @@ pub enum FaultKind {
 }
 
 /// A set of one-way network links, selected by sender and receiver.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Dataclass)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Dataclass, Describe)]
 #[python(module = "coterie.sim")]
 pub struct Links {
     /// The sending process; `None` for all processes.

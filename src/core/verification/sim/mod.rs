@@ -29,6 +29,7 @@ mod settings;
 mod shrink;
 pub mod standard;
 mod statistics;
+mod subject;
 mod trace;
 mod world;
 
@@ -42,6 +43,7 @@ pub use replay::{Divergence, replay};
 pub use settings::{DiskSettings, WorldSettings};
 pub use shrink::{ShrinkTrial, Shrunk, shrink};
 pub use statistics::WorldStatistics;
+pub use subject::TraceSubject;
 pub use trace::{Fingerprint, ProcessRole, Row, Trace, TraceDigest, TraceVerb, of_debug, of_hash};
 pub use world::{World, WorldFailure};
 

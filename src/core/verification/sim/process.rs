@@ -23,8 +23,9 @@ pub(super) struct SimulatedProcess<P: Protocol, H: SimulatedHost<P>, M: Medium<P
     pub(super) alarms: ProcessAlarms<P::Timer>,
     pub(super) journal: M::Journal,
     pub(super) disk: DiskState,
-    /// Messages that are waiting for a sync. Each has the number of records that must be durable before it is sent.
-    pub(super) promises: VecDeque<(u64, NodeId, P::Message)>,
+    /// Messages that are waiting for a sync. Each has the number of records that must be durable before it is sent,
+    /// its receiver and its id.
+    pub(super) promises: VecDeque<(u64, NodeId, u32, P::Message)>,
     /// The arrival time of the application's latest request. Its next request must not arrive earlier.
     pub(super) applied: u64,
     /// Separate random generators for batch sizes, the delays of connection up/down notices, and sync durations.

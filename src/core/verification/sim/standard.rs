@@ -20,8 +20,11 @@ pub use operator::{Operator, Orders};
 pub use raft::{RaftChecker, RaftInside};
 pub use watcher::{RaftWatcher, SpeaksRaft};
 
+use super::subject::TraceSubject;
 use super::trace::Fingerprint;
 use crate::base::id::NodeId;
+use crate::base::wire::value::WireValue;
+use crate::textbook::{commit, election, gossip, ledger, paxos, replication};
 
 /// The time after which no more faults begin.
 pub const HORIZON: Duration = Duration::from_secs(50);
@@ -30,12 +33,25 @@ pub const EPILOGUE: Duration = Duration::from_secs(10);
 /// The longest time for which the healed quorum may go without an acknowledged write.
 pub const PROGRESS_BOUND: Duration = Duration::from_secs(6);
 
-impl Fingerprint for crate::textbook::paxos::Paxos {}
-impl Fingerprint for crate::textbook::commit::Commit {}
-impl Fingerprint for crate::textbook::election::Election {}
-impl Fingerprint for crate::textbook::gossip::Gossip {}
-impl Fingerprint for crate::textbook::ledger::LedgerMember {}
-impl Fingerprint for crate::textbook::replication::Replication {}
+/// Lets protocols be simulated, with values in their traces.
+macro_rules! simulated {
+    ($($protocol:ty),*) => {$(
+        impl Fingerprint for $protocol {
+            fn value(subject: TraceSubject<'_, Self>) -> Option<WireValue> {
+                Some(subject.value())
+            }
+        }
+    )*};
+}
+
+simulated!(
+    paxos::Paxos,
+    commit::Commit,
+    election::Election,
+    gossip::Gossip,
+    ledger::LedgerMember,
+    replication::Replication
+);
 
 /// A map from process ids to values, stored as a vector indexed by id. Lookups must be fast, because watchers
 /// do one after each batch of inputs. A simulation's ids are small enough to serve as indexes.

@@ -10,10 +10,13 @@ use std::hash::{Hash, Hasher};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::faults::FaultKind;
+use super::subject::TraceSubject;
 use crate::base::id::NodeId;
 use crate::base::protocol::Protocol;
 use crate::base::random::mix;
 use crate::base::time::Instant;
+use crate::base::wire::Encode as _;
+use crate::base::wire::value::WireValue;
 
 /// Computes digests of a protocol's values, so that two runs can be compared. Different values must have
 /// different digests, and equal values must have the same digest on every platform.
@@ -51,6 +54,16 @@ pub trait Fingerprint: Protocol {
     /// Returns the process's new role, if the event announces one. Roles are used only for diagrams and are not part of
     /// the digest.
     fn part(_event: &Self::Event) -> Option<ProcessRole> {
+        None
+    }
+
+    /// Returns the value that a recorded row holds. Values are not part of the digest.
+    fn value(_subject: TraceSubject<'_, Self>) -> Option<WireValue> {
+        None
+    }
+
+    /// Returns when the election timer expires, if the machine postpones that timer without an effect.
+    fn hidden_deadline(&self) -> Option<Instant> {
         None
     }
 }
@@ -210,14 +223,21 @@ impl TraceVerb {
     /// Creates a trace event of this kind for the process whose index is `node`.
     #[inline]
     pub(super) const fn at(self, node: usize, peer: Option<NodeId>, fingerprint: u64) -> TraceEvent {
-        TraceEvent { verb: self, node: Some(NodeId(node as u64 + 1)), peer, fingerprint, sent: None }
+        TraceEvent {
+            verb: self,
+            node: Some(NodeId(node as u64 + 1)),
+            peer,
+            fingerprint,
+            sent: None,
+            message: None,
+        }
     }
 
     /// Returns an event of this kind about a fault.
     pub(super) const fn of_fault(self, kind: &FaultKind) -> TraceEvent {
         let peer = kind.node();
         let fingerprint = kind.number() as u64;
-        TraceEvent { verb: self, node: None, peer, fingerprint, sent: None }
+        TraceEvent { verb: self, node: None, peer, fingerprint, sent: None, message: None }
     }
 
     /// Returns whether the event is an input to a process, as opposed to an effect that the process produces.
@@ -234,6 +254,15 @@ pub(super) struct TraceEvent {
     pub(super) peer: Option<NodeId>,
     pub(super) fingerprint: u64,
     pub(super) sent: Option<Instant>,
+    pub(super) message: Option<u32>,
+}
+
+impl TraceEvent {
+    /// Returns this event with the id of the message that it is about.
+    #[inline]
+    pub(super) const fn of_message(self, id: u32) -> Self {
+        Self { message: Some(id), ..self }
+    }
 }
 
 /// One event in the trace.
@@ -258,6 +287,13 @@ pub struct Row {
     /// The event as text. Rows for the beginning and the end of a fault always have a text. Other rows have
     /// one only if the simulation records all events.
     pub text: String,
+    /// The id of the message. The rows that send, deliver, duplicate or lose one message have the same id.
+    pub message: Option<u32>,
+    /// The event's subject, as an encoded [`WireValue`]. As with the text, only faults always have one.
+    pub value: Option<Box<[u8]>>,
+    /// In a recording, the simulated time at which a timer will expire: the timer that the row sets, or, for the
+    /// last input of a batch, the one of [`Fingerprint::hidden_deadline`].
+    pub deadline: Option<Instant>,
 }
 
 impl fmt::Display for Row {
@@ -322,6 +358,19 @@ impl Trace {
             }
             self.rows[self.oldest] = row;
             self.oldest = if self.oldest + 1 == self.kept { 0 } else { self.oldest + 1 };
+        }
+    }
+
+    /// Returns the row that was pushed last.
+    pub(super) fn last_mut(&mut self) -> Option<&mut Row> {
+        let index = self.oldest.checked_sub(1).or_else(|| self.rows.len().checked_sub(1))?;
+        self.rows.get_mut(index)
+    }
+
+    /// Stores a value in the row that was pushed last.
+    pub(super) fn set_value(&mut self, value: &WireValue) {
+        if let Some(row) = self.last_mut() {
+            row.value = Some(Box::from(&value.to_bytes()[..]));
         }
     }
 

@@ -19,6 +19,7 @@ use super::queue::EventQueue;
 use super::settings::WorldSettings;
 use super::statistics::WorldStatistics;
 use super::trace::{Fingerprint, Trace, TraceDigest, TraceVerb};
+use crate::base::describe::Describe as _;
 use crate::base::id::{NodeId, RequestId};
 use crate::base::protocol::{Outbox, PeerLink, Protocol};
 use crate::base::random::{GOLDEN, Random, mix};
@@ -60,6 +61,8 @@ pub struct World<
     /// One byte per request: the flags `DIRECT` and `ANSWERED`.
     requests: Vec<u8>,
     host_requests: u64,
+    /// The id of the last message. It wraps around, long after any trace has dropped the earlier message.
+    last_message: u32,
     answers: BTreeMap<RequestId, Result<P::Answer, P::Error>>,
     outbox: Outbox<P>,
     digest: TraceDigest,
@@ -96,8 +99,8 @@ struct PlannedEvent<P: Protocol, M: Medium<P>> {
 const WORLD: u32 = u32::MAX;
 
 enum WorldEvent<P: Protocol, M: Medium<P>> {
-    Message { from: u32, sent: u64, parcel: M::Parcel },
-    Own { incarnation: u32, message: P::Message },
+    Message { id: u32, from: u32, sent: u64, parcel: M::Parcel },
+    Own { id: u32, incarnation: u32, message: P::Message },
     Expire { incarnation: u32, timer: P::Timer, generation: u32 },
     Request { id: RequestId, request: P::Request },
     Applied { incarnation: u32, id: RequestId, request: P::Request },
@@ -228,6 +231,7 @@ where
             load_actions: Vec::new(),
             requests: Vec::new(),
             host_requests: 0,
+            last_message: 0,
             answers: BTreeMap::new(),
             outbox: Outbox::new(),
             digest: TraceDigest::default(),
@@ -322,11 +326,14 @@ where
         self.inject(Fault::new(Duration::from_nanos(self.now), length, kind));
     }
 
-    /// Crashes `node` now, between two inputs.
+    /// Crashes `node` now, between two inputs. A process that has not started yet stays down until its restart.
     pub fn crash(&mut self, node: NodeId) {
-        if let Some(index) = self.index(node) {
-            self.crash_process(index);
+        let Some(index) = self.index(node) else { return };
+        let process = &mut self.processes[index];
+        if process.incarnation == 0 {
+            process.outages += 1;
         }
+        self.crash_process(index);
     }
 
     /// Restarts `node` if it is down, even if a fault would otherwise keep it down.
@@ -344,6 +351,7 @@ where
             // Record the pause in the trace, which diagrams are drawn from, but not in the digest. The pause
             // still changes the digest, because it delays inputs.
             self.record_row(TraceVerb::Begin.of_fault(&kind), &kind);
+            self.trace.set_value(&kind.describe());
             self.processes[index].pauses += 1;
         }
     }
@@ -354,6 +362,7 @@ where
             let kind = FaultKind::Pause { node };
             if self.processes[index].pauses > 0 {
                 self.record_row(TraceVerb::End.of_fault(&kind), &kind);
+                self.trace.set_value(&kind.describe());
             }
             // When a pause ends, the queued inputs are shuffled. The seed is normally the fault's key, but
             // this pause is not in the plan and has no key, so use the step number.

@@ -12,6 +12,7 @@ use super::ByProcess;
 use crate::base::id::NodeId;
 use crate::base::protocol::{Effect, Protocol};
 use crate::base::time::Instant;
+use crate::base::wire::value::WireValue;
 use crate::raft::{
     Entries, HardState, Index, Position, Raft, RaftAnswer, RaftError, RaftEvent, RaftMessage, RaftRecord,
     RaftRequest, RaftRole, Run, RunPayload, Term,
@@ -19,6 +20,7 @@ use crate::raft::{
 use crate::verification::check::{
     Checked, ConsensusChecker, LeaseChecker, LogEntryDigest, Violation, VoteChecker,
 };
+use crate::verification::sim::TraceSubject;
 
 /// Converts each member's Raft actions to plain values and reports them to the checkers in `check`.
 #[derive(Clone, Debug, Default)]
@@ -63,6 +65,14 @@ pub trait RaftInside: Protocol<Record = RaftRecord> {
 }
 
 impl Fingerprint for Raft {
+    fn value(subject: TraceSubject<'_, Self>) -> Option<WireValue> {
+        Some(subject.value())
+    }
+
+    fn hidden_deadline(&self) -> Option<Instant> {
+        Some(self.election_deadline())
+    }
+
     fn part(event: &RaftEvent) -> Option<ProcessRole> {
         let RaftEvent::Role { role, term, .. } = *event else { return None };
         let role = match role {

@@ -20,6 +20,7 @@ use crate::base::id::NodeId;
 use crate::base::protocol::Protocol;
 use crate::base::random::Random;
 use crate::base::time::Instant;
+use crate::base::wire::value::WireValue;
 use crate::raft::{self, Raft};
 use crate::replica::{
     self, Machine, MemberAnswer, Replica, ReplicaError, ReplicaEvent, ReplicaMessage, ReplicaRequest,
@@ -27,6 +28,7 @@ use crate::replica::{
 };
 use crate::store::{CALLERS_FROM, Store, StoreLimits};
 use crate::verification::check::ProgressChecker;
+use crate::verification::sim::TraceSubject;
 
 /// The simulation of a replicated store. Tests that plant bugs replace the protocol `P` or the application `H`.
 pub type Replicated<M = ValueMedium, P = Replica, H = Machine<Store>> =
@@ -174,6 +176,14 @@ impl RaftInside for Replica {
 }
 
 impl Fingerprint for Replica {
+    fn value(subject: TraceSubject<'_, Self>) -> Option<WireValue> {
+        Some(subject.value())
+    }
+
+    fn hidden_deadline(&self) -> Option<Instant> {
+        self.raft().hidden_deadline()
+    }
+
     fn part(event: &ReplicaEvent) -> Option<ProcessRole> {
         Self::inner_event(event).and_then(Raft::part)
     }

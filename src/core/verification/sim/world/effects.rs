@@ -9,6 +9,7 @@ use crate::verification::sim::host::{
     LoadAction, LoadRequests, ProcessView, SimulatedHost, WorldLoad, WorldWatch,
 };
 use crate::verification::sim::medium::{Medium, SimulatedJournal};
+use crate::verification::sim::subject::TraceSubject;
 use crate::verification::sim::trace::{Fingerprint, Row, TraceVerb};
 
 impl<P, H, W, L, M> World<P, H, W, L, M>
@@ -23,6 +24,12 @@ where
     /// effects are dropped.
     #[inline]
     pub(super) fn perform(&mut self, node: usize, out: &mut Outbox<P>) {
+        if self.trace.recording
+            && let Some((machine, _)) = &self.processes[node].alive
+            && let Some(at) = machine.hidden_deadline()
+        {
+            self.record_deadline(node, at);
+        }
         // Call the watcher even if there are no effects, because the state of the machine may have changed.
         self.watched(node, |watch, seen| watch.handled(seen, out.as_slice()));
         if out.is_empty() {
@@ -54,11 +61,12 @@ where
             Effect::Send(to, message) => {
                 // The content of a message is added to the digest on arrival rather than here, so that it is hashed
                 // only once.
-                self.note(TraceVerb::Send.at(node, Some(to), 0), &message);
-                self.send(node, to, message);
+                let id = self.note_sending(TraceVerb::Send, node, to, &message);
+                self.send(node, to, id, message);
             }
             Effect::Persist(record) => {
                 self.note(TraceVerb::Persist.at(node, None, P::of_record(&record)), &record);
+                self.record_value(TraceSubject::Record(&record));
                 self.statistics.records += 1;
                 let process = &mut self.processes[node];
                 process.journal.append(record);
@@ -66,46 +74,63 @@ where
             }
             Effect::Checkpoint(record) => {
                 self.note(TraceVerb::Checkpoint.at(node, None, P::of_record(&record)), &record);
+                self.record_value(TraceSubject::Record(&record));
                 self.statistics.records += 1;
                 let process = &mut self.processes[node];
                 process.journal.checkpoint(record);
                 process.disk.appended += 1;
             }
             Effect::SendAfterSync(to, message) => {
-                self.note(TraceVerb::Promise.at(node, Some(to), 0), &message);
+                let id = self.note_sending(TraceVerb::Promise, node, to, &message);
                 let process = &mut self.processes[node];
                 // The message waits until every record that was appended before it is durable.
                 let after = process.disk.appended;
                 if process.disk.durable == after && process.promises.is_empty() {
-                    self.release(node, to, message);
+                    self.release(node, to, id, message);
                 } else {
-                    process.promises.push_back((after, to, message));
+                    process.promises.push_back((after, to, id, message));
                 }
             }
             Effect::Set(timer, at) => {
                 let word = P::of_timer(timer) ^ at.as_nanos();
                 self.note(TraceVerb::Set.at(node, None, word), &format_args!("{timer:?} at {at:?}"));
+                if self.trace.recording {
+                    self.record_value(TraceSubject::Timer(timer));
+                    self.record_deadline(node, at);
+                }
                 self.set(node, timer, at);
             }
             Effect::Cancel(timer) => {
                 self.note(TraceVerb::Cancel.at(node, None, P::of_timer(timer)), &timer);
+                self.record_value(TraceSubject::Timer(timer));
                 self.processes[node].alarms.cancel(timer);
             }
             Effect::Answer(id, answer) => {
                 let word = P::of_answer(&answer) ^ mix(id.0);
                 self.note(TraceVerb::Answer.at(node, None, word), &format_args!("{id:?} {answer:?}"));
+                self.record_value(TraceSubject::Answer(id, &answer));
                 self.answered(node, id, answer);
             }
             Effect::Notify(event) => {
                 self.note(TraceVerb::Notify.at(node, None, P::of_event(&event)), &event);
+                self.record_value(TraceSubject::Event(&event));
                 self.notify(node, event);
             }
         }
     }
 
+    /// Adds a message that a process hands over to the digest and the trace, and returns its new id.
+    #[inline]
+    fn note_sending(&mut self, verb: TraceVerb, node: usize, to: NodeId, message: &P::Message) -> u32 {
+        self.last_message = self.last_message.wrapping_add(1);
+        self.note(verb.at(node, Some(to), 0).of_message(self.last_message), message);
+        self.record_value(TraceSubject::Message(message));
+        self.last_message
+    }
+
     /// Sends a message over the simulated network.
     #[inline]
-    fn send(&mut self, node: usize, to: NodeId, message: P::Message) {
+    fn send(&mut self, node: usize, to: NodeId, id: u32, message: P::Message) {
         let Some(to) = self.index(to) else {
             self.statistics.astray += 1;
             return;
@@ -113,7 +138,7 @@ where
         if to == node {
             // A message that a process sends to itself is immune to network faults, but is lost in a crash.
             let incarnation = self.processes[node].incarnation;
-            self.push(self.now, node, WorldEvent::Own { incarnation, message });
+            self.push(self.now, node, WorldEvent::Own { id, incarnation, message });
             return;
         }
         self.statistics.sent += 1;
@@ -121,7 +146,8 @@ where
         let Some(mut route) = self.links.route(self.now, node, to) else {
             self.statistics.disturbed += 1;
             self.statistics.lost += 1;
-            self.note(TraceVerb::Lost.at(node, Some(self.processes[to].id), 0), &message);
+            self.note(TraceVerb::Lost.at(node, Some(self.processes[to].id), 0).of_message(id), &message);
+            self.record_value(TraceSubject::Message(&message));
             return;
         };
         self.statistics.disturbed += u64::from(route.disturbed);
@@ -139,26 +165,26 @@ where
         // Duplicate the message before damaging it, so that the second copy arrives intact.
         if let Some(after) = route.again {
             self.statistics.duplicated += 1;
-            let pending = WorldEvent::Message { from, sent, parcel: parcel.clone() };
+            let pending = WorldEvent::Message { id, from, sent, parcel: parcel.clone() };
             self.push(self.now.saturating_add(after), to, pending);
         }
         if let Some(word) = route.damage {
             let Some(damaged) = M::damage(parcel, word) else {
                 self.statistics.corrupted += 1;
-                let lost = TraceVerb::Lost.at(node, Some(self.processes[to].id), 1);
+                let lost = TraceVerb::Lost.at(node, Some(self.processes[to].id), 1).of_message(id);
                 self.record_row(lost, &format_args!("{text}"));
                 return;
             };
             parcel = damaged;
         }
-        self.push(self.now.saturating_add(route.after), to, WorldEvent::Message { from, sent, parcel });
+        self.push(self.now.saturating_add(route.after), to, WorldEvent::Message { id, from, sent, parcel });
     }
 
     /// Sends the message of an [`Effect::SendAfterSync`], now that all earlier records are durable.
     #[inline]
-    fn release(&mut self, node: usize, to: NodeId, message: P::Message) {
+    fn release(&mut self, node: usize, to: NodeId, id: u32, message: P::Message) {
         self.watched(node, |watch, seen| watch.promised(seen, to, &message));
-        self.send(node, to, message);
+        self.send(node, to, id, message);
     }
 
     /// Ends a sync: the records that it covers are durable, and the messages that waited for them are sent.
@@ -188,9 +214,9 @@ where
         };
         process.disk.durable = durable;
         // The waiting messages are sorted by how many records they need, so those that are due are at the front.
-        while self.processes[node].promises.front().is_some_and(|(after, _, _)| *after <= durable) {
-            let Some((_, to, message)) = self.processes[node].promises.pop_front() else { break };
-            self.release(node, to, message);
+        while self.processes[node].promises.front().is_some_and(|(after, ..)| *after <= durable) {
+            let Some((_, to, id, message)) = self.processes[node].promises.pop_front() else { break };
+            self.release(node, to, id, message);
         }
         // Sync the records that were appended while this sync was in progress.
         self.begin_sync(node);

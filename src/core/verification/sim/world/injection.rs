@@ -1,6 +1,7 @@
 //! How faults begin and end in a simulation.
 
 use super::{RandomStream, World, WorldEvent, stream};
+use crate::base::describe::Describe as _;
 use crate::base::id::NodeId;
 use crate::base::protocol::{PeerLink, Protocol};
 use crate::base::random::{Random, mix};
@@ -30,6 +31,7 @@ where
         }
         self.statistics.faults[kind.number()] += 1;
         self.note(TraceVerb::Begin.of_fault(&kind), &kind);
+        self.trace.set_value(&kind.describe());
         let random = stream(self.seed, RandomStream::Fault, self.plan.faults[index].key);
         match (&kind, kind.node().and_then(|node| self.index(node))) {
             (FaultKind::Heal { core }, _) => self.heal_processes(core, index),
@@ -66,6 +68,7 @@ where
             return;
         }
         self.note(TraceVerb::End.of_fault(&kind), &kind);
+        self.trace.set_value(&kind.describe());
         let Fault { start, key, .. } = self.plan.faults[index];
         match kind.node().and_then(|node| self.index(node)) {
             Some(node) => self.end_process_fault(node, &kind, key),

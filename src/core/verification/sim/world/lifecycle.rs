@@ -1,6 +1,7 @@
 //! How processes start and crash, and how their peers learn of it.
 
 use super::{RandomStream, World, WorldEvent, stream};
+use crate::base::describe::record;
 use crate::base::protocol::PeerLink;
 use crate::verification::sim::host::{SimulatedHost, WorldLoad, WorldWatch};
 use crate::verification::sim::medium::{Damage, Medium, SimulatedJournal};
@@ -14,6 +15,19 @@ where
     L: WorldLoad<P>,
     M: Medium<P>,
 {
+    /// Starts a process at its first poll, unless it has crashed or was started before.
+    pub(super) fn start_first(&mut self, node: usize) {
+        let process = &self.processes[node];
+        if process.incarnation > 0 {
+            return;
+        }
+        if process.outages > 0 {
+            // Without this row, readers of the trace would take the process to be up.
+            self.record_row(TraceVerb::Crash.at(node, None, 0), &format_args!(""));
+        }
+        self.start_process(node);
+    }
+
     /// Starts a process from the data on its disk, unless it is running, a fault keeps it down, or its
     /// write-ahead log is damaged.
     pub(super) fn start_process(&mut self, node: usize) {
@@ -33,6 +47,9 @@ where
         let random = stream(self.seed, RandomStream::Machine, process.stream_key());
         let start = TraceVerb::Start.at(node, None, incarnation);
         self.take(start, &format_args!("life {incarnation}, {count} records"));
+        if self.trace.recording {
+            self.trace.set_value(&record("Start", &[("life", &incarnation), ("records", &count)]));
+        }
         self.statistics.starts += 1;
         // Show the recovered log to the watcher before the machine starts, because the machine's first
         // effects refer to that log.
@@ -92,8 +109,8 @@ where
         self.note(TraceVerb::Crash.at(node, None, incarnation), &format_args!(""));
         // Inputs that waited during a pause are lost with the process.
         for cell in inbox {
-            if let WorldEvent::Message { from, sent, parcel } = cell.pending {
-                self.record_lost(node, from, sent, parcel);
+            if let WorldEvent::Message { id, from, sent, parcel } = cell.pending {
+                self.record_lost(node, id, from, sent, parcel);
             }
         }
         self.watch.crashed(self.now(), id);

@@ -3,12 +3,14 @@
 use std::fmt::Debug;
 
 use super::{BATCH_MAX, PlannedEvent, World, WorldEvent};
+use crate::base::describe::Describe as _;
 use crate::base::id::NodeId;
 use crate::base::protocol::Outbox;
 use crate::base::time::Instant;
 use crate::verification::sim::host::{SimulatedHost, WorldLoad, WorldWatch};
 use crate::verification::sim::medium::{Damage, Medium};
 use crate::verification::sim::process::TimerState;
+use crate::verification::sim::subject::TraceSubject;
 use crate::verification::sim::trace::{Fingerprint, Row, TraceEvent, TraceVerb};
 
 impl<P, H, W, L, M> World<P, H, W, L, M>
@@ -46,17 +48,17 @@ where
         let node = cell.node as usize;
         let process = &mut self.processes[node];
         match cell.pending {
-            WorldEvent::Start => self.start_process(node),
+            WorldEvent::Start => self.start_first(node),
             WorldEvent::Crash { incarnation } => {
                 // If either condition is false, the process has already crashed, or a heal has canceled the crash.
                 if process.incarnation == incarnation && process.doomed.is_some() {
                     self.crash_process(node);
                 }
             }
-            WorldEvent::Message { from, sent, parcel } if process.alive.is_none() => {
+            WorldEvent::Message { id, from, sent, parcel } if process.alive.is_none() => {
                 self.statistics.astray += 1;
                 self.statistics.disturbed += 1;
-                self.record_lost(node, from, sent, parcel);
+                self.record_lost(node, id, from, sent, parcel);
             }
             _ if process.alive.is_none() => self.statistics.astray += 1,
             // A pause delays sync completions too. Otherwise a paused process would send messages when a sync ends.
@@ -117,27 +119,33 @@ where
         match input {
             // The incarnation is not checked: the network may deliver a message that was sent before the
             // receiver's last crash.
-            WorldEvent::Message { from, sent, parcel } => {
+            WorldEvent::Message { id, from, sent, parcel } => {
                 let from = NodeId(u64::from(from) + 1);
                 let sent = Some(Instant::from_nanos(sent));
                 let message = match M::open(parcel) {
                     Ok(message) => message,
-                    Err(damage) => return self.refused(node, from, sent, damage),
+                    Err(damage) => return self.refused(node, id, from, sent, damage),
                 };
                 self.statistics.delivered += 1;
                 let input = TraceVerb::Receive.at(node, Some(from), P::of_message(&message));
-                self.take(TraceEvent { sent, ..input }, &message);
+                self.take(TraceEvent { sent, ..input.of_message(id) }, &message);
+                self.record_value(TraceSubject::Message(&message));
                 self.machine_of(node, |machine| machine.receive(now, from, message, out));
             }
-            WorldEvent::Own { incarnation, message } if incarnation == current => {
-                let id = self.processes[node].id;
-                self.take(TraceVerb::Receive.at(node, Some(id), P::of_message(&message)), &message);
-                self.machine_of(node, |machine| machine.receive(now, id, message, out));
+            WorldEvent::Own { id, incarnation, message } if incarnation == current => {
+                let own = self.processes[node].id;
+                self.take(
+                    TraceVerb::Receive.at(node, Some(own), P::of_message(&message)).of_message(id),
+                    &message,
+                );
+                self.record_value(TraceSubject::Message(&message));
+                self.machine_of(node, |machine| machine.receive(now, own, message, out));
             }
             WorldEvent::Expire { incarnation, timer, generation } if incarnation == current => {
                 match self.processes[node].alarms.ring(timer, generation, now) {
                     TimerState::Now => {
                         self.take(TraceVerb::Expire.at(node, None, P::of_timer(timer)), &timer);
+                        self.record_value(TraceSubject::Timer(timer));
                         self.machine_of(node, |machine| machine.expire(now, timer, out));
                     }
                     // Not due yet: the timer was postponed after this event was queued, or the clock slowed down.
@@ -148,17 +156,22 @@ where
             WorldEvent::Request { id, request } => {
                 let word = P::of_request(&request);
                 self.take(TraceVerb::Request.at(node, None, word), &format_args!("{id:?} {request:?}"));
+                self.record_value(TraceSubject::Request(&request));
                 self.statistics.requests += 1;
                 self.machine_of(node, |machine| machine.request(now, id, request, out));
             }
             WorldEvent::Applied { incarnation, id, request } if incarnation == current => {
                 let host = Some(self.processes[node].id);
                 self.take(TraceVerb::Request.at(node, host, P::of_request(&request)), &request);
+                self.record_value(TraceSubject::Request(&request));
                 self.machine_of(node, |machine| machine.request(now, id, request, out));
             }
             WorldEvent::Hint { peer, link } => {
                 let peer = NodeId(u64::from(peer) + 1);
                 self.take(TraceVerb::Link.at(node, Some(peer), link as u64), &link);
+                if self.trace.recording {
+                    self.trace.set_value(&link.describe());
+                }
                 self.machine_of(node, |machine| machine.link(now, peer, link, out));
             }
             // Inputs that were meant for an earlier incarnation, and events that are not inputs.
@@ -168,9 +181,10 @@ where
 
     /// Records a message that arrived damaged.
     #[cold]
-    fn refused(&mut self, node: usize, from: NodeId, sent: Option<Instant>, damage: Damage) {
+    fn refused(&mut self, node: usize, id: u32, from: NodeId, sent: Option<Instant>, damage: Damage) {
         self.statistics.corrupted += 1;
-        self.note_damage(node, TraceEvent { sent, ..TraceVerb::Lost.at(node, Some(from), 1) }, damage);
+        let lost = TraceVerb::Lost.at(node, Some(from), 1).of_message(id);
+        self.note_damage(node, TraceEvent { sent, ..lost }, damage);
     }
 
     /// Adds a damaged message or log to the digest and the trace. Reports a violation if `M` mishandled the data.
@@ -184,16 +198,20 @@ where
     /// Records a message that arrived at a process that is down. The loss is not added to the digest, because
     /// the digest already includes the crash that caused it.
     #[cold]
-    pub(super) fn record_lost(&mut self, node: usize, from: u32, sent: u64, parcel: M::Parcel) {
-        let event = TraceVerb::Lost.at(node, Some(NodeId(u64::from(from) + 1)), 0);
+    pub(super) fn record_lost(&mut self, node: usize, id: u32, from: u32, sent: u64, parcel: M::Parcel) {
+        let event = TraceVerb::Lost.at(node, Some(NodeId(u64::from(from) + 1)), 0).of_message(id);
         let sent = Some(Instant::from_nanos(sent));
-        // Decode the parcel only when recording, because it is needed only for the row's text.
-        let text = match self.trace.recording.then(|| M::open(parcel)) {
+        // Decode the parcel only when recording, because it is needed only for the row's text and value.
+        let opened = self.trace.recording.then(|| M::open(parcel));
+        let text = match &opened {
             Some(Ok(message)) => format!("receiver down: {message:?}"),
             Some(Err(damage)) => damage.to_string(),
             None => String::new(),
         };
         self.record_row(TraceEvent { sent, ..event }, &format_args!("{text}"));
+        if let Some(Ok(message)) = &opened {
+            self.record_value(TraceSubject::Message(message));
+        }
     }
 
     #[inline]
@@ -232,12 +250,46 @@ where
         }
     }
 
+    /// In a recording, stores the value of `subject` in the last row.
+    #[inline]
+    pub(super) fn record_value(&mut self, subject: TraceSubject<'_, P>) {
+        if self.trace.recording
+            && let Some(value) = P::value(subject)
+        {
+            self.trace.set_value(&value);
+        }
+    }
+
+    /// Stores in the last row the simulated time at which the clock of `node` will show `at`.
+    #[cold]
+    pub(super) fn record_deadline(&mut self, node: usize, at: Instant) {
+        let due =
+            if at == Instant::NEVER { at } else { Instant::from_nanos(self.clocks[node].when(self.now, at)) };
+        if let Some(row) = self.trace.last_mut() {
+            row.deadline = Some(due);
+        }
+    }
+
     /// Returns a trace row for the current time and step.
     #[inline]
-    pub(super) const fn row(&self, TraceEvent { verb, node, peer, fingerprint, sent }: TraceEvent) -> Row {
+    pub(super) const fn row(&self, event: TraceEvent) -> Row {
+        let TraceEvent { verb, node, peer, fingerprint, sent, message } = event;
         let at = self.now();
         let step = self.step;
-        Row { at, step, node, verb, peer, fingerprint, sent, part: None, text: String::new() }
+        Row {
+            at,
+            step,
+            node,
+            verb,
+            peer,
+            fingerprint,
+            sent,
+            part: None,
+            text: String::new(),
+            message,
+            value: None,
+            deadline: None,
+        }
     }
 
     /// Schedules an input of `node` for the process's first poll at or after `at`.

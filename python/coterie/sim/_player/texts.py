@@ -1,0 +1,104 @@
+"""Texts for the values of a user's program. Equal runs give equal texts, and showing a value never raises."""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import hashlib
+from collections import deque
+from collections.abc import Iterable
+from types import MemberDescriptorType, ModuleType
+
+from coterie.sim._values import Value, short
+
+#: The greatest length of a text that a player shows for a value.
+SHOWN_MAX = 80
+_ATOMS = frozenset({type(None), bool, int, float, str, bytes})
+
+
+def text_of(value: object, within: tuple[int, ...] = ()) -> str:
+    """Return the whole text of a value. `within` has the ids of the values that contain it."""
+    if id(value) in within:
+        return "…"
+    try:
+        return repr(value) if type(value) in _ATOMS else _compound(value, (*within, id(value)))
+    except Exception:  # noqa: BLE001 - showing a value must not change the run
+        return f"<{type(value).__name__}>"
+
+
+def _compound(value: object, within: tuple[int, ...]) -> str:
+    if (items := items_of(value, within)) is not None:
+        return enclosed(value, items)
+    if isinstance(value, enum.Enum):
+        return str(value.name)
+    kind = value.kind if isinstance(value, Value) else type(value).__name__
+    if isinstance(value, Value):
+        fields = dict(value.fields)
+    elif isinstance(value, tuple):
+        fields = dict(zip(value._fields, value, strict=True))  # type: ignore[attr-defined]
+    elif callable(value) or isinstance(value, ModuleType):
+        return f"<{kind}>"
+    elif dataclasses.is_dataclass(value) or type(value).__repr__ is object.__repr__:
+        # The default `repr` has only an address, which says nothing and differs between equal runs.
+        fields = {name: it for name, it in attributes_of(value).items() if not name.startswith("_")}
+    else:
+        return repr(value)
+    parts = [("" if name.isdigit() else f"{name}=") + text_of(it, within) for name, it in fields.items()]
+    return f"{kind}({', '.join(parts)})" if parts else kind
+
+
+def items_of(value: object, within: tuple[int, ...] = ()) -> list[str] | None:
+    """Return the text of each item of a collection, and None for any other value."""
+    if isinstance(value, dict):
+        return list(
+            map(": ".join, zip(texts_of(value, within), texts_of(value.values(), within), strict=True))
+        )
+    if isinstance(value, set | frozenset):
+        # Shorter texts come first, so that numbers are in their order.
+        return sorted(sorted(texts_of(value, within)), key=len)
+    if isinstance(value, list | tuple | deque) and not hasattr(value, "_fields"):
+        return texts_of(value, within)
+    return None
+
+
+def texts_of(values: Iterable[object], within: tuple[int, ...] = ()) -> list[str]:
+    """Return the whole text of each value."""
+    values = list(values)
+    if _ATOMS.issuperset(map(type, values)):  # several times as fast
+        try:
+            return list(map(repr, values))
+        except ValueError:  # an int with too many digits
+            pass
+    return [text_of(value, within) for value in values]
+
+
+def enclosed(collection: object, items: list[str]) -> str:
+    """Return the texts of items in the brackets of a collection."""
+    text = ", ".join(items)
+    if isinstance(collection, tuple):
+        return f"({text},)" if len(items) == 1 else f"({text})"
+    return f"[{text}]" if isinstance(collection, list | deque) else f"{{{text}}}"
+
+
+def abridged(collection: object, items: list[str]) -> str:
+    """Return a short text for a collection. It keeps the last items, which are usually the newest."""
+    last = items[-SHOWN_MAX:]
+    text = enclosed(collection, last)
+    while len(text) > SHOWN_MAX and len(last) > 1:
+        last = last[1:]
+        text = enclosed(collection, [f"… {len(items) - len(last)} more", *last])
+    return short(text, SHOWN_MAX)
+
+
+def digest_of(text: str) -> str:
+    """Return a few bytes that stand for a text of any length."""
+    return hashlib.sha256(text.encode(errors="backslashreplace")).hexdigest()[:16]
+
+
+def attributes_of(value: object) -> dict[str, object]:
+    """Return the attributes that an object stores, without running any of its properties."""
+    members = (item for kind in type(value).__mro__ for item in vars(kind).items())
+    slots = [name for name, member in members if isinstance(member, MemberDescriptorType)]
+    return {name: getattr(value, name) for name in slots if hasattr(value, name)} | getattr(
+        value, "__dict__", {}
+    )
