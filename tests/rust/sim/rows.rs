@@ -275,3 +275,14 @@ fn standard_simulations_trace_their_leaders() {
     let leaders = rows.filter(|row| row.part.is_some_and(|part| part.role == "Leader")).count();
     assert!(leaders >= 1);
 }
+
+#[test]
+fn a_process_that_crashes_before_its_start_stays_down_until_its_restart() {
+    let mut world = rafts(WorldSettings::new(1, 3));
+    world.crash(NodeId(2));
+    world.run(ms(10)).expect("no invariant is checked");
+    assert!(world.machine(NodeId(2)).is_none());
+    assert!(world.machine(NodeId(1)).is_some());
+    world.restart(NodeId(2));
+    assert!(world.machine(NodeId(2)).is_some());
+}

@@ -60,6 +60,11 @@ class Player:
         self._start = start
         self._data, self._count = encode(self._members, self._events, start)
 
+    def __setstate__(self, state: dict[str, object]) -> None:
+        vars(self).update(state)
+        # Another release may have encoded the events for another script.
+        self._data, self._count = encode(self._members, self._events, self._start)
+
     @property
     def html(self) -> str:
         """The player as a piece of HTML with its own script, for use in any page."""

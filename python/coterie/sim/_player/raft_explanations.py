@@ -10,6 +10,14 @@ from coterie.sim._player.recording import State
 from coterie.sim._rows import Row
 from coterie.sim._values import Value
 
+# The kind of the reply that can refuse each kind of request. A `HeartbeatResponse` stands in for a `Rejected`.
+_REFUSED_BY = {
+    "RequestVote": "Vote",
+    "RequestPreVote": "PreVote",
+    "Append": "Rejected",
+    "Install": "Rejected",
+}
+
 
 class RaftExplainer:
     """Follows one node from its start to its crash."""
@@ -26,7 +34,8 @@ class RaftExplainer:
         self._supporters: set[int] = set()
         # As a leader, the last index that each member has acknowledged.
         self._matched: dict[int, int] = {}
-        self._last_heard: dict[int, Value] = {}
+        # The last request of each peer, by the kind of the reply that can refuse it.
+        self._requests: dict[tuple[int, str], Value] = {}
 
     def restore(self, checkpoint: Value) -> None:
         """Note that a checkpoint replaces the log."""
@@ -49,11 +58,14 @@ class RaftExplainer:
     def explain(self, row: Row, message: Any, state: State) -> str | None:
         """Return a sentence about a message that the node receives or sends."""
         # A Python process may send anything to a Raft node.
-        if not (isinstance(message, Value) and "term" in message.fields and row.peer in self._names):
+        if not (isinstance(message, Value) and isinstance(message.fields.get("term"), int)):
+            return None
+        if row.peer is None or row.peer not in self._names:
             return None
         name = self._names[self._node]
         if row.verb == "receive":
-            self._last_heard[row.peer] = message
+            if message.kind in _REFUSED_BY:
+                self._requests[row.peer, _REFUSED_BY[message.kind]] = message
             count = self._count(row.peer, message, state)
             return count and f"{name} has {count}."
         if message.kind == "RequestPreVote":
@@ -99,7 +111,7 @@ class RaftExplainer:
 
     def _reason(self, peer: int, reply: Value, state: State) -> str | None:
         """Return why the node refuses the last request of a peer, if the reply is a refusal."""
-        request = self._last_heard.get(peer)
+        request = self._requests.get((peer, "Rejected" if reply.kind == "HeartbeatResponse" else reply.kind))
         is_refusal = reply.kind == "Rejected" or reply.fields.get("granted") is False
         if request is None or not (is_refusal or reply.kind == "HeartbeatResponse"):
             return None
@@ -108,9 +120,7 @@ class RaftExplainer:
             return f"it is already in term {reply['term']}"
         if reply.kind == "Rejected":
             return f"its log does not match the leader's at entry {reply['previous']}"
-        if request.kind not in {"RequestVote", "RequestPreVote"} or not is_refusal:
-            return None
-        return self._reason_against_candidate(peer, request, state)
+        return self._reason_against_candidate(peer, request, state) if is_refusal else None
 
     def _reason_against_candidate(self, peer: int, request: Value, state: State) -> str:
         vote = self.hard["vote"]

@@ -8,7 +8,7 @@ import json
 import zlib
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from typing import Any, Literal, NamedTuple
 
 from coterie.sim._values import short
@@ -57,6 +57,19 @@ class State:
     def value_of(self, label: str) -> str | None:
         """Return a text that is equal only for equal values of a fact."""
         return self.digests.get(label, self.facts.get(label))
+
+
+def _set_state(state: State, values: list[object]) -> None:
+    # The pickles of releases up to 0.6 lack the last fields.
+    defaults = State()
+    for position, it in enumerate(fields(State)):
+        object.__setattr__(
+            state, it.name, values[position] if position < len(values) else getattr(defaults, it.name)
+        )
+
+
+# Early releases of Python 3.11 replace this method if the class itself defines it.
+State.__setstate__ = _set_state  # type: ignore[attr-defined]
 
 
 class Countdown(NamedTuple):
@@ -121,6 +134,12 @@ class Event:
     faults: Sequence[str] | None = None
     #: Sentences that count votes, or give the reason for a refusal.
     explanation: str = ""
+
+    def __setstate__(self, state: tuple[None, dict[str, Any]]) -> None:
+        # The pickles of releases up to 0.6 have other fields.
+        defaults = Event(0.0, "")
+        for it in fields(self):
+            setattr(self, it.name, state[1].get(it.name, getattr(defaults, it.name)))
 
 
 def encode(members: Sequence[str], events: Sequence[Event], start: float) -> tuple[str, int]:
