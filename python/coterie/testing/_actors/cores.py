@@ -12,7 +12,7 @@ from coterie import _coterie
 from coterie._cluster.client.connections import refuse_pickling
 from coterie._cluster.client.keys import encoded
 from coterie.exceptions import ConfigError, StoppedError
-from coterie.testing._actors.events import Event
+from coterie.testing._actors.events import Event, Grant
 from coterie.testing._actors.scheduler import MICROSECOND, NEVER, SECOND, Process, Thread, nanoseconds
 from coterie.testing._actors.simulation import Simulation, current
 
@@ -101,10 +101,13 @@ class _Answer:
     def _note(self, outcome: object) -> None:
         self.event.outcome = outcome
         self.event.is_answered = True
+        revision = self._simulation.scheduler.cluster.revision
         # A late answer gets an event of its own, so that a report shows it after what has happened meanwhile.
         if (now := self._simulation.scheduler.now) > self.event.time + _LATE and self.event.site is not None:
-            self._simulation.events.append(replace(self.event, time=now))
+            self._simulation.events.append(replace(self.event, time=now, revision=revision))
             self.event.is_late = True
+        elif now <= self.event.time + _LATE:
+            self.event.revision = revision
 
     def result(self) -> Any:
         __tracebackhide__ = True
@@ -291,6 +294,7 @@ class SimulatedHold:
         self.lease = compiled.lease
         self.is_lost = compiled.is_lost
         simulation.holds.append(self._entry)
+        simulation.grants[self.key] = Grant(name, process.name, simulation.scheduler.cluster.revision)
         simulation.leases.note_lock(process, name, ttl, compiled)
 
     def wait_lost(self, timeout: float | None, to: _Target | None = None) -> bool | None:

@@ -66,6 +66,17 @@ class Event:
     effect: Effect | None = None
     #: Whether the event is a statement that has used nothing but its actor's own data.
     is_harmless: bool = False
+    #: The store's revision after the event; 0 if it was not noted.
+    revision: int = 0
+
+
+class Grant(NamedTuple):
+    """An actor has got a lock."""
+
+    lock: bytes
+    holder: str
+    #: The store's revision when the actor has learned of it.
+    revision: int
 
 
 @functools.cache

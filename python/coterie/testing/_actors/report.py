@@ -49,6 +49,8 @@ class Row:
     deeds: list[Deed] = field(default_factory=list)
     #: Whether the row is a statement that has used nothing but its actor's own data.
     is_harmless: bool = False
+    #: The store's revision after the row's last event.
+    revision: int = 0
 
     @property
     def sentence(self) -> str:
@@ -194,6 +196,8 @@ def rows_of(events: Sequence[Event]) -> list[Row]:
             if event.kind == "request" and (note := _note(event)) and note not in row.notes[-1:]:
                 row.notes = [*(each for each in row.notes if each != "waits"), note]
                 row.deeds += filter(None, [_deed_of(event)])
+        if rows and _is_at(rows[-1], event):
+            rows[-1].revision = max(rows[-1].revision, event.revision)
     return rows
 
 
@@ -262,7 +266,11 @@ def _incident(event: Event, rows: list[Row]) -> Row:
 
 
 def _continues(row: Row, event: Event) -> bool:
-    return not row.text and row.thread == event.thread and row.site == event.site
+    return not row.text and _is_at(row, event)
+
+
+def _is_at(row: Row, event: Event) -> bool:
+    return row.thread == event.thread and row.site == event.site
 
 
 def _telling(rows: Sequence[Row]) -> list[int]:

@@ -351,7 +351,7 @@ class _ActorTest:
         files = {
             "events.txt": lambda: "\n".join(report.story(rows, is_whole=True)) + "\n",
             "trace.jsonl": lambda: report.as_json(rows),
-            "player.html": lambda: player_of(rows).page,
+            "player.html": lambda: player_of(small.simulation, rows, small.failure or raised).page,
         }
         faults = ", ".join(f"testing.{fault!r}" for fault in small.simulation.faults)
         self._case.fail(

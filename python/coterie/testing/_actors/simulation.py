@@ -23,7 +23,7 @@ from coterie.exceptions import (
     UnavailableError,
     UnknownOutcomeError,
 )
-from coterie.testing._actors.events import Effect, Event, Kind, Site, origin, origin_of
+from coterie.testing._actors.events import Effect, Event, Grant, Kind, Site, origin, origin_of
 from coterie.testing._actors.leases import Leases
 from coterie.testing._actors.monitoring import Monitor
 from coterie.testing._actors.outcomes import Outcomes
@@ -202,6 +202,10 @@ class Simulation:
         self.hosts = itertools.count(1)
         #: The locks that were acquired and not released, each with its name and its holder.
         self.holds: list[tuple[bytes, Process, _coterie.ClientHold]] = []
+        #: All locks that were acquired, by the key that exists for as long as the lock is held.
+        self.grants: dict[bytes, Grant] = {}
+        #: The store's revision before the actors were ended, which releases their locks.
+        self.last_revision: int | None = None
         #: What ends with the run: the processes before their threads unwind, and `cleanups` after that.
         self.processes: list[Process] = [self.scheduler.main.process]
         self.cleanups = contextlib.ExitStack()
@@ -231,6 +235,7 @@ class Simulation:
 
     def close(self) -> None:
         """End all clients and threads."""
+        self.last_revision = self.last_revision or self.scheduler.cluster.revision
         for host in range(next(self.hosts)):
             self.scheduler.cluster.kill(host)
         with contextlib.ExitStack() as ends:
@@ -241,6 +246,7 @@ class Simulation:
 
     def stop_actors(self) -> None:
         """End the actors, so that the test can clean up whatever has happened."""
+        self.last_revision = self.last_revision or self.scheduler.cluster.revision
         for process in self.processes[1:]:
             self.scheduler.kill(process)
         self.scheduler.failure = None
@@ -268,7 +274,10 @@ class Simulation:
         self, thread: str, kind: Kind, site: Site | None, text: str = "", effect: Effect | None = None
     ) -> None:
         """Add an event."""
-        self.events.append(Event(self.scheduler.now, thread, kind, site, text, effect=effect))
+        revision = self.scheduler.cluster.revision
+        self.events.append(
+            Event(self.scheduler.now, thread, kind, site, text, effect=effect, revision=revision)
+        )
 
     def note_escape(self, site: Site | None, problem: str) -> None:
         """Note that a line does something that the simulation cannot control."""

@@ -462,7 +462,7 @@ class ActorWorld:
 
     def play(self) -> Player:
         """Return an animation of the run so far. A notebook displays it, and its ``save`` writes a page."""
-        return player_of(rows_of(self._simulation.events))
+        return player_of(self._simulation, rows_of(self._simulation.events))
 
     def __repr__(self) -> str:
         return f"<ActorWorld seed={self.seed} actors={len(self._actors)} now={self.now:.3f}>"
