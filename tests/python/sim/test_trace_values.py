@@ -112,10 +112,12 @@ class Store(sim.Process):
     def start(self, now, random, records, out):
         self.data = dict.fromkeys(range(100) if self.id == 1 else reversed(range(100)), 0)
         self.box = Box()
+        self.pairs = [(number, []) for number in range(100)]
 
     def request(self, now, id, key, out):
         if key == "box":
             self.box.items[50] = None
+            self.pairs[50][1].append(1)
         else:
             self.data[key] = 1
 
@@ -130,7 +132,7 @@ def test_changes_and_differences_are_found_in_whole_values() -> None:
         world.run(0.1)
     after = states(world.play())["n1"]
     assert after.facts == before["n1"].facts
-    assert after.changed_since(before["n1"]) == ["data", "box"]
+    assert after.changed_since(before["n1"]) == ["data", "box", "pairs"]
     assert "n1 gets the request 50 and sets data[50] to 1." in str(world.play())
 
 

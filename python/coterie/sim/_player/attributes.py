@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import enum
+from collections import defaultdict, deque
 from collections.abc import Callable
 from typing import Any
 
 from coterie.sim._player.recording import LOG_SHOWN, Entry, State
 from coterie.sim._player.texts import (
     SHOWN_MAX,
+    TextCache,
     abridged,
     attributes_of,
     digest_of,
     items_of,
     text_of,
-    texts_of,
 )
 from coterie.sim._processes import Process, Random
 from coterie.sim._values import short
@@ -54,6 +55,7 @@ class Observed(Process):
         # The dicts after the last input, and before it.
         self._dicts: _Dicts = {}
         self._earlier_dicts: _Dicts = {}
+        self._caches: defaultdict[object, TextCache] = defaultdict(TextCache)
 
     def note(self, *, replaces_last: bool) -> None:
         """Add the current state. Equal states share one object."""
@@ -77,7 +79,7 @@ class Observed(Process):
             if name == "role" and isinstance(value, str | enum.Enum):
                 role = value.name.lower() if isinstance(value, enum.Enum) else value
             elif name == "log" and isinstance(value, list | tuple):
-                entries = texts_of(value, (id(self.process),))
+                entries = self._caches[name].texts_of(value, (id(self.process),))
                 log = [Entry(text) for text in entries[-LOG_SHOWN:]]
                 first = len(value) - len(log) + 1
                 digests[name] = digest_of("\n".join(entries))
@@ -96,13 +98,16 @@ class Observed(Process):
         """Return the short text of an attribute, and the digest of its whole value."""
         within = (id(self.process), id(value))
         if isinstance(value, dict):
+            keys = self._caches[name, "keys"].texts_of(value, within)
             self._dicts[name] = dict(
-                zip(texts_of(value, within), texts_of(value.values(), within), strict=True)
+                zip(keys, self._caches[name].texts_of(value.values(), within), strict=True)
             )
             items = list(map(": ".join, self._dicts[name].items()))
             # Two dicts are equal even if their keys were added in different orders.
             return abridged(value, items), digest_of("\n".join(sorted(items)))
-        if (listed := items_of(value, within)) is not None:
+        cache = self._caches[name]
+        listed = cache.texts_of(value, within) if isinstance(value, list | deque) else items_of(value, within)
+        if listed is not None:
             return abridged(value, listed), digest_of("\n".join(listed))
         text = text_of(value, within[:1])
         return short(text, SHOWN_MAX), digest_of(text)

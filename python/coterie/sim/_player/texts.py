@@ -5,9 +5,12 @@ from __future__ import annotations
 import dataclasses
 import enum
 import hashlib
+import operator
 from collections import deque
 from collections.abc import Iterable
+from itertools import compress
 from types import MemberDescriptorType, ModuleType
+from typing import Any
 
 from coterie.sim._values import Value, short
 
@@ -70,6 +73,43 @@ def texts_of(values: Iterable[object], within: tuple[int, ...] = ()) -> list[str
         except ValueError:  # an int with too many digits
             pass
     return [text_of(value, within) for value in values]
+
+
+class TextCache:
+    """Remembers the texts of a collection's immutable items, so that a long log is not printed after each input."""
+
+    def __init__(self) -> None:
+        self._texts: dict[int, str] = {}
+        # While an item is alive, no other object can get its id.
+        self._items: list[object] = []
+
+    def texts_of(self, values: Iterable[object], within: tuple[int, ...]) -> list[str]:
+        """Return the whole text of each value."""
+        values = list(values)
+        if len(self._items) > 2 * len(values) + 100:  # most of them have left the collection
+            self._texts.clear()
+            self._items.clear()
+        texts: list[Any] = list(map(self._texts.get, map(id, values)))
+        for index in compress(range(len(texts)), map(operator.not_, texts)):
+            value = values[index]
+            texts[index] = text_of(value, within)
+            if _is_immutable(value):
+                self._texts[id(value)] = texts[index]
+                self._items.append(value)
+        return texts
+
+
+def _is_immutable(value: object, depth: int = 8) -> bool:
+    if type(value) in _ATOMS or isinstance(value, enum.Enum):
+        return True
+    parts: Iterable[object]
+    if isinstance(value, tuple | frozenset):
+        parts = value
+    elif getattr(getattr(type(value), "__dataclass_params__", None), "frozen", False):
+        parts = attributes_of(value).values()
+    else:
+        return False
+    return depth > 0 and all(_is_immutable(part, depth - 1) for part in parts)
 
 
 def enclosed(collection: object, items: list[str]) -> str:
