@@ -31,7 +31,8 @@ def _input(name: str) -> Callable[..., Any]:
             return getattr(self.process, name)(*arguments)
         finally:
             # A flush has no row in the trace, so its changes count for the input before it.
-            self.note(replaces_last=name == "flush")
+            if name != "flush" or type(self.process).flush is not Process.flush:
+                self.note(replaces_last=name == "flush")
 
     return handle
 

@@ -6,9 +6,10 @@ import dataclasses
 import enum
 import hashlib
 import operator
+from bisect import bisect
 from collections import deque
 from collections.abc import Iterable
-from itertools import compress
+from itertools import accumulate, compress
 from types import MemberDescriptorType, ModuleType
 from typing import Any
 
@@ -122,11 +123,12 @@ def enclosed(collection: object, items: list[str]) -> str:
 
 def abridged(collection: object, items: list[str]) -> str:
     """Return a short text for a collection. It keeps the last items, which are usually the newest."""
-    last = items[-SHOWN_MAX:]
-    text = enclosed(collection, last)
-    while len(text) > SHOWN_MAX and len(last) > 1:
-        last = last[1:]
-        text = enclosed(collection, [f"… {len(items) - len(last)} more", *last])
+    text = enclosed(collection, items[-SHOWN_MAX:])
+    if len(text) > SHOWN_MAX and len(items) > 1:
+        room = SHOWN_MAX - len(f"[… {len(items)} more]")
+        widths = accumulate(len(item) + 2 for item in reversed(items[-SHOWN_MAX:]))
+        count = max(bisect(list(widths), room), 1)
+        text = enclosed(collection, [f"… {len(items) - count} more", *items[-count:]])
     return short(text, SHOWN_MAX)
 
 
