@@ -154,6 +154,7 @@ class JobState(NamedTuple):
 class _Space(Budget):
     """The budget of the results, and what this process knows of the store's size."""
 
+    quota = 0.0  # for pickles of 0.6.0
     #: The bytes that this process has written since it measured the free space.
     written = 0
 
