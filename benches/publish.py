@@ -62,7 +62,7 @@ HEADLINES = [
     ("21 xarray workflows on Zarr files", "Zarr", "Dask with flox", ""),
     ("counting words in files", "bags", "dask.bag", "word count"),
     ("a backlog of jobs on 1 member", "tasks", "dramatiq", "backlog, in one process"),
-    ("500 jobs that wait, on 1 member", "tasks", "huey", "500 jobs"),
+    ("500 jobs that wait, on 1 member", "tasks", "dramatiq", "500 jobs"),
     ("durable writes on 3 members, 256 in flight", "members", "etcd", "put, 256 in flight"),
     ("8 clients contend for a lock on 3 members", "members", "etcd", "one lock"),
     ("16 consumers of a queue on 1 member", "recipes", "Redis stream", "16 consumers, jobs of 0 ms, one"),
