@@ -127,7 +127,7 @@ def test_a_process_is_shown_with_its_attributes_and_runs_only_once() -> None:
     world.restart(2)
     assert sentences(world.play())[1:] == [
         "n1 gets the request 5, becomes leader, answers 'sent' and sends add to n2.",
-        "n2 receives add from n1 and changes its state (total, log).",
+        "n2 receives add from n1, sets total to 5 and appends 5 to its log.",
         "n2 crashes.",
         "n2 restarts with what is on its disk.",
         "The recording ends.",
@@ -148,17 +148,8 @@ class Echo(sim.Process):
             out.send(sender, ("pong",))
 
 
-@pytest.mark.parametrize(
-    ("words", "batch"),
-    [
-        (
-            ["ping", "noise", "noise"],
-            "At the same moment, n2 receives ping from n1 and receives noise from n1. It",
-        ),
-        (["ping", "hum", "buzz", "noise"], "n2 handles 4 inputs at once and"),
-    ],
-)
-def test_the_effects_of_a_batch_are_told_with_all_its_inputs(words: list[str], batch: str) -> None:
+@pytest.mark.parametrize("words", [["ping", "noise", "noise"], ["ping", "hum", "buzz", "noise"]])
+def test_the_effects_of_a_batch_follow_its_inputs_and_each_input_is_told_once(words: list[str]) -> None:
     narration = set()
     for seed in range(8):
         pause = sim.Pause(node=2, start=0.1, length=0.1)
@@ -166,9 +157,14 @@ def test_the_effects_of_a_batch_are_told_with_all_its_inputs(words: list[str], b
         world.run(0.15)
         world.request(1, words)
         world.run(0.1)
-        narration.update(sentence for sentence in sentences(world.play()) if "pong" in sentence)
+        told = sentences(world.play())
+        assert sum("receives ping" in sentence for sentence in told) == 1
+        narration.update(told)
     assert "n2 receives noise from n1 and replies pong." not in narration
-    assert f"{batch} sends pong to n1." in narration
+    assert (
+        f"n2 receives noise from n1. After the {len(words)} inputs of this moment, it sends pong to n1."
+        in narration
+    )
 
 
 def test_a_violation_is_the_last_event() -> None:

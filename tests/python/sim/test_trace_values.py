@@ -5,9 +5,11 @@ from __future__ import annotations
 import enum
 import pickle
 import re
+from collections import OrderedDict
 from dataclasses import dataclass
 from typing import NamedTuple
 
+import numpy as np
 import pytest
 
 from coterie import raft, sim, textbook
@@ -219,3 +221,40 @@ def test_a_coordinator_needs_all_votes() -> None:
     assert explanations(textbook.play("commit")) == votes
     acknowledgments = [it.replace("votes", "acknowledgments") for it in votes]
     assert explanations(textbook.play("three-phase commit")) == votes + acknowledgments
+
+
+class Clock:
+    def __init__(self):
+        self._counts = {1: 0}
+
+
+@pytest.mark.parametrize(
+    ("make", "change"),
+    [
+        (lambda: np.zeros(5000), lambda state: state.put(2500, 1e-10)),
+        (Clock, lambda state: state._counts.update({1: 1})),
+        (lambda: OrderedDict(a=1, b=2), lambda state: state.move_to_end("a")),
+        (lambda: {"key": {"versions": [1]}}, lambda state: state["key"]["versions"].append(2)),
+    ],
+)
+def test_a_change_that_a_short_text_would_hide_is_told(make, change) -> None:
+    class Holder(sim.Process):
+        def start(self, now, random, records, out):
+            self.state = make()
+
+        def request(self, now, id, changes, out):
+            if changes:
+                change(self.state)
+
+    world = sim.World(Holder, members=1, record=True)
+    for changes in (False, False, True, False):
+        world.request(1, changes)
+        world.run(0.1)
+    requests = [line for line in str(world.play()).splitlines() if "gets the request" in line]
+    assert ["sets state" in line for line in requests] == [False, False, True, False]
+
+
+def test_a_member_that_is_paused_from_the_beginning_does_not_restart() -> None:
+    world = sim.World(sim.Process, members=2, record=True, faults=[sim.Pause(node=1, start=0, length=0.5)])
+    world.run(1)
+    assert not [event for event in world.play()._events if "restarts" in event.sentence]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections import defaultdict, deque
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable
 from typing import Any
 
@@ -56,6 +56,9 @@ class Observed(Process):
         # The dicts after the last input, and before it.
         self._dicts: _Dicts = {}
         self._earlier_dicts: _Dicts = {}
+        # The texts of the log's entries, likewise.
+        self._log: list[str] = []
+        self._earlier_log: list[str] = []
         self._caches: defaultdict[object, TextCache] = defaultdict(TextCache)
 
     def note(self, *, replaces_last: bool) -> None:
@@ -64,6 +67,7 @@ class Observed(Process):
             self.snapshots.pop()
         else:
             self._earlier_dicts = self._dicts
+            self._earlier_log = self._log
         self._dicts = {}
         state = self._state()
         self.snapshots.append(self.snapshots[-1] if self.snapshots[-1:] == [state] else state)
@@ -81,6 +85,7 @@ class Observed(Process):
                 role = value.name.lower() if isinstance(value, enum.Enum) else value
             elif name == "log" and isinstance(value, list | tuple):
                 entries = self._caches[name].texts_of(value, (id(self.process),))
+                self._log = entries
                 log = [Entry(text) for text in entries[-LOG_SHOWN:]]
                 first = len(value) - len(log) + 1
                 digests[name] = digest_of("\n".join(entries))
@@ -104,8 +109,9 @@ class Observed(Process):
                 zip(keys, self._caches[name].texts_of(value.values(), within), strict=True)
             )
             items = list(map(": ".join, self._dicts[name].items()))
-            # Two dicts are equal even if their keys were added in different orders.
-            return abridged(value, items), digest_of("\n".join(sorted(items)))
+            # Two dicts are equal even if their keys were added in different orders, unless they are ordered.
+            compared = items if isinstance(value, OrderedDict) else sorted(items)
+            return abridged(value, items), digest_of("\n".join(compared))
         cache = self._caches[name]
         listed = cache.texts_of(value, within) if isinstance(value, list | deque) else items_of(value, within)
         if listed is not None:
@@ -114,8 +120,10 @@ class Observed(Process):
         return short(text, SHOWN_MAX), digest_of(text)
 
     def _edits(self) -> dict[str, str]:
-        """Return a clause for each dict in which the last input has changed exactly one key."""
+        """Return a clause for each dict in which the last input has changed exactly one key, and for a new log entry."""
         edits = {}
+        if self._log and self._log[:-1] == self._earlier_log:
+            edits["log"] = f"appends {short(self._log[-1], 40)} to its log"
         for name, items in self._dicts.items():
             earlier = self._earlier_dicts.get(name, items)
             keys = set() if earlier == items else {key for key, _ in earlier.items() ^ items.items()}

@@ -219,9 +219,8 @@ def _changes_of_process(before: State, after: State) -> tuple[list[str], bool]:
     changed = after.changed_since(before)
     if after.log is not None and after.digests.get("log") != before.digests.get("log"):
         changed.append("log")
-    if len(changed) == 1 and changed[0] in after.facts:
-        [label] = changed
-        clauses.append(after.edits.get(label) or f"sets {label} to {after.facts[label]}")
+    if len(changed) <= 2 and all(label in after.facts or label in after.edits for label in changed):
+        clauses += (after.edits.get(label) or f"sets {label} to {after.facts[label]}" for label in changed)
     elif changed:
         clauses.append(f"changes its state ({short(', '.join(changed), 50)})")
     return clauses, has_new_role

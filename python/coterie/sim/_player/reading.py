@@ -148,8 +148,9 @@ class _Reader:
         step = _Step(node, Event(row.at, "", self._names[node]), narrator.states[node], "")
         if row.verb == "start":
             # The row has no value if the member cannot start.
-            step.is_setup = value is not None and value["life"] == 1 and step.before.status == "up"
-            step.cause = "starts" if step.is_setup else "restarts with what is on its disk"
+            is_first = value is not None and value["life"] == 1 and step.before.status != "down"
+            step.is_setup = is_first and step.before.status == "up"
+            step.cause = "starts" if is_first else "restarts with what is on its disk"
             step.cause = step.cause if value else "cannot read its disk and stays down"
             step.event.importance = "normal" if step.is_setup else "key"
         elif row.verb == "expire":
@@ -225,12 +226,18 @@ class _Reader:
             and after.log == step.before.log
         ):
             event.importance = "routine"
-        causes = _causes([*step.earlier, step]) if clauses or step.answers or event.sends else [step.cause]
+        # An earlier input of the batch may have an event of its own. Naming it again would look like a duplicate.
+        untold = [earlier for earlier in step.earlier if not earlier.event.sentence]
+        has_news = bool(clauses or step.answers or event.sends)
+        causes = _causes([*untold, step]) if has_news else [step.cause]
         # What a leader sends after an acknowledgement is no reply to it.
         may_reply = not step.earlier and after.role != "leader"
         clauses += step.answers[:1]
         clauses += _sending(step.news or event.sends, event.arrives if may_reply else None)
-        if len(causes) == 1:
+        if len(untold) < len(step.earlier) and (step.answers or event.sends):
+            inputs = f"the {len(step.earlier) + 1} inputs of this moment"
+            event.sentence = f"{name} {joined(causes)}. After {inputs}, it {joined(clauses[:3])}."
+        elif len(causes) == 1:
             event.sentence = f"{name} {joined([*causes, *clauses[:3]])}."
         else:
             event.sentence = f"At the same moment, {name} {joined(causes)}. It {joined(clauses[:3])}."

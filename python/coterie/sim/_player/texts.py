@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import enum
 import hashlib
+import marshal
 import operator
 from bisect import bisect
 from collections import deque
@@ -44,7 +45,11 @@ def _compound(value: object, within: tuple[int, ...]) -> str:
         return f"<{kind}>"
     elif dataclasses.is_dataclass(value) or type(value).__repr__ is object.__repr__:
         # The default `repr` has only an address, which says nothing and differs between equal runs.
-        fields = {name: it for name, it in attributes_of(value).items() if not name.startswith("_")}
+        attributes = attributes_of(value)
+        fields = {name: it for name, it in attributes.items() if not name.startswith("_")} or attributes
+    elif (type(value).__module__, kind) == ("numpy", "ndarray"):
+        # Its `repr` rounds, and leaves out the middle of a long array.
+        return f"array({text_of(value.tolist(), within)})"  # type: ignore[attr-defined]
     else:
         return repr(value)
     parts = [("" if name.isdigit() else f"{name}=") + text_of(it, within) for name, it in fields.items()]
@@ -77,12 +82,14 @@ def texts_of(values: Iterable[object], within: tuple[int, ...] = ()) -> list[str
 
 
 class TextCache:
-    """Remembers the texts of a collection's immutable items, so that a long log is not printed after each input."""
+    """Remembers the texts of a collection's immutable or plain items, so that a long log is not printed after each input."""
 
     def __init__(self) -> None:
         self._texts: dict[int, str] = {}
         # While an item is alive, no other object can get its id.
         self._items: list[object] = []
+        # The texts of the mutable items of the last call that hold only built-in types, by their bytes.
+        self._plain_texts: dict[bytes, str] = {}
 
     def texts_of(self, values: Iterable[object], within: tuple[int, ...]) -> list[str]:
         """Return the whole text of each value."""
@@ -91,13 +98,28 @@ class TextCache:
             self._texts.clear()
             self._items.clear()
         texts: list[Any] = list(map(self._texts.get, map(id, values)))
+        earlier = self._plain_texts
+        self._plain_texts = {}
         for index in compress(range(len(texts)), map(operator.not_, texts)):
             value = values[index]
-            texts[index] = text_of(value, within)
-            if _is_immutable(value):
+            key = _bytes_of(value)
+            texts[index] = earlier.get(key) or text_of(value, within)
+            if key not in earlier and _is_immutable(value):
                 self._texts[id(value)] = texts[index]
                 self._items.append(value)
+            elif key:
+                self._plain_texts[key] = texts[index]
         return texts
+
+
+def _bytes_of(value: object) -> bytes:
+    """Return bytes that change with a container of built-in values, and no bytes for anything else."""
+    if type(value) not in (dict, list, set, tuple):
+        return b""
+    try:
+        return marshal.dumps(value)  # type: ignore[arg-type]
+    except ValueError:
+        return b""
 
 
 def _is_immutable(value: object, depth: int = 8) -> bool:
