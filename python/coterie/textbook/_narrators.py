@@ -125,6 +125,11 @@ class PaxosNarrator(TextbookNarrator):
                     return None
                 things = "promises" if message.kind == "Prepared" else "acceptances"
                 count = self.count(node, row, question)
+                if message.kind == "Prepared" and count > len(self.names) // 2 + 1:
+                    sender = self.names[row.peer or 0]
+                    return (
+                        f"The promise of {sender} changes nothing, because a majority has promised before it."
+                    )
                 return self.majority_sentence(node, count, f"{things} for ballot {self.words(ballot)}")
             case "send", Value("Refused", {"ballot": ballot, "promised": promised}):
                 return self.refusal(

@@ -148,8 +148,14 @@ class Echo(sim.Process):
             out.send(sender, ("pong",))
 
 
-@pytest.mark.parametrize("words", [["ping", "noise", "noise"], ["ping", "hum", "buzz", "noise"]])
-def test_the_effects_of_a_batch_follow_its_inputs_and_each_input_is_told_once(words: list[str]) -> None:
+@pytest.mark.parametrize(
+    ("words", "batch"),
+    [
+        (["ping", "noise", "noise"], "n2 receives ping from n1 and receives noise from n1. It"),
+        (["ping", "hum", "buzz", "noise"], "n2 handles 4 inputs at once and"),
+    ],
+)
+def test_the_effects_of_a_batch_are_told_with_all_its_inputs(words: list[str], batch: str) -> None:
     narration = set()
     for seed in range(8):
         pause = sim.Pause(node=2, start=0.1, length=0.1)
@@ -158,13 +164,10 @@ def test_the_effects_of_a_batch_follow_its_inputs_and_each_input_is_told_once(wo
         world.request(1, words)
         world.run(0.1)
         told = sentences(world.play())
-        assert sum("receives ping" in sentence for sentence in told) == 1
+        assert sum(sentence.startswith("n2 receives ping") for sentence in told) == 1
         narration.update(told)
     assert "n2 receives noise from n1 and replies pong." not in narration
-    assert (
-        f"n2 receives noise from n1. After the {len(words)} inputs of this moment, it sends pong to n1."
-        in narration
-    )
+    assert f"Taken together, {batch} sends pong to n1." in narration
 
 
 def test_a_violation_is_the_last_event() -> None:

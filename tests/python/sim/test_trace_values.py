@@ -258,3 +258,8 @@ def test_a_member_that_is_paused_from_the_beginning_does_not_restart() -> None:
     world = sim.World(sim.Process, members=2, record=True, faults=[sim.Pause(node=1, start=0, length=0.5)])
     world.run(1)
     assert not [event for event in world.play()._events if "restarts" in event.sentence]
+
+
+def test_a_message_that_a_crash_keeps_from_leaving_is_told_as_lost() -> None:
+    player = textbook.play("commit", actions=[(0.001, "request", 1), (0.0033, "crash", 1)])
+    assert str(player).count("Its Commit has to wait for the disk, and is lost in the crash") == 1

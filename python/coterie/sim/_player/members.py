@@ -176,6 +176,7 @@ class WorldNarrator(Narrator):
             return _changes_of_process(before, after)
         clauses = _changes_of_role(before, after)
         is_key = after.role != before.role and bool({"leader", "candidate"} & {before.role, after.role})
+        is_key = is_key or (after.role == "candidate" and after.facts["term"] != before.facts["term"])
         old = dict(enumerate(before.log or (), before.first))
         new = [index for index, entry in enumerate(after.log or (), after.first) if old.get(index) != entry]
         if new and new[0] in old:

@@ -21,6 +21,8 @@ _SILENT = frozenset({"set", "cancel", "synced"})
 _BATCHED = frozenset({"receive", "expire", "request", "link"})
 # If a batch has more kinds of inputs, its sentence only counts them.
 _CAUSES_MAX = 3
+# The most effects that one sentence names.
+_CLAUSES_MAX = 6
 # Requests with an id from here on come from the member's own application.
 _OWN_REQUESTS = 1 << 63
 
@@ -141,6 +143,9 @@ class _Reader:
         for flight, (message, _, event) in self._in_flight.items():
             if flight.promised is not None and flight.promised <= self._crashes.get(flight.sender, -inf):
                 event.sends.remove(message)
+                note = f"Its {message.label} has to wait for the disk, and is lost in the crash that follows."
+                if note not in event.explanation:
+                    event.explanation = f"{event.explanation} {note}".lstrip()
 
     def _open_step(self, node: int, entry: Entry) -> _Step:
         narrator = self._narrator
@@ -226,21 +231,21 @@ class _Reader:
             and after.log == step.before.log
         ):
             event.importance = "routine"
-        # An earlier input of the batch may have an event of its own. Naming it again would look like a duplicate.
-        untold = [earlier for earlier in step.earlier if not earlier.event.sentence]
-        has_news = bool(clauses or step.answers or event.sends)
-        causes = _causes([*untold, step]) if has_news else [step.cause]
+        causes = _causes([*step.earlier, step]) if clauses or step.answers or event.sends else []
         # What a leader sends after an acknowledgement is no reply to it.
         may_reply = not step.earlier and after.role != "leader"
-        clauses += step.answers[:1]
+        clauses += step.answers
         clauses += _sending(step.news or event.sends, event.arrives if may_reply else None)
-        if len(untold) < len(step.earlier) and (step.answers or event.sends):
-            inputs = f"the {len(step.earlier) + 1} inputs of this moment"
-            event.sentence = f"{name} {joined(causes)}. After {inputs}, it {joined(clauses[:3])}."
-        elif len(causes) == 1:
-            event.sentence = f"{name} {joined([*causes, *clauses[:3]])}."
+        if len(clauses) > _CLAUSES_MAX:
+            clauses[_CLAUSES_MAX - 1 :] = ["does more"]
+        # An earlier input of the batch may have its own event. Naming it again must not look like a duplicate.
+        is_summary = causes and any(earlier.event.sentence for earlier in step.earlier)
+        if len(causes) <= 1:
+            subject = f"Taken together, {name}" if is_summary else name
+            event.sentence = f"{subject} {joined([*(causes or [step.cause]), *clauses])}."
         else:
-            event.sentence = f"At the same moment, {name} {joined(causes)}. It {joined(clauses[:3])}."
+            opening = "Taken together" if is_summary else "At the same moment"
+            event.sentence = f"{opening}, {name} {joined(causes)}. It {joined(clauses)}."
 
     def _merge_last_event(self) -> None:
         event = self.events.pop()
