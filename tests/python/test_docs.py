@@ -24,7 +24,7 @@ OPTIONAL = (
     "coterie._cluster.backends.zookeeper.session",
     "coterie.tasks._django",
     "coterie.tasks._django_tests",
-    "coterie.tasks._holds",
+    "coterie.tasks._django_holds",
 )
 BLOCK = re.compile(r"^```python\n(.*?)^```$(?:\n\n```text\n(.*?)^```$)?", flags=re.MULTILINE | re.DOTALL)
 OPTIONS = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE

@@ -4,7 +4,7 @@
 # `_settling` begins each try and stores its end, of which `_events` tells the log and `_metrics`. `_schedules` enqueues
 # periodic jobs. A process with several slots needs `_dispatching` and `_shared_processes`, too.
 # A job's process: `_child` is its main function, `_shared_child` fills its slots, and `_running` calls hooks and task.
-# `_draining` runs jobs in the process of a test, and `_django` is the backend for `django.tasks`.
+# `_draining` runs jobs in the process of a test, and the modules `_django…` are the backend for `django.tasks`.
 # `_logs` sets up the logging of both kinds of process.
 
 from importlib import import_module

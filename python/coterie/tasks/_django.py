@@ -49,7 +49,7 @@ from coterie._cluster.connect.jobs import (
 from coterie._cluster.connect.synchronous import Client
 from coterie._cluster.recipes.queues.backlog import Retries, StoredItem, checked_delay, described
 from coterie.exceptions import ConfigError
-from coterie.tasks import _holds
+from coterie.tasks import _django_holds as holds
 from coterie.tasks._api import new_store, optional_count, optional_seconds
 from coterie.tasks._databases import close_connections
 from coterie.tasks._draining import Drain
@@ -131,7 +131,7 @@ class DjangoBackend(BaseTaskBackend):  # type: ignore[misc]
             task_enqueued.send(type(self), task_result=result)
 
         if store.enqueues_on_commit:
-            _holds.after_commit(add)
+            holds.after_commit(add)
         else:
             add()
         return result
@@ -142,7 +142,7 @@ class DjangoBackend(BaseTaskBackend):  # type: ignore[misc]
         is_valid = queue and len(queue) <= _QUEUE_NAME_MAX and len(name) == 32 and name.isalnum()
         if not is_valid or (self.queues and queue not in self.queues):
             raise TaskResultDoesNotExist(result_id)
-        _holds.release(str(result_id))  # or a thread that waits for the result would wait for itself
+        holds.release(str(result_id))  # or a thread that waits for the result would wait for itself
         # An id may come from a URL, so the store of an unknown queue is not kept.
         return (self._own_stores().get(queue) or self._new_store(queue)).stored_result(name)
 
@@ -156,12 +156,12 @@ class DjangoBackend(BaseTaskBackend):  # type: ignore[misc]
 
     def drain(self) -> None:
         """Run all jobs of this backend in this process, as `Tasks.drain` does."""
-        _holds.release_all()
+        holds.release_all()
         Drain(self._all_stores()).run()
 
     async def adrain(self) -> None:
         """Run all jobs as `drain` does, with their coroutines on the running event loop."""
-        await sync_to_async(_holds.release_all)()
+        await sync_to_async(holds.release_all)()
         await Drain(self._all_stores()).run_in_loop()
 
     def store(self, queue: str) -> _QueueStore:
@@ -224,8 +224,8 @@ class _QueueStore(JobStore):
     def add_or_hold(self, item: StoredItem) -> None:
         """Add a job, and hold it if this thread is in a transaction."""
         until = time.time() + self.hold_timeout
-        if self.hold_timeout and item.due < until and _holds.is_in_transaction():
-            _holds.hold(self, item, until)
+        if self.hold_timeout and item.due < until and holds.is_in_transaction():
+            holds.hold(self, item, until)
         else:
             self.add(item)
 
