@@ -65,7 +65,7 @@ TESTS := venv build-tests& set-up-tests build-tests $(PACKAGE) test-rust test-py
 SLOW_TESTS := test-units test-rust-slow wheel test-python-slow $(call on_linux,test-chaos test-power)
 CHECKS := set-up check-pins lint& wheel docs& check-stubs typing lint notebooks docs
 # With .ci/run, these run every test. `coverage` runs all of tests/python and tests/engines, whatever their markers.
-NIGHTLY := coverage notebooks test-rust-slow worlds test-applications test-fuzz test-chaos test-power test-upgrade test-next-format test-mixed \
+NIGHTLY := coverage docs notebooks test-rust-slow worlds test-applications test-fuzz test-chaos test-power test-upgrade test-next-format test-mixed \
 	test-pythons test-lowest test-newest test-source test-doctor soak-pool test-portable-pool test-free-threaded test-scientific \
 	test-released-slow test-released-earlier test-downstream check-macos test-like-macos test-arm check-windows test-windows
 
@@ -351,7 +351,7 @@ set-up-ci: set-up
 
 .PHONY: check-ci
 check-ci:
-	@$(TIMED) check $(foreach target,$(filter-out notebooks,$(CHECKS)),"$(target)")
+	@$(TIMED) check $(foreach target,$(filter-out docs docs& notebooks,$(CHECKS)),"$(target)")
 
 # Ray's head fails unless its agents start within 15 seconds, which no setting changes. Beside linters they may not.
 .PHONY: test-engines-ci

@@ -23,6 +23,7 @@ import tarfile
 import warnings
 from importlib import import_module
 from pathlib import Path
+from urllib.parse import quote
 
 import numpy as np
 import pytest
@@ -725,7 +726,10 @@ def test_jobs_keep_their_states_and_results_and_a_waiting_job_runs(opened, home)
 def test_a_periodic_task_runs_again_only_in_a_later_period(opened, home):
     # The release has run the job of the century that began in 1970.
     assert work(opened, f"{home} periodic", period=CENTURY) == ""
-    assert work(opened, f"{home} periodic", period=CENTURY / 2).split() == ["tidied"]
+    # Move that period back, instead of waiting for the next one.
+    [period] = opened.client.kv.range(f"coterie/queue/{quote(f'{home} periodic', safe='')}/period/")
+    opened.client.kv[period.key] = repr(float(period.value) - CENTURY)
+    assert work(opened, f"{home} periodic", period=CENTURY).split() == ["tidied"]
 
 
 @pytest.mark.slow
