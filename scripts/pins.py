@@ -18,7 +18,7 @@ HEADER = """\
 # These packages would hold back NumPy for everything else.
 UNPINNED_GROUPS = {"scientific"}
 PROGRAMS = ["python-freethreading=3.14", "postgresql", "redis-server"]
-# scripts/cross.sh and scripts/wine.sh need these in the same version.
+# The checks for other platforms need these in the same version.
 RUST = [
     "rust",
     "rust-src",

@@ -43,15 +43,10 @@ jobs:
           python-version: ${{ matrix.python }}
       - uses: dtolnay/rust-toolchain@stable
       - uses: Swatinem/rust-cache@v2
-      - name: Build and install, in a virtual environment
-        run: |
-          python -m venv .venv
-          .venv/Scripts/python -m pip install --constraint constraints.txt --upgrade pip
-          .venv/Scripts/python -m pip install --constraint constraints.txt --group test .
-      - run: .venv/Scripts/python -m coterie demo
-      - run: .venv/Scripts/python -m pytest -q -n 3 --dist worksteal -m "not slow" tests/python
-      - run: .venv/Scripts/python -m pytest -q tests/windows/test_killed.py
-      - run: cargo test --locked --features mutants --lib --test rust --test member
+      - run: python -m pip install --constraint constraints.txt nox
+      - run: nox --sessions demo
+      - run: nox --tags test
+      - run: nox --sessions test-units
 
   minimum-rust:
     runs-on: ubuntu-latest

@@ -31,4 +31,4 @@ jobs:
         name: ${{ fromJSON(needs.parts.outputs.names) }}
     uses: ./.github/workflows/debian.yml
     with:
-      command: CI=true make test-nightly NIGHTLY=${{ matrix.name }} PYTHON="$(scripts/python.sh 3.15)"
+      command: CI=true make ${{ matrix.name }} PYTHON="$(scripts/python.sh 3.15)"

@@ -19,7 +19,7 @@ jobs:
     runs-on: ubuntu-latest
     steps:
       - uses: actions/checkout@v6
-      - run: scripts/check-tag.sh "$GITHUB_REF_NAME"
+      - run: make check-tag TAG="$GITHUB_REF_NAME"
 
   tests:
     needs: tag

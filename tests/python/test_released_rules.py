@@ -52,7 +52,7 @@ def test_a_difference_needs_a_true_line_with_a_reason(body, reason, status, tmp_
     for name in ("private_names.py", "release_plugin.py"):
         shutil.copy(RELEASED / name, tmp_path)
     line = f'"test_old.py::test" = "{reason}"' if reason else ""
-    Path("releases.toml").write_text(f"examples = []\nnot-programs = []\n[releases.1.differences]\n{line}")
+    Path("releases.toml").write_text(f"examples = []\nnot-programs = []\n[differences.1]\n{line}")
     Path("test_old.py").write_text(
         f"import pytest\n@pytest.mark.parametrize('_', range(51))\ndef test(_): {body}"
     )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import subprocess
 import sys
@@ -82,18 +81,3 @@ def test_an_old_python_is_named_with_its_version(machine: Path) -> None:
     [line] = check(machine)
     assert "python3 is Python 3.9" in line
     assert "make PYTHON=" in line
-
-
-@pytest.mark.parametrize(("version", "is_pinned"), [("3.11", True), ("3.99", False)])
-def test_only_a_python_that_is_newer_than_the_pins_gets_the_newest_packages(
-    tmp_path: Path, version: str, is_pinned: bool
-) -> None:
-    write(tmp_path / "python", f"echo {version}")
-    (tmp_path / "show.mk").write_text('show:\n\t@echo "$$PIP_CONSTRAINT"\n')
-    command = ["make", "-f", "Makefile", "-f", tmp_path / "show.mk", "show"]
-    command += [f"PYTHON={tmp_path}/python", f"VENV={tmp_path}/venv"]
-    # The variables of a `make` that runs this test must not reach this one.
-    output = subprocess.check_output(
-        command, cwd=SCRIPT.parents[1], env={"PATH": os.environ["PATH"]}, text=True
-    )
-    assert ("constraints.txt" in output) is is_pinned

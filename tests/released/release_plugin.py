@@ -28,7 +28,7 @@ def pytest_configure(config):
 
 
 def differences(config) -> dict[str, str]:
-    return TABLE["releases"][config.option.release]["differences"]
+    return TABLE["differences"][config.option.release]
 
 
 def names_of(item) -> set[str]:

@@ -12,24 +12,15 @@ import os
 import shutil
 import subprocess
 import sys
-import tomllib
 from pathlib import Path
 
+from export import TABLE, export_release
 from private_names import find_dependents, find_private_names, redirect_imports, remove_tests
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 # A network with nothing but its own loopback, because some tests dial default ports.
 ISOLATED = ["unshare", "--map-root-user", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "-"]
-
-
-def export_release(commit: str, tree: Path) -> None:
-    """Write a commit's files. They keep their times, so the bytecode of an earlier run stays valid."""
-    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, stdout=subprocess.PIPE, check=False)
-    if archive.returncode:
-        sys.exit(f"This clone lacks the release {commit}. Type: git fetch --unshallow")
-    tree.mkdir(parents=True, exist_ok=True)
-    subprocess.run(["tar", "-x"], cwd=tree, input=archive.stdout, check=True)
 
 
 def drop_tests(tree: Path, table: dict) -> int:
@@ -64,13 +55,12 @@ def add_plugin(tests: Path) -> None:
 
 
 def main() -> int:
-    table = tomllib.loads((HERE / "releases.toml").read_text(encoding="utf-8"))
     parser = argparse.ArgumentParser(usage=__doc__, allow_abbrev=False)
-    parser.add_argument("version", choices=table["releases"])
+    parser.add_argument("version", choices=TABLE["differences"])
     options, arguments = parser.parse_known_args()
     tree = ROOT / "target" / "released" / options.version
-    export_release(table["releases"][options.version]["commit"], tree)
-    count = drop_tests(tree, table)
+    export_release(options.version, tree)
+    count = drop_tests(tree, TABLE)
     print(f"{count} test functions of {options.version} drop out, because they use private names", flush=True)
     add_plugin(tree / "tests" / "python")
     command = [sys.executable, "-m", "pytest", "-p", "release_plugin", f"--release={options.version}", "-rfE"]
