@@ -16,7 +16,7 @@ extensions = ["myst_parser", "numpydoc", "sphinx.ext.autodoc"]
 exclude_patterns = ["_build"]
 myst_heading_anchors = 3  # links to sections, as GitHub makes them
 html_theme = "furo"
-html_static_path, html_css_files = ["_static"], ["narrow.css"]
+html_static_path, html_css_files = ["_static"], ["narrow.css", "output.css"]
 html_title = f"Coterie {release}"
 
 # Methods of compiled classes are documented where they are written, and inherited by the public class.

@@ -15,7 +15,8 @@ from programs import START_LINES, run_python
 import coterie.array
 
 ROOT = Path(__file__).parents[2]
-PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").glob("*.md"))]
+MANUAL = sorted((ROOT / "docs").glob("*.md"))
+PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *MANUAL]
 # Modules that need packages which these tests do not install.
 OPTIONAL = (
     "coterie._engine.dask",
@@ -27,6 +28,11 @@ OPTIONAL = (
     "coterie.tasks._django_holds",
 )
 BLOCK = re.compile(r"^```python\n(.*?)^```$(?:\n\n```text\n(.*?)^```$)?", flags=re.MULTILINE | re.DOTALL)
+FENCE = re.compile(r"^```.*?^```$", flags=re.MULTILINE | re.DOTALL)
+MENTION_OF_REFERENCE = re.compile(
+    r"\b(the|its|their|whose|API) (reference|docstring)\b|`help\(\w", re.IGNORECASE
+)
+LINK_TO_REFERENCE = re.compile(r"\]\((#coterie\b|api/)")
 OPTIONS = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
 # The names that the page of a package imports for all of its examples.
 IMPORTED = {"coterie.array": {"da": coterie.array}}
@@ -60,8 +66,8 @@ def doctests() -> list[doctest.DocTest]:
     return [test for test in tests if test.examples]
 
 
-def blocks() -> list[tuple[str, str, str | None]]:
-    """Each Python block, with the output that a text block right below it shows."""
+def blocks() -> list[tuple[str, str, str]]:
+    """Each Python block, with the output that a text block right below it shows. Without one, it must print nothing."""
     examples = []
     for page in PAGES:
         text = page.read_text(encoding="utf-8")
@@ -69,15 +75,33 @@ def blocks() -> list[tuple[str, str, str | None]]:
             lines_above = text.count("\n", 0, match.start())
             location = f"{page.relative_to(ROOT).as_posix()}:{lines_above + 1}"
             # The blank lines make a traceback name the right line of the page.
-            examples.append((location, "\n" * lines_above + match[1], match[2]))
+            examples.append((location, "\n" * lines_above + match[1], match[2] or ""))
     return examples
 
 
-def mark_block(location: str, code: str, output: str | None) -> object:
-    """The README's programs are quick tests, and the README shows all that they print."""
+def mark_block(location: str, code: str, output: str, start: str) -> object:
+    """The README's programs are quick tests. CI spawns workers only for blocks with a guard; the nightly run, for all."""
     if location.startswith("README.md"):
-        return pytest.param(code, output or "", id=location)
-    return pytest.param(code, output, id=location, marks=[pytest.mark.slow, pytest.mark.ci])
+        marks = []
+    elif start == "spawn" and "__main__" not in code:
+        marks = [pytest.mark.slow]
+    else:
+        marks = [pytest.mark.slow, pytest.mark.ci]
+    return pytest.param(code, output, start, id=f"{location}-{start}", marks=marks)
+
+
+def is_shown(printed: str, shown: str) -> bool:
+    """Whether a page shows what a program has printed. On the page, `…` stands for any text within one line."""
+    return re.fullmatch(".*".join(map(re.escape, shown.split("…"))), printed) is not None
+
+
+def find_unlinked_mentions(page: str) -> list[str]:
+    """Return the sentences that send the reader to the API reference without a link to it."""
+    sentences = re.split(r"(?<=[.|])\s+|\n\n", FENCE.sub("", page))
+    lines = [" ".join(sentence.split()) for sentence in sentences]
+    return [
+        line for line in lines if MENTION_OF_REFERENCE.search(line) and not LINK_TO_REFERENCE.search(line)
+    ]
 
 
 def with_requirements(test: doctest.DocTest) -> object:
@@ -95,17 +119,54 @@ def test_docstring(example: doctest.DocTest) -> None:
     assert results.attempted > 0
 
 
-@pytest.mark.parametrize("start", START_LINES)
-@pytest.mark.parametrize(("code", "output"), [mark_block(*block) for block in blocks()])
+@pytest.mark.parametrize(
+    ("code", "output", "start"), [mark_block(*block, start) for block in blocks() for start in START_LINES]
+)
 def test_a_block_runs_from_a_file(code, output, start, tmp_path) -> None:
     (tmp_path / "example.py").write_text(START_LINES[start] + code, encoding="utf-8")
     warnings = ["-Werror:::__main__", "-Werror::ResourceWarning"]
-    done = run_python(*warnings, "example.py", cwd=tmp_path)
+    # Some output has arrows and lines, which the default encoding of a pipe on Windows lacks.
+    done = run_python(
+        *warnings, "example.py", cwd=tmp_path, env={"PYTHONIOENCODING": "utf-8"}, encoding="utf-8"
+    )
     assert done.returncode == 0, done.stderr
     # An exception in a thread, a worker or a finalizer does not change the exit code.
     assert not re.search(r"Traceback|Exception ignored", done.stderr), done.stderr
-    if output is not None:
-        assert done.stdout == output
+    if not is_shown(done.stdout, output):
+        assert done.stdout == output, "a text block right below the example must show all that it prints"
+
+
+@pytest.mark.parametrize(
+    ("printed", "shown", "expected"),
+    [
+        ("took 0.25 s\n", "took … s\n", True),
+        ("took 1\nor 2 s\n", "took … s\n", False),
+        ("1x5\n", "1.5\n", False),
+        ("1\n2\n", "1\n", False),
+        ("1\n", "", False),
+        ("", "1\n", False),
+    ],
+)
+def test_only_an_ellipsis_matches_other_output(printed, shown, expected) -> None:
+    assert is_shown(printed, shown) == expected
+
+
+# The page on design uses the word for reference implementations.
+@pytest.mark.parametrize(
+    "page", [page for page in MANUAL if page.stem != "design"], ids=lambda page: page.name
+)
+def test_each_mention_of_the_reference_is_a_link(page) -> None:
+    assert find_unlinked_mentions(page.read_text(encoding="utf-8")) == []
+
+
+def test_the_guard_sees_mentions_without_a_link() -> None:
+    unlinked = [
+        "Its reference has more.",
+        "`help(coterie.Pool)` has more.",
+        "The reference of [it](pool.md) has more.",
+    ]
+    linked = "[The reference](#coterie.Pool) has more."
+    assert find_unlinked_mentions(" ".join([linked, *unlinked])) == unlinked
 
 
 @pytest.mark.slow
