@@ -4,14 +4,14 @@
 
 mod client;
 mod clients;
-mod cuts;
 mod disk;
 mod group;
-mod life;
 mod load;
+mod network_faults;
 mod processes;
 mod releases;
-mod strangers;
+mod restarts;
 mod system;
 mod tls;
+mod unauthorized;
 mod upgrade;

@@ -6,7 +6,7 @@
 
 mod raft;
 mod replica;
-mod small;
+mod textbook;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Debug;

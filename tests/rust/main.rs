@@ -2,16 +2,14 @@
 
 mod architecture;
 mod array;
-mod asks;
 mod balance;
-mod bytes;
-mod callers;
 mod check;
 mod client;
+mod client_messages;
 mod conversations;
 mod declarations;
+mod encoded_worlds;
 mod entries;
-mod evidence;
 mod helpers;
 mod laws;
 mod linearizability;
@@ -22,19 +20,21 @@ mod power;
 mod quorum;
 mod raft;
 mod replica;
-mod replicated;
+mod replica_worlds;
 mod ring;
+mod roles;
 #[expect(unreachable_pub, reason = "examples/worlds.rs has it, too")]
 #[path = "../scenarios/mod.rs"]
 mod scenarios;
 mod shrink;
 mod sim;
-mod small;
 mod store;
-mod stored;
+mod store_worlds;
 #[expect(unreachable_pub, reason = "examples/worlds.rs has it, too")]
 #[path = "../stores/mod.rs"]
 mod stores;
+mod suspected_leaders;
+mod textbook;
 mod thesis;
 mod time;
 mod upgrade;

@@ -73,7 +73,8 @@ class Handlers(SchedulerPlugin):  # type: ignore[misc] # Dask has no types here
         timer.start()
 
         def undo() -> None:
-            # The request handlers stay, because a connected program would wait forever for a missing one.
+            # The three request handlers stay until the scheduler restarts, because a connected program would wait
+            # forever for a missing one.
             scheduler.periodic_callbacks.pop(self.name).stop()
             scheduler.adaptive_target = own_target  # type: ignore[method-assign,unused-ignore]
             scheduler.handlers["adaptive_target"] = own_target

@@ -93,8 +93,8 @@ class Ketama(Ring[Node]):
     Notes
     -----
     The number of a server's points depends on its weight relative to the sum of all weights, computed in single
-    precision as in libmemcached. So changing one server may change the number of points of other servers, and move a
-    few keys between them. Each change recomputes all points.
+    precision as in libmemcached. So changing one server may change the number of points of other servers, and move
+    keys between them. Each change recomputes all points.
 
     "ketama" and "pylibmc" place all points anew when the ring gets its first weight other than 1, or loses its last.
     Most keys then move, and the change causes a `RuntimeWarning`.

@@ -18,7 +18,7 @@ use coterie_core::textbook::paxos::{self, Ballot, Paxos};
 use coterie_core::textbook::replication::{self, PrimaryView, Replication};
 
 use super::{FOUNDERS, MEMBERS, Subject};
-use crate::small::ledger::{plain_keys, plain_secret};
+use crate::textbook::ledger::{plain_keys, plain_secret};
 
 fn members() -> impl Iterator<Item = NodeId> {
     (1..=FOUNDERS).map(NodeId)
