@@ -1,6 +1,8 @@
 """Compares the installed build with an earlier commit: members, pools, arrays, rings, simulations and Raft.
 
-    python benches/bench_release.py [--commit f3df5b3] [--only members,pool] [--starts 5] [--rounds 12]
+    python benches/bench_release.py [--commit HEAD~1] [--only members,pool] [--starts 5] [--rounds 12]
+
+The default commit is that of the newest release.
 
 The first run builds that commit in `target/releases`, which takes some minutes. A machine's speed can change
 from second to second, so both builds take short turns, and the ratio is the median of the turns' ratios. A
@@ -19,6 +21,7 @@ import shutil
 import subprocess
 import sys
 import sysconfig
+import tomllib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from statistics import median
@@ -32,7 +35,7 @@ Turn = Callable[[], float]
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--commit", default="f3df5b3")
+    parser.add_argument("--commit", default=newest_release())
     parser.add_argument("--only", default="", help="parts of the names of workloads, with commas")
     parser.add_argument("--starts", type=int, default=5)
     parser.add_argument("--rounds", type=int, default=12, help="turns of each build after a start")
@@ -52,6 +55,13 @@ def main() -> None:
         ratios = [ratio(start) for start in starts]
         times = " ".join(f"{median(column) * 1e3:7.1f} ms" for column in zip(*pairs, strict=True))
         print(f"{name:44} {times} {ratio(pairs):6.2f}  {min(ratios):.2f} to {max(ratios):.2f}", flush=True)
+
+
+def newest_release() -> str:
+    """Return the commit of the newest release."""
+    releases = tomllib.loads((ROOT / "tests/released/releases.toml").read_text(encoding="utf-8"))["releases"]
+    version = max(releases, key=lambda version: [*map(int, version.split("."))])
+    return releases[version]["commit"]
 
 
 def ratio(pairs: list[tuple[float, float]]) -> float:

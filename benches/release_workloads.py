@@ -1,4 +1,4 @@
-"""The workloads of `bench_release.py`. They use only the API of the release 47cbea8.
+"""The workloads of `bench_release.py`. They use only the API of the release 0.2.0.
 
 Each does its setup, and yields a function that runs one timed turn. As a program, this runs one turn of the
 named workload for each line of its input, and prints the seconds.

@@ -1,6 +1,6 @@
 """Print the public names of the installed package, for the test that released names still exist.
 
-Run it with each release: python scripts/public_names.py > tests/data/public-names-COMMIT.txt
+Run it with each release: python scripts/public_names.py > tests/data/public-names-VERSION.txt
 
 Each line is `module:name` or `module:Class.attribute`. The names of a function's parameters follow in parentheses, with
 `*` before those that need a keyword. `(...)` stands for a compiled method without a signature.

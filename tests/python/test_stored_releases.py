@@ -46,7 +46,7 @@ CENTURY = 100 * 365 * 86_400
 class Release:
     """A release, and the numbers that differ from one recording to the next."""
 
-    commit: str
+    version: str
     #: Of the cluster: the revisions in which "plain/changed" was created and last set, and in which "plain/late" was
     #: set; then the token that the fence has seen last.
     cluster: tuple[int, int, int, int]
@@ -58,7 +58,7 @@ class Release:
     format_6: tuple[int, int, int, int] | None = None
 
     def file(self, name: str) -> Path:
-        return Path(__file__).parents[1] / "data" / f"release-{self.commit}" / name
+        return Path(__file__).parents[1] / "data" / f"release-{self.version}" / name
 
     @functools.cached_property
     def pickles(self):
@@ -67,19 +67,19 @@ class Release:
 
 RELEASES = [
     Release(
-        "924b318",
+        "0.3.0",
         (5, 567, 569, 1931),
         (3, 560, 562, 1924),
         "line 1935 has the hash 35e2af26458c8ad7d664a631d1fd1a523afb6b499c8bf3661640ee7434610c8d",
     ),
     Release(
-        "8ebf0b9",
+        "0.4.0",
         (5, 640, 642, 2042),
         (3, 676, 678, 2080),
         "line 2049 has the hash 0045df948546fa46d642647ae61ffd6f9c53eec01af44e7e6197c03d149b7d88",
     ),
     Release(
-        "e267bc4",
+        "0.5.0",
         (5, 805, 807, 2209),
         (3, 691, 693, 2094),
         "line 2306 has the hash 3fa8d266da1c3b30b50470acd94d09d25dbb48cf93d8b04e5a7c72248966ba2d",
@@ -87,7 +87,7 @@ RELEASES = [
         format_6=(3, 688, 690, 2096),
     ),
     Release(
-        "f3df5b3",
+        "0.6.0",
         (5, 877, 879, 2281),
         (3, 755, 757, 2161),
         "line 2387 has the hash 6a6ca48200d41198e5d5dbb5420cf68cef366e7c183f0bdef6283b15e5527bdd",
@@ -97,7 +97,7 @@ RELEASES = [
 ]
 
 
-@pytest.fixture(scope="module", params=RELEASES, ids=lambda release: release.commit)
+@pytest.fixture(scope="module", params=RELEASES, ids=lambda release: release.version)
 def release(request):
     return request.param
 
@@ -176,7 +176,7 @@ SOURCES += [(release, "format 6") for release in RELEASES if release.format_6]
 
 def source_id(param) -> str:
     release, source = param
-    return f"{release.commit}-{source}"
+    return f"{release.version}-{source}"
 
 
 @pytest.fixture(scope="module", params=SOURCES, ids=source_id)
@@ -287,7 +287,7 @@ def test_a_queue_has_its_items_in_order_with_their_tries_delays_and_failures(ope
     assert (jobs.qsize(), jobs.failures()) == (11, [b"failed 1", b"failed 2"])
     waiting = [(f"waiting {number}", 1) for number in range(1, 7)]
     # Since 0.4.0, a client that closes gives its item back and uses up no try. The backups were made before that.
-    was_given_back = opened.release.commit != "924b318" and not opened.is_restored
+    was_given_back = opened.release.version != "0.3.0" and not opened.is_restored
     abandoned = ("abandoned", 1 if was_given_back else 2)
     assert take(10) == [("urgent", 1), abandoned, ("tried once", 2), *waiting, ("due", 1)]
     # The item that is left is due in a hundred years.
@@ -560,7 +560,7 @@ class Cents:
         self.cents += cents
 
 
-@pytest.fixture(scope="module", params=RELEASES[1:], ids=lambda release: release.commit)
+@pytest.fixture(scope="module", params=RELEASES[1:], ids=lambda release: release.version)
 def latest(request, tmp_path_factory):
     root = unpack(request.param, tmp_path_factory.mktemp("release"))
     with started(3, root / "cluster") as (cluster, client):
@@ -611,7 +611,7 @@ def test_a_pickled_client_and_its_recipes_connect_again(latest):
         assert keyed.qsize() == latest.client.queue("keyed").qsize()
 
 
-@pytest.mark.parametrize("recorded", RELEASES[1:], ids=lambda release: release.commit)
+@pytest.mark.parametrize("recorded", RELEASES[1:], ids=lambda release: release.version)
 def test_a_hasher_for_memcached_has_the_same_servers(recorded):
     hasher = pickle.loads(base64.b64decode(recorded.pickles["objects"]["MemcacheHasher"]))
     assert "".join(hasher.get_node(f"key {number}")[0] for number in range(20)) == "aababaababbbbbbaabba"
@@ -656,7 +656,7 @@ def test_a_key_keeps_its_time_to_live_until_it_is_written_again(opened, home):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("members", "directory"), [(3, "cluster"), (1, "format-6")])
-@pytest.mark.parametrize("recorded", RELEASES[2:], ids=lambda release: release.commit)
+@pytest.mark.parametrize("recorded", RELEASES[2:], ids=lambda release: release.version)
 def test_a_key_that_a_release_has_written_expires(recorded, members, directory, tmp_path):
     with started(members, unpack(recorded, tmp_path) / directory) as (_, client):
         revision = int(client.kv["new/revision of brief"])
@@ -773,7 +773,7 @@ def test_a_job_of_a_task_with_its_own_tries_runs(opened, home):
     assert job.result(timeout=0) == "1 text"
 
 
-@pytest.mark.parametrize("recorded", RELEASES[3:], ids=lambda release: release.commit)
+@pytest.mark.parametrize("recorded", RELEASES[3:], ids=lambda release: release.version)
 def test_a_player_is_saved(recorded, tmp_path):
     player = pickle.loads(base64.b64decode(recorded.pickles["objects"]["Player"]))
     player.save(tmp_path / "election.html")

@@ -119,7 +119,7 @@ def check_guards(
     with pytest.raises(ZeroDivisionError):
         write(bag.range(4, npartitions=2).map(lambda n: 9 // (3 - n)))
     assert names_in() == ["0.txt", "1.txt"]
-    # The drafts of killed runs: one of this release with more partitions, one of 924b318, and another job.
+    # The drafts of killed runs: one of this release with more partitions, one of 0.3.0, and another job.
     for name in (".7.txt.unfinished/00ff", "1.txt.123.unfinished", ".0.csv.unfinished/00ff"):
         put(name)
     assert read("") == read("/") == read("/*") == read("/**") == [0, 1, 2, 3]

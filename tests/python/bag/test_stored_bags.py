@@ -1,4 +1,4 @@
-"""Bags that release 924b318 pickled still load and compute, although their pickles name private functions.
+"""Bags that release 0.3.0 pickled still load and compute, although their pickles name private functions.
 
 Run as a program with that release, this file writes the pickles.
 """
@@ -14,7 +14,7 @@ from pyarrow import parquet
 
 from coterie import bag
 
-PICKLES = Path(__file__).with_name("bags-924b318.pickle")
+PICKLES = Path(__file__).with_name("bags-0.3.0.pickle")
 
 
 def programs():

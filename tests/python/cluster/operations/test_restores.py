@@ -267,8 +267,8 @@ def test_a_restore_at_a_revision_equals_the_backup_of_that_revision(tmp_path: Pa
 
 @pytest.fixture
 def earlier(tmp_path: Path) -> dict[str, Any]:
-    """Unpack the archive that release 924b318 has written, and return what that release has seen."""
-    data: dict[str, Any] = json.loads((DATA / "archive-924b318.json").read_text())
+    """Unpack the archive that release 0.3.0 has written, and return what that release has seen."""
+    data: dict[str, Any] = json.loads((DATA / "archive-0.3.0.json").read_text())
     (tmp_path / "archive").mkdir()
     for name, content in data["files"].items():
         (tmp_path / "archive" / name).write_bytes(base64.b64decode(content))

@@ -1299,7 +1299,7 @@ def test_each_recipe_can_be_deleted(connect: Connect) -> None:
 def test_the_recipes_that_release_0_3_has_stored_open_completely(connect: Connect) -> None:
     client = connect()
     for revision, key, value in json.loads(
-        (Path(__file__).parents[3] / "data/recipes-924b318.json").read_text()
+        (Path(__file__).parents[3] / "data/recipes-0.3.0.json").read_text()
     ):
         # In the same revisions, because the header of a snapshot names one.
         while client.status().revision < revision - 1:

@@ -159,7 +159,7 @@ def test_each_item_that_put_accepts_can_be_delivered(connect: Connect) -> None:
     for _ in range(2):
         jobs.get(timeout=30).give_back()
     assert (jobs.retry_failures(), len(take(jobs)[0])) == (1, size)
-    # As 924b318 accepted it: a request with the name of a consumer would be too large.
+    # As 0.3.0 accepted it: a request with the name of a consumer would be too large.
     head = json.dumps({"priority": 0, "due": 0.0, "tries": 0, "consumer": ""}).encode() + b"\n"
     client.kv[f"coterie/queue/jobs/live/item/{uuid.uuid4().hex}"] = head + bytes((3 << 19) - 200)
     assert len(take(client.queue("jobs", ttl=0.2))[0]) == (3 << 19) - 200
