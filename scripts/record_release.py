@@ -2,7 +2,7 @@
 
 Run it once with each release, in an environment that has its wheel, NumPy and scikit-learn:
 
-    python scripts/record_release.py tests/data/release-COMMIT
+    python scripts/record_release.py tests/data/release-VERSION
 
 It fails if the release has a public class that is neither pickled here nor listed in `NOT_PICKLED`.
 """
@@ -413,6 +413,7 @@ _SAMPLES = {
     "HardState": "coterie.raft.records.HardState(2, 1)",
     "Heartbeat": "coterie.raft.messages.Beat(4, 0.5)",
     "Links": "coterie.sim.Links(1, 2)",
+    "Mapping[str, Any]": "{'term': 2}",
     "Membership": _MEMBERSHIP,
     "Position": _POSITION,
     "RoleName": "'Leader'",

@@ -41,8 +41,8 @@ For all parts
       `UnavailableError`, `UnknownNodeError`, `UnknownOutcomeError` and `WorkerDiedError`.
 """
 
-# A module may import only from the rows below its own, and no module may import this file.
-# `tests/python/test_imports.py` checks every runtime import against both tables, even imports inside functions.
+# At its top, a module may import only from the rows below its own, and no module may import this file.
+# `tests/python/test_imports.py` checks the imports at module level against both tables.
 #
 #   __main__
 #   _cli  _xarray  ml                                             the commands; entry points; estimators on arrays
@@ -55,7 +55,7 @@ For all parts
 #   _base  raft                                                   `_base`: sizes, types, addresses, durable writes
 #   _coterie  exceptions  protocol                                `_coterie`: the compiled module, see `src/bindings`
 #
-# A pool with `engine=` loads `_engine.pool_backend` by name, like a plugin. That module does not import `Pool`.
+# A function may import from a higher row, as a pool with `engine=` imports `_engine.pool_backend`.
 #
 # Inside `_cluster`:
 #
@@ -65,8 +65,6 @@ For all parts
 #   connect                            `connect`, `Client`
 #   backends  recipes                  etcd, Redis, ZooKeeper, files; objects, queues, services, caches
 #   client                             keys, watches, leases, locks, elections
-#
-# A client of `local:` loads `member.local_hosts` by name.
 
 from __future__ import annotations
 
@@ -231,8 +229,12 @@ def _load(name: str) -> object:
     # imports every installed plugin at startup, including Coterie's, even if no test uses it.
     if name in _MODULES or name in _OPTIONAL_MODULES:
         return import_module(f"coterie.{name}")
-    # The version comes from the compiled module, because reading the package's metadata would take milliseconds.
-    return import_module("coterie._coterie").version() if name == "__version__" else _load_name(name)
+    if name == "__version__":
+        # The version comes from the compiled module, because reading the package's metadata would take milliseconds.
+        from coterie._coterie import version
+
+        return version()
+    return _load_name(name)
 
 
 # `__getattr__` is hidden from type checkers, because it would make them accept any misspelled name.
@@ -241,16 +243,4 @@ if not TYPE_CHECKING:
 
 
 def __dir__() -> list[str]:
-    # `help(coterie)` would print the whole reference of each name, thousands of lines, after the overview above. pydoc
-    # has no hook to prevent that, and shortening `dir()` or `__all__` for everybody would break completion or `import *`.
-    if _is_called_by_help():
-        return []
     return sorted({*__all__, *_MODULES, "__version__", "exceptions"})
-
-
-def _is_called_by_help() -> bool:
-    """Return whether the caller of `__dir__` is `inspect.getmembers`, called by pydoc."""
-    frame = sys._getframe(1).f_back  # noqa: SLF001 - importing `inspect` is slow
-    while frame is not None and frame.f_globals.get("__name__") == "inspect":
-        frame = frame.f_back
-    return frame is not None and frame.f_globals.get("__name__") == "pydoc"

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import functools
 import sys
-from importlib import import_module
 from importlib.util import find_spec
 
 
@@ -50,4 +49,6 @@ class NoDefault(_Manager):
 
 @functools.cache
 def _real_manager() -> object:
-    return import_module("coterie.array._interop.xarray").ChunkManager()
+    from coterie.array._interop import xarray
+
+    return xarray.ChunkManager()

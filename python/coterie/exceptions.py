@@ -472,7 +472,7 @@ if TYPE_CHECKING:
 def __getattr__(name: str) -> object:
     if name != "TaskTimeoutError":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    import multiprocessing  # noqa: PLC0415 - slow to import, so the class is defined on first use
+    import multiprocessing  # slow to import, so the class is defined on first use
 
     class TaskTimeoutError(TaskError, multiprocessing.TimeoutError, TimeoutError):
         """An item ran longer than `task_timeout` allows.

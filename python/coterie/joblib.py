@@ -190,7 +190,7 @@ class _MappedFiles:
 
 def _reduce_view(array: Array, mapped: Any) -> Reduced:
     """Reduce a view of an ``np.memmap`` to its position in the file."""
-    import numpy as np  # noqa: PLC0415 - joblib works without it
+    import numpy as np  # joblib works without it
 
     first, start = (each.__array_interface__["data"][0] for each in (array, mapped))
     mode = "r+" if mapped.mode == "w+" else mapped.mode
@@ -275,7 +275,7 @@ class _SentOnce:
         return batch
 
     def _sent(self, argument: object) -> object:
-        from coterie._engine.pool_core import Pickle  # noqa: PLC0415 - seldom needed
+        from coterie._engine.pool_core import Pickle  # seldom needed
 
         if (kept := self._kept.pop(id(argument), None)) is None:
             try:

@@ -13,7 +13,6 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from importlib import import_module
 from operator import attrgetter
 from typing import Any, NamedTuple, Self, TypeAlias
 
@@ -95,7 +94,9 @@ class _Collector:
 
 def _family(metric: Metric) -> object:
     """Convert a metric for ``prometheus_client``."""
-    family = import_module("prometheus_client.core").Metric(metric.name, metric.text, metric.kind)
+    import prometheus_client.core
+
+    family = prometheus_client.core.Metric(metric.name, metric.text, metric.kind)
     for sample in metric.samples:
         family.add_sample(*sample)
     return family
@@ -136,7 +137,7 @@ def register(source: Source, *, name: str = "", registry: Any = None) -> None:
     ...     prometheus_client.start_http_server(9433)
     """
     try:
-        core = import_module("prometheus_client.core")  # an optional dependency
+        from prometheus_client import core  # an optional dependency
     except ModuleNotFoundError:
         raise ConfigError(
             "prometheus_client is not installed: `pip install prometheus_client`, or use coterie.metrics.serve"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import graphlib
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -21,13 +20,15 @@ NAMES = {*MODULES, "coterie._coterie"}
 
 
 def imported(node: ast.AST) -> Iterator[str]:
-    """The modules of the package that code imports, also inside functions, but not only for type checking."""
+    """The modules of the package that code imports when it is loaded."""
     match node:
         case ast.Import(names):
             yield from (alias.name for alias in names if alias.name in NAMES)
         case ast.ImportFrom(module=str(home), names=names) if home in NAMES:
             for alias in names:
                 yield f"{home}.{alias.name}" if f"{home}.{alias.name}" in NAMES else home
+        case ast.FunctionDef() | ast.AsyncFunctionDef():
+            pass
         case ast.If(test=ast.Name("TYPE_CHECKING"), orelse=statements):
             for statement in statements:
                 yield from imported(statement)
@@ -36,7 +37,8 @@ def imported(node: ast.AST) -> Iterator[str]:
                 yield from imported(child)
 
 
-IMPORTS = {name: set(imported(ast.parse(path.read_text("utf-8")))) for name, path in MODULES.items()}
+TREES = {name: ast.parse(path.read_text("utf-8")) for name, path in MODULES.items()}
+IMPORTS = {name: set(imported(tree)) for name, tree in TREES.items()}
 TABLES = re.findall(r"(?:^#   \w.*\n)+", MODULES["coterie"].read_text("utf-8"), flags=re.MULTILINE)
 
 
@@ -74,24 +76,30 @@ def test_no_module_imports_the_package_itself() -> None:
     assert not [module for module, others in IMPORTS.items() if "coterie" in others]
 
 
-@pytest.mark.parametrize("entry", sorted(rows_of(TABLES[0]).keys() - {"_coterie"}))
-def test_no_modules_import_each_other_in_a_cycle(entry: str) -> None:
-    own = {module: others for module, others in IMPORTS.items() if entry_of(module, "coterie") == entry}
-    assert list(graphlib.TopologicalSorter(own).static_order())
+def test_the_guard_sees_only_imports_at_module_level() -> None:
+    source = "if True:\n    from coterie.ring import Jump\ndef f():\n    import coterie.sim"
+    assert list(imported(ast.parse(source))) == ["coterie.ring"]
 
 
-def test_the_engines_of_pools_import_nothing_that_loads_them() -> None:
-    # A pool imports its core for clusters by name.
-    imports = IMPORTS | {
-        "coterie._pool.runtime": {*IMPORTS["coterie._pool.runtime"], "coterie._engine.pool_backend"}
+def hidden_imports(tree: ast.Module) -> Iterator[str]:
+    """The calls that import a module by a constant name, which an import statement would show to readers and tools."""
+    constants = {
+        ast.unparse(statement.targets[0])
+        for statement in tree.body
+        if isinstance(statement, ast.Assign) and isinstance(statement.value, ast.Constant)
     }
-    both = {
-        module: others
-        for module, others in imports.items()
-        if entry_of(module, "coterie") in ("_pool", "_engine")
-    }
-    assert list(graphlib.TopologicalSorter(both).static_order())
+    for node in ast.walk(tree):
+        match node:
+            case ast.Call(ast.Name(function) | ast.Attribute(attr=function), [name, *_]):
+                is_constant = isinstance(name, ast.Constant) or getattr(name, "id", None) in constants
+                if is_constant and function in ("import_module", "__import__"):
+                    yield ast.unparse(node)
 
 
-def test_the_guard_sees_imports_inside_functions() -> None:
-    assert list(imported(ast.parse("def f():\n    from coterie.ring import Jump"))) == ["coterie.ring"]
+def test_no_call_imports_a_constant_name() -> None:
+    assert not [f"{module}: {call}" for module, tree in TREES.items() for call in hidden_imports(tree)]
+
+
+def test_the_guard_sees_constant_names() -> None:
+    source = "NAME = 'a'; import_module(NAME); importlib.import_module('b'); import_module(argument)"
+    assert list(hidden_imports(ast.parse(source))) == ["import_module(NAME)", "importlib.import_module('b')"]

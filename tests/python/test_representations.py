@@ -91,9 +91,8 @@ def test_pools_and_servers_show_whether_they_have_finished():
     assert "shut down" in repr(executor)
 
 
-def test_the_help_of_the_package_is_short_and_names_everything():
+def test_the_help_of_the_package_names_everything():
     text = pydoc.plain(pydoc.render_doc(coterie))
-    assert len(text.splitlines()) <= 2 * 45
     names = [name for name in dir(coterie) if not name.startswith("_")]
     assert set(coterie.__all__) < set(names)
     assert not [name for name in names if not re.search(rf"`(coterie\.)?{name}`", text)]

@@ -19,7 +19,7 @@ def public(module: str) -> Callable[[_Class], _Class]:
     """
 
     def publish(kind: _Class) -> _Class:
-        from typing import ForwardRef  # noqa: PLC0415 - since Python 3.14, this loads the `ast` module
+        from typing import ForwardRef  # since Python 3.14, this loads the `ast` module
 
         # Bind string annotations to the module that defines the class. Otherwise `typing.get_type_hints`
         # would look up their names in the public module.

@@ -1,14 +1,111 @@
-"""Keeps the private modules of earlier releases importable, because old pickles refer to them."""
+"""Keeps the paths in pickles the same when files move, so that releases can read each other's pickles."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import sys
 from importlib import import_module
 from importlib.machinery import ModuleSpec
+from operator import attrgetter
 from types import ModuleType
-from typing import TypeVar
 
-_Named = TypeVar("_Named")
+# The private paths in the pickles of release 0.6.0, and the module that defines each of these names now. All modules are
+# relative to `coterie`. The left side is frozen: a new class that pickles name needs a public name instead.
+# After you move a name, change the right side, and call `keep_pickled_paths` at the end of its new module.
+PICKLED_PATHS = {
+    "_base.simulated:PerProcess": "_base.simulated",
+    "_cluster.backends.etcd.statuses:LeaseExistsError LeaseNotFoundError": "_cluster.backends.etcd.statuses",
+    "_cluster.backends.etcd.statuses:OldLoginError": "_cluster.backends.etcd.statuses",
+    "_cluster.backends.keys:TooLargeError": "_cluster.backends.keys",
+    "_cluster.client.connections:Origin Origin.client Origin.kv": "_cluster.client.connections",
+    "_cluster.connect.asynchronous.client:connect": "_cluster.connect.asynchronous.client",
+    "_cluster.connect.environment:DefaultSeconds DefaultText": "_cluster.connect.environment",
+    "_cluster.connect.jobs:JobStore TaskSpec _Space": "tasks._store",
+    "_cluster.connect.synchronous.client:connect": "_cluster.connect.synchronous.client",
+    "_cluster.local.cluster:Cluster": "_cluster.local.cluster",
+    "_cluster.member.awaitable:embed": "_cluster.member.awaitable",
+    "_cluster.member.embedded:embed": "_cluster.member.embedded",
+    "_cluster.member.member:Member": "_cluster.member.member",
+    "_cluster.member.namesakes:NamesakeRunsError": "_cluster.member.namesakes",
+    "_cluster.recipes.asynchronous.mirrors:Source": "_cluster.recipes.following.asynchronous.followers",
+    "_cluster.recipes.asynchronous.objects:_unpickled": "_cluster.recipes.objects.asynchronous.objects",
+    "_cluster.recipes.caches.results:Budget Keys": "_cluster.recipes.caches.results",
+    "_cluster.recipes.caches.synchronous.caches:_Cache _Cache.close": "_cluster.recipes.caches.synchronous.caches",
+    "_cluster.recipes.caches.synchronous.caches:_Cache.delete": "_cluster.recipes.caches.synchronous.caches",
+    "_cluster.recipes.caches.synchronous.caches:_Cache.invalidate": "_cluster.recipes.caches.synchronous.caches",
+    "_cluster.recipes.caches.synchronous.caches:_Cache.invalidate_method": "_cluster.recipes.caches.synchronous.caches",
+    "_cluster.recipes.counters:FrozenTally Tally": "_cluster.recipes.counters",
+    "_cluster.recipes.objects.methods:reads": "_cluster.recipes.objects.methods",
+    "_cluster.recipes.queues.backlog:Layout": "_cluster.recipes.queues.backlog",
+    "_cluster.recipes.results:Method": "_cluster.recipes.caches.results",
+    "_cluster.recipes.synchronous.mirrors:Source": "_cluster.recipes.following.synchronous.followers",
+    "_cluster.recipes.synchronous.objects:_unpickled": "_cluster.recipes.objects.synchronous.objects",
+    "_cluster.recipes.transactions.asynchronous.databases:recover transaction": "_cluster.recipes.transactions.asynchronous.databases",
+    "_cluster.recipes.transactions.commit:three_phase_commit": "_cluster.recipes.transactions.commit",
+    "_cluster.recipes.transactions.commit:two_phase_commit": "_cluster.recipes.transactions.commit",
+    "_cluster.recipes.transactions.synchronous.databases:recover transaction": "_cluster.recipes.transactions.synchronous.databases",
+    "_coterie:SimOutbox SimRandom": "_coterie",
+    "_engine.choice:use_engine": "_engine.choice",
+    "_engine.dask:_ReconnectingError": "_engine.dask",
+    "_pool.asynchronous:Pool": "_pool.asynchronous",
+    "_pool.executor:BrokenWorkerError Executor Future": "_pool.executor",
+    "_pool.pool:Pool": "_pool.pool",
+    "_pool.results:AsyncResult": "_pool.results",
+    "_pool.runtime:TerminatedError": "_pool.runtime",
+    "array._array:_rebuilt _unpickled": "array._array",
+    "array._core.base:new_array": "array._core.base",
+    "array._core.cluster.plan:UnpicklableError": "array._core.cluster.plan",
+    "array._core.cluster.programs:Program": "array._core.cluster.programs",
+    "array._core.masks:Masked": "array._core.masks",
+    "array._interop.dask:from_dask from_delayed": "array._interop.dask",
+    "array._io.files:to_hdf5 to_zarr": "array._io.files",
+    "array._io.pickling:_nodes": "array._io.pickling",
+    "array._io.storing:store to_npy_stack": "array._io.storing",
+    "array._routines.blocks:blockwise map_blocks": "array._routines.blocks",
+    "array._routines.creation:asanyarray asarray from_array": "array._routines.creation",
+    "array._routines.overlap:map_overlap": "array._routines.overlap",
+    "array._routines.reductions:reduction": "array._routines.reductions",
+    "array._routines.shapes:broadcast_to concatenate stack": "array._routines.shapes",
+    "bag._bag:map_bags map_partitions": "bag._bag",
+    "bag._bundles:ChangedError": "bag._bundles",
+    "bag._creation:bag_range concat from_delayed from_sequence zip_bags": "bag._creation",
+    "bag._csv:Format rows": "bag._csv",
+    "bag._elements:Pairing Skips _item accumulated all_moments applied decoded filtered flattened": "bag._elements",
+    "bag._elements:folded halved largest largest_of_all length map_value mapped mapped_together": "bag._elements",
+    "bag._elements:mean merged_results moments on_list only partition reduced root sampled": "bag._elements",
+    "bag._elements:starmapped summed variance zipped": "bag._elements",
+    "bag._files:Text": "bag._files",
+    "bag._joins:joined_by_size": "bag._joins",
+    "bag._keys:add_first add_folded add_up add_values combined count folded gather keyed looked_up": "bag._keys",
+    "bag._keys:merged scatter total whole": "bag._keys",
+    "bag._known:Lines": "bag._known",
+    "bag._lazy:compute": "bag._lazy",
+    "bag._mapreduce:mapreduce": "bag._mapreduce",
+    "bag._parquet:records": "bag._parquet",
+    "bag._reading:read_csv read_json read_parquet read_text": "bag._reading",
+    "bag._sorting:cuts ordered ranges sample": "bag._sorting",
+    "bag._tasks:Call Piece Task alone as_returned as_tuple exchanged joined": "bag._tasks",
+    "check._models:REFUSED UNHEARD": "check._models",
+    "check._verdict:linearizable": "check._verdict",
+    "exceptions:_MembersFullError _rebuild": "exceptions",
+    "ml._selection:accuracy_score train_test_split": "ml._selection",
+    "ring:_restore": "ring._ring",
+    "sim._diagram.choice:Choice": "sim._diagram.choice",
+    "sim._diagram.story:Mark Message Part": "sim._diagram.story",
+    "sim._player.recording:Entry Event Message State": "sim._player.recording",
+    "sim._world:replay": "sim._world",
+    "tasks._running:current_job": "tasks._running",
+    "tasks._schedules:Cron": "tasks._schedules",
+    "testing._actors.search:actors": "testing._actors.search",
+    "testing._runner:UnfitTestError replay": "testing._runner",
+    "testing._worlds:worlds": "testing._worlds",
+    "textbook._by_hand:Exchange": "textbook._by_hand",
+    "textbook._ledger:picture verify_ledger": "textbook._ledger",
+    "textbook._paxos:paxos": "textbook._paxos",
+    "textbook._playing:play": "textbook._playing",
+    "textbook._raft:raft": "textbook._raft",
+}
+
+# The tables below are for paths that this release reads, but no longer writes.
 
 # The modules that stood directly in `_cluster.recipes`, by the package that has them now.
 _RECIPES = {
@@ -84,26 +181,36 @@ _HOMES = {
 }  # fmt: skip
 
 
-def pickled_in(former: str) -> Callable[[_Named], _Named]:
-    """Make a class or function that has moved keep its former module in pickles, so that earlier releases read them."""
+def keep_pickled_paths(module: str) -> None:
+    """Make the classes and functions that have moved into a module pickle under their paths in `PICKLED_PATHS`."""
+    for paths, home in PICKLED_PATHS.items():
+        if f"coterie.{home}" == module:
+            former, _, names = paths.partition(":")
+            # cloudpickle sends a class by value unless its module is loaded.
+            import_module(f"coterie.{former}")
+            for name in names.split():
+                attrgetter(name)(sys.modules[module]).__module__ = f"coterie.{former}"
 
-    def rename(value: _Named) -> _Named:
-        # cloudpickle sends a class by value unless its module is loaded.
-        import_module(former)
-        value.__module__ = former
-        return value
 
-    return rename
+def _find_homes(module: str) -> list[str] | None:
+    """Return the modules that define the names of a former module or package; None if there was no such module."""
+    frozen = [(paths.partition(":")[0], home) for paths, home in PICKLED_PATHS.items()]
+    homes = [home for former, home in frozen if former == module]
+    for former, earlier_homes in _HOMES.items():
+        if f"{module}.".startswith(f"{former}."):
+            return [*homes, *earlier_homes]
+    is_package = any(former.startswith(f"{module}.") for former, _ in frozen)
+    return homes if homes or is_package else None
 
 
 class FormerModules:
     """A last-resort import hook that builds each former module from the modules that now define its names."""
 
     def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
-        for former, homes in _HOMES.items():
-            if f"{name}.".startswith(f"coterie.{former}."):
-                return ModuleSpec(name, self, loader_state=homes, is_package=True)  # type: ignore[arg-type]
-        return None
+        package, _dot, module = name.partition(".")
+        if package != "coterie" or (homes := _find_homes(module)) is None:
+            return None
+        return ModuleSpec(name, self, loader_state=homes, is_package=True)  # type: ignore[arg-type]
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         def search(name: str) -> object:

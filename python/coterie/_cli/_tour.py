@@ -290,9 +290,9 @@ def members() -> Output:
 def arrays() -> Output:
     """Chunked arrays: formulas on ten million numbers, compared with NumPy."""
     try:
-        import numpy as np  # noqa: PLC0415 - the only chapter that needs it
+        import numpy as np  # the only chapter that needs it
 
-        from coterie import array as da  # noqa: PLC0415
+        from coterie import array as da
     except ModuleNotFoundError:
         yield "This part needs NumPy: pip install numpy"
         return

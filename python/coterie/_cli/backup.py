@@ -245,7 +245,7 @@ def _describe_omissions(expired: int, expiring: int) -> str:
 
 def _state_of_archive(args: argparse.Namespace) -> bytes:
     """Return the selected state of an archive, encoded as a full backup."""
-    from coterie._cluster.operations import archive_reader  # noqa: PLC0415 - `coterie backup` does not need it
+    from coterie._cluster.operations import archive_reader  # `coterie backup` does not need it
 
     if args.base is not None:
         raise ConfigError("--base is for differential backups, and an archive has its own full copies")

@@ -14,6 +14,6 @@ def declare_demo(command: Parser) -> None:
 
 def run_demo(args: argparse.Namespace) -> None:
     """Run the tour."""
-    from coterie._cli import _tour  # noqa: PLC0415 - it imports most of the package, which completion must not wait for
+    from coterie._cli import _tour  # it imports most of the package, which completion must not wait for
 
     _tour.run(plain=args.plain)

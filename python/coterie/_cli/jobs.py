@@ -12,10 +12,10 @@ from typing import Any
 from coterie._cli._shared import Parser, complain, counted
 from coterie._cli.keys import escaped
 from coterie._cli.worker import add_module, open_stores
-from coterie._cluster.connect.jobs import JobStore
 from coterie._cluster.recipes.queues.backlog import StoredItem, unchanged
 from coterie.exceptions import TaskError
 from coterie.tasks._api import Job, call_of, failures_of
+from coterie.tasks._store import JobStore
 
 _HELP = """
 Lists jobs with their arguments. By default, those are the jobs that have failed for good, oldest first, with their

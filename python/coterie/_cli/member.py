@@ -195,7 +195,7 @@ def run_member(args: argparse.Namespace) -> int:
     args.peers = peers_of(args.peers or "")
     with Member(**settings_of(args, Member), **trust(args)) as member, contextlib.ExitStack() as stack:
         if args.metrics is not None:
-            from coterie import metrics  # noqa: PLC0415 - slow to import, and few runs need it
+            from coterie import metrics  # slow to import, and few runs need it
 
             stack.enter_context(metrics.serve(args.metrics, member))
         # The handlers only record the signal, so that the `with` statement closes the member cleanly. Setting an

@@ -201,7 +201,7 @@ def run_proxy(args: argparse.Namespace) -> None:
         args = _configured(args)
         running = _Running(args, stack)
         if args.metrics is not None:
-            from coterie import metrics  # noqa: PLC0415 - slow to import, and few runs need it
+            from coterie import metrics  # slow to import, and few runs need it
 
             stack.enter_context(metrics.serve(args.metrics, running.proxy))
         _serve_until_signal(running)

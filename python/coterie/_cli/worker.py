@@ -7,7 +7,6 @@ import contextlib
 import os
 import sys
 from collections.abc import Callable, Iterator
-from importlib import import_module
 from pathlib import Path
 
 from coterie._base.system import signals
@@ -15,10 +14,10 @@ from coterie._cli._shared import DEFAULT_URL, TRUST_OPTIONS, Parser, log_to_stde
 from coterie._cli.keys import client_options
 from coterie._cluster.connect.directories import LocalDirectory
 from coterie._cluster.connect.following import connect_following, shared_client
-from coterie._cluster.connect.jobs import JobStore, worker_client
 from coterie.exceptions import ConfigError
 from coterie.tasks import _logs, _modules, _worker
 from coterie.tasks._plans import plan_for
+from coterie.tasks._store import JobStore, worker_client
 from coterie.tasks._worker import Options
 
 _HELP = """
@@ -132,7 +131,9 @@ def _load(target: str, queues: list[str]) -> _Loaders:
         raise ConfigError(f"there is no module {path!r}: start in its directory, or set PYTHONPATH") from None
     candidates = {store: key for key, store in _modules.stores_in(module).items() if name in ("", key)}
     if not candidates and (hasattr(module, "TASKS") or path == os.environ.get("DJANGO_SETTINGS_MODULE")):
-        return import_module("coterie.tasks._django").loaders_for(path, name or "default", queues)  # type: ignore[no-any-return]
+        from coterie.tasks._django import loaders_for
+
+        return loaders_for(path, name or "default", queues)
     if queues:
         raise ConfigError("--queue is for Django's settings; a Tasks object has only one queue")
     if not candidates:

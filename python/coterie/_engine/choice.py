@@ -7,7 +7,6 @@ import os
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
-from importlib import import_module
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from coterie._base.contexts import contextmanager
@@ -58,7 +57,9 @@ def warn_of_unused_client(is_used: Callable[[], bool] = lambda: False) -> None:
     client = default_client()
     if client is None or client in _mentioned_clients or chosen.get() is not None or is_dask_worker():
         return
-    if import_module("dask.config").get("scheduler", None) in LOCAL or is_used():
+    import dask.config
+
+    if dask.config.get("scheduler", None) in LOCAL or is_used():
         return
     _mentioned_clients.add(client)
     warn_caller(
@@ -78,8 +79,9 @@ at_fork(after_in_child=_forget_client)
 
 def opened(engine: object, processes: int | None = None) -> Engine:
     """Call `engines.open_engine`, importing its module only on first use because it loads slowly."""
-    result: Engine = import_module("coterie._engine.engines").open_engine(engine, processes)
-    return result
+    from coterie._engine.engines import open_engine
+
+    return open_engine(engine, processes)
 
 
 @contextmanager

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Container, Hashable, Iterable, Mapping
-from importlib import import_module
 from typing import Any
 
 from coterie._base.borrowed import dask as borrowed_dask
@@ -12,7 +11,9 @@ from coterie._base.borrowed import dask as borrowed_dask
 
 def keys_of(collection: Any) -> list[Hashable]:
     """Return the keys of the tasks that give the chunks or partitions of a Dask collection, in C order."""
-    return list(import_module("dask.core").flatten(collection.__dask_keys__()))
+    import dask.core
+
+    return list(dask.core.flatten(collection.__dask_keys__()))
 
 
 def tasks_of(collections: Iterable[Any]) -> dict[Hashable, Any]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import warnings
 import weakref
-from importlib import import_module
 from typing import Any
 
 from coterie._base.address import Address, wrong_address
@@ -44,13 +43,21 @@ def open_engine(engine: Any, processes: int | None = None) -> Engine:
     if not is_client(engine) and not is_instance(engine, "distributed.deploy.cluster.Cluster"):
         kind, engine = _checked(engine)
     try:
-        import_module("distributed" if kind == "dask" else "ray")
+        if kind == "dask":
+            import distributed  # noqa: F401 - so that its absence is explained
+        else:
+            import ray  # noqa: F401 - the same
     except ImportError:
         package = "distributed" if kind == "dask" else "'ray[client]'"
         raise ConfigError(f"engine={engine!r} needs {kind.title()}: pip install {package}") from None
     with clusters.lock:
-        cluster: Engine = import_module(f"coterie._engine.{kind}").connect(engine, processes)
-    return cluster
+        if kind == "dask":
+            from coterie._engine import dask as dask_engine
+
+            return dask_engine.connect(engine, processes)
+        from coterie._engine import ray as ray_engine
+
+        return ray_engine.connect(engine, processes)
 
 
 def _checked(engine: object) -> tuple[str, str]:

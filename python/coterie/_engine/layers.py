@@ -12,7 +12,6 @@ import sys
 import warnings
 from abc import abstractmethod
 from collections.abc import Hashable, Iterator, Mapping
-from importlib import import_module
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
@@ -70,7 +69,9 @@ class Layer(Mapping[Hashable, object]):
             own = (key for key, task in self._tasks.items() if not is_future(task))
             return dict.fromkeys(own, (functools.partial(refuse, str(error)),))
         if not isinstance(tasks, str):
-            return dict(import_module("coterie._engine.dask").standalone(tasks))
+            from coterie._engine.dask import standalone
+
+            return dict(standalone(tasks))
         if tasks:
             message = f"{tasks}. To use all workers, pass the client as engine= instead"
             warnings.warn(message, RuntimeWarning, stacklevel=1)
@@ -79,7 +80,9 @@ class Layer(Mapping[Hashable, object]):
 
 def threaded_scheduler(_: object) -> object:
     """Return Dask's threaded scheduler. Collections that are computed together must share one scheduler."""
-    return import_module("dask.threaded").get
+    import dask.threaded
+
+    return dask.threaded.get
 
 
 def optimizer(_: object) -> object:
@@ -88,9 +91,12 @@ def optimizer(_: object) -> object:
     The same optimizer must be used, because `dask.compute` returns results in the wrong order if the optimizers differ.
     """
     try:
-        return import_module("dask.array").Array.__dask_optimize__
+        import dask.array
     except ImportError:  # bags work without NumPy
-        return import_module("dask.delayed").optimize
+        from dask.delayed import optimize
+
+        return optimize
+    return dask.array.Array.__dask_optimize__
 
 
 def started(value: object) -> Any:
@@ -109,7 +115,9 @@ def needs_futures(collection: Any) -> bool:
     graph = borrowed_dask.as_tasks(dict(collection.dask))
     if any(is_instance(task, borrowed_distributed.SHUFFLE_BARRIER) for task in graph.values()):
         return True
-    own = import_module("dask.core").flatten(collection.__dask_keys__())
+    import dask.core
+
+    own = dask.core.flatten(collection.__dask_keys__())
     return not {*own, *(key for task in graph.values() for key in task.dependencies)} <= graph.keys()
 
 

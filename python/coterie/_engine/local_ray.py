@@ -22,7 +22,6 @@ import contextlib
 import json
 import os
 from collections.abc import Iterator
-from importlib import import_module
 from unittest import mock
 
 from coterie.exceptions import ConfigError
@@ -40,7 +39,9 @@ _RESOURCES = {"TPU": 0}
 def start(cpus: int) -> None:
     """Start a cluster, and connect this process to it. `ray.shutdown` ends it."""
     with _loopback_only():
-        import_module("ray").init("local", num_cpus=cpus, resources=dict(_RESOURCES), include_dashboard=False)
+        import ray
+
+        ray.init("local", num_cpus=cpus, resources=dict(_RESOURCES), include_dashboard=False)
 
 
 def serve(cpus: int, port: int, client_port: int) -> None:
@@ -48,7 +49,9 @@ def serve(cpus: int, port: int, client_port: int) -> None:
     options = ["--head", "--block", "--include-dashboard=false", f"--resources={json.dumps(_RESOURCES)}"]
     options += [f"--num-cpus={cpus}", f"--port={port}", f"--ray-client-server-port={client_port}"]
     with _loopback_only():
-        import_module("ray.scripts.scripts").start(options)
+        import ray.scripts.scripts
+
+        ray.scripts.scripts.start(options)
 
 
 def _do_nothing(*_: object, **__: object) -> None:
@@ -75,8 +78,10 @@ def _loopback_only() -> Iterator[None]:
             changes.enter_context(mock.patch("ray._private.ray_constants.ENABLE_RAY_CLUSTER", new=False))
             changes.enter_context(mock.patch("ray._private.node.Node.start_api_server", new=_do_nothing))
         except (AttributeError, ImportError) as error:
+            import ray
+
             raise ConfigError(
-                f"Coterie cannot start Ray {import_module('ray').__version__} so that it talks to this machine only. "
+                f"Coterie cannot start Ray {ray.__version__} so that it talks to this machine only. "
                 "Call ray.init() before you open the pool, or give the address of a cluster: engine='ray://host:port'"
             ) from error
         yield

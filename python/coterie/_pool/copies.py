@@ -200,7 +200,7 @@ class SharedCopies:
 
 def _is_same(view: memoryview, copy: memoryview) -> bool:
     """Return whether a copy has the same bytes as the buffer."""
-    import ctypes  # noqa: PLC0415 - NumPy has loaded it already
+    import ctypes  # NumPy has loaded it already
 
     compare = libraries.c_library().memcmp  # Unlike a comparison in Python, `memcmp` lets other threads run.
     compare.argtypes = [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t]

@@ -246,7 +246,7 @@ def _dumps(thing: object, reduce: _Reduce, reducers: Reducers) -> bytes:
 
 
 def _dumps_by_value(thing: object, reduce: _Reduce, reducers: Reducers) -> bytes:
-    from coterie._serialization import by_value  # noqa: PLC0415 - cloudpickle loads slowly
+    from coterie._serialization import by_value  # cloudpickle loads slowly
 
     def override(part: object) -> object:
         return reduce(part) if isinstance(part, BaseException) else None

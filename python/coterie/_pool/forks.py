@@ -51,7 +51,7 @@ def obstacle() -> str | None:
 @functools.cache
 def warn(reason: str) -> None:
     """Log, once for each reason, that workers start from a new interpreter, and the consequences."""
-    import logging  # noqa: PLC0415 - the import takes longer than starting a worker
+    import logging  # the import takes longer than starting a worker
 
     logging.getLogger("coterie.pool").warning(
         "Workers start from a new interpreter, because this process has %s. They do not see what the program has "
@@ -68,7 +68,7 @@ def open_connections(ignored: Container[int]) -> list[str]:
     sockets = [each for each in threads.open_sockets() if each > 2 and each not in ignored]
     if not sockets:
         return []
-    from coterie._base.system import connections  # noqa: PLC0415 - most programs have no socket
+    from coterie._base.system import connections  # most programs have no socket
 
     return connections.peers(sockets, {*fork_safe.descriptors(), kernels.marimo_descriptor()})
 

@@ -76,7 +76,7 @@ def dump_reusable(thing: object, main: WorkerNamespace) -> bytes:
 def _cloudpickler(
     file: io.BytesIO, main: WorkerNamespace, take: Take | None, reducers: Reducers
 ) -> pickle.Pickler:
-    from coterie._serialization import by_value  # noqa: PLC0415 - cloudpickle loads slowly
+    from coterie._serialization import by_value  # cloudpickle loads slowly
 
     return by_value.Pickler(file, main, take, _extra_reducers(reducers))
 
@@ -260,7 +260,7 @@ class Dumper:
 
     def _name_variables(self, error: Exception, function: FunctionType) -> None:
         """Add a note to an error for each variable of a function that cannot be pickled."""
-        import inspect  # noqa: PLC0415 - it loads slowly
+        import inspect  # it loads slowly
 
         reducers = self._reducers(self._reduce_array) | refusing_reducers()
         used = inspect.getclosurevars(function)

@@ -138,7 +138,7 @@ class Host:
 
     @staticmethod
     def warn_of_repeats(class_name: str) -> None:
-        import logging  # noqa: PLC0415 - it loads slowly
+        import logging  # it loads slowly
 
         logging.getLogger("coterie.pool").warning(
             "Many results of a map refer to the same large %s, and each result gets its own copy, which costs time and "

@@ -317,7 +317,7 @@ class Feed:
 
 
 def _make_outcomes(fetched: Iterable[tuple[int, bool, Any]]) -> list[Any]:
-    from coterie._pool.outcome import Outcome  # noqa: PLC0415 - dataclasses load slowly
+    from coterie._pool.outcome import Outcome  # dataclasses load slowly
 
     return [
         Outcome(index, error=value) if failed else Outcome(index, value) for index, failed, value in fetched
@@ -382,7 +382,7 @@ class IMapIterator(multiprocessing.pool.IMapIterator, Generic[R]):  # type: igno
                     feed.cancel()
                 raise
             if feed.is_cancelled:
-                from concurrent.futures import CancelledError  # noqa: PLC0415 - seldom needed
+                from concurrent.futures import CancelledError  # seldom needed
 
                 raise CancelledError
             if feed.runtime is None and not self._ready:

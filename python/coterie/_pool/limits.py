@@ -66,14 +66,14 @@ def limit_others(threads: int) -> None:
     # An OpenBLAS that was built with OpenMP takes its number of threads from OpenMP.
     openmp = {path for path in paths if path.rsplit("/", 1)[1].startswith(OPENMP)}
     for path in openmp:
-        import ctypes  # noqa: PLC0415 - numeric packages have loaded it already
+        import ctypes  # numeric packages have loaded it already
 
         # The limit applies to the parallel loops that this thread starts from now on.
         with contextlib.suppress(OSError, AttributeError):
             ctypes.CDLL(path).omp_set_num_threads(ctypes.c_int(threads))
     if paths != openmp:
         with contextlib.suppress(ImportError):
-            import threadpoolctl  # type: ignore[import-not-found,import-untyped,unused-ignore]  # noqa: PLC0415 - optional, and seldom needed
+            import threadpoolctl  # type: ignore[import-not-found,import-untyped,unused-ignore]  # optional, and seldom needed
 
             threadpoolctl.threadpool_limits(threads)
 
@@ -95,7 +95,7 @@ def _search(_module_count: int) -> tuple[str, ...]:
 
 def _limit_openblas(path: str, threads: int) -> None:
     """Limit OpenBLAS directly, because importing threadpoolctl takes ten times as long as starting a worker."""
-    import ctypes  # noqa: PLC0415 - numeric packages have loaded it already
+    import ctypes  # numeric packages have loaded it already
 
     try:
         library = ctypes.CDLL(path)

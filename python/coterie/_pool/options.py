@@ -140,7 +140,7 @@ def parse_memory_limit(limit: int | str | None) -> int | None:
     """Return a memory limit in bytes."""
     if not isinstance(limit, str):
         return limit
-    from coterie._base.sizes import parse_bytes  # noqa: PLC0415 - seldom needed
+    from coterie._base.sizes import parse_bytes  # seldom needed
 
     try:
         return parse_bytes(limit)

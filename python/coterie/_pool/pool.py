@@ -282,7 +282,7 @@ class Pool(multiprocessing.pool.Pool):
         Use this with code that expects an executor, such as ``dask.compute(x, pool=pool)``. The future cannot
         be canceled. For futures that can, use `Executor`.
         """
-        from concurrent.futures import Future  # noqa: PLC0415 - seldom needed, and it loads slowly
+        from concurrent.futures import Future  # seldom needed, and it loads slowly
 
         future: Future[R] = Future()
         # The call cannot be withdrawn, so the future must refuse to be cancelled.
@@ -392,7 +392,7 @@ class Pool(multiprocessing.pool.Pool):
             `busy`; seconds spent in `user_code`, `pickling` and `transport`; bytes sent each way. Printing it
             gives a summary, in a notebook a table.
         """
-        from coterie._pool import stats as statistics  # noqa: PLC0415 - see TYPE_CHECKING
+        from coterie._pool import stats as statistics  # see TYPE_CHECKING
 
         return statistics.read(self._runtime.core.statistics(), self._runtime.name or type(self).__name__)
 
@@ -484,7 +484,7 @@ class Pool(multiprocessing.pool.Pool):
     def _imap(
         self, func: Callable[[T], object], iterable: Iterable[T], chunksize: int, **settings: Any
     ) -> IMapIterator[Any]:
-        from coterie._pool.lazy import Feed, IMapIterator  # noqa: PLC0415 - see TYPE_CHECKING
+        from coterie._pool.lazy import Feed, IMapIterator  # see TYPE_CHECKING
 
         return IMapIterator(Feed(self._runtime_for_call(), func, iterable, chunksize, **settings).start())
 

@@ -42,7 +42,7 @@ def bar(setting: bool | Watcher, total: int | None, name: str | None) -> Bar | N
         with warnings.catch_warnings():
             # Silence tqdm's warning that a notebook without widgets gets a text-only bar.
             warnings.simplefilter("ignore")
-            from tqdm.auto import tqdm  # type: ignore[import-untyped,unused-ignore]  # noqa: PLC0415 - optional
+            from tqdm.auto import tqdm  # type: ignore[import-untyped,unused-ignore]  # optional
 
             class Quiet(tqdm):  # type: ignore[misc,unused-ignore]
                 """A bar without tqdm's monitor thread: a process with threads cannot be forked safely."""

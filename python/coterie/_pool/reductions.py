@@ -160,7 +160,7 @@ class Rules:
 
 
 def _is_received(kind: type) -> bool:
-    from coterie._serialization import by_value  # noqa: PLC0415 - cloudpickle loads slowly
+    from coterie._serialization import by_value  # cloudpickle loads slowly
 
     return by_value.is_received(kind)
 

@@ -152,7 +152,7 @@ class Relay:
         try:
             match pickle.loads(b"".join(self._parts.pop((process, number)))):
                 case "log", logger, fields:
-                    import logging  # noqa: PLC0415 - it loads slowly
+                    import logging  # it loads slowly
 
                     logging.getLogger(logger).handle(logging.makeLogRecord(fields))
                 case "print", name, text if (stream := getattr(sys, name)) is not None:
@@ -274,7 +274,7 @@ def _replace_stream(name: str, stream: _ForwardedStream) -> None:
 
 def _logging_settings() -> tuple[dict[str, int], bool]:
     """Return the levels of this process's loggers, and whether the root logger has handlers."""
-    import logging  # noqa: PLC0415 - it loads slowly
+    import logging  # it loads slowly
 
     loggers = [logging.root, *logging.root.manager.loggerDict.values()]
     levels = {each.name: each.level for each in loggers if isinstance(each, logging.Logger) and each.level}
@@ -282,7 +282,7 @@ def _logging_settings() -> tuple[dict[str, int], bool]:
 
 
 def _forward_records(out_socket: datagrams.Endpoint, levels: dict[str, int], has_root_handlers: bool) -> None:
-    import logging  # noqa: PLC0415 - it loads slowly
+    import logging  # it loads slowly
 
     class Forwarder(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:

@@ -8,7 +8,6 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
-from importlib import import_module
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, cast
 
 from coterie._base.borrowed import stdlib
@@ -212,11 +211,11 @@ class Runtime:
 
 def _new_backend(host: Host, options: PoolOptions, previous: Backend | None) -> Backend:
     if options.engine is not None:
-        # The engines are a plugin of the pool: they use its pickling and its `Backend`.
-        backend: Backend = import_module("coterie._engine.pool_backend").ClusterBackend(host, options)
-        return backend
+        from coterie._engine.pool_backend import ClusterBackend
+
+        return ClusterBackend(host, options)
     if options.backend == "thread":
-        from coterie._pool.backends.threads import ThreadBackend  # noqa: PLC0415 - processes start sooner without it
+        from coterie._pool.backends.threads import ThreadBackend  # processes start sooner without it
 
         return ThreadBackend(host, options)
     return ProcessBackend(host, options, previous)

@@ -14,7 +14,7 @@ def call_seeded(function: Function, style: CallStyle, call: str, numbered: tuple
     digest = hashlib.blake2b(f"{call}/{index}".encode(), digest_size=32).digest()
     random.seed(digest)
     try:
-        import numpy.random  # noqa: PLC0415 - it must be seeded before a task imports it
+        import numpy.random  # it must be seeded before a task imports it
     except ImportError:
         pass
     else:

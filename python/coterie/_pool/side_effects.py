@@ -137,7 +137,7 @@ class SentDescriptors:
 
     def add(self, descriptors: list[_Descriptor]) -> None:
         """Remember the descriptors of a message."""
-        from coterie._base.system.usage import own_usage  # noqa: PLC0415 - pathlib loads slowly
+        from coterie._base.system.usage import own_usage  # pathlib loads slowly
 
         if not self._is_used:
             self._is_used = True

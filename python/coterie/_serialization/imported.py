@@ -52,7 +52,7 @@ class ImportedNamespace(WorkerNamespace):
 
 def is_unconditional(name: str, origin: Origin) -> bool:
     """Return whether the script defines a name outside any block, so that there is no need to wait for a worker."""
-    from coterie._serialization import script  # noqa: PLC0415 - only the calls that precede the first worker need it
+    from coterie._serialization import script  # only the calls that precede the first worker need it
 
     return script.is_unconditional(name, origin)
 

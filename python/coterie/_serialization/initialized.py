@@ -73,7 +73,7 @@ def call_initializer(
 
     `shares_main` says whether this process's ``__main__`` module is the program that created the pool.
     """
-    from coterie._serialization.fingerprints import summarize_state  # noqa: PLC0415 - most pools have no initializer
+    from coterie._serialization.fingerprints import summarize_state  # most pools have no initializer
 
     functions, objects = reached(initializer, arguments)
     main = vars(sys.modules["__main__"])
@@ -100,7 +100,7 @@ def call_initializer(
 
 def watch_generators(draws: Draws) -> None:
     """Let `draws` watch the generators that the initializer has left, and those that arrive with functions."""
-    from coterie._serialization.fingerprints import Contents  # noqa: PLC0415 - only notebooks need it
+    from coterie._serialization.fingerprints import Contents  # only notebooks need it
 
     _of_process.draws = draws
     values = [
@@ -113,7 +113,7 @@ def sent_generator(generator: object) -> Call:
     """Return what to pickle for a random generator, so that it continues where the worker's last call left it."""
     stream = None
     if kernels.cell() is not None and not record().is_worker:
-        from coterie._serialization.generators import stream_of  # noqa: PLC0415 - only notebooks need it
+        from coterie._serialization.generators import stream_of  # only notebooks need it
 
         stream = stream_of(generator)
     return Call(_received_generator, id(generator), pickle.dumps(generator), stream)

@@ -137,7 +137,7 @@ def names_in(code: CodeType, operation: str) -> frozenset[str]:
 
 def _read_arguments(code: CodeType, operation: str) -> list[str]:
     """Return the arguments of an operation. Most need no disassembly, which takes tens of milliseconds for a class."""
-    import dis  # noqa: PLC0415 - only initializers and functions that are sent by value need it
+    import dis  # only initializers and functions that are sent by value need it
 
     opcodes = code.co_code[::2]
     wanted = dis.opmap.get(operation)
@@ -156,7 +156,7 @@ def evaluated_names(code: CodeType) -> Iterator[str]:
         if isinstance(constant, CodeType):
             yield from evaluated_names(constant)
         elif isinstance(constant, str) and not _EVALUATING.isdisjoint(code.co_names):
-            import re  # noqa: PLC0415 - seldom needed
+            import re  # seldom needed
 
             yield from re.findall(r"[^\W\d]\w*" if "evaluate" in code.co_names else r"(?<=@)\w+", constant)
 

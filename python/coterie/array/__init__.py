@@ -33,7 +33,6 @@ if not hasattr(_, "__array_namespace_info__"):
         name="numpy",
     )
 
-import typing as _typing
 
 from numpy import (
     __array_namespace_info__ as __array_namespace_info__,
@@ -72,6 +71,7 @@ from coterie.array import (
     standard as standard,
     utils as utils,
 )
+from coterie.array._array import Array
 from coterie.array._core import running as _running
 from coterie.array._core.dispatch import register_by_name as _register_by_name
 from coterie.array._core.replay import record_functions as _record_functions
@@ -121,12 +121,6 @@ from coterie.array._routines.shapes import *
 from coterie.array._routines.ufuncs import *
 from coterie.array.core import unify_chunks
 from coterie.array.utils import assert_eq
-
-# Type checkers see the declaration that the routines return. `_array` implements it.
-if _typing.TYPE_CHECKING:
-    from coterie.array._core.interface import Array
-else:
-    from coterie.array._array import Array
 
 __all__ = [
     "Array", "assert_eq", "bool", "complex64", "complex128", "e", "euler_gamma", "float32", "float64", "inf", "int8",

@@ -1,7 +1,4 @@
-"""The methods of the chunked array class. They call all four subpackages, which know only `_core.interface`.
-
-After you change a signature or a docstring, run `scripts/array_interface.py --write`.
-"""
+"""The chunked array class. Its methods call all four subpackages."""
 
 from __future__ import annotations
 
@@ -10,7 +7,6 @@ import math
 import operator
 import pickle
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from importlib import import_module
 from types import MethodType, ModuleType
 from typing import Any, ClassVar, SupportsIndex, TypeVar, cast
 
@@ -23,8 +19,9 @@ from coterie.array._core import base, chunking, earlier, explaining, foreign, in
 from coterie.array._core.earlier import also_accepts
 from coterie.array._core.masks import has_mask, is_masked
 from coterie.array._core.resolver import boxed
+from coterie.array._core.state import BaseArray
 from coterie.array._core.types import ArrayLike, ChunksLike, DTypeLike, Function, NDArray, Shape
-from coterie.array._interop import dask, dask_tasks, picture, protocols, xarray_hooks
+from coterie.array._interop import dask, dask_disguise, dask_tasks, picture, protocols, xarray_hooks
 from coterie.array._interop.dask import from_dask
 from coterie.array._io import files, storing
 from coterie.array._routines import (
@@ -43,13 +40,13 @@ from coterie.array._routines import (
 from coterie.array._routines.arguments import axes_of
 
 _T = TypeVar("_T")
-_Operator = Callable[[interface.Array, Any], interface.Array]
+_Operator = Callable[["Array", Any], "Array"]
 
 
 def _operator(name: str, ufunc: np.ufunc, is_reflected: bool = False) -> _Operator:
     """Return the method for a binary operator that applies a ufunc. If reflected, the array is the right operand."""
 
-    def method(self: interface.Array, other: interface.Operand) -> interface.Array:
+    def method(self: Array, other: interface.Operand) -> Array:
         # NotImplemented makes Python try the other operand's method, so xarray and pandas objects keep their labels.
         if not elementwise.is_operand(other):
             return NotImplemented
@@ -70,7 +67,7 @@ def _without_matrices(operator: _Operator, is_reflected: bool) -> _Operator:
     """Make ``*`` refuse an `np.matrix` if NumPy would compute a matrix product that has other elements."""
 
     @functools.wraps(operator)
-    def checked(self: interface.Array, other: Any) -> Any:
+    def checked(self: Array, other: Any) -> Any:
         operands = (other, self) if is_reflected else (self, other)
         if isinstance(other, np.matrix) and _has_matrix_product(*operands):
             raise TypeError("* is ambiguous for a numpy.matrix; use @ for the matrix product, or np.multiply")
@@ -99,7 +96,7 @@ class _InstallsHooks:
         return MethodType(self._method, array)
 
 
-class Array(interface.Array):
+class Array(BaseArray):
     """A lazy array, divided into chunks.
 
     Operations return a new array at once and compute nothing. :meth:`compute` evaluates the whole expression on all
@@ -124,7 +121,7 @@ class Array(interface.Array):
     """
 
     # Arrays are unhashable, as in NumPy, because `==` compares element by element.
-    __hash__ = None
+    __hash__: ClassVar[None] = None  # type: ignore[assignment]
     _baseclass = np.ndarray  # The class that numpy.ma expects for the data under a mask.
 
     @also_accepts(earlier.constructor)
@@ -141,7 +138,9 @@ class Array(interface.Array):
             node, unresolved = dask
             built = base.new_array(node, chunks, dtype, unresolved)
         else:
-            built = from_dask(import_module("dask.array").Array(dask, name, chunks, dtype, meta, shape))
+            from dask.array import Array as DaskArray
+
+            built = from_dask(DaskArray(dask, name, chunks, dtype, meta, shape))
         self.chunks = built.chunks
         self.dtype = built.dtype
         self._state = base.State(None, None)
@@ -261,7 +260,7 @@ class Array(interface.Array):
         """Compute the array and return it as a NumPy array or scalar; see :func:`coterie.array.compute`."""
         return running.compute(self, **settings)[0]
 
-    def persist(self, **settings: Any) -> interface.Array:
+    def persist(self, **settings: Any) -> Array:
         """Compute the array now and keep it in memory; return it as an array with the same chunks."""
         return running.persist(self, **settings)[0]
 
@@ -276,7 +275,7 @@ class Array(interface.Array):
         """
         return explaining.explain(self)
 
-    def compute_chunk_sizes(self) -> interface.Array:
+    def compute_chunk_sizes(self) -> Array:
         """Determine the lengths that are not known yet, as after a boolean mask, and store them here."""
         running.count(self)
         return self
@@ -293,7 +292,7 @@ class Array(interface.Array):
         return elements if dtype is None else elements.astype(dtype, copy=False)
 
     @property
-    def mask(self) -> interface.Array:
+    def mask(self) -> Array:
         """Whether each element is masked. Only masked arrays have this attribute; see :mod:`coterie.array.ma`."""
         # Raising AttributeError lets `hasattr()` distinguish masked arrays from others, as it does for NumPy arrays.
         if not is_masked(self):
@@ -377,7 +376,7 @@ class Array(interface.Array):
         """Where the elements are computed: always ``"cpu"``."""
         return "cpu"
 
-    def to_backend(self, backend: str | None = None) -> interface.Array:
+    def to_backend(self, backend: str | None = None) -> Array:
         """Return the array itself: its chunks are arrays of NumPy, the only backend here."""
         if backend not in (None, "numpy"):
             raise ValueError(
@@ -385,7 +384,7 @@ class Array(interface.Array):
             )
         return self
 
-    def to_device(self, device: str, /, *, stream: object = None) -> interface.Array:
+    def to_device(self, device: str, /, *, stream: object = None) -> Array:
         """Return the array itself, as there is only one device."""
         if device != "cpu" or stream is not None:
             raise ValueError(f"the device {device!r} is not supported; only 'cpu' is")
@@ -407,7 +406,7 @@ class Array(interface.Array):
 
     # ── Elements ─────────────────────────────────────────────────────────────────────────────────────────────────────
 
-    def __getitem__(self, key: object) -> interface.Array:
+    def __getitem__(self, key: object) -> Array:
         key = mask_rules.plain(foreign.admit_all(key))
         return mask_rules.get(self, key) if is_masked(self) else indexing.get(self, key)
 
@@ -416,7 +415,7 @@ class Array(interface.Array):
         put = mask_rules.put if is_masked(self) or has_mask(value) else indexing.put
         base.assign(self, put(self, mask_rules.plain(foreign.admit_all(key)), value))
 
-    def __iter__(self) -> Iterator[interface.Array]:
+    def __iter__(self) -> Iterator[Array]:
         for index in range(len(self)):
             yield self[index]
 
@@ -448,20 +447,20 @@ class Array(interface.Array):
     _power, __rpow__ = _operators("pow", np.power)
 
     # Without a declared type, pyright would use the signatures of `object`, whose comparisons return a bool.
-    __eq__: ClassVar[_Operator] = _operator("__eq__", np.equal)
-    __ne__: ClassVar[_Operator] = _operator("__ne__", np.not_equal)
+    __eq__: ClassVar[_Operator] = _operator("__eq__", np.equal)  # type: ignore[assignment]
+    __ne__: ClassVar[_Operator] = _operator("__ne__", np.not_equal)  # type: ignore[assignment]
     __lt__ = _operator("__lt__", np.less)
     __le__ = _operator("__le__", np.less_equal)
     __gt__ = _operator("__gt__", np.greater)
     __ge__ = _operator("__ge__", np.greater_equal)
 
-    def __divmod__(self, other: interface.Operand) -> tuple[interface.Array, interface.Array]:
+    def __divmod__(self, other: interface.Operand) -> tuple[Array, Array]:
         return self // other, self % other
 
-    def __rdivmod__(self, other: interface.Operand) -> tuple[interface.Array, interface.Array]:
+    def __rdivmod__(self, other: interface.Operand) -> tuple[Array, Array]:
         return other // self, other % self  # type: ignore[return-value]  # NumPy defers to this class
 
-    def __pow__(self, other: interface.Operand) -> interface.Array:
+    def __pow__(self, other: interface.Operand) -> Array:
         # Use cheaper operations for common exponents, because a general power takes about twenty times as long as a
         # product. NumPy also special-cases -1, 0.5, 1 and 2.
         if type(other) in (int, float) and self.dtype.kind in "biufc":
@@ -480,30 +479,30 @@ class Array(interface.Array):
                 return square * self if other == 3 else square * square
         return self._power(other)
 
-    def __matmul__(self, other: interface.Operand) -> interface.Array:
+    def __matmul__(self, other: interface.Operand) -> Array:
         return (
             products.matmul(self, cast("ArrayLike", other))
             if elementwise.is_operand(other)
             else NotImplemented
         )
 
-    def __rmatmul__(self, other: interface.Operand) -> interface.Array:
+    def __rmatmul__(self, other: interface.Operand) -> Array:
         return (
             products.matmul(cast("ArrayLike", other), self)
             if elementwise.is_operand(other)
             else NotImplemented
         )
 
-    def __neg__(self) -> interface.Array:
+    def __neg__(self) -> Array:
         return elementwise.apply(np.negative, self)
 
-    def __pos__(self) -> interface.Array:
+    def __pos__(self) -> Array:
         return elementwise.apply(np.positive, self)
 
-    def __abs__(self) -> interface.Array:
+    def __abs__(self) -> Array:
         return elementwise.apply(np.absolute, self)
 
-    def __invert__(self) -> interface.Array:
+    def __invert__(self) -> Array:
         return elementwise.apply(np.invert, self)
 
     # ── Types ────────────────────────────────────────────────────────────────────────────────────────────────────────
@@ -516,7 +515,7 @@ class Array(interface.Array):
         casting: Any = "unsafe",
         subok: bool = True,  # noqa: ARG002 - NumPy's parameter
         copy: bool = True,
-    ) -> interface.Array:
+    ) -> Array:
         """Convert the elements to another type.
 
         A conversion of strings to ``"M8"`` reads them at once to find their unit, whereas one to ``"M8[s]"`` is lazy.
@@ -524,7 +523,7 @@ class Array(interface.Array):
         converted = elementwise.astype(self, dtype, casting)
         return converted.copy() if copy and converted is self else converted
 
-    def copy(self) -> interface.Array:
+    def copy(self) -> Array:
         """Return a copy: assignments to one of the two arrays do not change the other."""
         copied = base.with_chunks(self, self.chunks)
         base.state_of(copied).token = self._state.token
@@ -532,11 +531,11 @@ class Array(interface.Array):
 
     __copy__ = copy
 
-    def __deepcopy__(self, _: object) -> interface.Array:
+    def __deepcopy__(self, _: object) -> Array:
         return self.copy()
 
     def __reduce__(self) -> str | tuple[object, ...]:
-        from coterie.array._io import pickling  # noqa: PLC0415 - it loads the pool
+        from coterie.array._io import pickling  # it loads the pool
 
         if (stand_in := dask.stand_in(self)) is not None:
             return stand_in.__reduce__()
@@ -545,7 +544,7 @@ class Array(interface.Array):
         running.warn_of_pull([self], "a pickle of an array has its elements")
         return _rebuilt, (self.compute(), self.chunks if self._state.node is not None else -1)
 
-    def view(self, dtype: DTypeLike | None = None, order: str = "C") -> interface.Array:
+    def view(self, dtype: DTypeLike | None = None, order: str = "C") -> Array:
         """Reinterpret the bytes of the elements as another type.
 
         If the new type has a different item size, the length of the last axis changes. With the order "F", the length
@@ -559,21 +558,21 @@ class Array(interface.Array):
         return elementwise.view(self, self.dtype if dtype is None else dtype)
 
     @property
-    def real(self) -> interface.Array:
+    def real(self) -> Array:
         """The real parts."""
         return elementwise.real(self)
 
     @property
-    def imag(self) -> interface.Array:
+    def imag(self) -> Array:
         """The imaginary parts."""
         return elementwise.imag(self)
 
-    def conj(self) -> interface.Array:
+    def conj(self) -> Array:
         """Return the complex conjugates."""
         # Unlike the function np.conj(), NumPy's method leaves booleans as they are.
         return self.copy() if self.dtype.kind in "biuf" else elementwise.conj(self)
 
-    def clip(self, min: ArrayLike | None = None, max: ArrayLike | None = None) -> interface.Array:  # noqa: A002 - NumPy's own names
+    def clip(self, min: ArrayLike | None = None, max: ArrayLike | None = None) -> Array:  # noqa: A002 - NumPy's own names
         """Limit the elements to a range."""
         return elementwise.clip(self, min, max)
 
@@ -607,21 +606,21 @@ class Array(interface.Array):
     # ── Shapes ───────────────────────────────────────────────────────────────────────────────────────────────────────
 
     @property
-    def T(self) -> interface.Array:  # noqa: N802 - NumPy's name
+    def T(self) -> Array:  # noqa: N802 - NumPy's name
         """The array with its axes in reverse order."""
         return shapes.transpose(self)
 
     @property
-    def A(self) -> interface.Array:  # noqa: N802 - NumPy's name
+    def A(self) -> Array:  # noqa: N802 - NumPy's name
         """The array itself, for programs that also take a :class:`numpy.matrix`."""
         return self
 
     @property
-    def mT(self) -> interface.Array:  # noqa: N802 - NumPy's name
+    def mT(self) -> Array:  # noqa: N802 - NumPy's name
         """The array with its last two axes exchanged."""
         return shapes.swapaxes(self, -1, -2)
 
-    def transpose(self, *axes: Any) -> interface.Array:
+    def transpose(self, *axes: Any) -> Array:
         """Permute the axes; without arguments, reverse them."""
         # An axis argument has `__index__`, but so does a NumPy array of any shape, so check `np.ndim` too.
         is_packed = len(axes) == 1 and (np.ndim(axes[0]) or not isinstance(axes[0], SupportsIndex))
@@ -630,17 +629,17 @@ class Array(interface.Array):
 
     def reshape(
         self, *shape: Any, merge_chunks: bool = True, limit: int | str | None = None, order: str = "C"
-    ) -> interface.Array:
+    ) -> Array:
         """Return the same elements in another shape."""
         return shapes.reshape(self, shape[0] if len(shape) == 1 else shape, merge_chunks, limit, order=order)
 
-    def ravel(self, order: str = "C") -> interface.Array:
+    def ravel(self, order: str = "C") -> Array:
         """Flatten the array to one axis."""
         return shapes.ravel(self, order)
 
     flatten = ravel
 
-    def dot(self, other: ArrayLike) -> interface.Array:
+    def dot(self, other: ArrayLike) -> Array:
         """Multiply with another array; see :func:`numpy.dot`."""
         return products.dot(self, other)
 
@@ -654,7 +653,7 @@ class Array(interface.Array):
         block_size_limit: int | None = None,
         balance: bool = False,
         method: object = None,  # noqa: ARG002 - dask's parameter
-    ) -> interface.Array:
+    ) -> Array:
         """Divide the array into different chunks.
 
         This costs nothing: elements move only when a function asks for chunks.
@@ -686,7 +685,7 @@ class Array(interface.Array):
         return base.with_chunks(self, tuple(map(chunking.balanced, new_chunks)) if balance else new_chunks)
 
     @also_accepts(earlier.map_blocks)
-    def map_blocks(self, func: Callable[..., object], *args: object, **settings: Any) -> interface.Array:
+    def map_blocks(self, func: Callable[..., object], *args: object, **settings: Any) -> Array:
         """Call a function on each chunk; see :func:`coterie.array.map_blocks`."""
         if any(map(borrowed_dask.differs_by_block, args)):
             # `dask.array.store` passes such arguments.
@@ -701,7 +700,7 @@ class Array(interface.Array):
         boundary: Any = None,
         trim: bool = True,
         **settings: Any,
-    ) -> interface.Array:
+    ) -> Array:
         """Call a function on overlapping chunks; see :func:`coterie.array.map_overlap`."""
         return overlap.map_overlap(func, self, depth=depth, boundary=boundary, trim=trim, **settings)
 
@@ -721,7 +720,7 @@ class Array(interface.Array):
     to_dask_array = dask.to_dask_array
     to_dask_dataframe = dask.to_dask_dataframe
     name = _name = property(dask_tasks.token)
-    __class__ = property(dask.apparent_class)
+    __class__ = property(dask_disguise.apparent_class)
     __dask_graph__ = dask.tasks
     __dask_keys__ = dask.keys
     __dask_layers__ = dask.layer_names
@@ -738,12 +737,12 @@ base.register_array_class(Array)
 replay.record_methods(Array, properties=("T", "mT", "real", "imag"))
 
 
-def _unpickled(expression: bytes) -> interface.Array:
+def _unpickled(expression: bytes) -> Array:
     # Unpickling skips xarray's lookup of `__array_function__`, which is what usually installs the hooks.
     xarray_hooks.install()
     return pickle.loads(expression)  # noqa: S301 - a part of the caller's own pickle
 
 
-def _rebuilt(elements: object, chunks: ChunksLike) -> interface.Array:
-    """Unpickle an array. Pickles of all releases name this function and this module, so neither may move."""
+def _rebuilt(elements: object, chunks: ChunksLike) -> Array:
+    """Unpickle an array."""
     return creation.from_array(np.asanyarray(elements), chunks)

@@ -10,13 +10,13 @@ Examples
 from __future__ import annotations
 
 import itertools
-import typing as _typing
 from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
 
 from coterie._base.sizes import parse_bytes
+from coterie.array._array import Array as Array  # noqa: PLC0414 - dask.array.core exports the class, too
 from coterie.array._core import chunking
 from coterie.array._core.types import Chunks, DTypeLike, NDArray
 from coterie.array._interop.dask import PerformanceWarning, from_delayed
@@ -24,12 +24,6 @@ from coterie.array._io.storing import store
 from coterie.array._routines.blocks import aligned, blockwise, lengths_of, map_blocks
 from coterie.array._routines.creation import asanyarray, asarray, from_array
 from coterie.array._routines.shapes import broadcast_to, concatenate, stack
-
-# dask.array.core exports the class, too. Type checkers see its declaration.
-if _typing.TYPE_CHECKING:
-    from coterie.array._core.interface import Array as Array  # noqa: PLC0414 - the form that exports it
-else:
-    from coterie.array._array import Array  # noqa: F401 - it is exported
 
 __all__ = [
     "PerformanceWarning", "asanyarray", "asarray", "blockwise", "broadcast_to", "concatenate", "concatenate3",

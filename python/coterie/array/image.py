@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import glob
 from collections.abc import Callable
-from importlib import import_module
 
 import numpy as np
 
@@ -54,7 +53,11 @@ def imread(
     names = sorted(glob.glob(filename))  # noqa: PTH207 - patterns of dask's programs may be absolute
     if not names:
         raise ValueError(f"no files found for {filename!r}")
-    read = import_module("skimage.io").imread if imread is None else imread  # the default needs scikit-image
+    read = imread
+    if read is None:
+        import skimage.io  # only the default needs scikit-image
+
+        read = skimage.io.imread
 
     def image(name: str) -> NDArray:
         pixels = np.asarray(read(name))

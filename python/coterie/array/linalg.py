@@ -130,7 +130,7 @@ def _is_large(a: Array) -> bool:
 
 def _lapack(name: str, *matrices: NDArray, **settings: object) -> list[NDArray]:
     """Call a routine of LAPACK's that overwrites matrices, and return its results."""
-    import scipy.linalg  # type: ignore[import-untyped]  # noqa: PLC0415 - only some functions need SciPy
+    import scipy.linalg  # type: ignore[import-untyped]  # only some functions need SciPy
 
     *outputs, info = scipy.linalg.get_lapack_funcs(name, matrices)(*matrices, **settings)
     if info and name != "getrf":  # a singular matrix still has LU factors
@@ -402,7 +402,7 @@ def solve(a: ArrayLike, b: ArrayLike, sym_pos: object = None, assume_a: str = "g
     assume_a = "pos" if sym_pos else assume_a
     if assume_a == "gen":
         return _solved(np.linalg.solve, "solve", a, b, "gesv", overwrite_a=True)
-    import scipy.linalg  # noqa: PLC0415 - only some functions need SciPy
+    import scipy.linalg  # only some functions need SciPy
 
     function = functools.partial(scipy.linalg.solve, assume_a=assume_a)
     return _solved(function, "solve", a, b, "posv" if assume_a == "pos" else None, overwrite_a=True)
@@ -438,7 +438,7 @@ def solve_triangular(a: ArrayLike, b: ArrayLike, lower: bool = False) -> Array:
     >>> da.linalg.solve_triangular(da.asarray([[1.0, 1.0], [0.0, 2.0]]), da.asarray([3.0, 4.0])).compute()
     array([1., 2.])
     """
-    import scipy.linalg  # noqa: PLC0415 - only some functions need SciPy
+    import scipy.linalg  # only some functions need SciPy
 
     function = functools.partial(scipy.linalg.solve_triangular, lower=lower)
     return _solved(function, "solve_triangular", a, b, "trtrs", lower=lower)

@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from importlib import import_module
 from typing import Any, overload
 
 import numpy as np
@@ -263,7 +262,9 @@ def getmaskarray(a: ArrayLike) -> Array:
     array([False,  True, False])
     """
     if may_have_mask(a):
-        return elementwise.asarray(import_module("dask.array.ma").getmaskarray(a))
+        import dask.array.ma
+
+        return elementwise.asarray(dask.array.ma.getmaskarray(a))
     return masking.checked_mask_of(elementwise.asarray(a))
 
 

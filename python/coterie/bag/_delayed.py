@@ -5,7 +5,6 @@ from __future__ import annotations
 import pickle
 from collections import Counter
 from collections.abc import Hashable, Sequence
-from importlib import import_module
 from typing import Any
 
 from coterie._base.borrowed import dask as borrowed_dask
@@ -69,9 +68,11 @@ def _is_from_dask(value: object) -> bool:
 
 
 def _as_task(value: object) -> Any:
+    from dask.delayed import Delayed
+
     key = f"computed-{id(value)}"
     task = borrowed_dask.task_spec().Task(key, computed, value)
-    return import_module("dask.delayed").Delayed(key, {key: task})
+    return Delayed(key, {key: task})
 
 
 def _root(collection: Any, tasks: dict[Hashable, Any]) -> Hashable:
@@ -83,7 +84,9 @@ def _root(collection: Any, tasks: dict[Hashable, Any]) -> Hashable:
     def references(keys: object) -> object:
         return specs.List(*map(references, keys)) if type(keys) is list else specs.TaskRef(keys)
 
-    key = f"finalize-{import_module('dask.base').tokenize(collection.__dask_keys__())}"
+    import dask.base
+
+    key = f"finalize-{dask.base.tokenize(collection.__dask_keys__())}"
     finalize, args = collection.__dask_postcompute__()
     tasks[key] = specs.Task(key, finalize, references(collection.__dask_keys__()), *args)
     return key

@@ -14,7 +14,6 @@ import re
 import zlib
 from collections.abc import Callable, Generator
 from http import HTTPStatus
-from importlib import import_module
 from typing import IO, Any, NamedTuple
 
 from coterie._base.remote import status_of, with_retries
@@ -140,7 +139,9 @@ class _S3Object:
         data = self._body(response["Body"])
         self._etag = self._etag or response.get("ETag")
         if response.get("ETag") != self._etag:
-            raise import_module("s3fs.utils").FileExpired(self._path, self._etag)
+            import s3fs.utils
+
+            raise s3fs.utils.FileExpired(self._path, self._etag)
         if self._system.version_aware and response.get("VersionId"):
             self._arguments["VersionId"] = response["VersionId"]
         if (size := _size_in(response.get("ContentRange", ""))) is None:
@@ -148,14 +149,17 @@ class _S3Object:
         return _Part(data, size)
 
     def _body(self, body: Any) -> bytes:
+        import botocore.exceptions
+        import fsspec.asyn
+
         async def read() -> bytes:
             with contextlib.closing(body):
                 data: bytes = await body.read()
                 return data
 
         try:
-            return import_module("fsspec.asyn").sync(self._system.loop, read)  # type: ignore[no-any-return]
-        except import_module("botocore.exceptions").HTTPClientError as error:
+            return fsspec.asyn.sync(self._system.loop, read)  # type: ignore[no-any-return]
+        except botocore.exceptions.HTTPClientError as error:
             # s3fs has retried the request if it raises this class, but nothing has retried the body.
             raise ConnectionError(f"the download of {self._path} was interrupted: {error}") from None
 

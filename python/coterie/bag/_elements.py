@@ -468,7 +468,7 @@ def mean(sums: Moments) -> object:
 
 def frame(part: Part, meta: Any, columns: Sequence[str] | None) -> object:
     """Return a pandas DataFrame of elements."""
-    import pandas as pd  # type: ignore[import-untyped,unused-ignore]  # noqa: PLC0415 - optional
+    import pandas as pd  # type: ignore[import-untyped,unused-ignore]  # optional
 
     if meta is None:
         return pd.DataFrame(list(part), columns=columns)

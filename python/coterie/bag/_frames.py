@@ -6,7 +6,6 @@ import contextlib
 import functools
 import itertools
 from collections.abc import Callable, Sequence
-from importlib import import_module
 from typing import Any, cast
 
 from coterie._engine.scope import is_instance
@@ -89,7 +88,7 @@ class LazyFrame(Item):
             return expression.args[0]
         if "_frame" not in vars(self):
             try:
-                frames = import_module("dask.dataframe")
+                import dask.dataframe as frames
             except ImportError as error:
                 raise error_class(
                     "the result of to_dataframe() is lazy: call its compute() to get a pandas DataFrame, or go on "
@@ -98,7 +97,9 @@ class LazyFrame(Item):
             if expression.function is each.frame:
                 self._frame = _partitioned(*expression.args)
             else:  # `persist` has left one pandas DataFrame
-                with import_module("dask").config.set({"dataframe.convert-string": False}):
+                import dask
+
+                with dask.config.set({"dataframe.convert-string": False}):
                     self._frame = frames.from_pandas(self.compute(), npartitions=1)
         return self._frame
 
@@ -109,6 +110,8 @@ def _for_dask(value: object) -> object:
 
 def _partitioned(elements: Call, meta: object, columns: Sequence[str] | None) -> Any:
     """Return a Dask data frame with a partition for each argument of the call that joins the elements."""
+    import dask
+
     parts = elements.args
     if meta is None:
         sample = Item(call(each.frame, call(itertools.islice, elements, _SAMPLE), None, columns))
@@ -119,8 +122,10 @@ def _partitioned(elements: Call, meta: object, columns: Sequence[str] | None) ->
         frames = [call(each.frame, part, meta, None) for part in parts]
     partitions = delayed_items(list(map(Item, frames)))
     # Dask would turn all objects into strings, also lists and dicts.
-    with import_module("dask").config.set({"dataframe.convert-string": False}):
-        return import_module("dask.dataframe").from_delayed(partitions, empty)
+    with dask.config.set({"dataframe.convert-string": False}):
+        import dask.dataframe
+
+        return dask.dataframe.from_delayed(partitions, empty)
 
 
 def _frame_like(part: Part, empty: Any, columns: Sequence[str] | None) -> Any:

@@ -11,7 +11,6 @@ import sys
 import weakref
 import zlib
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
-from importlib import import_module
 from typing import TYPE_CHECKING, Any, Unpack, cast
 
 from coterie._engine import choice, layers
@@ -251,7 +250,7 @@ def as_expression(value: Any) -> Expression:
     if _is_dasks(value) and type(key := getattr(value, "key", None)) is str and key in _DELAYED:
         return expressions_of(_DELAYED[key])[0]
     if is_future(value := layers.started(value)):
-        from coterie._engine.graph import Handle  # noqa: PLC0415 - it loads slowly
+        from coterie._engine.graph import Handle  # it loads slowly
 
         # The value stays on its cluster, as a persisted partition does.
         return Held(Handle(choice.opened(value.client), value))
@@ -293,11 +292,12 @@ def delayed_parts(parts: Sequence[Expression], settings: Settings) -> list[Any]:
 
 def delayed_items(items: Sequence[Item]) -> list[Any]:
     """Return a `dask.delayed` object for each item. Unlike those of `delayed_parts`, they may use a client's futures."""
-    delayed_class = import_module("dask.delayed").Delayed
+    from dask.delayed import Delayed
+
     (layer,) = items[0].__dask_layers__()
     graph = _Partitions(items).graph(layer)
     keys = [key for item in items for key in item.__dask_keys__()]
-    return [delayed_class(key, graph, layer=layer)[0] for key in keys]
+    return [Delayed(key, graph, layer=layer)[0] for key in keys]
 
 
 def _delayed_in_parallel(planned: Sequence[Expression]) -> list[Any]:
@@ -333,8 +333,11 @@ def _prepare(items: list[Item], settings: Settings, name: str) -> _Prepared:
     # keeps the partitions that it computed from the earlier result, so the two results would be mixed.
     stored = dict.fromkeys(leaf for leaf in leaves(prepared) if type(leaf) is Stored)
     checksums = (zlib.crc32(blob) for one in stored for blob in one.pickles())
-    if "distributed" in sys.modules and import_module("coterie._engine.dask").has_changed(name, checksums):
-        raise ChangedError
+    if "distributed" in sys.modules:
+        from coterie._engine.dask import has_changed
+
+        if has_changed(name, checksums):
+            raise ChangedError
     return _Prepared(prepared)
 
 
@@ -370,14 +373,17 @@ class _Partitions(JoinableLayer):
         tasks = {one.reference.key: one.reference for one in handles(self.parts) if is_future(one.reference)}
         if tasks and has_default_client(getattr(home(self.parts), "address", None)):
             with contextlib.suppress(ConfigError):
-                return tasks | import_module("coterie._engine.dask").standalone(self.remote())  # type: ignore[no-any-return]
+                from coterie._engine.dask import standalone
+
+                # A persisted bag gets tasks or an error, never a text.
+                return tasks | standalone(cast("Mapping[Hashable, GraphTask]", self.remote()))
         for key, part in zip(self._keys, _delayed_in_parallel(self._planned()), strict=True):
             tasks |= part.dask
             tasks[key] = concrete, part.key
         return tasks
 
     def remote(self) -> Mapping[Hashable, GraphTask] | str:
-        from coterie.bag._cluster import ClusterRun  # noqa: PLC0415 - seldom needed
+        from coterie.bag._cluster import ClusterRun  # seldom needed
 
         engine = home(self.parts)
         is_reachable = engine is None or is_instance(engine, "coterie._engine.dask.DaskCluster")
@@ -400,17 +406,17 @@ def _rebuilt(
     name = (rename or {}).get(name, name)
     values = [results[name, index] for index in range(len(expressions_of(lazy)))]
     if not all(type(one) is list or is_future(one) for one in values):
-        from dask.delayed import Delayed  # noqa: PLC0415 - only Dask's functions call this
+        from dask.delayed import Delayed  # only Dask's functions call this
 
         graph = dict(results)
-        values = [Delayed((name, index), graph) for index in range(len(values))]  # type: ignore[no-untyped-call]
+        values = [Delayed((name, index), graph) for index in range(len(values))]
     parts = [call(each.partition, as_expression(value)) for value in values]
     return Item(call(each.only, *parts)) if isinstance(lazy, Item) else cast("Any", type(lazy))(parts)
 
 
 def _delayed() -> Any:
     try:
-        from dask import delayed  # type: ignore[attr-defined,unused-ignore]  # noqa: PLC0415 - optional
+        from dask import delayed  # optional
     except ImportError:
         raise ModuleNotFoundError("to_delayed needs dask: pip install dask", name="dask") from None
     return delayed

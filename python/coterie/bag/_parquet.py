@@ -35,7 +35,7 @@ _NULL = "__HIVE_DEFAULT_PARTITION__"
 def arrow() -> Any:
     """Return pyarrow, with its module for Parquet."""
     try:
-        import pyarrow.parquet  # type: ignore[import-untyped,unused-ignore]  # noqa: PLC0415 - optional
+        import pyarrow.parquet  # type: ignore[import-untyped,unused-ignore]  # optional
     except ImportError:
         raise ModuleNotFoundError("Parquet files need pyarrow: pip install pyarrow", name="pyarrow") from None
     return pyarrow

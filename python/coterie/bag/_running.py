@@ -53,8 +53,8 @@ class Settings(TypedDict, total=False):
 @contextmanager
 def running(expressions: Sequence[Expression], /, **settings: Unpack[Settings]) -> Iterator[tuple[Run, Plan]]:
     """Provide workers for the computation of expressions, and the function that plans them or calls on them."""
-    from coterie._pool.lazy import Feed, IMapIterator  # noqa: PLC0415 - multiprocessing loads slowly
-    from coterie._pool.pool import Pool, runtime_for_call, runtime_of  # noqa: PLC0415 - it loads slowly too
+    from coterie._pool.lazy import Feed, IMapIterator  # multiprocessing loads slowly
+    from coterie._pool.pool import Pool, runtime_for_call, runtime_of  # it loads slowly too
 
     if unknown := settings.keys() - Settings.__annotations__:
         raise TypeError(
@@ -83,7 +83,7 @@ def running(expressions: Sequence[Expression], /, **settings: Unpack[Settings]) 
                 shares_files=runtime.backend.cluster is None,
             )
         else:
-            from coterie.bag._cluster import TASK_MEMORY, ClusterRun  # noqa: PLC0415 - seldom needed
+            from coterie.bag._cluster import TASK_MEMORY, ClusterRun  # seldom needed
 
             budget = max(memory // workers.size, TASK_MEMORY if limit is None else 1 << 20)
             if limit is None:
@@ -115,7 +115,7 @@ def home(expressions: Sequence[Expression]) -> Engine | None:
 @contextmanager
 def _workers(settings: Settings, persisted_on: Engine | None) -> Iterator[Engine | Pool | None]:
     """Provide a cluster, a pool on this machine, or None for the calling thread."""
-    from coterie._pool.pool import BagPool, Pool  # noqa: PLC0415 - multiprocessing loads slowly
+    from coterie._pool.pool import BagPool, Pool  # multiprocessing loads slowly
 
     engine = settings.get("engine")
     scheduler = settings.get("scheduler")
@@ -147,7 +147,7 @@ def _workers(settings: Settings, persisted_on: Engine | None) -> Iterator[Engine
 
 def _opened(engine: Any, processes: int | None) -> Engine | Pool:
     """Return the cluster, or the pool, that runs the tasks for `engine=`."""
-    from coterie._pool.pool import Pool, runtime_of  # noqa: PLC0415 - multiprocessing loads slowly
+    from coterie._pool.pool import Pool, runtime_of  # multiprocessing loads slowly
 
     if processes is not None and not isinstance(engine, str):
         raise ConfigError(

@@ -28,7 +28,7 @@ from coterie.bag._tasks import here
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
-    from fsspec import AbstractFileSystem  # type: ignore[import-untyped,unused-ignore]
+    from fsspec import AbstractFileSystem
 
 # The description of a file in fsspec's form, with its "type" and "size".
 Info = dict[str, Any]
@@ -141,7 +141,7 @@ def locate(path: str, options: Options) -> Location:
     if path.startswith("file://"):
         return Location(Disk(), path.removeprefix("file://"), "file://")
     try:
-        from fsspec.core import url_to_fs  # type: ignore[import-untyped,unused-ignore]  # noqa: PLC0415 - optional
+        from fsspec.core import url_to_fs  # optional
     except ImportError:
         raise ModuleNotFoundError("paths like s3://… need: pip install fsspec", name="fsspec") from None
     options = dict(options or {})

@@ -26,7 +26,7 @@ from coterie.bag._tasks import Call
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
-    from fsspec import AbstractFileSystem  # type: ignore[import-untyped,unused-ignore]
+    from fsspec import AbstractFileSystem
 
 # Maps a partition's number to the text that replaces the `*` in a path pattern.
 NameFunction = Callable[[int], str] | None
@@ -97,7 +97,7 @@ class Output:
 
     def save(self, drafts: Sequence[Call], settings: Settings) -> list[str]:
         """Evaluate expressions that each write a draft, rename the drafts, and return the final names."""
-        from concurrent.futures import ThreadPoolExecutor  # noqa: PLC0415 - it loads slowly
+        from concurrent.futures import ThreadPoolExecutor  # it loads slowly
 
         try:
             written = compute(*map(Item, drafts), **settings)

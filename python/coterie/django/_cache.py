@@ -15,8 +15,7 @@ from coterie._base.simulated import PerProcess
 from coterie._cluster.client.arguments import refused
 from coterie._cluster.client.keys import home_of
 from coterie._cluster.client.synchronous.contexts import context_of
-from coterie._cluster.connect.following import shared_client
-from coterie._cluster.connect.jobs import test_client
+from coterie._cluster.connect.following import shared_client, test_client
 from coterie._cluster.connect.synchronous import Client
 from coterie.django._entries import Entries
 from coterie.django._space import EntryTooLargeError, Space, log

@@ -8,8 +8,7 @@ import time
 from coterie._cluster.client.cores import STEPS_MAX
 from coterie._cluster.client.synchronous.contexts import Context
 from coterie._cluster.client.synchronous.keyvalue import KeyValue
-from coterie._cluster.connect.jobs import DEFAULT_RESERVE
-from coterie._cluster.recipes.caches.results import Budget, size_of
+from coterie._cluster.recipes.caches.results import DEFAULT_RESERVE, Budget, size_of
 from coterie._cluster.recipes.caches.synchronous.caches import measure
 from coterie.exceptions import QuotaError
 

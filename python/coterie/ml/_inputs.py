@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import warnings
-from importlib import import_module
 from typing import Any
 
 import numpy as np
@@ -24,7 +23,9 @@ def admitted(*data: Any, counts_rows: bool = True, backs_up: bool = True) -> lis
         _check_same_order([one for one in arrays if foreign.is_dask_array(one)])
     unknown = [at for at, one in enumerate(arrays) if foreign.is_dask_array(one) and math.isnan(one.size)]
     if counts_rows and unknown:
-        shapes = import_module("dask").compute(*(_lengths(arrays[at]) for at in unknown))
+        import dask
+
+        shapes = dask.compute(*(_lengths(arrays[at]) for at in unknown))
         for at, lengths in zip(unknown, shapes, strict=True):
             chunks = (tuple(lengths.tolist()), *arrays[at].chunks[1:])
             arrays[at] = borrowed_dask.with_chunks(arrays[at], chunks)

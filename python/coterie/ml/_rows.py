@@ -244,8 +244,8 @@ class Rows:
         self, engine: Engine, name: str, call: Callable[[list[NDArray]], _T], merge: _Merge[_T]
     ) -> _T:
         """Make a pass on an engine's workers, with one task for each piece of whole blocks."""
-        from coterie._engine.graph import Handle, Task  # noqa: PLC0415 - only clusters need these
-        from coterie.array._core.cluster import plan, running as cluster, steps  # noqa: PLC0415
+        from coterie._engine.graph import Handle, Task  # only clusters need these
+        from coterie.array._core.cluster import plan, running as cluster, steps
 
         if self._pieces is None:
             size = sum(array.nbytes for array in self._arrays)

@@ -18,7 +18,7 @@ from __future__ import annotations
 from coterie._base.exports import publish_classes as _publish_classes
 from coterie.ring._algorithms import Anchor, BoundedLoad, ConsistentHash, Jump, Ketama, Maglev, Rendezvous
 from coterie.ring._memcache import MemcacheHasher
-from coterie.ring._ring import Laws, Ring, _restore
+from coterie.ring._ring import Laws, Ring, _restore  # noqa: F401 - pickles look for `_restore` here
 
 __all__ = [
     "Anchor",
@@ -39,4 +39,3 @@ def __dir__() -> list[str]:
 
 
 _publish_classes(__name__)
-_restore.__module__ = __name__  # pickles of all releases refer to this module name

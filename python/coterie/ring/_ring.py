@@ -22,6 +22,7 @@ from typing import (
 )
 
 from coterie import _coterie
+from coterie._base.former import keep_pickled_paths
 from coterie._base.types import Key, Weights, checked_weight, weighed
 from coterie.exceptions import ConfigError, UnknownNodeError
 
@@ -355,3 +356,6 @@ def _warn_of_addresses(node: object, stacklevel: int) -> None:
         RuntimeWarning,
         stacklevel=stacklevel,
     )
+
+
+keep_pickled_paths(__name__)

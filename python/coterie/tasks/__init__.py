@@ -1,5 +1,6 @@
 """Background tasks: `Tasks` registers functions, `Task.enqueue` returns a `Job`, and `coterie worker` runs it."""
 
+# `_store` has `JobStore`: the registered functions, and the keys of their jobs.
 # The worker's process: `_worker` has a thread for each process, which `_processes` starts and watches by a `_plans.Plan`.
 # `_settling` begins each try and stores its end, of which `_events` tells the log and `_metrics`. `_schedules` enqueues
 # periodic jobs. A process with several slots needs `_dispatching` and `_shared_processes`, too.
@@ -7,7 +8,6 @@
 # `_draining` runs jobs in the process of a test, and the modules `_django…` are the backend for `django.tasks`.
 # `_logs` sets up the logging of both kinds of process.
 
-from importlib import import_module
 from typing import TYPE_CHECKING
 
 from coterie._base import exports
@@ -21,16 +21,9 @@ _DJANGO_NAMES = {"DjangoBackend": "coterie.tasks._django", "DjangoTestRunner": "
 
 exports.publish_classes(__name__)
 
-
-def _load(name: str) -> object:
-    if name in _DJANGO_NAMES:
-        return getattr(import_module(_DJANGO_NAMES[name]), name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-
-
 # `__getattr__` is hidden from type checkers, because it would make them accept any misspelled name.
 if not TYPE_CHECKING:
-    __getattr__ = _load
+    __getattr__ = exports.import_on_use(__name__, _DJANGO_NAMES)
 
 
 def __dir__() -> list[str]:

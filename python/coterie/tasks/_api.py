@@ -18,16 +18,8 @@ from typing import Any, Generic, NamedTuple, ParamSpec, Self, TypeVar, cast, ove
 from coterie._base import simulated
 from coterie._cluster.client.arguments import refused, seconds, text, wait_timeout, whole_number
 from coterie._cluster.client.synchronous.contexts import context_of
-from coterie._cluster.connect.jobs import (
-    DEFAULT_BUDGET,
-    DEFAULT_RESERVE,
-    Hook,
-    JobStatus,
-    JobStore,
-    TaskSpec,
-    decoded,
-)
 from coterie._cluster.connect.synchronous import Client, WorkQueue
+from coterie._cluster.recipes.caches.results import DEFAULT_RESERVE
 from coterie._cluster.recipes.queues.backlog import StoredItem, checked_delay, unchanged
 from coterie._cluster.recipes.queues.synchronous.queues import producer_of
 from coterie._cluster.recipes.queues.tested import note_enqueued
@@ -39,6 +31,14 @@ from coterie.tasks._plans import Plan, plan_for
 from coterie.tasks._running import in_seconds
 from coterie.tasks._schedules import Cron, Scheduler
 from coterie.tasks._simulated import SimulatedJobProcess
+from coterie.tasks._store import (
+    DEFAULT_BUDGET,
+    Hook,
+    JobStatus,
+    JobStore,
+    TaskSpec,
+    decoded,
+)
 from coterie.tasks._worker import Options, Worker, run_worker
 
 P = ParamSpec("P")

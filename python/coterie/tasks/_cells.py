@@ -8,7 +8,7 @@ import weakref
 from typing import NamedTuple
 
 from coterie._base import kernels
-from coterie._cluster.connect.jobs import Hook, JobStore
+from coterie.tasks._store import Hook, JobStore
 
 
 class _Statement(NamedTuple):

@@ -14,11 +14,9 @@ import logging
 import sys
 import threading
 from collections.abc import Callable, Coroutine, Sequence
-from importlib import import_module
 from typing import Any
 
 from coterie._base.system import signals, trees
-from coterie._cluster.connect.jobs import Attempt, Call, JobStore
 from coterie._cluster.member.hosting import never_host
 from coterie.exceptions import StoppedError
 from coterie.tasks._databases import close_connections, uses_databases
@@ -26,6 +24,7 @@ from coterie.tasks._plans import Plan
 from coterie.tasks._running import Outcome, Scope, Stage, flush_streams, outcome_of, run
 from coterie.tasks._shared_child import SharedChild
 from coterie.tasks._stacks import Place, StackServer
+from coterie.tasks._store import Attempt, Call, JobStore
 
 _log = logging.getLogger("coterie.tasks")
 
@@ -138,8 +137,10 @@ class _Child:
             return
         close_connections(should_close)
         if self._is_loop_used:
+            import asgiref.sync
+
             # Asynchronous code makes its queries in another thread, which has connections of its own.
-            self._run(import_module("asgiref.sync").sync_to_async(close_connections)(should_close))
+            self._run(asgiref.sync.sync_to_async(close_connections)(should_close))
 
 
 def _create_caches() -> None:

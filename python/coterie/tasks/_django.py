@@ -34,7 +34,15 @@ from django.utils.json import normalize_json
 
 from coterie._cluster.client.arguments import refused
 from coterie._cluster.connect.following import shared_client
-from coterie._cluster.connect.jobs import (
+from coterie._cluster.connect.synchronous import Client
+from coterie._cluster.recipes.queues.backlog import Retries, StoredItem, checked_delay, described
+from coterie.exceptions import ConfigError
+from coterie.tasks import _django_holds as holds
+from coterie.tasks._api import new_store, optional_count, optional_seconds
+from coterie.tasks._databases import close_connections
+from coterie.tasks._draining import Drain
+from coterie.tasks._running import encoded_result, in_seconds, outcome_of, postponement
+from coterie.tasks._store import (
     DEFAULT_BUDGET,
     Attempt,
     Call,
@@ -46,14 +54,6 @@ from coterie._cluster.connect.jobs import (
     to_json,
     worker_client,
 )
-from coterie._cluster.connect.synchronous import Client
-from coterie._cluster.recipes.queues.backlog import Retries, StoredItem, checked_delay, described
-from coterie.exceptions import ConfigError
-from coterie.tasks import _django_holds as holds
-from coterie.tasks._api import new_store, optional_count, optional_seconds
-from coterie.tasks._databases import close_connections
-from coterie.tasks._draining import Drain
-from coterie.tasks._running import encoded_result, in_seconds, outcome_of, postponement
 
 _log = logging.getLogger("coterie.tasks")
 # A result's id is the name of its queue, a hyphen and 32 digits. Django promises fewer than 64 characters.

@@ -16,9 +16,9 @@ from django.core.signals import request_finished
 from django.db import connections
 
 from coterie._base import simulated
-from coterie._cluster.connect.jobs import JobStore
 from coterie._cluster.recipes.queues.backlog import StoredItem
 from coterie.exceptions import CoterieError
+from coterie.tasks._store import JobStore
 
 _log = logging.getLogger("coterie.tasks")
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from django.test.runner import DiscoverRunner, ParallelTestSuite, RemoteTestResult, RemoteTestRunner
 
-from coterie._cluster.connect.jobs import test_client
+from coterie._cluster.connect.following import test_client
 from coterie._cluster.connect.synchronous import Client, connect
 
 # A key, its value and its time to live.

@@ -8,11 +8,11 @@ from queue import Empty
 from coterie._base import simulated
 from coterie._cluster.client.connections import origin_of
 from coterie._cluster.client.synchronous.contexts import context_of
-from coterie._cluster.connect.jobs import JobStore
 from coterie._cluster.connect.synchronous import WorkItem
 from coterie._cluster.recipes.queues.backlog import StoredItem
 from coterie._cluster.recipes.queues.tested import is_django_testing, tested_items
 from coterie._cluster.recipes.queues.workers import take_exactly
+from coterie.tasks._store import JobStore
 
 #: A list of at least this many jobs is not read again for each job, because that would take quadratic time.
 REREAD_MAX = 100

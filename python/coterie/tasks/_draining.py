@@ -12,17 +12,16 @@ import sys
 import threading
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from importlib import import_module
 from typing import Any
 
 from coterie._base import simulated
 from coterie._base.system import signals
-from coterie._cluster.connect.jobs import Call, JobStore
 from coterie._cluster.recipes.queues.backlog import StoredItem
 from coterie.exceptions import TaskError
 from coterie.tasks._drained_jobs import REREAD_MAX, AllJobs, jobs_to_drain
 from coterie.tasks._running import Outcome, Scope, exceeded, postponement, run, within_limit
 from coterie.tasks._settling import Settler, Try
+from coterie.tasks._store import Call, JobStore
 
 # A drain that makes this many tries, apart from those of the jobs that it began with, counts as endless.
 _TRIES_MAX = 10_000
@@ -49,7 +48,9 @@ class Drain:
                 thread.submit(self.run).result()
         elif _uses_django():
             try:
-                import_module("asgiref.sync").async_to_sync(self.run_in_loop)()
+                import asgiref.sync
+
+                asgiref.sync.async_to_sync(self.run_in_loop)()
             finally:
                 self._stopped.set()
         elif threading.current_thread() is threading.main_thread() and simulated.current.process is None:
@@ -182,8 +183,10 @@ class _DjangoScope(LocalScope):
     """Calls plain functions as Django does from a coroutine: in the thread that holds the test's transaction."""
 
     def call_plain(self, function: Callable[[], Any]) -> Any:
+        import asgiref.sync
+
         # The lambda hides a coroutine function, which asgiref refuses.
-        return self.wait(import_module("asgiref.sync").sync_to_async(lambda: function())())  # noqa: PLW0108 - see above
+        return self.wait(asgiref.sync.sync_to_async(lambda: function())())  # noqa: PLW0108 - see above
 
 
 @functools.cache

@@ -7,7 +7,6 @@ import logging
 import pickle
 import sys
 from collections.abc import Callable
-from importlib import import_module
 from typing import NamedTuple
 
 from coterie._pool.functions import dump_by_value
@@ -52,9 +51,9 @@ class _Handler(NamedTuple):
         if self.target in ("stdout", "stderr"):
             handler = logging.StreamHandler(getattr(sys, self.target))
         else:  # only the worker rotates the file
-            handler = import_module("logging.handlers").WatchedFileHandler(
-                self.target, "a", self.encoding, True
-            )
+            from logging.handlers import WatchedFileHandler
+
+            handler = WatchedFileHandler(self.target, "a", self.encoding, True)
         handler.setLevel(self.level)
         handler.formatter, handler.filters = pickle.loads(self.details)  # noqa: S301 - the worker wrote it
         return handler

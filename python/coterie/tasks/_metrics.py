@@ -19,10 +19,10 @@ from coterie._base.prometheus import (
     new_gauge,
 )
 from coterie._cluster.client.arguments import address as checked_address, refused
-from coterie._cluster.connect.jobs import JobStore
 from coterie.exceptions import CoterieError
 from coterie.tasks._events import TryEnd
 from coterie.tasks._settling import Settler
+from coterie.tasks._store import JobStore
 
 # Seconds to wait for the cluster. Prometheus gives a scrape ten seconds by default.
 _TIMEOUT = 1.0

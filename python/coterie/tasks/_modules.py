@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
-import sys
 import traceback
 from dataclasses import dataclass
 from importlib import import_module
 from importlib.util import find_spec
 from types import FrameType, ModuleType
 
-from coterie._cluster.connect.jobs import JobStore
+from coterie.tasks._store import JobStore
 
 
 class HasStore:
@@ -49,10 +49,12 @@ def imported(path: str) -> ModuleType:
     """Import a module. If ``DJANGO_SETTINGS_MODULE`` is set, also set Django up, unless the module does."""
     if not (os.environ.get("DJANGO_SETTINGS_MODULE") and find_spec("django")):
         return import_module(path)
-    try:
+    import django
+    from django.apps import apps
+    from django.core.exceptions import AppRegistryNotReady
+
+    with contextlib.suppress(AppRegistryNotReady):  # a module that imports models is imported again below
         import_module(path)
-    except import_module("django.core.exceptions").AppRegistryNotReady:
-        pass  # the module imports models, so it is imported again below
-    if not import_module("django.apps").apps.ready:
-        sys.modules["django"].setup()
+    if not apps.ready:
+        django.setup()
     return import_module(path)

@@ -20,7 +20,6 @@ from typing import Any
 from coterie._base.system import refuse_on_windows, trees
 from coterie._cluster.client.connections import origin_of
 from coterie._cluster.client.synchronous.contexts import context_of
-from coterie._cluster.connect.jobs import JobStore, worker_client
 from coterie._cluster.connect.synchronous import Client
 from coterie._pool import forks
 from coterie._serialization import introspection, pickler, script
@@ -29,6 +28,7 @@ from coterie._serialization.settings.receiver import Receiver
 from coterie._serialization.settings.snapshots import Recorder, Snapshot, include_packages
 from coterie.exceptions import ConfigError
 from coterie.tasks import _logs, _modules
+from coterie.tasks._store import JobStore, worker_client
 
 LOG_FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 _REMEDY = "Set these in an around_process hook, or call work(fork=True)."

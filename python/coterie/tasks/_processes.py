@@ -17,13 +17,13 @@ from typing import Any
 
 from coterie._base.borrowed import stdlib
 from coterie._base.system import trees
-from coterie._cluster.connect.jobs import JobStore
 from coterie.exceptions import CoterieError, WorkerDiedError
 from coterie.tasks import _child
 from coterie.tasks._plans import Plan
 from coterie.tasks._running import Outcome, Stage, exceeded, joined_trace, outcome_of
 from coterie.tasks._settling import START_DELAY, Try
 from coterie.tasks._stacks import Stack, request_stacks
+from coterie.tasks._store import JobStore
 
 _log = logging.getLogger("coterie.tasks")
 # Seconds that a process gets to exit after its hooks have ended. It waits for the threads that its jobs have left.

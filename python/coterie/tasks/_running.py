@@ -15,10 +15,10 @@ from collections.abc import Awaitable, Callable, Coroutine
 from datetime import timedelta
 from typing import Any, Literal, NamedTuple
 
-from coterie._cluster.connect.jobs import Attempt, Call, Hook, JobStore, UnknownTaskError, decoded, to_json
 from coterie._cluster.recipes.queues.backlog import REQUEST_MAX, checked_delay, described
 from coterie.exceptions import WorkerDiedError
 from coterie.tasks._exceptions import ExceptionRecord, record_exception
+from coterie.tasks._store import Attempt, Call, Hook, JobStore, UnknownTaskError, decoded, to_json
 
 # The characters of a traceback that are kept. Its end says the most.
 _TRACE_MAX = 16_000

@@ -6,16 +6,15 @@ import json
 import logging
 import time
 from datetime import UTC, datetime, tzinfo
-from importlib import import_module
 from math import inf
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from coterie._cluster.client.arguments import refused, text
 from coterie._cluster.client.cores import OUTAGES, Compare, Step
-from coterie._cluster.connect.jobs import JobStore, TaskSpec
 from coterie._cluster.recipes.queues.backlog import StoredItem
 from coterie._cluster.recipes.queues.synchronous.queues import producer_of
 from coterie.exceptions import ConfigError, QuotaError
+from coterie.tasks._store import JobStore, TaskSpec
 
 _log = logging.getLogger("coterie.tasks")
 # The longest wait between two looks at the clock, in seconds.
@@ -41,7 +40,7 @@ class Cron:
 
     def __init__(self, expression: str, timezone: str | tzinfo | None) -> None:
         try:
-            cronsim = import_module("cronsim")
+            import cronsim
         except ImportError:
             raise ConfigError("cron= needs cronsim: pip install 'coterie[cron]'") from None
         try:
@@ -64,11 +63,12 @@ class Cron:
     def __call__(self, now: float) -> tuple[float, float]:
         start, end = self._period
         if not start <= now < end:
+            import cronsim
+
             # Go back beyond any repeated hour, and then forward. Inside such an hour, local times are ambiguous.
-            times = import_module("cronsim").CronSim
             earlier = datetime.fromtimestamp(now - _SHIFT_MAX, self._zone)  # type: ignore[arg-type]
-            first = next(times(self._expression, earlier, reverse=True))
-            later = times(self._expression, first)
+            first = next(cronsim.CronSim(self._expression, earlier, reverse=True))
+            later = cronsim.CronSim(self._expression, first)
             start = first.timestamp()
             while (end := next(later).timestamp()) <= now:
                 start = end

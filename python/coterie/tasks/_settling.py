@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from coterie._cluster.client.cores import OUTAGES, STEPS_MAX, Step
-from coterie._cluster.connect.jobs import Attempt, JobStore, decoded, to_json
 from coterie._cluster.connect.synchronous import WorkItem
 from coterie._cluster.recipes.queues.backlog import REQUEST_MAX, Return, StoredItem
 from coterie._cluster.recipes.queues.items import count_as_try, stored_item_of
@@ -25,6 +24,7 @@ from coterie.tasks._events import Listener, TryEnd, log_end, log_error, report_t
 from coterie.tasks._exceptions import rebuild_exception
 from coterie.tasks._running import LOST_WORKER, Outcome
 from coterie.tasks._schedules import is_too_late
+from coterie.tasks._store import Attempt, JobStore, decoded, to_json
 
 _log = logging.getLogger("coterie.tasks")
 #: The retry interval during an outage, in seconds.

@@ -18,13 +18,11 @@ import threading
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
-from importlib import import_module
 from math import inf
 from queue import SimpleQueue
 from typing import Any, NamedTuple, NoReturn
 
 from coterie._base.system.trees import Pipe
-from coterie._cluster.connect.jobs import Attempt, Call, JobStore
 from coterie.exceptions import StoppedError
 from coterie.tasks._databases import close_connections, uses_databases
 from coterie.tasks._plans import Plan
@@ -40,6 +38,7 @@ from coterie.tasks._running import (
     within_limit,
 )
 from coterie.tasks._stacks import Place, StackServer
+from coterie.tasks._store import Attempt, Call, JobStore
 
 _log = logging.getLogger("coterie.tasks")
 # Seconds between two checks whether the threads of a canceled job have ended.
@@ -289,7 +288,8 @@ def _needs_no_thread(store: JobStore, call: Call) -> bool:
 
 async def _use_own_database_thread() -> AsyncIterator[None]:
     """Give the queries of a coroutine a thread and connections of their own, as Django does for a request."""
-    asgiref = import_module("asgiref.sync")
+    import asgiref.sync as asgiref
+
     async with asgiref.ThreadSensitiveContext():
         try:
             yield

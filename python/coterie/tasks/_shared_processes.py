@@ -10,12 +10,12 @@ from dataclasses import dataclass
 from math import inf
 from typing import Protocol
 
-from coterie._cluster.connect.jobs import JobStore
 from coterie.tasks._plans import Plan
 from coterie.tasks._processes import ANSWER_TIMEOUT, JobProcess, outcome_of_time_limit
 from coterie.tasks._running import Stage
 from coterie.tasks._settling import START_DELAY, Ending, Try
 from coterie.tasks._shared_child import End, Start
+from coterie.tasks._store import JobStore
 
 # Seconds that a job gets after its time limit, in which a canceled coroutine can end.
 _CANCEL_TIMEOUT = 1.0

@@ -11,11 +11,11 @@ from collections.abc import Coroutine
 from typing import Any, cast
 
 from coterie._base import simulated
-from coterie._cluster.connect.jobs import JobStore
 from coterie.tasks._draining import LocalScope
 from coterie.tasks._plans import Plan
 from coterie.tasks._running import Outcome, outcome_of
 from coterie.tasks._settling import Try
+from coterie.tasks._store import JobStore
 
 
 class SimulatedJobProcess:

@@ -19,7 +19,6 @@ from coterie._base.system import signals, trees
 from coterie._cluster.client.cores import OUTAGES
 from coterie._cluster.client.synchronous.contexts import context_of
 from coterie._cluster.connect.following import ClusterReplacedError
-from coterie._cluster.connect.jobs import JobStore
 from coterie._cluster.recipes.queues.synchronous.queues import consumer_of
 from coterie._pool import cpus, forks
 from coterie.exceptions import ConfigError, CoterieError, StoppedError, TaskError
@@ -31,6 +30,7 @@ from coterie.tasks._schedules import Scheduler
 from coterie.tasks._settling import INTERVAL, Settler, Try
 from coterie.tasks._shared_processes import SharedProcess
 from coterie.tasks._simulated import SimulatedJobProcess
+from coterie.tasks._store import JobStore
 
 _Process = JobProcess | SimulatedJobProcess
 # Gives a process its next jobs.
@@ -166,7 +166,10 @@ class Worker:
         if self._options.metrics is None:
             yield
             return
-        from coterie.tasks._metrics import QueueMetrics, serve_metrics  # noqa: PLC0415 - slow to import, and few workers need it
+        from coterie.tasks._metrics import (  # slow to import, and few workers need it
+            QueueMetrics,
+            serve_metrics,
+        )
 
         queues = [QueueMetrics(each.store, each.settler, sum(self._slots)) for each in self._sources]
         with contextlib.closing(serve_metrics(self._options.metrics, queues, self._why_not_ready)) as server:

@@ -83,7 +83,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 def _note_author(session: pytest.Session) -> None:
     """Attribute the latest writes to what is running."""
     if session in _running and "coterie._cluster.connect.synchronous" in sys.modules:
-        from coterie.testing._stores import note_author  # noqa: PLC0415 - the extension is loaded by now
+        from coterie.testing._stores import note_author  # the extension is loaded by now
 
         note_author(_running[session][-1])
 
@@ -141,8 +141,8 @@ def coterie_world(request: pytest.FixtureRequest, coterie_seed: int) -> Iterator
 
     If the test fails and one of its simulations has failed, the report contains the smallest run that still fails.
     """
-    from coterie.raft import Node  # noqa: PLC0415 - the extension is loaded only when a test wants it
-    from coterie.sim import World  # noqa: PLC0415 - the same
+    from coterie.raft import Node  # the extension is loaded only when a test wants it
+    from coterie.sim import World  # the same
 
     worlds = _worlds.setdefault(request.node, [])
 
@@ -160,8 +160,10 @@ def coterie_world(request: pytest.FixtureRequest, coterie_seed: int) -> Iterator
 @pytest.fixture
 def coterie_tasks() -> Iterator[Client]:
     """Give every `coterie.tasks.Tasks` object and Django backend a new ``memory:`` client for this test, and return it."""
-    from coterie._cluster.connect.jobs import test_client  # noqa: PLC0415 - the extension is loaded only when a test wants it
-    from coterie._cluster.connect.synchronous import connect  # noqa: PLC0415 - the same
+    from coterie._cluster.connect.following import (
+        test_client,  # the extension is loaded only when a test wants it
+    )
+    from coterie._cluster.connect.synchronous import connect  # the same
 
     with connect("memory:", timeout=60) as client:
         test_client.append(client)
@@ -176,7 +178,7 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
     outcome = yield
     report: pytest.TestReport = outcome.get_result()
     if call.when == "call" and call.excinfo is not None and (worlds := _worlds.get(item)):
-        from coterie.testing._worlds import story_of  # noqa: PLC0415 - the fixture has loaded the extension
+        from coterie.testing._worlds import story_of  # the fixture has loaded the extension
 
         report.sections += [("simulated world", story) for story in map(story_of, list(worlds)) if story]
 

@@ -139,7 +139,7 @@ def replay(
             test()
             status = 0
         else:
-            import pytest  # noqa: PLC0415 - the rest of this module works without pytest
+            import pytest  # the rest of this module works without pytest
 
             # Suppress pytest's warning that Coterie was imported before pytest started.
             known = "ignore::pytest.PytestAssertRewriteWarning"

@@ -1,12 +1,113 @@
-"""The private modules of earlier releases lead to modules that exist."""
+"""Pickles name only public paths and the frozen private paths of release 0.6.0, and old paths still resolve.
+
+tests/mixed/test_pickles.py has that release read this build's pickles.
+"""
 
 from __future__ import annotations
 
+import pickle
+import sys
 from importlib import import_module
+from operator import attrgetter
+from pathlib import Path
 
+import cloudpickle
+import pickle_samples as samples
 import pytest
 
+import coterie
 from coterie._base import former
+
+RECORDED = Path(__file__).parents[2] / "data" / "release-0.6.0"
+RECORDED_PATHS = (RECORDED / "pickled-paths.txt").read_text().split()
+#: The module that defines each frozen path's object now.
+FROZEN = {
+    f"coterie.{module}:{name}": f"coterie.{home}"
+    for paths, home in former.PICKLED_PATHS.items()
+    for module, names in [paths.split(":")]
+    for name in names.split()
+}
+# These are caught before they reach a user.
+INTERNAL_ERRORS = {"EntryTooLargeError", "_LockUnansweredError"}
+REMEDY = "give a new class a public name; after a move, see PICKLED_PATHS in _base/former.py"
+
+
+def load(path: str) -> object:
+    module, name = path.split(":")
+    return attrgetter(name)(import_module(module))
+
+
+def unknown(paths: set[str]) -> set[str]:
+    """Return the paths that are neither public nor frozen."""
+    return {
+        path
+        for path in paths - FROZEN.keys()
+        for module, name in [path.split(":")]
+        if "._" in module or name not in import_module(module).__all__
+    }
+
+
+def test_the_pickles_of_handles_name_only_public_and_frozen_paths(cluster) -> None:
+    with cluster.connect(timeout=30) as client:
+        paths = samples.names_in_pickles(samples.handles(client))
+    for dumps in (pickle.dumps, cloudpickle.dumps):
+        paths |= samples.names_in(samples.pickle_asynchronous_handles(cluster, dumps))
+    assert "coterie._cluster.connect.jobs:JobStore" in paths
+    assert not unknown(paths), REMEDY
+
+
+@pytest.mark.parametrize(
+    "make", [samples.public_names, samples.recorded_objects, samples.bags, samples.errors]
+)
+def test_other_pickles_name_only_public_and_frozen_paths(make, tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    objects = {name: each for name, each in make().items() if name not in INTERNAL_ERRORS}
+    assert len(objects) > 10
+    assert not unknown(samples.names_in_pickles(objects)), REMEDY
+
+
+def test_the_guard_sees_a_private_path() -> None:
+    paths = samples.names_in_pickles({"hook": former.FormerModules(), "ring": coterie.ConsistentHash(["a"])})
+    assert unknown(paths) == {"coterie._base.former:FormerModules"}
+
+
+def test_each_frozen_path_leads_to_an_object_that_pickles_under_it() -> None:
+    for path, home in FROZEN.items():
+        try:
+            value = load(path)
+        except ModuleNotFoundError as error:
+            if error.name == "distributed":  # an optional dependency
+                continue
+            raise
+        assert value is attrgetter(path.split(":")[1])(sys.modules[home]), path
+        for dumps in (pickle.dumps, cloudpickle.dumps):
+            assert samples.names_in(dumps(value)) == {path}, REMEDY
+
+
+def test_the_table_has_only_paths_of_the_release() -> None:
+    assert FROZEN.keys() <= set(RECORDED_PATHS)
+
+
+def test_the_other_paths_of_the_release_lead_to_public_functions() -> None:
+    for path in set(RECORDED_PATHS) - FROZEN.keys():
+        assert load(path).__name__ in import_module("coterie.array").__all__, path
+
+
+def test_a_module_can_move_out_of_a_package_that_is_gone(monkeypatch) -> None:
+    monkeypatch.setitem(former.PICKLED_PATHS, "_gone.rings:Jump", "ring")
+    try:
+        assert load("coterie._gone.rings:Jump") is coterie.ring.Jump
+    finally:
+        del sys.modules["coterie._gone.rings"], sys.modules["coterie._gone"], coterie._gone
+
+
+def test_tasks_that_the_release_has_pickled_run(monkeypatch) -> None:
+    tasks, task, with_key = pickle.loads((RECORDED / "tasks.pickle").read_bytes())
+    monkeypatch.setenv("COTERIE_URL", "memory:recorded-tasks")
+    with tasks.client:
+        jobs = [task.enqueue(2, 3), with_key.enqueue(4, 5), with_key.enqueue(0, 0)]
+        tasks.drain()
+        assert [job.result(timeout=0) for job in jobs] == [5, 9, 9]
 
 
 @pytest.mark.parametrize("module", former._HOMES)

@@ -7,8 +7,8 @@ import pytest
 
 import coterie
 from coterie.__main__ import main
-from coterie._cluster.connect.jobs import worker_client
 from coterie.tasks import Tasks
+from coterie.tasks._store import worker_client
 
 
 @pytest.fixture

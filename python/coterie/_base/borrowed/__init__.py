@@ -39,7 +39,7 @@ def check_release(library: str, version: str, tested: tuple[Release, Release], r
 @functools.cache
 def wrap(path: str, wrapper: Callable[..., Any], *, is_imported_elsewhere: bool = True) -> None:
     """Replace the function or method at ``module:name`` by a wrapper, which gets the original as its first argument."""
-    import pkgutil  # noqa: PLC0415 - it would slow down the start of each pool
+    import pkgutil  # it would slow down the start of each pool
 
     owner_path, name = re.split(r"[:.](?=\w+$)", path)
     owners = [pkgutil.resolve_name(owner_path)]

@@ -4,13 +4,13 @@
 
 from __future__ import annotations
 
-from importlib import import_module
 from typing import Any
 
 
 def thread_pool() -> tuple[object, str] | None:
     """Return the module and the name of the pool that all event loops share. Older releases have one for each loop."""
-    module = import_module("anyio._backends._asyncio")
+    import anyio._backends._asyncio as module
+
     return (module, "_threadpool") if hasattr(module, "_threadpool") else None
 
 

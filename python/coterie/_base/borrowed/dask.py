@@ -8,7 +8,6 @@ import functools
 import sys
 import threading
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from importlib import import_module
 from types import FrameType
 from typing import Any
 
@@ -24,14 +23,18 @@ START, START_STATE, PRETASK, POSTTASK, FINISH = range(5)
 @functools.cache
 def check_release() -> None:
     """Warn once if this release of Dask was not tested."""
+    import dask
+
     risk = "Exchanging graphs with Dask, and computing on its clusters, may fail"
-    borrowed.check_release("Dask", import_module("dask").__version__, TESTED, risk)
+    borrowed.check_release("Dask", dask.__version__, TESTED, risk)
 
 
 def task_spec() -> Any:
     """Return the module of Dask's task classes."""
     check_release()
-    return import_module("dask._task_spec")
+    import dask._task_spec
+
+    return dask._task_spec
 
 
 def as_tasks(graph: Mapping[Hashable, object]) -> dict[Hashable, Any]:
@@ -42,7 +45,8 @@ def as_tasks(graph: Mapping[Hashable, object]) -> dict[Hashable, Any]:
 def graph_of(name: str, mapping: Mapping[Hashable, object]) -> Any:
     """Return a graph of one layer. The layer keeps the mapping without reading it, and is pickled with it."""
     check_release()
-    graphs = import_module("dask.highlevelgraph")
+    import dask.highlevelgraph as graphs
+
     return graphs.HighLevelGraph({name: layer_of(mapping)}, {name: set()})
 
 
@@ -64,12 +68,15 @@ def wrap_scheduling(wrapper: Callable[..., Any]) -> None:
 
 def is_synchronous(executor: object) -> bool:
     """Whether an executor is that of the single-threaded scheduler."""
-    return isinstance(executor, import_module("dask.local").SynchronousExecutor)
+    import dask.local
+
+    return isinstance(executor, dask.local.SynchronousExecutor)
 
 
 def is_default_pool(executor: object) -> bool:
     """Whether the threaded scheduler uses an executor if the program has chosen no number of threads."""
-    threaded = import_module("dask.threaded")
+    from dask import threaded
+
     return executor is threaded.default_pool or executor is threaded.pools.get(
         threading.current_thread(), {}
     ).get(None)
@@ -77,7 +84,8 @@ def is_default_pool(executor: object) -> bool:
 
 def expressions_in(expression: Any) -> list[Any]:
     """Return the expression of each collection in an expression of Dask, except those of data frames."""
-    module = import_module("dask._expr")
+    import dask._expr as module
+
     if isinstance(expression, module._ExprSequence):
         return [one for operand in expression.operands for one in expressions_in(operand)]
     if type(expression) is module.HLGFinalizeCompute:
@@ -87,12 +95,15 @@ def expressions_in(expression: Any) -> list[Any]:
 
 def graph_in(expression: Any) -> tuple[Any, list[Hashable]]:
     """Return the graph and the wanted keys of a collection's expression."""
-    return expression.hlg, list(import_module("dask.core").flatten(expression.__dask_keys__()))
+    import dask.core
+
+    return expression.hlg, list(dask.core.flatten(expression.__dask_keys__()))
 
 
 def join_layers(expression: Any, joints: Mapping[str, tuple[str, Any]]) -> None:
     """Change the graph of a new expression. For some layers, `joints` has the name and the layer of their successor."""
-    graphs = import_module("dask.highlevelgraph")
+    import dask.highlevelgraph as graphs
+
     layers = dict(expression.hlg.layers)
     dependencies = dict(expression.hlg.dependencies)
     for name in layers.keys() & joints.keys():
@@ -106,7 +117,9 @@ def join_layers(expression: Any, joints: Mapping[str, tuple[str, Any]]) -> None:
 
 def layer_of(mapping: Mapping[Hashable, object]) -> object:
     """Return a layer that keeps a mapping without reading it, and is pickled with it."""
-    return import_module("dask.highlevelgraph").MaterializedLayer(mapping)
+    import dask.highlevelgraph
+
+    return dask.highlevelgraph.MaterializedLayer(mapping)
 
 
 def meta_of(collection: Any) -> Any:
@@ -123,12 +136,16 @@ def with_chunks(array: Any, chunks: tuple[tuple[float, ...], ...]) -> Any:
 
 def joined(chunks: list[Any]) -> Any:
     """Join the chunks of an array, which are in a list for each axis."""
-    return import_module("dask.array.core").concatenate3(chunks)
+    import dask.array.core
+
+    return dask.array.core.concatenate3(chunks)
 
 
 def map_nested(function: Callable[[Any], object], lists: list[Any]) -> Any:
     """Apply a function to the elements of nested lists."""
-    return import_module("dask.utils").deepmap(function, lists)
+    import dask.utils
+
+    return dask.utils.deepmap(function, lists)
 
 
 def differs_by_block(argument: object) -> bool:

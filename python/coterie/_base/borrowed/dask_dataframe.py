@@ -14,7 +14,6 @@ import operator
 import sys
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator
-from importlib import import_module
 from typing import Any
 
 from coterie._base.borrowed.dask import task_spec
@@ -30,8 +29,11 @@ _SHUFFLES = frozenset(
 
 def to_array(frame: Any) -> Any:
     """Return a Dask array with a chunk of unknown length for each partition of a data frame or a series."""
+    import dask.array
+    import dask.dataframe.methods
+
     specs = task_spec()
-    values = import_module("dask.dataframe.methods").values
+    values = dask.dataframe.methods.values
     plan = _plan(frame)
     meta = values(frame._meta)
     name = f"values-{plan._name}"
@@ -44,15 +46,18 @@ def to_array(frame: Any) -> Any:
         key = (name, number) if meta.ndim == 1 else (name, number, 0)
         graph[key] = specs.Task(key, values, specs.TaskRef(partition))
     chunks = ((math.nan,) * plan.npartitions, *((width,) for width in meta.shape[1:]))
-    return import_module("dask.array").Array(graph, name, chunks, meta=meta)
+    return dask.array.Array(graph, name, chunks, meta=meta)
 
 
 def to_pandas(frame: Any) -> Any:
     """Compute a data frame or a series, with its rows in the order of `to_array`."""
+    import dask.base
+    import dask.dataframe.dispatch
+
     plan = _plan(frame)
-    get = import_module("dask.base").get_scheduler(collections=[frame])
+    get = dask.base.get_scheduler(collections=[frame])
     partitions = get(plan.__dask_graph__(), plan.__dask_keys__())
-    return import_module("dask.dataframe.dispatch").concat(list(partitions))
+    return dask.dataframe.dispatch.concat(list(partitions))
 
 
 def register_array_class(kind: type, meta_of: Callable[[Any], object]) -> None:
@@ -64,7 +69,8 @@ def register_array_class(kind: type, meta_of: Callable[[Any], object]) -> None:
 
 def with_ordered_shuffles(array: Any) -> Any:
     """Return a copy of a Dask array whose disk shuffles write their partitions in order, not as they become ready."""
-    graphs = import_module("dask.highlevelgraph")
+    import dask.highlevelgraph as graphs
+
     changed = {}
     for name, layer in _frame_layers(array):
         writes = [key for key in layer if _name(key).startswith("shuffle-partition-")]
@@ -89,7 +95,9 @@ def shuffles_of(array: Any) -> frozenset[tuple[str, int]]:
 def _frame_layers(array: Any) -> Iterator[tuple[str, Any]]:
     """Yield the layers of an array's graph that may come from a data frame, with their names."""
     if "dask.dataframe" in sys.modules:
-        kind = import_module("dask.highlevelgraph").MaterializedLayer
+        import dask.highlevelgraph
+
+        kind = dask.highlevelgraph.MaterializedLayer
         layers = getattr(array.dask, "layers", {})
         yield from ((name, layer) for name, layer in layers.items() if isinstance(layer, kind))
 
@@ -100,9 +108,11 @@ def _name(key: Hashable) -> str:
 
 def _plan(frame: Any) -> Any:
     """Return the expression whose tasks compute a frame. Its steps are not fused, which would copy shared ones."""
-    shuffles = import_module("dask.dataframe.dask_expr._shuffle")
+    import dask
+    import dask.dataframe.dask_expr._shuffle as shuffles
+
     # The other methods leave rows in the order in which they happen to arrive.
-    with import_module("dask").config.set({"dataframe.shuffle.method": "tasks"}):
+    with dask.config.set({"dataframe.shuffle.method": "tasks"}):
         plan = _with_task_shuffles(frame.expr).lower_completely()
         if any(isinstance(step, shuffles.SimpleShuffle) for step in plan.walk()):
             return plan

@@ -11,7 +11,6 @@ import contextlib
 import functools
 import sys
 from collections.abc import Awaitable
-from importlib import import_module
 from typing import Any
 
 #: The reasons for which a client cancels its futures when the scheduler is gone.
@@ -28,7 +27,9 @@ SHUFFLE_BARRIER = "distributed.shuffle._core.P2PBarrierTask"
 
 def all_clients() -> list[Any]:
     """Return the clients of this process."""
-    return list(import_module("distributed").Client._instances)
+    import distributed
+
+    return list(distributed.Client._instances)
 
 
 def is_submitting(client: Any) -> bool:
@@ -44,6 +45,7 @@ def connection_of(client: Any) -> object:
 @functools.cache
 def closing_client_class() -> Any:
     """Return a client class that closes when its scheduler is gone. `Client` would reconnect and log errors."""
+    import distributed
 
     async def close(client: Any) -> None:
         client.scheduler_comm = None
@@ -51,7 +53,7 @@ def closing_client_class() -> Any:
             state.cancel(reason=SCHEDULER_LOST[0])
         await client._close(fast=True)
 
-    base = import_module("distributed").Client
+    base = distributed.Client
 
     def start(client: Any, **settings: object) -> None:
         try:
@@ -67,7 +69,9 @@ def closing_client_class() -> Any:
 
 def subprocess_worker_class() -> Any:
     """Return the class of a worker that runs as a command of its own."""
-    return import_module("distributed.deploy.subprocess").SubprocessWorker
+    import distributed.deploy.subprocess
+
+    return distributed.deploy.subprocess.SubprocessWorker
 
 
 def is_adaptive(cluster: object) -> bool:

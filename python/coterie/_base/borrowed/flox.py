@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from importlib import import_module
 from typing import Any
 
 from coterie._base import borrowed
@@ -20,6 +19,8 @@ def wrap_reduction(wrapper: Callable[..., Any]) -> None:
     The wrapper gets the original, the array and the labels. It relies on the keyword arguments `axis`,
     `expected_groups`, `min_count`, `isbin` and `method`.
     """
+    import flox
+
     risk = "Reductions of xarray's groups may fail or differ"
-    borrowed.check_release("flox", import_module("flox").__version__, TESTED, risk)
+    borrowed.check_release("flox", flox.__version__, TESTED, risk)
     borrowed.wrap("flox.xarray:groupby_reduce", wrapper, is_imported_elsewhere=False)

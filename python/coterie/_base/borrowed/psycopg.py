@@ -4,7 +4,6 @@
 
 from __future__ import annotations
 
-from importlib import import_module
 from typing import Any
 
 
@@ -21,5 +20,6 @@ def reconnect(connection: Any) -> None:
 
 def connect_waiters() -> list[tuple[Any, str]]:
     """Return the module and the name of each function that waits for a new connection, and has an `_async` twin."""
-    waiting = import_module("psycopg.waiting")
+    from psycopg import waiting
+
     return [(waiting, name) for name in ("wait_conn", "wait_connect") if hasattr(waiting, name)]

@@ -7,7 +7,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from importlib import import_module
 from typing import Any
 
 _MODULE = "multiprocessing.resource_sharer"
@@ -56,4 +55,6 @@ def stop_thread(timeout: float) -> None:
 
 
 def _sharer() -> Any:
-    return import_module(_MODULE)._resource_sharer
+    from multiprocessing import resource_sharer
+
+    return resource_sharer._resource_sharer  # type: ignore[attr-defined]

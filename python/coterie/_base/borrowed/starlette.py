@@ -5,13 +5,14 @@
 from __future__ import annotations
 
 import copy
-from importlib import import_module
 from typing import Any
 
 
 def transport_class() -> Any:
     """Return the class that passes a test client's requests to the application; None if this release has another."""
-    return getattr(import_module("starlette.testclient"), "_TestClientTransport", None)
+    import starlette.testclient
+
+    return getattr(starlette.testclient, "_TestClientTransport", None)
 
 
 def without_open_requests(transport: Any) -> Any:

@@ -7,7 +7,7 @@ those that `_base/system` needs only on Windows.
 Every worker imports this module, so the functions import what only they need.
 """
 
-# ruff: noqa: SLF001, PLC0415 - see above
+# ruff: noqa: SLF001 - see above
 from __future__ import annotations
 
 import atexit
@@ -17,10 +17,9 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from importlib import import_module
 from multiprocessing import context, process, reduction, util
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, cast
 
 # Type checkers know only the public names of these modules.
 _contexts: Any = context
@@ -183,7 +182,9 @@ def preparation_without_script(name: str) -> dict[str, Any]:
 
 def tracker_descriptor() -> int:
     """Return the descriptor of the resource tracker, which is started if necessary."""
-    return int(import_module("multiprocessing.resource_tracker").getfd())
+    import multiprocessing.resource_tracker
+
+    return cast("int", multiprocessing.resource_tracker.getfd())
 
 
 def prepare(preparation: dict[str, Any], tracker: int | None = None) -> None:
@@ -215,7 +216,9 @@ def lending_descriptors() -> Iterator[list[int]]:
 
     Yields the list of the descriptors that the child must inherit under the same numbers.
     """
-    launches: Any = import_module("multiprocessing.popen_spawn_posix")
+    from multiprocessing import popen_spawn_posix
+
+    launches: Any = popen_spawn_posix
     lent: list[int] = []
 
     def lend(descriptor: int) -> int:
@@ -297,10 +300,12 @@ def executor_like(executor: Any) -> Any:
 @contextlib.contextmanager
 def ignoring_unawaited_coroutines(is_ignored: Callable[[], bool]) -> Iterator[None]:
     """Drop the warning that a coroutine was never awaited, whenever a function says so in the block."""
-    warnings: Any = import_module("warnings")
-    warn = warnings._warn_unawaited_coroutine
-    warnings._warn_unawaited_coroutine = lambda coroutine: is_ignored() or warn(coroutine)
+    import warnings
+
+    module: Any = warnings
+    warn = module._warn_unawaited_coroutine
+    module._warn_unawaited_coroutine = lambda coroutine: is_ignored() or warn(coroutine)
     try:
         yield
     finally:
-        warnings._warn_unawaited_coroutine = warn
+        module._warn_unawaited_coroutine = warn

@@ -9,7 +9,6 @@ import copy
 import posixpath
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from importlib import import_module
 from typing import Any
 
 from coterie._base import borrowed
@@ -93,17 +92,23 @@ def grouped_object(groups: Any) -> Any:
 
 def chunk_manager(name: str) -> object:
     """Return the chunk manager of this name."""
-    return import_module("xarray.namedarray.parallelcompat").guess_chunkmanager(name)
+    import xarray.namedarray.parallelcompat
+
+    return xarray.namedarray.parallelcompat.guess_chunkmanager(name)
 
 
 def indexed_like_numpy(array: object) -> object:
     """Return the layer that makes xarray index an array by NumPy's rules."""
-    return import_module(LAYERS).NdArrayLikeIndexingAdapter(array)
+    from xarray.core import indexing
+
+    return indexing.NdArrayLikeIndexingAdapter(array)  # type: ignore[no-untyped-call]
 
 
 def first_or_last(name: str) -> Any:
     """Return the function behind `first` or `last` of groups, for `Variable.reduce`."""
-    return getattr(import_module("xarray.core.duck_array_ops"), name)
+    import xarray.core.duck_array_ops
+
+    return getattr(xarray.core.duck_array_ops, name)
 
 
 def netcdf_location(array: Any) -> tuple[str, str] | None:

@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Coroutine
-from importlib import import_module
 from typing import Any, TypeVar
 
 from coterie._base import borrowed
@@ -42,5 +41,7 @@ def blosc_of(codec: Any) -> Any:
 
 def run(coroutine: Coroutine[Any, Any, _T]) -> _T:
     """Run a coroutine on zarr's event loop, to which the connections of its stores belong."""
-    result: _T = import_module("zarr.core.sync").sync(coroutine)
+    import zarr.core.sync
+
+    result: _T = zarr.core.sync.sync(coroutine)
     return result

@@ -23,7 +23,7 @@ def numeric() -> tuple[str, ...]:
 
 def c_library() -> Any:
     """Return the C library that Python uses."""
-    import ctypes  # noqa: PLC0415 - numeric packages have loaded it already
+    import ctypes  # numeric packages have loaded it already
 
     return ctypes.CDLL("ucrtbase" if sys.platform == "win32" else None)
 
@@ -46,7 +46,7 @@ def mapped_code() -> list[tuple[str, str]]:
 
 def _images() -> set[str]:
     """Return the paths of the libraries that macOS's dynamic linker has loaded into this process."""
-    import ctypes  # noqa: PLC0415 - numeric packages have loaded it already
+    import ctypes  # numeric packages have loaded it already
 
     linker = ctypes.CDLL(None)
     name = linker._dyld_get_image_name  # noqa: SLF001 - a public function of macOS
@@ -62,10 +62,10 @@ if sys.platform == "win32":
 
     def _modules() -> set[str]:
         """Return the paths of the libraries that Windows has loaded into this process, in lower case."""
-        import ctypes  # noqa: PLC0415 - numeric packages have loaded it already
-        from ctypes.wintypes import BOOL, DWORD, HANDLE, LPVOID, LPWSTR  # noqa: PLC0415 - the same
+        import ctypes  # numeric packages have loaded it already
+        from ctypes.wintypes import BOOL, DWORD, HANDLE, LPVOID, LPWSTR  # the same
 
-        from coterie._base.system import win32  # noqa: PLC0415 - it needs ctypes
+        from coterie._base.system import win32  # it needs ctypes
 
         list_modules = win32.declare(
             win32.kernel32,

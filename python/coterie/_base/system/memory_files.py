@@ -17,7 +17,7 @@ def are_available() -> bool:
 
 def anonymous_file(content: bytes) -> str:
     """Return a path by which only this process can read `content`, for as long as it runs."""
-    import tempfile  # noqa: PLC0415 - slow to import, and few runs need it
+    import tempfile  # slow to import, and few runs need it
 
     # `os.memfd_create` is not used, because some builds of Python lack it.
     with tempfile.TemporaryFile(dir=DIRECTORY) as file:

@@ -81,7 +81,7 @@ if sys.platform == "win32":
 
     def prepare_start(process: Any, *, environment: Mapping[str, str], imports_script: bool) -> None:
         """Have a process of multiprocessing start with more variables, and perhaps without the program's script."""
-        from coterie._base.system import win32_spawn  # noqa: PLC0415 - workers do not need it
+        from coterie._base.system import win32_spawn  # workers do not need it
 
         win32_spawn.prepare_start(process, environment, imports_script=imports_script)
 
@@ -108,7 +108,7 @@ if sys.platform == "win32":
 
     def accept_ctrl_c() -> None:
         """Let Ctrl-C reach this worker, which has started without it, and the programs that it starts."""
-        import ctypes  # noqa: PLC0415 - only workers need it
+        import ctypes  # only workers need it
 
         ctypes.WinDLL("kernel32").SetConsoleCtrlHandler(None, False)
 

@@ -162,7 +162,7 @@ class Server(Backend):
             self._log().info("the server at %s answers again", self._shown)
 
     def _log(self) -> logging.Logger:
-        import logging  # noqa: PLC0415 - slow to import, and seldom needed
+        import logging  # slow to import, and seldom needed
 
         return logging.getLogger("coterie.client")
 

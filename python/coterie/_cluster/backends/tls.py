@@ -31,7 +31,7 @@ def tls_files(tls: object) -> tuple[str, ...]:
 
 def tls_context(files: Sequence[str]) -> ssl.SSLContext:
     """Return an SSL context for these files. Raise `ConfigError` if the files do not match."""
-    import ssl  # noqa: PLC0415 - slow to import
+    import ssl  # slow to import
 
     try:
         for file in files:  # open each file first, because `ssl` errors do not name the file

@@ -46,7 +46,7 @@ def adapt_core(core: Core, _timeout: float) -> Core:
         return core
     if not isinstance(core, _coterie.ClientCore):
         return core  # this core is written in Python, so gevent's patch covers it
-    from gevent.threadpool import ThreadPool  # type: ignore[import-not-found,import-untyped,unused-ignore]  # noqa: PLC0415
+    from gevent.threadpool import ThreadPool  # type: ignore[import-not-found,import-untyped,unused-ignore]
 
     return cast("Core", _Waiting(core, ThreadPool(_GEVENT_THREADS).apply))
 

@@ -16,11 +16,17 @@ from coterie._cluster.connect.synchronous.client import Client, open_client
 from coterie._cluster.connect.urls import capabilities_of, origin_for
 from coterie.exceptions import StoppedError
 
+#: The client of the fixture `coterie_tasks`. It replaces the client of every `Tasks` object and of Django's caches.
+test_client: list[Client] = []
+
 _shared_clients = simulated.PerProcess(dict[str | None, Client])
 
 
 class ClusterReplacedError(StoppedError):
     """An object has ended, because its client has gone on with a restored or new cluster."""
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return StoppedError(*self.args).__reduce__()  # other releases know only the public class
 
 
 def connect_following(url: str | None = None, *, is_lazy: bool = False, **options: object) -> Client:

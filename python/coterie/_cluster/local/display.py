@@ -42,7 +42,7 @@ class Dashboard:
     def open(self) -> str:
         """Start the server if necessary, and return the URL of its page."""
         # Most clusters never show a dashboard, so they need not load the HTTP server.
-        from coterie._cluster.operations.dashboard import overview, server  # noqa: PLC0415
+        from coterie._cluster.operations.dashboard import overview, server
 
         with self._lock:
             if self._server is None:

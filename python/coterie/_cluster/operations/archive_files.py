@@ -28,7 +28,6 @@ import threading
 import time
 import zlib
 from collections.abc import Callable, Iterable
-from importlib import import_module
 from pathlib import Path
 from typing import Any, Generic, NamedTuple, TypeVar
 
@@ -176,14 +175,18 @@ class Location:
         if "://" not in address:
             return
         try:
-            files, self._path = import_module("fsspec.core").url_to_fs(address)  # an optional dependency
+            import fsspec.core
+
+            files, self._path = fsspec.core.url_to_fs(address)  # an optional dependency
         except (ImportError, ValueError) as error:
             raise ConfigError(
                 f"{self.address} needs fsspec, and its package for that kind of store: `pip install fsspec` ({error})"
             ) from None
+        import fsspec.implementations.local
+
         # Fsspec is not used for local files, because it writes them in place, does not sync them, and makes them
         # readable by all users.
-        if not isinstance(files, import_module("fsspec.implementations.local").LocalFileSystem):
+        if not isinstance(files, fsspec.implementations.local.LocalFileSystem):
             self._files = files
 
     @property

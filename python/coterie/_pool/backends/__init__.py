@@ -115,7 +115,7 @@ class Backend(ABC):
         """With a seed, wrap `func` so that it seeds the random generators, and number the items."""
         if self.options.seed is None:
             return func, style, items
-        from coterie._pool.seeds import call_seeded  # noqa: PLC0415 - hashlib loads slowly
+        from coterie._pool.seeds import call_seeded  # hashlib loads slowly
 
         call = f"{self.options.seed}/{next(self.call_numbers)}"
         return functools.partial(call_seeded, func, style, call), ONE, enumerate(items)

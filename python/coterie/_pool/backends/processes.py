@@ -60,7 +60,7 @@ class ProcessBackend(LocalBackend):
     def _choose_starter(self, previous: Backend | None = None, *, is_reserve: bool = False) -> None:
         # The pools of joblib and of bags get all their globals with each call, or last for only one call.
         if self.options.peer.inherits_state and kernels.cell() is not None:
-            from coterie._pool.notebook.cells import CellWorkers  # noqa: PLC0415 - only notebooks need it
+            from coterie._pool.notebook.cells import CellWorkers  # only notebooks need it
 
             replaced = None if previous is None else previous.notebook
             self.notebook = CellWorkers(self.options, self._relay, replaced)

@@ -50,12 +50,12 @@ def choose_starter(
         refuse_on_windows(f"the start method {chosen!r}", "use 'spawn', which is the default there")
     kind = "Process" if options.is_executor else "PoolWorker"
     if chosen in ("spawn", "forkserver") or not CAN_FORK:
-        from coterie._pool.starters.interpreters import ByContext  # noqa: PLC0415 - a pool that forks does not need it
+        from coterie._pool.starters.interpreters import ByContext  # a pool that forks does not need it
 
         spawning = options.context or multiprocessing.get_context("spawn" if chosen == FRESH else chosen)
         starter: Starter = ByContext(spawning, setup, kind, relay, options.interpreter)
         if options.peer.copies_script:
-            from coterie._serialization.copied import CopiedNamespace  # noqa: PLC0415 - cloudpickle loads slowly
+            from coterie._serialization.copied import CopiedNamespace  # cloudpickle loads slowly
 
             starter.main = CopiedNamespace(starter.main)
         return starter
@@ -112,7 +112,7 @@ def _checked_template(plan: Plan, servers: list[str]) -> Starter:
 
 def _fresh_template(plan: Plan, options: PoolOptions, servers: list[str]) -> Starter:
     """Start a template in a new interpreter, unless the initializer's arguments can only be inherited."""
-    from coterie._pool.starters.interpreters import FreshTemplate, Interpreter  # noqa: PLC0415 - seldom needed
+    from coterie._pool.starters.interpreters import FreshTemplate, Interpreter  # seldom needed
 
     try:
         return FreshTemplate(plan, options.interpreter or Interpreter())

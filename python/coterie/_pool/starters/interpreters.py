@@ -224,7 +224,7 @@ class FreshTemplate(Template):
 
     def _pickles(self) -> tuple[bytes, list[int]]:
         """Return what `template.main` reads, and the descriptors that it refers to."""
-        import copy  # noqa: PLC0415 - spawned workers load this module too, and do not need it
+        import copy  # spawned workers load this module too, and do not need it
 
         # The template must not run the user's script again: definitions of ``__main__`` are sent by value.
         preparation = stdlib.preparation_without_script("template")

@@ -42,7 +42,7 @@ def marking_as_worker(process: BaseProcess) -> Iterator[None]:
 
 def log_failure() -> None:
     """Log one line, because a program that reads no result never sees the pool's exception."""
-    import logging  # noqa: PLC0415 - seldom needed
+    import logging  # seldom needed
 
     logging.getLogger("coterie.pool").error("No worker can start: the script lacks its `__main__` guard.")
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable
-from importlib import import_module
 from typing import Any, NamedTuple
 
 
@@ -83,7 +82,9 @@ def is_django_ready() -> bool:
 def set_up_django() -> None:
     """Call ``django.setup()`` if it is due. Without a settings module, an import may still configure Django."""
     if not is_django_ready() and (os.environ.get("DJANGO_SETTINGS_MODULE") or "django.conf" in sys.modules):
-        import_module("django").setup()
+        import django
+
+        django.setup()
 
 
 def _read_pandas(pandas: Any) -> dict[str, Any]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import weakref
 from collections.abc import Hashable, Sequence
-from importlib import import_module
 from typing import Any
 
 from coterie._base.borrowed import dask as borrowed_dask
@@ -62,8 +61,10 @@ def back_up(client: Any, futures: Sequence[Any], size: float | None = None) -> B
 def _fetch_values(client: Any, futures: Sequence[Any]) -> dict[Hashable, Any] | None:
     if not futures:
         return {}
+    import distributed
+
     # Leave an error to the computation, which may not need that chunk.
-    completed = import_module("distributed").as_completed(futures, loop=client.loop)
+    completed = distributed.as_completed(futures, loop=client.loop)
     if any(future.status != "finished" for future in completed):
         return None
     keys = [future.key for future in futures]

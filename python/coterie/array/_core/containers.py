@@ -5,7 +5,6 @@ from __future__ import annotations
 import collections
 import functools
 from collections.abc import Callable, Sequence
-from importlib import import_module
 from typing import Any
 
 import numpy as np
@@ -91,9 +90,11 @@ def _computer_of(collection: object) -> Callable[[ComputeContext, list[Any]], Se
 
 
 def _compute_on_dask(context: ComputeContext, group: list[Any]) -> Sequence[object]:
+    import dask
+
     # Dask returns results in the wrong order if collections of several kinds alternate.
     ordered = sorted(group, key=foreign.is_delayed)
-    results = import_module("dask").compute(*ordered, **context.settings_for_dask)
+    results = dask.compute(*ordered, **context.settings_for_dask)
     values = dict(zip(map(id, ordered), results, strict=True))
     return [values[id(one)] for one in group]
 
@@ -104,7 +105,9 @@ def _compute_frames(context: ComputeContext, group: list[Any]) -> Sequence[objec
 
 
 def _compute_bags(_context: ComputeContext, group: list[Any]) -> Sequence[object]:
-    return import_module("coterie.bag").compute(*group)
+    from coterie.bag import compute
+
+    return compute(*group)
 
 
 def _compute_each(_context: ComputeContext, group: list[Any]) -> Sequence[object]:

@@ -100,7 +100,7 @@ class ComputeContext:
         if self.threads <= 1:
             yield from map(function, items)
             return
-        from concurrent.futures import ThreadPoolExecutor  # noqa: PLC0415 - few requests need it
+        from concurrent.futures import ThreadPoolExecutor  # few requests need it
 
         pending: collections.deque[Future[_R]] = collections.deque()
         with ThreadPoolExecutor(self.threads) as threads:

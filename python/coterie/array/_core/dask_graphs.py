@@ -9,7 +9,6 @@ import math
 import threading
 import weakref
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
-from importlib import import_module
 from typing import Any
 
 import numpy as np
@@ -119,13 +118,15 @@ def layers_of(function: BlockFunction) -> list[Hashable]:
 
 def merged(inputs: Iterable[Any], keys: list[Hashable]) -> Any:
     """Return one graph that computes these keys of several Dask collections."""
-    graphs = import_module("dask.highlevelgraph")
+    import dask.array
+    import dask.highlevelgraph as graphs
+
     graph = graphs.HighLevelGraph.merge(*(one.dask for one in inputs))
     # Dask takes quadratic time for many layers, and each delayed object has one.
     if all(isinstance(layer, graphs.MaterializedLayer) for layer in graph.layers.values()):
         graph = dict(graph)
     # Optimize all graphs as one. Separately, a shared task would be fused into each of its users.
-    return import_module("dask.array").Array.__dask_optimize__(graph, keys)
+    return dask.array.Array.__dask_optimize__(graph, keys)
 
 
 class Graph:
@@ -144,8 +145,10 @@ class Graph:
         """Run the tasks on a Dask cluster, and replace them by tasks that fetch the results."""
         futures = client.get(dict(self.tasks), self._keys, sync=False)
         try:
+            import distributed
+
             # Wait on this thread, where Ctrl-C arrives.
-            for future in import_module("distributed").as_completed(futures, loop=client.loop):
+            for future in distributed.as_completed(futures, loop=client.loop):
                 if future.status != "finished":
                     future.result()
         except BaseException:
@@ -310,7 +313,7 @@ def connected(nodes: Sequence[ArrayNode], engine: Any = None) -> list[ArrayNode]
             bound[slot] = call._replace(function=call.function.bound(run))
     # Otherwise workers compute each chunk on its own, which is right only if the chunks share no task.
     if engine is not None and graph.has_shared_tasks:
-        from coterie.array._core.cluster.running import dask_sources  # noqa: PLC0415 - it loads the pool
+        from coterie.array._core.cluster.running import dask_sources  # it loads the pool
 
         bound |= dask_sources({slot: operations[slot] for slot in firsts.values()}, run.remaining(), engine)
     return with_replaced(operations, results, bound)

@@ -7,7 +7,6 @@ import functools
 import os
 import sys
 from collections.abc import Callable, Iterator
-from importlib import import_module
 from numbers import Integral
 from typing import Any
 
@@ -37,7 +36,7 @@ def _import_if_configured() -> None:
     directories = "/etc/dask", f"{sys.prefix}/etc/dask", os.path.expanduser("~/.config/dask")  # noqa: PTH111 - unlike `Path.expanduser`, this never raises
     if any(name.startswith("DASK_") for name in os.environ) or any(map(os.path.isdir, directories)):
         with contextlib.suppress(ImportError):
-            import_module("dask")
+            import dask  # noqa: F401 - the import reads the settings
 
 
 @contextmanager
@@ -47,6 +46,8 @@ def progress_bars() -> Iterator[Callable[[int, int | None], None] | None]:
     if not bars:
         yield None
         return
+    import dask.callbacks
+
     # Dask's progress bars count tasks, so report each percent of progress as one task.
     state = {"finished": range(0), "ready": range(100), "waiting": range(0), "running": range(0)}
 
@@ -62,7 +63,7 @@ def progress_bars() -> Iterator[Callable[[int, int | None], None] | None]:
             call(borrowed_dask.POSTTASK, task, None, {}, state, 0)
 
     # As in Dask, deactivate the callbacks while computing, so that nested computations do not restart the bars.
-    with import_module("dask.callbacks").local_callbacks():
+    with dask.callbacks.local_callbacks():
         call(borrowed_dask.START, {})
         call(borrowed_dask.START_STATE, {}, state)
         try:

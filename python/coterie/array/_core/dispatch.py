@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Mapping, Sequence
-from importlib import import_module
 from typing import Any, TypeVar, cast
 
 import numpy as np
@@ -57,14 +56,22 @@ def like(numpy_function: Function, elementwise: bool = False) -> Callable[[_F], 
 
 def ignores_dask_masks(function: _F) -> _F:
     """Pass a function Dask's masked arrays without their masks, because NumPy's function of that name ignores them."""
-    return _converting(function, lambda x: import_module("dask.array.ma").getdata(x))
+
+    def unmasked(x: Any) -> object:
+        import dask.array.ma
+
+        return dask.array.ma.getdata(x)
+
+    return _converting(function, unmasked)
 
 
 def fills_dask_masks(function: _F) -> _F:
     """Pass a function that skips nan Dask's arrays of floats with nan in place of their masked elements."""
 
     def filled(x: Any) -> object:
-        return import_module("dask.array.ma").filled(x, np.nan) if x.dtype.kind == "f" else x
+        import dask.array.ma
+
+        return dask.array.ma.filled(x, np.nan) if x.dtype.kind == "f" else x
 
     return _converting(function, filled)
 

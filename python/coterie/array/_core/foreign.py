@@ -18,7 +18,6 @@ import functools
 import math
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -91,7 +90,9 @@ def admit_lazy(things: Any) -> Any:
         if is_dask_array(thing):
             return from_dask(thing)
         # As in Dask, the function gets the whole value of any other collection.
-        thing = thing if is_future(thing) else layers.started(import_module("dask").delayed(thing))
+        import dask
+
+        thing = thing if is_future(thing) else layers.started(dask.delayed(thing))
         return thing.result() if is_future(thing) else dask_graphs.Argument(thing)
 
     def is_dasks(thing: object) -> bool:
@@ -176,12 +177,15 @@ def from_dask(
     unknown lengths are computed when a function needs them.
     """
     if is_instance(x, dask_dataframe.SCALAR):
-        x = import_module("dask.array").from_delayed(import_module("dask").delayed(x), (), x.dtype)
+        import dask.array
+
+        x = dask.array.from_delayed(dask.delayed(x), (), x.dtype)
     # This also copies a Dask array, because a later assignment to it must not change the result.
     x = dask_dataframe.with_ordered_shuffles(x) if is_dask_array(x) else dask_dataframe.to_array(x)
     check_plain(borrowed_dask.meta_of(x), may_drop_unit=not is_implicit)
     if has_masked_chunks(x):
-        ma = import_module("dask.array.ma")
+        from dask.array import ma
+
         data = from_dask(ma.getdata(x), is_implicit=is_implicit, backs_up=backs_up)
         mask = from_dask(ma.getmaskarray(x), is_implicit=is_implicit, backs_up=backs_up)
         return promise(
@@ -197,7 +201,9 @@ def from_dask(
     else:
         array = from_graph(x, x.chunks, x.dtype, "Dask", is_implicit=is_implicit)
     if client is not None and isinstance(blocks := unresolved_of(array), _Blocks):
-        blocks.backup = backups.back_up(client, import_module("distributed").futures_of(x))
+        import distributed
+
+        blocks.backup = backups.back_up(client, distributed.futures_of(x))
     return array
 
 
@@ -246,9 +252,11 @@ def _admit_masked(x: Any) -> Array:
     """Convert a masked Dask array. Many functions refuse any mask, so drop one that hides nothing, as netCDF4's often do."""
     if x.dtype.names:  # each field has its own mask
         return from_dask(x, is_implicit=True)
+    import dask.array.ma
+
     # Only the chunks know their fill value. The first one often has masked elements, too.
     first = (x.blocks[(0,) * x.ndim] if x.ndim else x).compute()
-    mask = import_module("dask.array.ma").getmaskarray(x)
+    mask = dask.array.ma.getmaskarray(x)
     if np.ma.is_masked(first) or (x.npartitions > 1 and mask.any().compute()):
         return from_dask(x, is_implicit=True, fill_value=fill_value_of(first))
     plain = x.map_blocks(_still_unmasked, meta=np.empty((0,) * x.ndim, x.dtype))
@@ -291,7 +299,9 @@ def _scheduling_client() -> Client | None:
     # A task that waits for others may occupy the only thread that could run them.
     if client is None or client.asynchronous or is_dask_worker():
         return None
-    return client if import_module("dask.base").get_scheduler() == client.get else None
+    import dask.base
+
+    return client if dask.base.get_scheduler() == client.get else None
 
 
 def _as_block(chunks: Chunks, dtype: DType, name: str, value: object, block: Block) -> NDArray:
@@ -322,7 +332,7 @@ def from_futures(futures: Sequence[Future], chunks: Sequence[Shape], dtype: DTyp
     is_known = all(length > 0 for parts in chunks for length in parts) and not calls.is_open(dtype)
     if not is_known or dtype.hasobject or futures[0].client.asynchronous:
         return None
-    from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - it loads the pool
+    from coterie.array._core.cluster import running as cluster  # it loads the pool
 
     grid = [chunking.cuts(parts) for parts in chunks]
     check = functools.partial(_checked, dtype, "a future")
@@ -350,8 +360,10 @@ class _Blocks(Unresolved):
             get = _scheduler_for(resolver.context)
             graph = dask_graphs.merged(inputs, [key for own in keys for key in own])
             if needed := [one.backup for one in steps if one.backup and one.backup.is_needed]:
+                import dask
+
                 graph = backups.restore_futures(graph, needed)
-                get = import_module("dask").get  # a forked child has neither the client nor Dask's threads
+                get = dask.get  # a forked child has neither the client nor Dask's threads
             results = get(graph, keys)
             computed.update(zip(steps, results, strict=True))
         blocks = np.fromiter(computed.pop(self), object).reshape(self._counts)
@@ -362,8 +374,10 @@ class _Blocks(Unresolved):
 
 def _scheduler_for(context: ComputeContext) -> Any:
     """Return Dask's default scheduler. Unless that is a client, it keeps to the request's threads."""
+    import dask.base
+
     settings = {} if _scheduling_client() else context.settings_for_dask
-    get: Any = import_module("dask.base").get_scheduler(scheduler=settings.pop("scheduler", None))
+    get: Any = dask.base.get_scheduler(scheduler=settings.pop("scheduler", None))
     get = get or layers.threaded_scheduler(None)
     return functools.partial(get, **settings)
 

@@ -1,24 +1,22 @@
-"""The type `Array`, and the types in the signatures of its methods.
-
-Routines return an `Array`, and its methods call routines. So that this is no cycle, both depend on this module, and
-`_array` implements the methods. Type checkers read `interface.pyi`, which declares each of them.
-`scripts/array_interface.py --write` generates it from this file and from `_array`.
-"""
+"""The name `Array` for the modules that its methods call, and the types in the signatures of those methods."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from datetime import date, timedelta
-from typing import Any, Protocol, SupportsIndex, TypeAlias, TypedDict
+from typing import TYPE_CHECKING, Any, Protocol, SupportsIndex, TypeAlias, TypedDict
 
 import numpy as np
 
 from coterie.array._core.state import BaseArray
 from coterie.array._core.types import ArrayLike, NDArray
 
-# Every `BaseArray` is an instance of the class in `_array`, so `isinstance()` works with this alias. The alias lacks the
-# methods, so call them on an instance, not on the class.
-Array = BaseArray
+# The class binds many routines as its methods, so they are loaded before it exists. They still need the name at run
+# time, for `isinstance()` and `typing.get_type_hints`. Its base class serves, because it has no other subclass.
+if TYPE_CHECKING:
+    from coterie.array._array import Array as Array  # noqa: PLC0414 - the form that exports it
+else:
+    Array = BaseArray
 
 Out: TypeAlias = Array | NDArray | None
 SplitEvery: TypeAlias = SupportsIndex | Mapping[int, int] | None

@@ -8,7 +8,6 @@ import platform
 import threading
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -37,7 +36,7 @@ class Portable:
 
 def dumps(thing: object, reduced: Callable[[object], object] = lambda _: None) -> bytes:
     """Pickle an object for another process; `reduced` may return a `__reduce__` tuple for any part of it."""
-    from coterie._serialization import pickler  # noqa: PLC0415 - cloudpickle loads slowly
+    from coterie._serialization import pickler  # cloudpickle loads slowly
 
     return pickler.dumps(thing, lambda part: reduced(part) or _reduced(part))
 
@@ -124,7 +123,8 @@ def _zip_store(kind: type, path: Path) -> object:
 
 def _hdf5(path: str, name: str) -> object:
     _check(path)
-    h5py = import_module("h5py")
+    import h5py
+
     try:
         return h5py.File(path)[name]
     except BlockingIOError:  # the client has the file open for writing, and flushed it before pickling
@@ -140,7 +140,9 @@ def _netcdf(path: str, name: str, settings: tuple[bool, ...]) -> object:
         _check(path)
     with library_lock:
         try:
-            dataset = import_module("netCDF4").Dataset(path)
+            import netCDF4
+
+            dataset = netCDF4.Dataset(path)
         except OSError as error:
             raise OSError(
                 f"a worker cannot open {path!r}; if it is open for writing, close it first: {error}"

@@ -16,7 +16,6 @@ import sys
 import warnings
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from importlib import import_module
 from typing import Any, TypeVar, cast
 
 import numpy as np
@@ -179,11 +178,13 @@ def _load_inputs(calls: list[_Call]) -> dict[str, Any]:
     """Compute the Dask inputs of calls together, and return Dask arrays of their elements by name."""
     message = "a Dask array has another dtype or shape than it declares, so it is loaded; correct its dtype= or chunks="
     warnings.warn(message, RuntimeWarning, stacklevel=4)
+    import dask.array
+
     inputs = {x.name: x for call in calls for x in _find(call.arguments, foreign.is_dask_array)}
     loaded = {}
-    for x, elements in zip(inputs.values(), import_module("dask").compute(*inputs.values()), strict=True):
+    for x, elements in zip(inputs.values(), dask.compute(*inputs.values()), strict=True):
         chunks = x.chunks if np.shape(elements) == x.shape else -1
-        loaded[x.name] = import_module("dask.array").from_array(elements, chunks, name=False)
+        loaded[x.name] = dask.array.from_array(elements, chunks, name=False)
     return loaded
 
 

@@ -346,7 +346,7 @@ def _run_expressions(context: ComputeContext, arrays: list[Array]) -> list[NDArr
     nodes = _prepared(arrays, context.engine)
     dtypes = [one.dtype for one in arrays]
     if context.engine is not None:
-        from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - only clusters need it
+        from coterie.array._core.cluster import running as cluster  # only clusters need it
 
         blocks = cluster.compute(nodes, context.engine, context.cluster_progress)
     elif any(state_of(one).is_mapped for one in arrays):
@@ -472,7 +472,7 @@ def _in_memory(context: ComputeContext, arrays: list[Array]) -> list[Array]:
 
 
 def _persist_remotely(context: ComputeContext, arrays: list[Array], engine: Engine) -> list[Array]:
-    from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - only clusters need it
+    from coterie.array._core.cluster import running as cluster  # only clusters need it
 
     unmasked = _without_masks(arrays)
     with _activated(context):
@@ -499,6 +499,6 @@ def warn_of_pull(arrays: Sequence[Array], reason: str) -> None:
 
 def _warn_of_pull(context: ComputeContext, arrays: Sequence[Array], reason: str) -> None:
     if context.cluster is not None:
-        from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - only clusters need it
+        from coterie.array._core.cluster import running as cluster  # only clusters need it
 
         cluster.warn_of_pull(sum(array.nbytes for array in arrays), reason, context.cluster)

@@ -12,7 +12,6 @@ import itertools
 import sys
 import zlib
 from collections.abc import Sequence
-from importlib import import_module
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -226,8 +225,10 @@ class ZarrAccess:
 
 def _layout_of(array: Any) -> _Layout | None:
     """Return the layout of an array's chunks, or None if only zarr-python can read and write them."""
+    import zarr
+
     metadata = array.metadata
-    has_size_limit = import_module("zarr").config.get("codec_pipeline.max_decompressed_nbytes", None)
+    has_size_limit = zarr.config.get("codec_pipeline.max_decompressed_nbytes", None)
     try:
         if has_size_limit or getattr(metadata, "storage_transformers", ()):
             return None
@@ -277,6 +278,8 @@ def _slices(box: _Box) -> tuple[slice, ...]:
 
 def _is_empty(chunk: NDArray, fill_value: object) -> bool:
     """Whether a chunk has only the fill value, by zarr's rules for NaN and negative zero."""
-    buffer = import_module("zarr.buffer.cpu").NDBuffer
+    import zarr.buffer.cpu
+
+    buffer = zarr.buffer.cpu.NDBuffer
     sample = chunk.flat[:: chunk.size // _SAMPLE + 1]
     return all(buffer.from_numpy_array(elements).all_equal(fill_value) for elements in (sample, chunk))

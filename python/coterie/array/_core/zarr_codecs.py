@@ -73,7 +73,8 @@ def codec_of(array: Any) -> ChunkCodec | None:
 
 
 def _codec_of_format_2(array: Any) -> ChunkCodec | None:
-    numcodecs = import_module("numcodecs")
+    import numcodecs
+
     metadata = array.metadata
     known = (type(None), numcodecs.Zstd, numcodecs.Blosc, numcodecs.LZ4, numcodecs.GZip, numcodecs.Zlib)
     if metadata.filters or type(metadata.compressor) not in known:
@@ -84,8 +85,9 @@ def _codec_of_format_2(array: Any) -> ChunkCodec | None:
 
 
 def _codec_of_format_3(array: Any) -> ChunkCodec | None:
-    numcodecs = import_module("numcodecs")
-    kinds = import_module("zarr.codecs")
+    import numcodecs
+    import zarr.codecs as kinds
+
     chain = list(array.metadata.codecs)
     axes = chain.pop(0).order if type(chain[0]) is kinds.TransposeCodec else range(array.ndim)
     if type(serializer := chain.pop(0)) is not kinds.BytesCodec:

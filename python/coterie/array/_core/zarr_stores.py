@@ -7,7 +7,6 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Iterator, Sequence
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -81,8 +80,10 @@ class FsspecChunks:
     """The objects of an `FsspecStore`. Only the requests run on zarr's event loop."""
 
     def __init__(self, store: Any) -> None:
+        import zarr
+
         self._store = store
-        self._concurrency = import_module("zarr").config.get("async.concurrency")
+        self._concurrency = zarr.config.get("async.concurrency")
 
     def read_all(self, keys: Sequence[str]) -> Iterator[bytes | None]:
         """Yield the bytes of each key, or None if it is missing."""
@@ -103,7 +104,7 @@ class FsspecChunks:
         return with_retries(lambda: borrowed_zarr.run(self._fetch(key)), f"the chunk {key!r}", first_error)
 
     async def _fetch_all(self, keys: Sequence[str]) -> list[bytes | BaseException | None]:
-        import asyncio  # noqa: PLC0415 - it loads slowly
+        import asyncio  # it loads slowly
 
         return await asyncio.gather(*map(self._fetch, keys), return_exceptions=True)
 
@@ -122,7 +123,8 @@ class FsspecChunks:
 
 def chunks_in(store: Any) -> DirectoryChunks | FsspecChunks | None:
     """Return direct access to a store, or None. A subclass or a wrapper of a store has to see each call."""
-    kinds = import_module("zarr.storage")
+    import zarr.storage as kinds
+
     if type(store) is kinds.LocalStore and type(store.root) is type(Path()):
         return DirectoryChunks(store)
     return FsspecChunks(store) if type(store) is kinds.FsspecStore else None

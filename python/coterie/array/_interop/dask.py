@@ -8,15 +8,13 @@ from __future__ import annotations
 
 import functools
 import math
-import sys
 import types
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from importlib import import_module
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 
-from coterie._base.borrowed import dask as borrowed_dask, dask_dataframe, distributed as borrowed_distributed
+from coterie._base.borrowed import dask as borrowed_dask, distributed as borrowed_distributed
 from coterie._engine import layers
 from coterie._engine.scope import is_future
 from coterie.array._core import foreign, running
@@ -100,7 +98,9 @@ def from_delayed(
     is_graph = hasattr(value, "dask") and hasattr(value, "key")
     if isinstance(meta, np.ma.MaskedArray):
         if is_graph:
-            return from_dask(import_module("dask.array").from_delayed(value, tuple(shape), kind, meta))
+            import dask.array
+
+            return from_dask(dask.array.from_delayed(value, tuple(shape), kind, meta))
     elif is_graph:
         return foreign.from_graph(value, chunks, kind, "from_delayed")
     elif (held := foreign.from_futures([value], chunks, kind)) is not None:
@@ -128,12 +128,12 @@ def to_delayed(x: Array, optimize_graph: bool = True) -> NDArray:  # noqa: ARG00
 
     If chunks share work, as in ``x - x.mean()``, one task computes them all, using a temporary file if they are large.
     """
-    from dask.delayed import Delayed  # noqa: PLC0415 - only this function needs it
+    from dask.delayed import Delayed  # only this function needs it
 
     objects = np.empty(x.numblocks, object)
     graph = tasks(x)
     for block in np.ndindex(x.numblocks):
-        objects[block] = Delayed((token(x), *block), graph, layer=token(x))  # type: ignore[no-untyped-call]
+        objects[block] = Delayed((token(x), *block), graph, layer=token(x))
     return objects
 
 
@@ -149,17 +149,22 @@ def to_dask_array(x: Array) -> Any:
         reason = "Dask takes over this operation, as for flox and xarray.map_blocks, and reads its input here"
         running.warn_of_pull([x], reason)
     if math.isnan(x.size):
-        value = import_module("dask").delayed(x.copy().compute)()
-        return import_module("dask.array").from_delayed(value, x.shape, meta=_meta(x))
+        import dask.array
+
+        value = dask.delayed(x.copy().compute)()
+        return dask.array.from_delayed(value, x.shape, meta=meta_of(x))
     return _of_tasks(x)
 
 
-def _meta(x: Array) -> NDArray:
+def meta_of(x: Array) -> NDArray:
+    """Return an empty array of the kind that the chunks have."""
     return (np.ma if is_masked(x) else np).empty((0,) * x.ndim, x.dtype)
 
 
 def _of_tasks(x: Array) -> object:
-    return import_module("dask.array").Array(tasks(x), token(x), x.chunks, meta=_meta(x))
+    import dask.array
+
+    return dask.array.Array(tasks(x), token(x), x.chunks, meta=meta_of(x))
 
 
 def to_dask_dataframe(x: Array, columns: object = None, index: object = None, meta: object = None) -> Any:
@@ -168,39 +173,6 @@ def to_dask_dataframe(x: Array, columns: object = None, index: object = None, me
 
 
 # ── Dask's interface for collections: the methods `__dask_…__` of arrays ─────────────────────────────────────────────
-
-
-def apparent_class(x: Array) -> type:
-    """Return the class that `x.__class__` reports.
-
-    Dask and its libraries recognize a chunked array by ``isinstance(x, dask.array.Array)``.
-    """
-    theirs = borrowed_dask.array_class()
-    if theirs is None:  # no caller can test for Dask's class before it is loaded
-        return type(x)
-    # Report the real class to Dask's conversion functions, which would otherwise refuse the array or return it
-    # unconverted.
-    if borrowed_dask.is_converting(sys._getframe().f_back):  # noqa: SLF001 - documented by Python
-        return type(x)
-    return _joint_class(cast("Hashable", type(x)), cast("Hashable", theirs))
-
-
-@functools.cache
-def _joint_class(ours: type, theirs: type) -> type:
-    members = {"__module__": ours.__module__, "__new__": lambda _, *args, **kwargs: ours(*args, **kwargs)}
-    return type(ours.__name__, (ours, theirs), members)
-
-
-class _DataFrames:
-    """Tells `dask.dataframe`, once it is imported, that our arrays hold NumPy's."""
-
-    def find_spec(self, *_: object) -> None:
-        """Find no module. Python calls this for each import, also for those that follow Dask's dispatch module."""
-        dask_dataframe.register_array_class(Array, _meta)
-
-
-sys.meta_path.insert(0, _data_frames := _DataFrames())
-_data_frames.find_spec()
 
 
 def stand_in(x: Array) -> object:
@@ -255,7 +227,7 @@ def postpersist(x: Array) -> tuple[Callable[..., Array], tuple[()]]:
 def _rebuilt(
     name: str, x: Array, results: Mapping[Hashable, Any], rename: Mapping[str, str] | None = None
 ) -> Array:
-    from dask.delayed import Delayed  # noqa: PLC0415 - only Dask's functions call this
+    from dask.delayed import Delayed  # only Dask's functions call this
 
     def each(function: Callable[[tuple[object, ...]], object]) -> object:
         return borrowed_dask.map_nested(lambda key: function((name, *key[1:])), keys(x))
@@ -273,7 +245,7 @@ def _rebuilt(
             return held
         value = types.SimpleNamespace(result=lambda: _joined(each(lambda key: _fetched(results[key]))))
     elif rename:
-        value = Delayed(name, {**results, name: (_joined, each(tuple))})  # type: ignore[no-untyped-call]
+        value = Delayed(name, {**results, name: (_joined, each(tuple))})
     else:  # dask.optimize() cannot improve these tasks
         return x.copy()
     whole = from_delayed(value, x.shape, x.dtype, np.ma.empty(0) if is_masked(x) else None)

@@ -8,7 +8,6 @@ import math
 import uuid
 import warnings
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
-from importlib import import_module
 from typing import TYPE_CHECKING
 
 from coterie._engine import layers
@@ -97,7 +96,9 @@ class _JointTasks(layers.Layer):
         if dask_tasks.persisted_inputs(self._arrays):
             tasks = self._planned if all(map(dask_tasks.is_with_default_client, self._arrays)) else None
             if tasks is not None:
-                standalone = import_module("coterie._engine.dask").standalone(tasks)
+                from coterie._engine import dask as dask_engine
+
+                standalone = dask_engine.standalone(tasks)
                 return dask_tasks.futures_in(self._arrays) | dict(standalone)
         if not self._can_be_whole():
             self._warn_of_repeats()

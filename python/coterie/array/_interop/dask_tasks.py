@@ -11,7 +11,6 @@ import uuid
 import weakref
 from abc import abstractmethod
 from collections.abc import Hashable, Mapping, Sequence
-from importlib import import_module
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
@@ -127,7 +126,9 @@ class ChunkTasks(ArrayLayer):
         x = self.array
         tasks = futures_in([x])
         if is_with_default_client(x) and (planned := plan([x])) is not None:
-            return tasks | dict(import_module("coterie._engine.dask").standalone(planned))
+            from coterie._engine.dask import standalone
+
+            return tasks | dict(standalone(planned))
         if x.npartitions == 1:
             return tasks | {(self._name, *(0,) * x.ndim): (_ChunkTask([x]),)}
         if self.is_shared:
@@ -224,7 +225,7 @@ def _shares_reads(x: Array) -> bool:
 
 def plan(arrays: Sequence[Array], *, may_write: bool = False) -> dict[Hashable, Task] | None:
     """Return the task of each chunk for Dask's workers; None if this process has to compute the arrays."""
-    from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - it loads the pool
+    from coterie.array._core.cluster import running as cluster  # it loads the pool
 
     if is_unresolved(list(arrays)) or not all(map(_is_on_dask, persisted_inputs(arrays))):
         return None
@@ -290,7 +291,7 @@ class _LocalTask:
         return list(map(token, self._arrays)), self._part
 
     def __reduce__(self) -> tuple[object, ...]:
-        from coterie.array._io import pickling  # noqa: PLC0415 - it loads the pool
+        from coterie.array._io import pickling  # it loads the pool
 
         # Send the expressions if a worker can compute them. Otherwise compute the elements here, and send those.
         if (

@@ -44,7 +44,7 @@ class _Writes(dask_tasks.ArrayLayer):
         return {self.name: (_Finished(self._task), key)}
 
     def from_planned(self, tasks: Mapping[Hashable, Task]) -> Mapping[Hashable, Task]:
-        from coterie._engine.graph import Task  # noqa: PLC0415 - it loads the pool
+        from coterie._engine.graph import Task  # it loads the pool
 
         own = [tasks[key] for array in self.arrays for key in dask_tasks.chunk_keys(array)]
         return {self.name: Task("store", len, own)}
@@ -67,7 +67,7 @@ def _write(*arrays: Array) -> tuple[object, ...]:
     return running.run(dask_schedulers.context_of_task(arrays), arrays)
 
 
-class LazyWrite(Delayed):
+class LazyWrite(Delayed):  # type: ignore[misc]
     """A delayed object whose `compute` takes the settings of `coterie.array.compute`, such as `engine`."""
 
     __slots__ = ()
@@ -77,13 +77,13 @@ class LazyWrite(Delayed):
         writes = _writes_in(self)
         running.compute(*(array for task in writes.values() for array in task.args), **settings)
         rest = {**self.dask, **dict.fromkeys(writes)}
-        return Delayed(self.key, rest).compute(scheduler="sync")  # type: ignore[no-untyped-call]
+        return Delayed(self.key, rest).compute(scheduler="sync")
 
 
 def delayed(written: Array | Sequence[Array], targets: Sequence[object]) -> Delayed:
     """Return the results of a lazy `store` as one object."""
     writes = _Writes([written] if isinstance(written, Array) else written, targets)
-    return Delayed(writes.name, writes.graph(writes.name))  # type: ignore[no-untyped-call]
+    return Delayed(writes.name, writes.graph(writes.name))
 
 
 def with_engine(result: Delayed) -> Delayed:
@@ -91,7 +91,7 @@ def with_engine(result: Delayed) -> Delayed:
 
     `result` is the object that xarray has built on the results of `delayed`.
     """
-    return LazyWrite(result.key, result.dask) if _writes_in(result) else result  # type: ignore[no-untyped-call]
+    return LazyWrite(result.key, result.dask) if _writes_in(result) else result
 
 
 def _writes_in(result: Delayed) -> dict[str, functools.partial[Any]]:

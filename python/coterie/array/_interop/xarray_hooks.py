@@ -14,7 +14,6 @@ import inspect
 import sys
 import warnings
 from collections.abc import Callable, Sequence
-from importlib import import_module
 from typing import Any
 
 import numpy as np
@@ -41,7 +40,7 @@ def install() -> None:
 @functools.cache
 def _install() -> None:
     with contextlib.suppress(ImportError):
-        import_module("dask")  # xarray looks for lazy arrays only once Dask is loaded
+        import dask  # noqa: F401 - xarray looks for lazy arrays only once Dask is loaded
     borrowed_xarray.wrap_functions(
         {
             "chunk manager": _chunk_manager,
@@ -138,7 +137,7 @@ def _reduce_groups(reduce: _Function, groups: Any, /, **arguments: object) -> ob
     has_fill_value = "fill_value" in arguments and arguments["func"] not in ("first", "last")
     if not any(is_ours) or has_fill_value or not arguments.keys() <= _OF_XARRAY:
         return reduce(groups, **arguments)
-    from coterie.array._interop import flox  # noqa: PLC0415 - it imports xarray
+    from coterie.array._interop import flox  # it imports xarray
 
     borrowed_flox.wrap_reduction(flox.groupby_reduce)
     context = contextvars.copy_context()
@@ -212,7 +211,9 @@ def _with_engine(write: _Function, /, *args: object, **settings: object) -> obje
     """Let the `compute` of a lazy write take `engine=`."""
     result = write(*args, **settings)
     if hasattr(result, "__dask_graph__"):
-        return import_module("coterie.array._interop.lazy_writes").with_engine(result)
+        from coterie.array._interop.lazy_writes import with_engine
+
+        return with_engine(result)
     return result
 
 

@@ -61,7 +61,7 @@ def from_zarr(
     ...     da.from_zarr(directory, component="x").compute()
     array([0, 1, 2, 3])
     """
-    import zarr  # noqa: PLC0415 - only these functions need it
+    import zarr  # only these functions need it
 
     if not isinstance(url, zarr.Array):
         settings = {"mode": "r", "path": component, "storage_options": storage_options, **kwargs}
@@ -69,8 +69,9 @@ def from_zarr(
         url = with_retries(open_array, "the metadata of a Zarr array")
     elif kwargs or component is not None:
         raise ValueError(f"{min(kwargs, default='component')}= is for opening an array, but this one is open")
-    stored = getattr(url, "shards", None) or url.chunks
-    return creation.from_array(url, stored if chunks is None else chunks)
+    array: Any = url
+    stored = getattr(array, "shards", None) or array.chunks
+    return creation.from_array(array, stored if chunks is None else chunks)
 
 
 def to_zarr(
@@ -115,7 +116,7 @@ def to_zarr(
     >>> target[:]
     array([0., 1., 1., 1., 0.])
     """
-    import zarr  # noqa: PLC0415 - only these functions need it
+    import zarr  # only these functions need it
 
     arr = creation.asarray(arr)
     shape = known_shape(arr)
@@ -172,7 +173,7 @@ def to_hdf5(
     ...         file["x"].chunks, file["x"][:]
     ((2,), array([1., 1., 1., 1.]))
     """
-    import h5py  # noqa: PLC0415 - only this function needs it
+    import h5py  # only this function needs it
 
     data = args[0] if len(args) == 1 else dict([args]) if len(args) == 2 else None
     data = foreign.admit_lazy(data)

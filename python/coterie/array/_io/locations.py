@@ -9,7 +9,6 @@ import os
 import posixpath
 from collections.abc import Hashable, Iterator, Mapping
 from contextlib import suppress
-from importlib import import_module
 from pathlib import Path, PurePath, PurePosixPath
 from typing import Any, NamedTuple
 
@@ -69,7 +68,9 @@ def refuse_to_replace(
     # `client.persist` returns at once, so the workers may still be reading the source of a persisted input.
     for home in homes_of(_own_arrays(x)):
         if isinstance(home, Persisted) and home.futures:
-            import_module("distributed").wait(home.futures)
+            import distributed
+
+            distributed.wait(home.futures)
     if store is None:
         return
     read = [location for source in _sources(x) if (location := _located(unwrapped(source))[0])]
@@ -155,7 +156,7 @@ def _of_object(store: Any) -> _Location:
 def _of_name(name: str, storage_options: Mapping[str, object] | None) -> _Location:
     if "://" not in name and "::" not in name:
         return _Location(_LOCAL, os.path.expanduser(name))  # noqa: PTH111 - unlike `Path.expanduser`, this never raises
-    import fsspec  # type: ignore[import-untyped]  # noqa: PLC0415 - zarr needs it, too, for a URL
+    import fsspec  # zarr needs it, too, for a URL
 
     return _of_file_system(*fsspec.url_to_fs(name, **(storage_options or {})))
 

@@ -459,7 +459,7 @@ def _collected(
             adapted.stays_here = True
             dummies.compute()
         else:
-            from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - only clusters need it
+            from coterie.array._core.cluster import running as cluster  # only clusters need it
 
             for block, result in cluster.each_block(call, name, inputs, dtypes, blocks, engine):
                 results[block] = result

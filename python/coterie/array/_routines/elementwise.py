@@ -514,7 +514,7 @@ def isnull(values: object) -> Array:
     x = asarray(values)
     if not x.dtype.hasobject:
         return apply(np.not_equal, x, x)  # only nan and NaT differ from themselves
-    from pandas import isnull as find  # type: ignore[import-untyped]  # noqa: PLC0415 - only objects need it
+    from pandas import isnull as find  # type: ignore[import-untyped]  # only objects need it
 
     return promise(AwaitsElements(find, [x], {}), x.chunks, bool)
 

@@ -37,4 +37,4 @@ class Countdowns:
         if isclose(due, self._shown.get(node, inf), rel_tol=0, abs_tol=1e-6):
             return []
         self._shown[node] = due
-        return [Countdown(self._narrator.names[node], row.at, due if due < inf else None)]
+        return [(self._narrator.names[node], row.at, due if due < inf else None)]

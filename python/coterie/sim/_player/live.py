@@ -100,8 +100,8 @@ def widget(session: Session, at: float, verbs: Mapping[str, str], example: str) 
     `verbs` has the label of each button that a member gets, and `example` is the first value for requests.
     """
     try:
-        import anywidget  # noqa: PLC0415 - an extra
-        import traitlets  # noqa: PLC0415 - anywidget needs it
+        import anywidget  # an extra
+        import traitlets  # anywidget needs it
     except ImportError as error:
         raise ConfigError("a live player needs anywidget: pip install 'coterie[live]'") from error
 

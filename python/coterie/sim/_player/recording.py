@@ -72,12 +72,9 @@ def _set_state(state: State, values: list[object]) -> None:
 State.__setstate__ = _set_state  # type: ignore[attr-defined]
 
 
-class Countdown(NamedTuple):
-    """The timer that a member's ring shows from the time `start` on. `due` is None if no timer runs."""
-
-    member: str
-    start: float
-    due: float | None
+#: A member, the time from which on its ring shows a timer, and when that is due (None if no timer runs).
+#: It is a plain tuple, so that the pickles of players name no class for it.
+Countdown = tuple[str, float, float | None]
 
 
 @dataclass(slots=True, eq=False)
@@ -184,10 +181,11 @@ def _table(members: Sequence[str], events: Sequence[Event], kept: set[int]) -> d
         leaves = {message: in_flight.pop(message, len(rows) - 1) for message in ending}
         if index not in kept:
             for countdown in event.countdowns:
-                if rows and countdown.member not in skipped:
+                member, since, _ = countdown
+                if rows and member not in skipped:
                     # Hide the ring, which would otherwise run out although its timer was set again.
-                    rows[-1]["timers"].append(_countdown(countdown._replace(due=None), number))
-                skipped[countdown.member] = countdown
+                    rows[-1]["timers"].append(_countdown((member, since, None), number))
+                skipped[member] = countdown
             continue
         messages += [
             _message(it, number, leaves[it], len(rows), lost=it is not event.arrives) for it in ending

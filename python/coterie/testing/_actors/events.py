@@ -14,9 +14,7 @@ from typing import Literal, NamedTuple
 from coterie.testing import _options
 
 _PACKAGE = f"{Path(__file__).parents[2]}{os.sep}"
-_RECIPES = tuple(
-    _PACKAGE + str(Path(part)) for part in ("_cluster/recipes", "_cluster/connect/jobs", "tasks")
-)
+_RECIPES = tuple(_PACKAGE + str(Path(part)) for part in ("_cluster/recipes", "tasks"))
 # The callers of a test, whose lines mean nothing to its author.
 _RUNNERS = frozenset({"_pytest", "pluggy", "pytest"})
 

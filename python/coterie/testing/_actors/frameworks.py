@@ -9,7 +9,6 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from importlib import import_module
 from typing import Any
 
 from coterie._base import simulated
@@ -46,7 +45,9 @@ def _start_portal() -> Future[Any]:
     process: Any = simulated.current.process
 
     async def serve() -> None:
-        async with import_module("anyio.from_thread").BlockingPortal() as portal:
+        from anyio.from_thread import BlockingPortal
+
+        async with BlockingPortal() as portal:
             server = asyncio.current_task()
             process.at_exit.append(lambda: portal.call(_wait_for_tasks, server))
             started.set_result(portal)
@@ -89,9 +90,10 @@ def _in_own_portal(real: Callable[..., object]) -> Callable[..., object]:
 
 
 def _adapt_anyio() -> Iterator[Replacement]:
-    portal = import_module("anyio.from_thread").BlockingPortal
+    from anyio.from_thread import BlockingPortal
+
     for name in ("start_task_soon", "start_task"):
-        yield portal, name, _in_own_portal(getattr(portal, name))
+        yield BlockingPortal, name, _in_own_portal(getattr(BlockingPortal, name))
     if (pool := anyio.thread_pool()) is not None:
         yield *pool, _ThreadPools(getattr(*pool))
 
@@ -112,8 +114,11 @@ def _adapt_starlette() -> Iterator[Replacement]:
 
 
 def _adapt_sqlalchemy() -> Iterator[Replacement]:
-    engine = import_module("sqlalchemy.engine").Engine
-    queue_pool = import_module("sqlalchemy.pool").QueuePool
+    import sqlalchemy.engine
+    import sqlalchemy.pool
+
+    engine = sqlalchemy.engine.Engine
+    queue_pool = sqlalchemy.pool.QueuePool
     real = engine.raw_connection
 
     def new_pool(pool: Any) -> Any:

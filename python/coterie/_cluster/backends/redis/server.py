@@ -68,9 +68,9 @@ class RedisServer(Server):
 
     def __init__(self, url: str, timeout: float, tls: object) -> None:
         try:
-            import redis  # noqa: PLC0415 - an optional dependency
-            from redis.backoff import NoBackoff  # noqa: PLC0415
-            from redis.retry import Retry  # noqa: PLC0415
+            import redis  # an optional dependency
+            from redis.backoff import NoBackoff
+            from redis.retry import Retry
         except ImportError:
             raise ConfigError(f"{url} needs redis-py: pip install redis") from None
         _check_address(url)

@@ -57,10 +57,10 @@ class ZookeeperServer(Server):
 
     def __init__(self, url: str, timeout: float, tls: object) -> None:
         try:
-            from kazoo import exceptions, security  # noqa: PLC0415 - an optional dependency
-            from kazoo.handlers.threading import KazooTimeoutError  # noqa: PLC0415
+            from kazoo import exceptions, security  # an optional dependency
+            from kazoo.handlers.threading import KazooTimeoutError
 
-            from coterie._cluster.backends.zookeeper.session import Session  # noqa: PLC0415 - it needs kazoo
+            from coterie._cluster.backends.zookeeper.session import Session  # it needs kazoo
         except ImportError:
             raise ConfigError(f"{url} needs kazoo: pip install kazoo") from None
         address = Address.of(url, _FORM, 2181)

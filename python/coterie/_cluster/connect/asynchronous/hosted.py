@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from importlib import import_module
 from typing import TYPE_CHECKING, cast
 
 from coterie._cluster.client.arguments import seconds
@@ -20,15 +19,16 @@ if TYPE_CHECKING:
 
 def open_hosted(directory: LocalDirectory, origin: Origin) -> Core:
     """Return the core of a client, and start the directory's member unless a process runs it."""
-    # The module is loaded by name, as those of the backends are. It needs `Member`, which is built on the client.
-    hosts = import_module("coterie._cluster.member.local_hosts")
+    # This module needs `Member`, which is built on the client.
+    from coterie._cluster.member import local_hosts
+
     timeout = seconds("timeout", origin.options["timeout"])
 
     def connect(host: LocalHost) -> _HostedCore:
         blocking = open_core(origin.url, **origin.options)
         return _HostedCore(adapt_core(blocking, timeout), blocking.close, host)
 
-    return cast("Core", hosts.add_client(directory, timeout, connect))
+    return cast("Core", local_hosts.add_client(directory, timeout, connect))
 
 
 class _HostedCore:

@@ -16,7 +16,7 @@ from math import inf
 from types import FunctionType, MethodType
 from typing import Any, Final, Generic, NamedTuple, TypeVar, cast
 
-from coterie._base.former import pickled_in
+from coterie._base.former import keep_pickled_paths
 from coterie._base.sizes import parse_bytes
 from coterie._cluster.client.arguments import refused
 from coterie._cluster.client.values import Entry
@@ -29,6 +29,8 @@ log = logging.getLogger("coterie.client")
 
 #: While a result is computed, a key with this suffix exists. Deleting it prevents the result from being stored.
 COMPUTING: Final = "/computing"
+#: The fraction of the store's quota that jobs and Django's caches leave free for locks and other keys.
+DEFAULT_RESERVE = 1 / 8
 # Seconds after which a `COMPUTING` key is assumed to have been left behind by a dead process.
 _LONGEST_COMPUTATION = 3600.0
 # The fraction of the store's free space that one cache may use. Some space then stays free, no matter how
@@ -238,7 +240,6 @@ class Budget:
         return keys
 
 
-@pickled_in("coterie._cluster.recipes.results")
 class Method:
     """A cached function defined in a class. Unlike a plain function, it can pass the instance to `invalidate`."""
 
@@ -340,3 +341,6 @@ def _ending_of(function: Callable[..., object]) -> bytes:
 def _shapes_digest(values: list[object]) -> bytes:
     shapes = shapes_of(values)
     return digest_of(sorted(shapes.items())).encode() if shapes else b""
+
+
+keep_pickled_paths(__name__)

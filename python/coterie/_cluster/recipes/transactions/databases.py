@@ -112,7 +112,7 @@ class Tasks:
         After a cancellation, the calls get a short time to finish, because a prepared part keeps its locks until it
         ends.
         """
-        import asyncio  # noqa: PLC0415 - it loads slowly, and threads do not need it
+        import asyncio  # it loads slowly, and threads do not need it
 
         tasks = [asyncio.ensure_future(call()) for call in calls]
         try:

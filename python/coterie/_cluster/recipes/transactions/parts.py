@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import inspect
 from collections.abc import Callable, Sequence
-from importlib import import_module
 from typing import Any, ClassVar, Literal
 
 from coterie.exceptions import ConfigError, RequestError
@@ -82,17 +81,21 @@ class SqlalchemyHooks(BasePart):
         self._was_begun = wrapper.in_transaction()
 
     def _listen(self) -> None:
+        import sqlalchemy.event
+
         self._listeners = [
             (self._connection, "rollback", self._give_up),
             (self._connection, "commit", self._refuse_commit),
             *([(self._plain, "after_begin", self._refuse_other)] if self._is_session else []),
         ]
         for listener in self._listeners:
-            import_module("sqlalchemy.event").listen(*listener)
+            sqlalchemy.event.listen(*listener)
 
     def _stop_listening(self) -> None:
+        import sqlalchemy.event
+
         while self._listeners:
-            import_module("sqlalchemy.event").remove(*self._listeners.pop())
+            sqlalchemy.event.remove(*self._listeners.pop())
 
     def _give_up(self, connection: Any) -> None:
         """Roll the part back before SQLAlchemy calls `rollback`, as it does after a failed flush.

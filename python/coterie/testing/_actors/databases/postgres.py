@@ -9,7 +9,6 @@ import inspect
 import weakref
 from collections.abc import Callable, Iterator
 from decimal import Decimal
-from importlib import import_module
 from typing import Any
 
 from coterie._base.borrowed import psycopg as borrowed
@@ -77,7 +76,8 @@ class _Adapter:
         self._events: dict[int, Event | None] = {}
 
     def replacements(self) -> Iterator[Replacement]:
-        psycopg = import_module("psycopg")
+        import psycopg
+
         for kind in (psycopg.Connection, psycopg.AsyncConnection):
             yield kind, "__init__", self._opening(kind.__init__)
         yield psycopg.Connection, "wait", self._waiting(psycopg.Connection.wait)

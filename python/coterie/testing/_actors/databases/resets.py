@@ -10,7 +10,6 @@ import sqlite3
 import sys
 import tempfile
 from collections.abc import Iterator
-from importlib import import_module
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -100,10 +99,12 @@ class _PostgresSnapshot:
         return dict(zip(self._rows, sorted(versions), strict=True))
 
     def restore(self) -> None:
+        import psycopg
+
         try:
             with self._connection.transaction():
                 self._restore()
-        except import_module("psycopg").Error as error:
+        except psycopg.Error as error:
             raise UnfitTestError(
                 f"the database {self._connection.info.dbname} cannot be reset: {error}"
             ) from error
@@ -154,7 +155,9 @@ def _snapshot_of(database: str | os.PathLike[str]) -> _Snapshot:
         return _SqliteSnapshot(Path(database).absolute())
     url = re.sub(r"^(\w+)\+\w+://", r"\1://", database)  # SQLAlchemy's URLs name a driver
     if re.match(r"postgres(ql)?://|\s*\w+\s*=", url):
-        return _PostgresSnapshot(import_module("psycopg").connect(url, autocommit=True))
+        import psycopg
+
+        return _PostgresSnapshot(psycopg.connect(url, autocommit=True))
     path = url.removeprefix("sqlite:///")
     if "://" in path or path.startswith("file:") or path in ("", ":memory:"):
         raise refused(
@@ -200,8 +203,10 @@ class Resets(contextlib.ExitStack):
         # Django creates this attribute when it sets up its environment for tests.
         if not hasattr(sys.modules.get("django.core.mail"), "outbox"):
             return
+        import django.db
+
         self._outbox = [*sys.modules["django.core.mail"].outbox]
-        connections = import_module("django.db").connections
+        connections = django.db.connections
         copies: dict[str, Path] = {}
         for connection in [*filter(_is_usable_test_database, connections.all())]:
             settings = connection.settings_dict

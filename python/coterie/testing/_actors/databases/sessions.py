@@ -11,7 +11,6 @@ import selectors
 import time
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
-from importlib import import_module
 from typing import Any
 
 from coterie.testing._actors.scheduler import Process
@@ -38,8 +37,10 @@ def address_of(connection: Any) -> Address:
 
 def connect_like(connection: Any) -> Any:
     """Open a plain connection to the same database, as the same user."""
+    import psycopg
+
     password = connection.info.password or None
-    return import_module("psycopg").connect(connection.info.dsn, password=password, autocommit=True)
+    return psycopg.connect(connection.info.dsn, password=password, autocommit=True)
 
 
 @dataclass(eq=False)
@@ -80,7 +81,9 @@ class Session:
         if self.connection.closed:
             return
         self.ask("pg_terminate_backend")
-        with contextlib.suppress(import_module("psycopg").OperationalError):
+        import psycopg
+
+        with contextlib.suppress(psycopg.OperationalError):
             while self.ready(selectors.EVENT_READ, _END_SECONDS):
                 self.connection.pgconn.consume_input()
 

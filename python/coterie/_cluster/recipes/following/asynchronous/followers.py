@@ -7,7 +7,7 @@ import weakref
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple, Self, TypeVarTuple, cast
 
-from coterie._base.former import pickled_in
+from coterie._base.former import keep_pickled_paths
 from coterie._cluster.client.arguments import request_timeout
 from coterie._cluster.client.asynchronous.contexts import BaseClient, context_of
 from coterie._cluster.client.asynchronous.keyvalue import KeyValue
@@ -30,7 +30,6 @@ _FLUSH_TIMEOUT = 2.0
 _Ts = TypeVarTuple("_Ts")
 
 
-@pickled_in("coterie._cluster.recipes.asynchronous.mirrors")
 class Source(NamedTuple):
     """How another process opens a queue, a shared object or a counter."""
 
@@ -203,3 +202,6 @@ async def flush_all(core: Core) -> None:
             timeout = _RETRY_INTERVAL
     for follower in unflushed.copy():  # a late flush may still change the list
         follower.report_unflushed()
+
+
+keep_pickled_paths(__name__)

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Self, cast
 
 from coterie._base.exports import public
-from coterie._base.former import pickled_in
+from coterie._base.former import keep_pickled_paths
 from coterie._cluster.client.arguments import refused
 from coterie._cluster.client.asynchronous.contexts import BaseClient, context_of
 from coterie._cluster.client.connections import keep, opening
@@ -191,7 +191,6 @@ else:
     SharedCounter = SharedObject
 
 
-@pickled_in("coterie._cluster.recipes.asynchronous.objects")
 def _unpickled(source: Source, kind: type, reads_locally: bool) -> SharedObject:
     # Do not send a request yet. If unpickling fails in a `multiprocessing` worker, the worker's job is lost.
     return SharedObject(kind, None, source.if_portable(), reads_locally=reads_locally)
@@ -219,3 +218,6 @@ async def open_object(
             raise
         follower = await ObjectFollower(context, "object", replica()).open(replay=True)
     return shared_object(follower, source, reads_locally=not linearizable)
+
+
+keep_pickled_paths(__name__)

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Self, cast
 
 from coterie._base.exports import public
-from coterie._base.former import pickled_in
+from coterie._base.former import keep_pickled_paths
 from coterie._cluster.client.arguments import refused
 from coterie._cluster.client.connections import keep, opening
 from coterie._cluster.client.synchronous.contexts import BaseClient, context_of
@@ -189,7 +189,6 @@ else:
     SharedCounter = SharedObject
 
 
-@pickled_in("coterie._cluster.recipes.synchronous.objects")
 def _unpickled(source: Source, kind: type, reads_locally: bool) -> SharedObject:
     # Do not send a request yet. If unpickling fails in a `multiprocessing` worker, the worker's job is lost.
     return SharedObject(kind, None, source.if_portable(), reads_locally=reads_locally)
@@ -217,3 +216,6 @@ def open_object(
             raise
         follower = ObjectFollower(context, "object", replica()).open(replay=True)
     return shared_object(follower, source, reads_locally=not linearizable)
+
+
+keep_pickled_paths(__name__)

@@ -20,14 +20,15 @@ from math import inf
 from typing import Any, Literal, NamedTuple
 
 from coterie._base import simulated
+from coterie._base.former import keep_pickled_paths
 from coterie._cluster.client.cores import Compare, Step, TransactionReply
 from coterie._cluster.client.holds import checked_ttl
 from coterie._cluster.client.keys import home_of
 from coterie._cluster.client.rules import NO_RECORDS
 from coterie._cluster.client.synchronous.contexts import context_of
-from coterie._cluster.connect.following import connect_following
+from coterie._cluster.connect.following import connect_following, test_client
 from coterie._cluster.connect.synchronous import Client, WorkQueue
-from coterie._cluster.recipes.caches.results import Budget, size_of
+from coterie._cluster.recipes.caches.results import DEFAULT_RESERVE, Budget, size_of
 from coterie._cluster.recipes.following.synchronous.followers import delete_each
 from coterie._cluster.recipes.queues.backlog import Layout, StoredItem, unchanged
 from coterie._cluster.recipes.queues.synchronous.producers import Producer
@@ -40,8 +41,6 @@ Hook = Callable[[], object]
 
 #: The client of `coterie worker`, used by every `Tasks` object that has no client of its own.
 worker_client: list[Client] = []
-#: The client of the fixture `coterie_tasks`, which replaces that of every `Tasks` object.
-test_client: list[Client] = []
 
 # Each store's producer, with its client. Opening a queue takes longer than the rest of an enqueue.
 _producers = weakref.WeakKeyDictionary["JobStore", tuple[Client, Producer]]()
@@ -49,8 +48,6 @@ _producers = weakref.WeakKeyDictionary["JobStore", tuple[Client, Producer]]()
 DEFAULT_BUDGET = "256 MiB"
 _DEFAULT_TRIES: int = inspect.signature(Client.queue).parameters["tries"].default
 _EXPIRING = "result", "dropped", "canceled", "history"
-#: The fraction of the store's quota that a backlog leaves free, so that there is room for locks and other keys.
-DEFAULT_RESERVE = 1 / 8
 # The part of the reserve that even a short queue leaves free.
 _LAST_RESERVE = 1 / 8
 # The free space is measured again after a process has written this fraction of it, or at least some bytes in some time.
@@ -410,3 +407,6 @@ def decoded(value: bytes) -> dict[str, Any]:
 def to_json(value: object) -> bytes:
     """Return JSON in UTF-8. Only a lone surrogate, as in an undecodable file name, is escaped."""
     return _ENCODER.encode(value).encode(errors="backslashreplace")
+
+
+keep_pickled_paths(__name__)

@@ -1,0 +1,164 @@
+"""Release 0.6.0 opens and uses what this build pickles.
+
+`make test-mixed` runs it. `COTERIE_PYTHON_BEFORE` names a Python with the release. That Python also runs this file.
+"""
+
+import asyncio
+import os
+import pickle
+import subprocess
+import sys
+from pathlib import Path
+
+import cloudpickle
+import pickle_samples as samples
+import pytest
+from waiting import TIMEOUT
+
+import coterie
+from coterie import check
+
+# These have gained fields or arguments since the release, which therefore refuses them.
+REFUSED = {"Coordinator", "Diagram", "Player", "bag 3"}
+
+both_picklers = pytest.mark.parametrize(
+    "dumps", [pickle.dumps, cloudpickle.dumps], ids=["pickle", "cloudpickle"]
+)
+
+
+@pytest.fixture
+def in_release(tmp_path, monkeypatch):
+    """Return a function that calls a function of this file with the release, and returns the result."""
+    monkeypatch.chdir(tmp_path)
+    python = os.environ["COTERIE_PYTHON_BEFORE"]
+    program = "import coterie, sys; print(coterie.__version__, *sys.version_info[:2])"
+    version, *language = subprocess.check_output([python, "-Ic", program], text=True).split()
+    if version != "0.6.0":
+        pytest.skip("the paths in pickles are frozen since 0.6.0")
+    # The release borrows NumPy and the other libraries. They come last, so that it imports its own Coterie.
+    assert tuple(map(int, language)) == sys.version_info[:2], "install the release for the same Python"
+    path = [str(Path(samples.__file__).parent), *sys.path]
+    program = (
+        f"import coterie, runpy, sys; sys.path += {path!r}; runpy.run_path({__file__!r}, run_name='__main__')"
+    )
+
+    environment = os.environ | {"PYTHONPATH": ""}
+
+    def call(function, argument):
+        Path("argument").write_bytes(pickle.dumps(argument))
+        subprocess.run(
+            [python, "-c", program, function.__name__], env=environment, check=True, timeout=TIMEOUT
+        )
+        return pickle.loads(Path("result").read_bytes())
+
+    return call
+
+
+def use_handles(data):
+    handles = pickle.loads(data)
+    handles["kv"]["written by"] = coterie.__version__
+    handles["object"]["key"] = "value"
+    handles["counter"].add(2)
+    handles["queue"].put("item")
+    jobs = [handles["Job"], handles["Task"].enqueue(4, 5), handles["Task with options"].enqueue(6, 7)]
+    handles["Tasks"].drain()
+    return [job.result(timeout=0) for job in jobs], handles["client"].kv["written by"]
+
+
+@both_picklers
+def test_the_release_uses_handles(in_release, dumps):
+    with coterie.Cluster(1) as cluster, cluster.connect() as client:
+        handles = {name: each for name, each in samples.handles(client).items() if "cached" not in name}
+        assert in_release(use_handles, dumps(handles)) == ([5, 9, 13], b"0.6.0")
+        assert (handles["object"]["key"], handles["counter"].add(1)) == ("value", 3)
+        assert handles["Job"].result(timeout=0) == 5
+        with handles["queue"].get(timeout=30) as item:
+            assert item.value == b"item"
+
+
+def use_asynchronous_handles(data):
+    async def main():
+        client, kv, _shared, queue = pickle.loads(data)
+        await kv.put("key", "value")
+        await queue.put("item")
+        return await client.kv.get("key"), await queue.qsize()
+
+    return asyncio.run(main())
+
+
+@both_picklers
+def test_the_release_uses_asynchronous_handles(in_release, dumps):
+    with coterie.Cluster(1) as cluster:
+        data = samples.pickle_asynchronous_handles(cluster, dumps)
+        assert in_release(use_asynchronous_handles, data) == (b"value", 1)
+
+
+def use(thing):  # noqa: C901, PLR0911 - a case for each kind of object
+    """Return what an object computes, as plain data. Of an object that computes nothing, return its text."""
+    match type(thing).__module__, type(thing).__name__:
+        case "coterie.bag", "Bag":
+            return sorted(map(repr, thing.compute(scheduler="sync")))
+        case "coterie.bag", "Item":
+            return thing.compute(scheduler="sync")
+        case "coterie.array", "Array":
+            return thing.compute().tolist()
+        case "coterie.array.random", "Generator" | "RandomState":
+            return thing.normal(size=3).compute().tolist()
+        case "coterie.ml", _:
+            method = getattr(thing, "transform", None) or thing.predict
+            return [*method([[2.0, 2.0], [7.0, 8.0]]).round(6).flat]
+        case "coterie.ring", name if name not in ("Laws", "MemcacheHasher"):
+            return [thing.get(f"key {number}") for number in range(30)]
+        case "coterie.check", "History":
+            return check.linearizable(thing, "register").is_linearizable
+        case "coterie.sim", "Trace":
+            return [(row.at, row.node, row.text) for row in thing.filter(verb="become")]
+        case _, name if isinstance(thing, BaseException):
+            return name, str(thing)
+        case _, name if " at 0x" in repr(thing) or name in ("Row", "Diagram", "Player"):
+            return name
+    return repr(thing)
+
+
+def use_each(pickles):
+    results = {}
+    for name, data in pickles.items():
+        try:
+            results[name] = use(pickle.loads(data))
+        except (AttributeError, TypeError) as error:
+            results[name] = error
+    return results
+
+
+def list_public_names(_):
+    return set(samples.public_names())
+
+
+def load_each(pickles):
+    return [name for name, data in pickles.items() if callable(pickle.loads(data))]
+
+
+@both_picklers
+def test_objects_give_the_same_results_in_the_release(in_release, dumps):
+    objects = samples.recorded_objects() | samples.bags() | samples.errors()
+    # The release lacks the first class, and the others never reach a user.
+    lacking = ("coterie.sim.Value(", "EntryTooLargeError", "_LockUnansweredError")
+    pickles = {name: dumps(each) for name, each in objects.items() if not name.startswith(lacking)}
+    ours = use_each(pickles)
+    theirs = in_release(use_each, pickles)
+    assert not [name for name in ours if isinstance(ours[name], Exception)]
+    different = {name: theirs[name] for name in ours if ours[name] != theirs[name]}
+    assert different.keys() == REFUSED, different
+    assert all(isinstance(result, Exception) for result in different.values())
+
+
+def test_the_release_finds_its_public_classes_and_functions(in_release):
+    public = samples.public_names()
+    pickles = {name: pickle.dumps(public[name]) for name in in_release(list_public_names, None)}
+    assert len(pickles) > 500
+    assert in_release(load_each, pickles) == list(pickles)
+
+
+if __name__ == "__main__":
+    result = globals()[sys.argv[1]](pickle.loads(Path("argument").read_bytes()))
+    Path("result").write_bytes(pickle.dumps(result))
