@@ -8,7 +8,6 @@ import os
 import shutil
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -17,6 +16,7 @@ from typing import Any, Self
 import pytest
 import redis
 import urllib3
+from cluster_servers import DaskServer, RayServer
 from consoles import pytest_configure  # noqa: F401 - a hook
 from kazoo.client import KazooClient
 from kazoo.handlers.threading import KazooTimeoutError
@@ -25,11 +25,6 @@ from simulating import nothing_is_saved, pytest_pyfunc_call, remarks, summaries 
 from waiting import suspend
 
 from coterie._engine.engines import open_engine
-
-sys.path.insert(0, str(Path(__file__).parent))
-sys.path.insert(0, str(Path(__file__).parents[1] / "chaos"))
-from cluster_servers import DaskServer, RayServer
-
 from proxy import Proxy
 
 # Where `make engines` puts programs.

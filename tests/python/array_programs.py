@@ -1,4 +1,4 @@
-"""Random programs of a few steps, which `coterie.array` and NumPy run alike. `test_laws.py` searches them."""
+"""Random programs of a few steps, which `coterie.array` and NumPy run alike. `array/test_random_programs.py` searches them."""
 
 from __future__ import annotations
 
@@ -560,17 +560,13 @@ def search(first: int, count: int, report: Callable[[Found], Any], workers: int 
     Processes of their own run them, so that a program that crashes or hangs is reported, too.
     """
     uses: Counter[str] = Counter()
-    environment = {
-        **os.environ,
-        "PYTHONPATH": str(Path(__file__).parents[1]),
-    }  # for the modules that tests share
 
     def work(seeds: range) -> None:
         with tempfile.NamedTemporaryFile("r") as journal:
             while seeds:
                 command = [sys.executable, "-W", "ignore", __file__, journal.name]
                 command += map(str, (seeds.start, seeds.stop, seeds.step))
-                with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment) as process:
+                with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
                     assert process.stdout is not None
                     for line in process.stdout:
                         said = json.loads(line)

@@ -1,4 +1,4 @@
-"""Plans for clusters, run in this process. `test_laws.py` has random expressions, and `tests/engines` real clusters."""
+"""Plans for clusters, run in this process. `test_random_programs.py` has random ones, and `tests/engines` real clusters."""
 
 from __future__ import annotations
 

@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import importlib
-import sys
 import threading
 from pathlib import Path
 from typing import Any
@@ -16,11 +15,9 @@ import numpy as np
 import pandas as pd
 import pytest
 import xarray as xr
+import xarray_samples  # noqa: F401 - it registers the chunk manager
 
 import coterie.array as da
-
-sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
-import xarray_samples  # noqa: F401 - it registers the chunk manager
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 

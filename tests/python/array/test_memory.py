@@ -16,7 +16,7 @@ from coterie.array._core.context import ComputeContext
 from coterie.array._routines import ranking
 
 # Each with data that are not in memory. The results are small, or are summed up. These need a temporary file or are
-# too large for `test_footprints.py`, which has all functions.
+# too large for `test_memory_per_function.py`, which has all functions.
 WORK = """
 da.median(x)
 da.unique(i, return_index=True, return_inverse=True)[2]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -11,11 +10,9 @@ import numpy as np
 import pytest
 import xarray as xr
 import zarr
+from xarray_samples import weather
 
 import coterie.array as da
-
-sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
-from xarray_samples import weather
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 

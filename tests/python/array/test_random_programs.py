@@ -6,18 +6,15 @@ import os
 import sys
 import time
 from collections import Counter
-from pathlib import Path
 from typing import Any
 
+import array_operations
+import array_programs
 import numpy as np
 import pytest
 
 import coterie.array as da
 from coterie.array._core.cluster import plan, running, steps as cluster_steps
-
-sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
-import array_operations
-import array_programs
 
 PROGRAMS = int(os.environ.get("COTERIE_ARRAY_EXAMPLES", "0"))
 

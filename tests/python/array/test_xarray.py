@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -10,12 +9,10 @@ from typing import Any
 import numpy as np
 import pytest
 import xarray as xr
+from xarray_samples import chunked, computed_too_early, holds, weather
 
 import coterie.array as da
 from coterie.array._core import running
-
-sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
-from xarray_samples import chunked, computed_too_early, holds, weather
 
 # Each expression of the dataset `ds` and its variables `t` (warm), `r` (rain) and `h` (height).
 PROGRAMS = """

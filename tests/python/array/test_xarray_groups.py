@@ -1,19 +1,14 @@
 """With flox, xarray's `groupby` and `resample` stay on Coterie, and give what they give for NumPy's arrays."""
 
-import sys
-from pathlib import Path
-
 import numpy as np
 import pandas as pd
 import pytest
 import xarray as xr
+from xarray_samples import computed_too_early, holds, weather
 
 import coterie.array as da
 from coterie.array._core import calls, running
 from coterie.array._interop import flox
-
-sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
-from xarray_samples import computed_too_early, holds, weather
 
 pytest.importorskip("flox")
 pytest.importorskip("xarray", minversion="2026.7")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import importlib.util
 import pickle
-import sys
 import tracemalloc
 import warnings
 from collections.abc import Iterator
@@ -16,13 +15,11 @@ import dask
 import numpy as np
 import pytest
 import xarray as xr
+from xarray_samples import chunked, computed_too_early, holds, weather
 
 import coterie.array as da
 from coterie.array._core import running
 from coterie.array._interop import xarray as manager, xarray_hooks
-
-sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
-from xarray_samples import chunked, computed_too_early, holds, weather
 
 pytest.importorskip("xarray", minversion="2026.7")  # earlier releases call Dask in more places
 pytestmark = pytest.mark.filterwarnings("ignore")

@@ -128,9 +128,8 @@ def test_keys_that_a_dict_matches_go_to_the_same_partition() -> None:
 @pytest.mark.slow
 def test_the_partition_of_a_key_is_the_same_in_every_process() -> None:
     program = f"import runpy; names = runpy.run_path({__file__!r}); print(*map(names['_keys'].stable_hash, names['keys']()))"
-    paths = str(Path(__file__).parents[1])
-    program = f"import sys; sys.path.append({paths!r}); {program}"
-    assert len({output_of("-c", program, env={"PYTHONHASHSEED": seed}) for seed in "12"}) == 1
+    helpers = Path(__file__).parents[1]
+    assert len({output_of("-c", program, cwd=helpers, env={"PYTHONHASHSEED": seed}) for seed in "12"}) == 1
 
 
 @pytest.mark.parametrize("key", [pd.NaT, np.datetime64("NaT", "ns"), np.timedelta64("NaT", "s")])

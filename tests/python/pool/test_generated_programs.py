@@ -1,6 +1,6 @@
 """Generated programs give the same results, files and log lines with the standard library's pools and with ours.
 
-``COTERIE_POOL_SEEDS=200 pytest tests/python/pool/test_generated.py`` tries more programs. A failure names the
+``COTERIE_POOL_SEEDS=200 pytest tests/python/pool/test_generated_programs.py`` tries more programs. A failure names the
 directory that has both versions of the program.
 """
 

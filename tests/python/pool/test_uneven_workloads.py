@@ -1,6 +1,6 @@
 """Items, results and functions of uneven sizes and durations, so that the rings fill up and items are taken back.
 
-``COTERIE_POOL_SEEDS=200 pytest tests/python/pool/test_uneven.py`` tries more workloads.
+``COTERIE_POOL_SEEDS=200 pytest tests/python/pool/test_uneven_workloads.py`` tries more workloads.
 """
 
 from __future__ import annotations

@@ -2,29 +2,13 @@
 
 from __future__ import annotations
 
-import importlib.util
-import sys
 from pathlib import Path
-from types import ModuleType
 
 import pytest
+from raft import conversation
 
 HERE = Path(__file__).parent
 SCRIPTS = sorted((HERE.parents[1] / "raft-scenarios").glob("*.txt"))
-
-
-def beside(name: str) -> ModuleType:
-    """Import a module of this directory, which is not a package."""
-    spec = importlib.util.spec_from_file_location(name, HERE / f"{name}.py")
-    assert spec is not None
-    assert spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    sys.modules[name] = module
-    spec.loader.exec_module(module)
-    return module
-
-
-conversation = beside("conversation")
 
 
 @pytest.mark.slow

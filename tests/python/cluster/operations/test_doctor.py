@@ -28,10 +28,6 @@ import coterie
 from coterie import _coterie
 from coterie.__main__ import main
 from coterie._cluster.operations import certificates, examination
-
-# The chaos tests share the proxy and the small disk.
-sys.path.insert(0, str(Path(__file__).parents[3] / "chaos"))
-
 from faults import small_disk
 from proxy import CLIENT, Link, Proxy
 
