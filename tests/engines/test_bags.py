@@ -13,7 +13,7 @@ from typing import Any
 
 import distributed
 import pytest
-from programs import output_of
+from programs import output_of, read_program
 from waiting import eventually
 
 import coterie
@@ -112,24 +112,7 @@ def test_an_error_that_is_kept_holds_no_data_on_the_workers(
     assert caught.value.__traceback__
 
 
-SCRIPT = """
-import dataclasses, os, sys, tracemalloc
-from coterie import bag
-
-@dataclasses.dataclass(frozen=True)
-class Key:
-    number: int
-
-def grouped(count):
-    records = bag.range(count, npartitions=8).map(lambda n: (n % 100, os.urandom(10_000)))
-    return records.groupby(0).persist(engine=sys.argv[1]).map(lambda group: len(group[1])).sum().compute()
-
-counts = bag.range(80, npartitions=8).map(lambda n: Key(n % 2)).frequencies(npartitions=8)
-assert counts.compute(engine=sys.argv[1]) == [(Key(0), 40), (Key(1), 40)]
-tracemalloc.start()
-assert grouped(5000) == 5000
-assert tracemalloc.get_traced_memory()[1] < 3_000_000, tracemalloc.get_traced_memory()
-"""
+SCRIPT = read_program(__file__, "group_own_classes.py")
 
 
 def test_a_script_groups_its_own_classes_and_50_mb_without_holding_them(dask_address: str) -> None:

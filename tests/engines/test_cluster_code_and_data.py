@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from cluster_servers import DaskServer
+from programs import read_program
 
 import coterie
 import coterie.array as da
@@ -16,52 +17,9 @@ from coterie._engine.engines import open_engine
 
 pytestmark = [pytest.mark.filterwarnings("ignore"), pytest.mark.timeout(120)]
 
-MODULE = """
-FACTOR, OFFSETS = 2, []
-is_loaded, model = False, None
+MODULE = read_program(__file__, "tuned.py")
 
-def load():
-    global is_loaded, model
-    if not is_loaded:
-        is_loaded, model = True, abs
-
-def begin(factor):
-    global FACTOR
-    FACTOR = factor
-
-def scale(x):
-    load()
-    return model(x) * FACTOR + sum(OFFSETS)
-"""
-
-SCRIPT = """
-import importlib, pathlib, sys
-import coterie, coterie.bag as db
-import tuned
-
-def there():
-    return db.from_sequence([1]).map(tuned.scale).compute(engine=sys.argv[1])[0]
-
-file = pathlib.Path(tuned.__file__)
-file.write_text(file.read_text().replace("+ sum", "+ 10 * sum"))
-try:
-    there()
-except coterie.ConfigError as error:
-    assert "importlib.reload(tuned)" in str(error)
-else:
-    raise AssertionError("the edit went unnoticed")
-importlib.reload(tuned)
-
-tuned.FACTOR = 5
-assert there() == tuned.scale(1) == 5
-tuned.OFFSETS.append(1)
-assert there() == 15
-with coterie.Pool(1, tuned.begin, (100,), engine=sys.argv[1]) as pool:
-    assert pool.apply(tuned.scale, (1,)) == 110
-    tuned.FACTOR = 2
-    assert pool.apply(tuned.scale, (1,)) == 110
-    assert there() == 12
-"""
+SCRIPT = read_program(__file__, "edit_and_reload_module.py")
 
 
 def run_script(directory: Path, engine: str) -> None:

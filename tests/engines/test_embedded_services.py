@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 from ports import free_ports
+from programs import read_program
 from waiting import TIMEOUT, eventually, is_running
 
 import coterie
@@ -34,22 +35,7 @@ def app(environ, start):
     start("200 OK", [])
     return [json.dumps([number, os.getpid()]).encode()]
 """
-ASGI = """
-import contextlib, os, fastapi, coterie.aio
-client = coterie.aio.embed("a", listen=os.environ["LISTEN"], data_dir="data")
-
-@contextlib.asynccontextmanager
-async def lifespan(app):
-    async with client:
-        yield
-
-app = fastapi.FastAPI(lifespan=lifespan)
-
-@app.get("/")
-async def visit():
-    async with client.lock("door"):
-        return [await (await client.counter("visits")).add(), os.getpid()]
-"""
+ASGI = read_program(__file__, "count_visits_asgi.py")
 GUNICORN = ["gunicorn", "--no-control-socket", "--workers=2", "--timeout=120", "--bind=fd://{}"]
 # If a worker dies during a health check, uvicorn replaces it only after this timeout. The test kills two workers.
 UVICORN = ["uvicorn", "--workers=2", f"--timeout-worker-healthcheck={TIMEOUT / 3:.0f}", "--fd={}"]

@@ -3,6 +3,7 @@
 import contextlib
 
 import pytest
+from programs import read_program
 from shops import shop_fixture  # noqa: F401 - a fixture
 
 import coterie
@@ -33,33 +34,9 @@ def test_jobs_share_a_process(client):
 
 
 @pytest.mark.parametrize("reporter", ["worker", "log", "hook"])
-def test_sentry_gets_each_failure_once(shop, reporter):
-    shop.write(f"""
-        import json, logging, sentry_sdk
-        from sentry_sdk.integrations.logging import LoggingIntegration
-
-        class ToNotes(sentry_sdk.transport.Transport):
-            def capture_envelope(self, envelope):
-                if event := envelope.get_event():
-                    [error] = event["exception"]["values"]
-                    note(error["type"], error["stacktrace"]["frames"][-1]["function"], event.get("tags", {{}}).get("task"))
-
-        reads_log = {reporter == "log"}
-        sentry_sdk.init(transport=ToNotes(), integrations=[LoggingIntegration(event_level=logging.ERROR)] * reads_log)
-
-        @tasks.task(tries=1)
-        def divide():
-            return 1 / 0
-
-        @tasks.around_job
-        def report():
-            try:
-                yield
-            except Exception:
-                if {reporter == "hook"}:
-                    sentry_sdk.capture_exception(tags={{"task": "hook"}})
-                raise
-    """)
+def test_sentry_gets_each_failure_once(shop, reporter, monkeypatch):
+    monkeypatch.setenv("REPORTER", reporter)
+    shop.write_module(read_program(__file__, "shop_with_sentry.py"))
     shop.enqueue("divide")
     shop.burst()
     assert shop.read() == f"ZeroDivisionError divide {'hook' if reporter == 'hook' else 'divide'}\n"

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 from database_servers import Postgres
-from programs import run_python
+from programs import read_program, run_python
 from waiting import eventually
 
 import coterie
@@ -402,45 +402,16 @@ def test_ctrl_c_while_another_thread_commits_says_that_everything_is_committed(
     assert [database.amount() for database in databases] == [99, 101]
 
 
-KILLED = """
-import os, signal, sys
-import coterie, psycopg
-from coterie import DatabaseTransaction
-
-step, addresses = int(sys.argv[1]), sys.argv[2:4]
-steps = 0
-
-def dying(function):
-    def call(*args, **named):
-        global steps
-        for _ in "before", "after":
-            if steps == step:
-                os.kill(os.getpid(), signal.SIGKILL)
-            steps += 1
-            if _ == "before":
-                result = function(*args, **named)
-        return result
-    return call
-
-for name in "tpc_begin", "tpc_prepare", "tpc_commit":
-    setattr(psycopg.Connection, name, dying(getattr(psycopg.Connection, name)))
-DatabaseTransaction._decide = dying(DatabaseTransaction._decide)
-with coterie.connect({url!r}, secret={secret!r}, timeout=20) as client:
-    one, other = map(psycopg.connect, addresses)
-    with coterie.transaction(client, one, other):
-        one.execute("UPDATE accounts SET amount = amount - 1")
-        other.execute("UPDATE accounts SET amount = amount + 1")
-print("done", steps)
-"""
+KILLED = read_program(__file__, "die_in_transaction.py")
 
 
 def test_a_kill_at_any_step_leaves_nothing_half_done(
     cluster: coterie.Cluster, client: coterie.client.Client, databases: tuple[Postgres, Postgres]
 ) -> None:
-    program = KILLED.format(url=cluster.url, secret=cluster.secret)
+    command = ["-c", KILLED, cluster.url, cluster.secret.hex()]
     moved, outcomes = 0, set[str]()
     for step in range(100):
-        ended = run_python("-c", program, str(step), *(database.address for database in databases))
+        ended = run_python(*command, str(step), *(database.address for database in databases))
         connections = [database.connect() for database in databases]
         end = time.monotonic() + 20
         while found := coterie.recover(client, *connections):

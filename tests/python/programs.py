@@ -1,4 +1,4 @@
-"""Runs Python programs in processes of their own."""
+"""Reads the programs of tests, and runs Python programs in processes of their own."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 # First lines for a program: its workers start as is usual on this system (Linux forks), or as on macOS and Windows.
@@ -13,6 +14,14 @@ START_LINES = {
     "default": "\n",
     "spawn": 'import multiprocessing; multiprocessing.set_start_method("spawn", force=True)\n',
 }
+
+
+def read_program(test_file: str, name: str) -> str:
+    """Return the text of a file in the directory `programs` beside `test_file`.
+
+    The test decides how it runs, because pools treat `python -c`, a script and a notebook's cell differently.
+    """
+    return (Path(test_file).with_name("programs") / name).read_text(encoding="utf-8")
 
 
 def run_python(

@@ -2,11 +2,13 @@
 
 import contextlib
 import os
+import shutil
 import subprocess
 import sys
 import textwrap
 
 import pytest
+import shop_notes
 from consoles import OWN_GROUP
 from waiting import TIMEOUT
 
@@ -16,16 +18,9 @@ from coterie.tasks import Tasks
 HEAD = """
 import asyncio, atexit, os, pathlib, socket, sys, time
 from coterie.tasks import Tasks, current_job
+from shop_notes import note, wait_for
 
 tasks = Tasks("shop", retry_delays=[0])
-
-def note(*words):
-    with open("notes", "a") as file:
-        print(*words, file=file)
-
-def wait_for(name):
-    while not os.path.exists(name):
-        time.sleep(0.01)
 """
 
 
@@ -37,9 +32,14 @@ class Shop:
         self.directory = directory
         self.tasks = Tasks("shop", member)
         self._stack = stack
+        shutil.copy(shop_notes.__file__, directory)
 
     def write(self, source, name="shop.py"):
-        (self.directory / name).write_text(HEAD + textwrap.dedent(source))
+        """Write a module that consists of `HEAD` and a few more lines."""
+        self.write_module(HEAD + textwrap.dedent(source), name)
+
+    def write_module(self, source, name="shop.py"):
+        (self.directory / name).write_text(source)
 
     def enqueue(self, task, *args, **kwargs):
         return Tasks("shop", self.member).task(name=task)(lambda *_, **__: None).enqueue(*args, **kwargs)

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from programs import output_of, run_python
+from programs import output_of, read_program, run_python
 
 import coterie.array as da
 
@@ -204,21 +204,7 @@ def test_ctrl_c_returns_at_once_while_a_function_keeps_running(whole: bool) -> N
 
 @pytest.mark.slow
 def test_a_program_can_exit_while_an_interrupted_function_is_running() -> None:
-    program = """
-import signal, threading, time
-import coterie.array as da
-
-def slow(block):
-    for _ in range(20):
-        time.sleep(0.02)
-    return block
-
-threading.Timer(0.1, lambda: signal.raise_signal(signal.SIGINT)).start()
-try:
-    da.ones(10, chunks=5).map_blocks(slow, dtype=float).compute(threads=2)
-except KeyboardInterrupt:
-    print("interrupted")
-"""
+    program = read_program(__file__, "exit_during_interrupted_function.py")
     ended = run_python("-c", program)
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, "interrupted\n", "")
 
@@ -299,37 +285,7 @@ def test_elements_of_two_sizes_at_the_same_addresses_are_not_confused() -> None:
     np.testing.assert_array_equal(actual.compute(), combined(values, values.view(np.int32)))
 
 
-FORKING = """
-import os, signal, sys, threading
-import coterie.array as da
-
-begun, go_on = threading.Event(), threading.Event()
-def work(block, block_id):
-    if block_id == (0,):
-        begun.wait()
-        raise KeyError
-    begun.set()
-    go_on.wait()
-    return block
-
-def compute():
-    try:
-        da.ones(2, chunks=1).map_blocks(work, meta=da.ones(1).compute()).compute(threads=2)
-    except KeyError:
-        pass
-
-try:
-    da.ones(1).map_blocks(lambda block: {}[0], meta=da.ones(1).compute()).compute()
-except KeyError:
-    pass  # from now on, the process waits for functions when it ends
-threading.Thread(target=compute).start()
-begun.wait()
-if (child := os.fork()) == 0:
-    signal.alarm(10)
-    sys.exit()
-print(os.waitpid(child, 0)[1])
-go_on.set()
-"""
+FORKING = read_program(__file__, "fork_during_function.py")
 
 
 @pytest.mark.slow

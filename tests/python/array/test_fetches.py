@@ -14,7 +14,7 @@ import pandas as pd
 import pytest
 import xarray as xr
 import zarr
-from programs import output_of
+from programs import output_of, read_program
 from waiting import TIMEOUT
 
 import coterie
@@ -286,23 +286,8 @@ def test_netcdf_files_are_read_under_the_lock_and_unpacked_outside_of_it(weather
     ],
 )
 def test_memory_use_for_many_files_depends_on_the_chunk_size(expression):
-    program = f"""
-import numpy as np, coterie.array as da
-
-class File:
-    shape, dtype = (10, 200, 250), np.dtype(float)
-    def __getitem__(self, part):
-        return np.ones(self.shape)[part]
-
-def peak():
-    return next(int(line.split()[1]) for line in open("/proc/self/status") if line.startswith("VmHWM")) // 1000
-
-x = da.concatenate([da.from_array(File()) for _ in range(192)])
-before = peak()
-({expression}).compute(threads=2)
-print(peak() - before)
-"""
-    assert int(output_of("-c", program)) < 100  # of 768 MB
+    program = read_program(__file__, "measure_many_files.py")
+    assert int(output_of("-c", program, expression)) < 100  # of 768 MB
 
 
 @pytest.mark.slow

@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from filling import fill_store, make_room
-from programs import output_of
+from programs import output_of, read_program
 from waiting import eventually
 
 import coterie
@@ -243,26 +243,7 @@ except Exception as error:
     assert output.startswith("QuotaError the cache leaves 25% of the store to locks and jobs")
 
 
-HAMMER = """
-import contextlib, itertools, os, sys
-import coterie
-from coterie.django import Cache
-cache = Cache("", {})
-stored = 0
-for number in itertools.count():
-    with contextlib.suppress(coterie.QuotaError):
-        key = f"{os.getpid()}-{number}" if sys.argv[1] == "new keys" else "key"
-        if sys.argv[1] == "touch" and cache.touch(key):
-            stored += 15_000
-        else:
-            cache.set(key, bytes(15_000), None)
-            stored += 15_000
-    if os.path.exists("stop") and number > 1000:
-        break
-    if number == 100:
-        print("started", flush=True)
-print(stored)
-"""
+HAMMER = read_program(__file__, "fill_cache.py")
 
 
 @pytest.mark.slow

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from programs import run_python
+from programs import read_program, run_python
 from systems import start_methods
 from waiting import eventually
 
@@ -345,28 +345,7 @@ def _is(thing: Any, identity: int) -> bool:
 
 
 def test_numpy_is_not_needed() -> None:
-    code = """
-import array, pickle, sys
-sys.modules["numpy"] = None
-from coterie import Pool
-
-class Buffer:
-    def __init__(self, data): self.data = data
-    def __reduce_ex__(self, protocol): return Buffer, (pickle.PickleBuffer(self.data),)
-
-def grow(buffer):
-    view = memoryview(buffer.data)
-    view[0] = 7
-    return buffer
-
-if __name__ == "__main__":
-    with Pool(1) as pool:
-        grown = pool.apply(grow, (Buffer(bytearray(1 << 20)),))
-        memoryview(grown.data)[1] = 8
-        assert bytes(grown.data[:3]) == b"\\x07\\x08\\x00", bytes(grown.data[:3])
-        assert pool.stats().bytes_from_workers < 1 << 20
-        print(pool.apply(bytes, (pool.share(b"abc"),)))
-"""
+    code = read_program(__file__, "share_without_numpy.py")
     done = run_python("-c", code, timeout=60)
     assert (done.returncode, done.stdout) == (0, "b'abc'\n"), done.stderr
 
@@ -413,30 +392,7 @@ def shared_memory() -> int:
     return int(fields["RssShmem"].split()[0]) * KIB
 
 
-LIMITED = """
-import os, resource, sys
-import coterie
-MIB = 1 << 20
-def mapped(): return int(open("/proc/self/statm").read().split()[0]) * resource.getpagesize()
-def limit(): resource.setrlimit(resource.RLIMIT_AS, (LIMIT, LIMIT))
-def work(data):
-    limit()
-    assert len(bytearray(100 * MIB))
-    return data + b"!"
-LIMIT = mapped() + 700 * MIB
-with coterie.Pool(1, limit if sys.argv[1] == "initializer" else None, retries=int(sys.argv[2]), memory_limit="8 GiB") as pool:
-    # These buffers stay in shared memory, so that later buffers are far from its start.
-    shared = [pool.share(bytes(200 * MIB)) for _ in range(4)]
-    for size in 1, 100_000, 100 * MIB, 3 * MIB, 100 * MIB:
-        data = os.urandom(size)
-        assert pool.apply(work, (data,)) == data + b"!"
-    assert [pool.apply(len, (each,)) for each in shared] == [200 * MIB] * 4
-    try:
-        pool.apply(len, (pool.share(bytes(800 * MIB)),))
-    except MemoryError as error:
-        print(error)
-    assert pool.stats().deaths == 0
-"""
+LIMITED = read_program(__file__, "limit_address_space.py")
 
 
 @pytest.mark.slow

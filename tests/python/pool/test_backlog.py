@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 import pytest
-from programs import output_of
+from programs import output_of, read_program
 from waiting import TIMEOUT, eventually, wait_for_file
 
 import coterie
@@ -31,25 +31,7 @@ class Unsendable:
         raise ValueError("it stays here")
 
 
-PROGRAM = """
-import re, sys, time
-from coterie import Pool
-
-def used():
-    return sum(map(int, re.findall(r"Rss(?:Anon|Shmem):\\s+(\\d+)", open("/proc/self/status").read()))) >> 10
-
-def work(table, number):
-    time.sleep(60)
-
-table = b"x" * (20 << 20)
-with Pool(2) as pool:
-    before = used()
-    if sys.argv[1] == "calls":
-        results = [pool.apply_async(work, (table, number)) for number in range(40)]
-    else:
-        results = pool.starmap_async(work, [(table, number) for number in range(40)])
-    print(used() - before)
-"""
+PROGRAM = read_program(__file__, "measure_waiting_calls.py")
 
 
 @pytest.mark.slow
@@ -187,26 +169,7 @@ def test_a_lazy_map_of_large_items_loses_none(seed):
         assert list(pool.imap(number_after, items)) == list(range(300))
 
 
-METHODS = """
-import re, time
-from coterie import Pool
-
-class Model:
-    def __init__(self):
-        self.table = bytearray(400_000)
-
-    def run(self, number):
-        time.sleep(60)
-
-def used():
-    return sum(map(int, re.findall(r"Rss(?:Anon|Shmem):\\s+(\\d+)", open("/proc/self/status").read()))) >> 10
-
-model = Model()
-with Pool(2) as pool:
-    before = used()
-    results = {calls}
-    print(used() - before)
-"""
+METHODS = read_program(__file__, "measure_waiting_methods.py")
 
 
 @pytest.mark.slow
@@ -216,7 +179,7 @@ with Pool(2) as pool:
     ["pool.map_async(model.run, range(2000), 2)", "[pool.apply_async(model.run, (n,)) for n in range(1000)]"],
 )
 def test_the_object_of_a_method_is_not_copied_for_all_waiting_calls(calls):
-    assert int(output_of("-c", METHODS.format(calls=calls))) < 100
+    assert int(output_of("-c", METHODS, calls)) < 100
 
 
 @pytest.mark.slow

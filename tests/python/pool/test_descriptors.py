@@ -13,7 +13,7 @@ import types
 from multiprocessing.reduction import ForkingPickler
 
 import pytest
-from programs import run_python
+from programs import read_program, run_python
 from waiting import TIMEOUT, eventually
 
 from coterie import Executor, Pool, TaskError, aio
@@ -195,23 +195,7 @@ def test_a_retry_says_that_its_descriptor_was_lost(monkeypatch):
     eventually(lambda: refusals)
 
 
-MANY_CALLS = """
-import functools, resource, socket, time
-import coterie
-resource.setrlimit(resource.RLIMIT_NOFILE, (100, 100))
-def close(connection, number=0):
-    connection.close()
-    return 1
-with socket.socket() as unused, coterie.Executor(1) as executor:
-    function = functools.partial(close, unused)
-    for submit in (
-        lambda: executor.map(function, range(150)),
-        lambda: executor.map(close, [unused] * 150),
-        lambda: (each.result() for each in [executor.submit(function, 0) for _ in range(150)]),
-    ):
-        executor.submit(time.sleep, 0.2)
-        print(sum(submit()))
-"""
+MANY_CALLS = read_program(__file__, "submit_many_descriptors.py")
 
 
 @pytest.mark.slow

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from programs import output_of
+from programs import output_of, read_program
 from systems import start_methods
 from tqdm.contrib.concurrent import process_map
 from waiting import TIMEOUT, eventually, wait_for_file
@@ -26,9 +26,9 @@ from coterie import ConfigError, Executor, Pool
 from coterie._pool.failures import _find_errors
 
 
-def run(source: str, directory: Path) -> str:
+def run(source: str, directory: Path, *arguments: str) -> str:
     (directory / "program.py").write_text(source)
-    return output_of("program.py", cwd=directory, timeout=TIMEOUT, start_new_session=True)
+    return output_of("program.py", *arguments, cwd=directory, timeout=TIMEOUT, start_new_session=True)
 
 
 @pytest.mark.slow
@@ -159,32 +159,7 @@ def test_shutdown_is_safe_while_another_thread_maps(rounds: int, least: int) -> 
         sys.setswitchinterval(interval)
 
 
-CTRL_C = """
-import os, pathlib, signal, threading, time
-from coterie import Executor, Pool
-def ignore(handler=signal.SIG_IGN):
-    signal.signal(signal.SIGINT, handler)
-def restore(pool):
-    signal.signal(signal.SIGINT, signal.default_int_handler)
-    return pool
-def until(path):
-    while not os.path.exists(path):
-        time.sleep(0.005)
-def work(number):
-    {in_task}
-    pathlib.Path("begun").touch()
-    until("interrupted")
-    pathlib.Path(f"{{number}}.done").touch()
-pool = restore({pool})
-threading.Thread(target=lambda: until("begun") or os.killpg(0, signal.SIGINT)).start()
-try:
-    {call}
-except KeyboardInterrupt:
-    pathlib.Path("interrupted").touch()
-    pool.close()
-    pool.join()
-print(len(list(pathlib.Path().glob("*.done"))))
-"""
+CTRL_C = read_program(__file__, "ignore_ctrl_c.py")
 
 
 @pytest.mark.slow
@@ -201,7 +176,7 @@ print(len(list(pathlib.Path().glob("*.done"))))
 def test_workers_that_ignore_ctrl_c_finish_the_map(
     pool: str, in_task: str, call: str, tmp_path: Path
 ) -> None:
-    assert run(CTRL_C.format(pool=pool, in_task=in_task, call=call), tmp_path) == "30\n"
+    assert run(CTRL_C, tmp_path, pool, in_task, call) == "30\n"
 
 
 @pytest.mark.slow
@@ -253,29 +228,8 @@ if __name__ == "__main__":
 
 @pytest.mark.parametrize("call", ["pool.map(work, range(30))", "list(pool.imap(work, range(30)))"])
 def test_threads_finish_the_map_after_ctrl_c(call: str, tmp_path: Path) -> None:
-    source = f"""
-import signal, sys, threading, time
-from coterie import Pool
-signal.signal(signal.SIGINT, signal.default_int_handler)
-done, caught = [], threading.Event()
-def work(number):
-    if number == 10:
-        main = threading.main_thread().ident
-        while sys._current_frames()[main].f_code.co_name not in ("wait", "_advance"):
-            time.sleep(0.001)
-        signal.raise_signal(signal.SIGINT) if sys.platform == "win32" else signal.pthread_kill(main, signal.SIGINT)
-        caught.wait()
-    done.append(number)
-pool = Pool(1, backend="thread")
-try:
-    {call}
-except KeyboardInterrupt:
-    caught.set()
-pool.close()
-pool.join()
-print(len(done))
-"""
-    assert run(source, tmp_path) == "30\n"
+    source = read_program(__file__, "interrupt_map_of_threads.py")
+    assert run(source, tmp_path, call) == "30\n"
 
 
 def test_apply_calls_the_apply_async_of_a_subclass() -> None:

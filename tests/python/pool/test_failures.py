@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from programs import run_python
+from programs import read_program, run_python
 from systems import IS_WINDOWS, start_methods
 from waiting import TIMEOUT, eventually, is_running, wait_until_busy
 
@@ -243,37 +243,7 @@ def test_an_item_that_raises_stop_iteration_does_not_end_the_results(backend: An
 
 
 # A seccomp filter makes `pidfd_open` fail in the whole process, as it does on kernels before Linux 5.3.
-WITHOUT_PIDFD = """
-import ctypes, errno, os, signal, struct
-calls = ctypes.CDLL(None, use_errno=True)
-filters = b"".join(struct.pack("HBBI", *each) for each in [
-    (0x20, 0, 0, 0),  # the number of the call
-    (0x15, 0, 1, 434),
-    (0x06, 0, 0, 0x00050000 | errno.ENOSYS),
-    (0x06, 0, 0, 0x7FFF0000),
-])
-kept = ctypes.create_string_buffer(filters, len(filters))
-program = struct.pack("HxxxxxxP", len(filters) // 8, ctypes.addressof(kept))
-assert calls.prctl(38, 1, 0, 0, 0) == 0
-assert calls.prctl(22, 2, program, 0, 0) == 0
-assert calls.syscall(434, os.getpid(), 0) == -1  # pidfd_open, which not every build of Python offers
-import coterie
-def work(x):
-    if x == 7:
-        os.kill(os.getpid(), signal.SIGKILL)
-    return x
-with coterie.Pool(2) as pool:
-    outcomes = list(pool.imap(work, range(20), outcomes=True))
-    assert [o.index for o in outcomes if o.error] == [7], outcomes
-    assert isinstance(outcomes[7].error, coterie.WorkerDiedError)
-    assert pool.map(abs, range(20)) == list(range(20))
-with coterie.Pool(1, task_timeout=0.3) as pool:
-    import time
-    try:
-        pool.apply(time.sleep, (60,))
-    except coterie.TaskTimeoutError:
-        print("seen")
-"""
+WITHOUT_PIDFD = read_program(__file__, "lose_worker_without_pidfd.py")
 
 
 @pytest.mark.slow
@@ -463,26 +433,12 @@ def test_an_exit_code_before_the_first_task_fails_the_pool_at_once(tmp_path: Pat
     assert "__main__" in done.stderr
 
 
-PARENT = """
-import coterie, os, pathlib, sys, time
-here = pathlib.Path(__file__).parent
-def wait_for(pattern):
-    while not any(here.glob(pattern)):
-        time.sleep(0.01)
-def work(seconds):
-    (here / ("busy-%d" % os.getpid())).touch()
-    time.sleep(seconds)
-    return os.getpid()
-if __name__ == "__main__":
-    pool = coterie.Pool(2)
-    print(*[worker.pid for worker in pool._pool], flush=True)
-    {then}
-"""
+PARENT = read_program(__file__, "parent_of_pool.py")
 
 
 def run_parent(then: str, tmp_path: Path) -> tuple[subprocess.Popen[str], list[int]]:
     script = tmp_path / "parent.py"
-    script.write_text(PARENT.format(then=then))
+    script.write_text(f"{PARENT}    {then}\n")
     parent = subprocess.Popen(
         [sys.executable, "-W", "ignore", script],
         stdout=subprocess.PIPE,

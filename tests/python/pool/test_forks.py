@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from programs import run_python
+from programs import read_program, run_python
 from systems import start_methods
 from waiting import TIMEOUT, wait_until_busy
 
@@ -20,9 +20,11 @@ from coterie import Pool
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="elsewhere workers are not forked by default")
 
 
-def run(program: str) -> subprocess.CompletedProcess[str]:
+def run(program: str, *arguments: str) -> subprocess.CompletedProcess[str]:
     # Python 3.12 and later warn of the programs' own forks.
-    return run_python("-W", "ignore:This process:DeprecationWarning", "-c", program, timeout=TIMEOUT)
+    return run_python(
+        "-W", "ignore:This process:DeprecationWarning", "-c", program, *arguments, timeout=TIMEOUT
+    )
 
 
 # A thread without any Python code, which waits until the program ends.
@@ -35,22 +37,7 @@ libc.pthread_create(ctypes.byref(thread), None, libc.sem_wait, semaphore)
 """
 NATIVE = UNNAMED + "libc.pthread_setname_np(thread, {name!r})\n"
 PYTHON = "import threading; threading.Thread(target=threading.Event().wait, daemon=True).start()\n"
-WORK = """
-import multiprocessing, string, threading
-from coterie import Pool
-lock, total = multiprocessing.Lock(), multiprocessing.Value("i", 0)
-def begin(values):
-    global table
-    table = values
-def work(x):
-    with lock:
-        total.value += x
-    return table[x], getattr(string, "LEVEL", None)
-string.LEVEL = "changed"
-for _ in range(2):
-    with Pool(2, begin, ("ab",)) as pool:
-        print(pool.map(work, range(2)), total.value)
-"""
+WORK = read_program(__file__, "use_inherited_state.py")
 
 
 @pytest.mark.slow
@@ -60,7 +47,7 @@ for _ in range(2):
     ids=["Python's", "unnamed", "jemalloc", "ZeroMQ"],
 )
 def test_workers_see_what_was_set_up_though_harmless_threads_run(thread: str) -> None:
-    done = run(thread + WORK)
+    done = run(f"{thread}\n{WORK}")
     seen = "[('a', 'changed'), ('b', 'changed')]"
     assert (done.stdout, done.stderr) == (f"{seen} 1\n{seen} 2\n", "")
 
@@ -98,27 +85,7 @@ for _ in range(2):
 
 @pytest.mark.slow
 def test_a_pool_waits_for_threads_that_import_modules() -> None:
-    program = """
-import string, sys, threading, types
-from coterie import Pool
-begun = threading.Event()
-class Finder:
-    def find_spec(self, name, path=None, target=None):
-        if name == "slow":
-            begun.set()
-            for _ in range(2_000_000):
-                pass
-sys.meta_path.insert(0, Finder())
-def load():
-    try:
-        import slow
-    except ImportError:
-        string.LEVEL = "changed"
-threading.Thread(target=load).start()
-begun.wait()
-with Pool(1) as pool:
-    print(pool.map(lambda _: __import__("fractions") and getattr(string, "LEVEL", None), [0]))
-"""
+    program = read_program(__file__, "fork_during_import.py")
     done = run(program)
     assert (done.stdout, done.stderr) == ("['changed']\n", "")
 
@@ -126,20 +93,7 @@ with Pool(1) as pool:
 @pytest.mark.slow
 def test_workers_that_wait_for_a_lost_lock_are_replaced() -> None:
     # Workers seed NumPy's generator when they start. A thread that draws numbers holds its lock.
-    program = """
-import threading
-import numpy as np
-from coterie import Pool
-held = threading.Event()
-def draw():
-    with np.random.get_bit_generator().lock:
-        held.set()
-        threading.Event().wait()
-threading.Thread(target=draw, daemon=True).start()
-held.wait()
-with Pool(2) as pool:
-    print(pool.map(lambda x: x + 1, range(3)))
-"""
+    program = read_program(__file__, "fork_with_held_lock.py")
     done = run(program)
     assert done.stdout == "[1, 2, 3]\n", done.stderr
     assert "held a lock" in done.stderr
@@ -148,25 +102,7 @@ with Pool(2) as pool:
 @pytest.mark.slow
 def test_the_garbage_collector_may_find_an_old_pool_while_another_opens() -> None:
     # A function that is registered before Coterie's runs after it: while the threads of pools are held for the fork.
-    program = """
-import gc, os, warnings
-def make_garbage():
-    gc.set_threshold(1, 1, 1)
-    [[number] for number in range(1000)]
-os.register_at_fork(before=make_garbage)
-from coterie import Pool
-warnings.simplefilter("ignore", ResourceWarning)
-class Service:
-    def __init__(self):
-        self.pool, self.itself = Pool(1), self
-gc.collect()
-gc.freeze()
-gc.collect()  # the oldest generation is now small, so the collector examines it often
-for _ in range(3):
-    gc.set_threshold(0)
-    assert Service().pool.map(abs, [-1]) == [1]
-print("done")
-"""
+    program = read_program(__file__, "collect_pool_during_fork.py")
     done = run(program)
     assert (done.stdout, done.stderr) == ("done\n", "")
 
@@ -174,25 +110,7 @@ print("done")
 @pytest.mark.slow
 def test_a_forked_process_keeps_nothing_of_a_pool_that_its_garbage_collector_finds_first() -> None:
     # If that process kept the pool's descriptors open, the pool's end would wait for it.
-    program = """
-import gc, os, warnings
-os.register_at_fork(after_in_child=gc.collect)  # runs before Coterie's own function
-from coterie import Pool
-warnings.simplefilter("ignore", ResourceWarning)
-class Service:
-    def __init__(self):
-        self.pool, self.itself = Pool(1), self
-def sockets():
-    return sum("socket:" in os.path.realpath(f"/proc/self/fd/{name}") for name in os.listdir("/proc/self/fd"))
-gc.disable()
-before = sockets()
-Service().pool.map(abs, [-1])
-print(sockets() > before, flush=True)
-if os.fork() == 0:
-    print(sockets() == before, flush=True)
-    os._exit(0)
-os.wait()
-"""
+    program = read_program(__file__, "collect_pool_in_child.py")
     done = run(program)
     assert (done.stdout, done.stderr) == ("True\nTrue\n", "")
 
@@ -201,31 +119,7 @@ os.wait()
 @pytest.mark.parametrize("method", start_methods("fork", "spawn", "forkserver"))
 def test_a_service_that_handles_sigterm_finishes_its_calls(method: str, tmp_path: Path) -> None:
     # systemd sends the signal to all processes of the service.
-    program = """
-import multiprocessing, os, pathlib, signal, sys, time
-import coterie
-stopping = []
-here = pathlib.Path(__file__).parent
-def work():
-    (here / f"busy-{os.getpid()}").touch()
-    while not (here / "go").exists():
-        time.sleep(0.01)
-if __name__ == "__main__":
-    signal.signal(signal.SIGTERM, lambda *_: stopping.append(1))
-    with coterie.Executor(2, multiprocessing.get_context(sys.argv[1])) as executor:
-        assert executor.submit(abs, -1).result() == 1
-        calls = [executor.submit(work) for _ in range(3)]
-        print("begun", flush=True)
-        while not stopping:
-            time.sleep(0.01)
-        (here / "go").touch()
-        print([call.result() for call in calls])
-    if sys.argv[1] == "fork":  # only once: workers that survive SIGTERM are killed after 30 seconds
-        with coterie.Pool(2) as pool:
-            pool.map_async(time.sleep, [600] * 8)
-            while not pool.stats().user_code:
-                time.sleep(0.01)
-"""
+    program = read_program(__file__, "finish_calls_after_sigterm.py")
     script = tmp_path / "service.py"
     script.write_text(program)
     command = [sys.executable, str(script), method]
@@ -251,26 +145,8 @@ def test_the_process_that_forks_workers_is_replaced_when_it_dies() -> None:
 @pytest.mark.parametrize("backend", ["process", "thread"])
 def test_an_executor_that_was_not_used_before_a_fork_works_after_it(backend: str) -> None:
     # As with `gunicorn --preload`.
-    program = f"""
-import os
-import coterie
-executor = coterie.Executor(1, backend={backend!r})
-for _ in range(2):
-    if os.fork() == 0:
-        print(executor.submit(abs, -1).result(), executor.submit(os.getpid).result() != os.getppid(), flush=True)
-        executor.shutdown()
-        os._exit(0)
-    os.wait()
-executor.submit(abs, -1).result()
-if os.fork() == 0:
-    try:
-        executor.submit(abs, -1)
-    except coterie.StoppedError as error:
-        print(error, flush=True)
-    os._exit(0)
-os.wait()
-"""
-    done = run(program)
+    program = read_program(__file__, "fork_with_unused_executor.py")
+    done = run(program, backend)
     message = "this executor belongs to the parent process; make a new one here"
     assert (done.stdout, done.stderr) == (f"1 True\n1 True\n{message}\n", "")
 
@@ -333,27 +209,7 @@ if __name__ == "__main__":
 
 @pytest.mark.slow
 def test_workers_are_among_the_active_children_of_multiprocessing() -> None:
-    program = """
-import multiprocessing, os
-from coterie import Executor, Pool
-with Pool(2) as pool:
-    workers = multiprocessing.active_children()
-    assert {worker.pid for worker in workers} == {worker.pid for worker in pool._pool}
-    child = os.fork()
-    if child == 0:
-        os._exit(len(multiprocessing.active_children()))
-    assert os.waitpid(child, 0)[1] == 0
-    for worker in workers:
-        worker.terminate()
-        worker.join()
-    assert pool.map(abs, [-1, -2]) == [1, 2]
-assert not multiprocessing.active_children()
-with Executor(1) as executor:
-    future = executor.submit(print, "called", flush=True)
-    future.result()
-    assert len(multiprocessing.active_children()) == 1
-print(multiprocessing.active_children())
-"""
+    program = read_program(__file__, "list_active_children.py")
     done = run(program)
     assert (done.stdout, done.stderr) == ("called\n[]\n", "")
 
@@ -407,30 +263,7 @@ def start_program() -> int:
 
 @pytest.mark.slow
 def test_a_pool_ends_though_the_thread_that_reaps_its_workers_collects_it() -> None:
-    done = run("""
-import gc, multiprocessing, os, threading, time, warnings
-from coterie import Pool
-from coterie._pool.starters.templates import Template
-
-warnings.simplefilter("ignore")
-gc.disable()
-collected, reap = threading.Event(), Template.reap
-
-def collect_and_reap(template, worker):
-    gc.collect()
-    collected.set()
-    return reap(template, worker)
-
-Template.reap = collect_and_reap
-pool = Pool(2)
-pool.itself, worker = pool, pool.apply(os.getpid)
-del pool
-os.kill(worker, 9)
-if not collected.wait(50):
-    os._exit(1)
-while multiprocessing.active_children():
-    time.sleep(0.01)
-""")
+    done = run(read_program(__file__, "collect_pool_in_reaper.py"))
     assert (done.returncode, done.stderr) == (0, "")
 
 

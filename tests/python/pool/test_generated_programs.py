@@ -13,7 +13,7 @@ import textwrap
 from pathlib import Path
 
 import pytest
-from programs import run_python
+from programs import read_program, run_python
 from systems import start_methods
 from waiting import TIMEOUT
 
@@ -29,61 +29,7 @@ from multiprocessing import Pool
 from multiprocessing.pool import ThreadPool
 from concurrent.futures import ProcessPoolExecutor as Executor, ThreadPoolExecutor as ThreadExecutor
 """
-COMMON = """
-import atexit, contextlib, itertools, logging, multiprocessing.util, os, queue, threading, time
-import functools
-received, called, later = [], [], []
-
-def note(text):
-    with open("notes", "a") as file:
-        file.write(text + "\\n")
-
-def begin(configures_logging, says_goodbye, *shared):
-    global rows, barrier, main
-    rows, barrier, main = shared
-    if configures_logging:
-        logging.basicConfig(filename="worker.log", level=logging.INFO)
-    if says_goodbye and os.getpid() != main:
-        multiprocessing.util.Finalize(None, note, ("finalizer",), exitpriority=1)
-        atexit.register(note, "atexit")
-
-def counted(function):
-    @functools.wraps(function)
-    def wrapper(item):
-        with counting:
-            return function(item)
-    return wrapper
-
-counting = threading.Lock()
-
-@counted
-def task(item):
-    rows.put(item)
-    logging.getLogger("task").info({"item": item})
-    logging.getLogger("task").warning("item %s", item)
-    note(f"item {item}")
-    if item < 0:
-        raise ValueError(item)
-    return item * item
-
-def meet():
-    barrier.wait()
-
-def outcome(get):
-    try:
-        return get()
-    except ValueError as error:
-        return repr(error)
-
-def throttled(items, room):
-    for item in items:
-        room.acquire()
-        yield item
-
-def until(condition):
-    while not condition():
-        time.sleep(0.002)
-"""
+COMMON = read_program(__file__, "head_of_generated_programs.py")
 
 
 class Program:

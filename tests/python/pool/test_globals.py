@@ -11,7 +11,7 @@ from systems import start_methods
 
 pytestmark = pytest.mark.slow
 
-PROGRAMS = Path(__file__).with_name("globals_programs")
+PROGRAMS = Path(__file__).with_name("programs") / "globals"
 # A global gets one value at its import, one before the workers start, and one before the call.
 TABLE = """
 interface  method      top-level  partial  bound   guarded  late  lambda  of-a-module

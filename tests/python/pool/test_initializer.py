@@ -8,60 +8,12 @@ import threading
 from pathlib import Path
 
 import pytest
-from programs import output_of, run_python
+from programs import output_of, read_program, run_python
 from systems import start_methods
 
 import coterie
 
-PROGRAM = """
-import functools, multiprocessing, random, sys, threading
-import coterie
-
-factor, offset, calls = 1, 0, None
-models, settings, generator = {}, {"unit": "m"}, random.Random(1)
-
-class Holder:
-    model = None
-
-def load():
-    global factor, calls
-    factor, calls = 10, 0
-    globals()["fresh"] = settings["unit"]
-
-def set_up(name):
-    load()
-    models[name] = 2
-    generator.seed(5)
-    Holder.model = "loaded"
-
-def scaled(number):
-    return number * factor + offset
-
-def count():
-    global calls
-    calls += 1
-    return calls
-
-def look():
-    return models, fresh, Holder.model, generator.getstate() == random.Random(5).getstate()
-
-if __name__ == "__main__":
-    how = sys.argv[1]
-    if how == "new interpreter":
-        from coterie._pool import forks
-        forks.obstacle = lambda: "a planted obstacle"
-    context = multiprocessing.get_context(how) if how in ("spawn", "forkserver") else None
-    with coterie.Pool(1, functools.partial(set_up, "a"), context=context) as pool:
-        print(pool.map(scaled, range(3)), pool.map(lambda number: number * factor, range(3)))
-        print(pool.apply(look), pool.apply(lambda: (models, fresh, Holder.model)))
-        print([pool.apply(count) for _ in range(3)], pool.apply(lambda: calls))
-        print([pool.map(lambda _: (count(), calls), range(2)) for _ in range(2)], pool.apply(count))
-        # Globals that the initializer has not changed still come from the caller.
-        offset, settings["unit"] = 5, "km"
-        print(pool.apply(lambda: (factor + offset, settings)))
-    with coterie.Executor(1, context, lambda: set_up("b")) as executor:
-        print(executor.submit(lambda: (factor, models)).result())
-"""
+PROGRAM = read_program(__file__, "read_initialized_globals.py")
 
 
 @pytest.mark.slow
@@ -96,28 +48,8 @@ def test_tasks_see_the_globals_that_the_initializer_has_set(how: str, tmp_path: 
 )
 @pytest.mark.parametrize("kind", ["Pool(1", "Executor(1, None"])
 def test_tasks_see_objects_that_the_initializer_was_handed(kind: str, settings: str, task: str) -> None:
-    program = f"""
-import coterie, sys, threading
-class Model:
-    weight = None
-    def load(self): self.weight = 5
-    @classmethod
-    def load_all(cls): cls.weight = 5
-    @classmethod
-    def predict(cls, _): return cls.weight
-model = Model()
-alias = table = dict()
-def fill(target=table): target["a"] = 5
-def look_up(_, source=table): return source["a"]
-def closures():
-    state = []
-    def store(): state.append(5)
-    def fetch(_): return state[0]
-    return store, fetch
-store, fetch = closures()
-with coterie.{kind}, {settings}) as pool:
-    print(list(pool.map({task}, [0])))
-"""
+    program = read_program(__file__, "objects_for_initializers.py")
+    program += f"with coterie.{kind}, {settings}) as pool: print(list(pool.map({task}, [0])))"
     assert output_of("-c", program) == "[5]\n"
 
 
@@ -125,25 +57,8 @@ with coterie.{kind}, {settings}) as pool:
 @pytest.mark.parametrize("method", [None, "spawn"])
 def test_closures_see_the_variables_that_the_initializer_has_set(method, tmp_path):
     script = tmp_path / "program.py"
-    script.write_text(f"""
-import coterie, multiprocessing
-def closures(number):
-    table, calls, unit = dict(), None, "m"
-    def set_up():
-        nonlocal calls
-        table[unit], calls = number, 0
-    def count(_):
-        nonlocal calls
-        calls += 1
-        return calls
-    return set_up, count, lambda: (table, calls, number)
-if __name__ == "__main__":
-    set_up, count, look = closures(5)
-    context = {method!r} and multiprocessing.get_context({method!r})
-    with coterie.Pool(1, set_up, context=context) as pool:
-        print(pool.map(count, range(2)), pool.map(count, range(2)), pool.apply(look), pool.apply(closures(6)[2]))
-""")
-    output = output_of(script)
+    script.write_text(read_program(__file__, "read_initialized_closures.py"))
+    output = output_of(script, method or "")
     assert output == "[1, 2] [3, 4] ({'m': 5}, 4, 5) ({}, None, 6)\n"
 
 
@@ -151,24 +66,8 @@ if __name__ == "__main__":
 @pytest.mark.parametrize("method", [None, "spawn"])
 def test_a_lambda_sees_the_global_that_a_function_of_the_script_assigns(method, tmp_path):
     script = tmp_path / "program.py"
-    script.write_text(f"""
-import coterie, multiprocessing
-model, loads = None, 0
-def load():
-    global model, loads
-    if model is None:
-        model, loads = 10, loads + 1
-def make():
-    return lambda: (load(), model)
-if __name__ == "__main__":
-    context = {method!r} and multiprocessing.get_context({method!r})
-    with coterie.Pool(1, context=context) as pool:
-        for offset in (1, 2):
-            print(pool.map(lambda number: load() or (model * number + offset, loads), [1, 2]))
-        context or pool.apply(make)  # a function that comes back does not bring the worker's globals here
-    print(model)
-""")
-    output = output_of(script)
+    script.write_text(read_program(__file__, "read_assigned_global.py"))
+    output = output_of(script, method or "")
     assert output.splitlines() == ["[(11, 1), (21, 1)]", "[(12, 1), (22, 1)]", "None"]
 
 
@@ -208,12 +107,12 @@ with coterie.Pool(1, set_up) as pool:
     assert "__reduce_ex__" not in output
 
 
-def run_at_prompt(program):
+def run_at_prompt(program, *arguments):
     start = """
 import coterie, multiprocessing, sys, threading, numpy as np
 sys.ps1 = ">>> "
 """
-    output_of("-c", start + program)
+    output_of("-c", start + program, *arguments)
 
 
 @pytest.mark.slow
@@ -234,22 +133,7 @@ with coterie.Executor(1, seed=1) as executor:
 
 @pytest.mark.slow
 def test_newer_functions_write_into_shared_arrays_or_fail(tmp_path):
-    run_at_prompt(f"""
-mapped = np.memmap({str(tmp_path / "out")!r}, "f8", "w+", shape=2)
-private = np.memmap({str(tmp_path / "out")!r}, "f8", "c", shape=2)
-raw = np.frombuffer(multiprocessing.RawArray("d", 2))
-with coterie.Pool(2) as pool:
-    def fill(index): mapped[index] = raw[index] = private[0] + index
-    private[0] = 5
-    pool.map(fill, range(2))
-    assert mapped.tolist() == raw.tolist() == [5, 6]
-    raw = np.frombuffer(multiprocessing.RawArray("d", 2))
-    try:
-        pool.map(fill, [0])
-    except ValueError as error:
-        sys.exit("read-only" not in str(error))
-sys.exit("the write was lost")
-""")
+    run_at_prompt(read_program(__file__, "write_shared_arrays.py"), tmp_path / "out")
 
 
 @pytest.mark.slow
@@ -291,21 +175,7 @@ with coterie.Pool(1) as pool:
 
 @pytest.mark.slow
 def test_a_consoles_tasks_use_its_lock_and_write_bytes_and_warnings():
-    run_at_prompt("""
-import io, warnings
-lock = multiprocessing.Lock()
-def task():
-    with lock:
-        sys.stdout.buffer.write(b"bytes\\n")
-        warnings.warn("from a task")
-sys.stdout, sys.stderr = io.StringIO(), io.StringIO()
-with coterie.Pool(1) as pool:
-    pool.apply(task)
-    pool.close()
-    pool.join()
-output, errors, sys.stderr = sys.stdout.getvalue(), sys.stderr.getvalue(), sys.__stderr__
-assert output == "bytes\\n" and "from a task" in errors, (output, errors)
-""")
+    run_at_prompt(read_program(__file__, "write_to_console.py"))
 
 
 @pytest.mark.unix("tools")

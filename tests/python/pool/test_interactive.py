@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 from kernels import Kernel
+from programs import read_program
 from waiting import TIMEOUT, eventually, is_running, state_of, wait_until_busy
 
 BACKENDS = ["process", "thread"]
@@ -117,21 +118,7 @@ def test_ctrl_c_at_a_prompt_ends_only_the_current_call(line: str, prompt: Any, t
 
 # Programs
 
-PROGRAM = """
-import coterie, signal
-{nap}
-
-def stubborn(x):
-    try:
-        nap(x)
-    except KeyboardInterrupt:
-        nap(x)
-
-if __name__ == "__main__":
-    executor = coterie.Executor(2)
-    print(*executor._processes, flush=True)
-    {last}
-"""
+PROGRAM = read_program(__file__, "busy_executor.py")
 
 
 @pytest.mark.slow
@@ -148,7 +135,7 @@ if __name__ == "__main__":
 @pytest.mark.unix("signals")
 def test_ctrl_c_ends_a_program_whose_executor_is_busy(last: str, tmp_path: Path) -> None:
     script = tmp_path / "program.py"
-    script.write_text(PROGRAM.format(nap=nap_in(tmp_path), last=last))
+    script.write_text(f"{PROGRAM}    {last}\n")
     program = subprocess.Popen(
         [sys.executable, script],
         stdout=subprocess.PIPE,
@@ -338,21 +325,7 @@ first = {call}
 @pytest.mark.slow
 @pytest.mark.unix("fork")
 def test_in_a_notebook_running_calls_keep_their_workers_and_the_pool_its_size(kernel: Kernel) -> None:
-    kernel.run("""
-import multiprocessing
-go, running = multiprocessing.Event(), multiprocessing.Value("i", 0)
-def work(waits):
-    with running:
-        running.value += 1
-        count = running.value
-    go.wait() if waits else time.sleep(0.002)
-    with running:
-        running.value -= 1
-    return version, count
-version = 1
-pool = coterie.Pool(2)
-old, text = pool.apply_async(work, (True,)), pool.share(b"shared")
-""")
+    kernel.run(read_program(__file__, "cell_with_running_call.py"))
     assert kernel.run("version = 2\nmax(pool.map(work, [False] * 30))") == "(2, 2)"
     assert (
         kernel.run("pool.apply(bytes, (text,)), pool.apply(lambda: bytes(text))") == "(b'shared', b'shared')"
@@ -374,25 +347,7 @@ def test_in_a_notebook_log_records_appear_once_in_the_cell_that_runs(kernel: Ker
     assert kernel.run("pool.apply(log.warning, ('sold out',))") == "sold out\n"
 
 
-MARIMO = """
-import marimo
-app = marimo.App()
-
-@app.cell
-def _():
-    import coterie, os, pathlib
-    def rate(_):
-        return os.environ.get("RATE")
-    pool = coterie.Pool(1)
-    first = pool.map(rate, [0])
-    return first, os, pathlib, pool, rate
-
-@app.cell
-def _(first, os, pathlib, pool, rate):
-    os.environ["RATE"] = "2"
-    pathlib.Path("result").write_text(str(first + pool.map(rate, [0])))
-    return
-"""
+MARIMO = read_program(__file__, "marimo_changes_environment.py")
 
 
 @pytest.mark.slow

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from programs import run_python
+from programs import read_program, run_python
 from systems import start_methods
 from waiting import TIMEOUT, eventually, is_running, suspend, wait_until_busy
 
@@ -97,37 +97,7 @@ with coterie.Pool(1) as pool:
     assert run(program, "-").stdout.splitlines() == ["True", "ForkedTemplate", "FreshTemplate [2]"]
 
 
-LOCKED = """
-import coterie, logging, sys, threading, types
-held, release = threading.Event(), threading.Event()
-hooks = sys.modules["slow_hooks"] = types.ModuleType("slow_hooks")
-hooks.wait = lambda: (held.set(), release.wait(60))
-handler = logging.StreamHandler()
-logging.root.addHandler(handler)
-
-def hold_handler():
-    with handler.lock:
-        hooks.wait()
-
-def need_handler(x):
-    logging.getLogger("a").warning("from a worker")
-    return x
-
-def hold_module():
-    import slow_module
-
-def need_module(x):
-    sys.modules.setdefault("slow_hooks", types.SimpleNamespace(wait=lambda: None))
-    import slow_module
-    return slow_module.answer
-
-thread = threading.Thread(target={hold}, daemon=True)
-thread.start()
-held.wait(30)
-with coterie.Pool(2) as pool:
-    print(pool.map_async({need}, range(4)).get(30))
-release.set()
-"""
+LOCKED = read_program(__file__, "start_with_held_lock.py")
 
 
 @pytest.mark.slow
@@ -137,8 +107,8 @@ def test_a_lock_that_a_thread_holds_at_the_start_does_not_reach_the_workers(
 ) -> None:
     (tmp_path / "slow_module.py").write_text("import slow_hooks; slow_hooks.wait()\nanswer = 7\n")
     script = tmp_path / "locked.py"
-    script.write_text(LOCKED.format(hold=f"hold_{lock}", need=f"need_{lock}"))
-    done = run("", str(script))
+    script.write_text(LOCKED)
+    done = run("", str(script), lock)
     assert done.stdout == ("[0, 1, 2, 3]\n" if lock == "handler" else "[7, 7, 7, 7]\n"), done.stderr
 
 
@@ -366,21 +336,7 @@ def test_many_threads_share_a_pool_whose_workers_die(pool: Pool) -> None:
     assert answers == expected
 
 
-ENDLESS = """
-import coterie, itertools, resource, sys
-
-def peak():
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024
-
-with coterie.Pool(2, backend=sys.argv[1]) as pool:
-    results = getattr(pool, sys.argv[2])(abs, itertools.count())
-    for _ in itertools.islice(results, 50_000):
-        pass
-    before = peak()
-    for _ in itertools.islice(results, 500_000):
-        pass
-    print(peak() - before)
-"""
+ENDLESS = read_program(__file__, "measure_endless_input.py")
 
 
 @pytest.mark.slow
@@ -436,25 +392,7 @@ def test_any_number_of_ctrl_c_ends_all_processes(times: int, tmp_path: Path) -> 
 @pytest.mark.unix("signals")
 def test_in_a_notebook_only_the_kernel_is_interrupted_and_the_pool_stays() -> None:
     # A notebook's kernel has a heartbeat thread, and it alone gets SIGINT; the next cell uses the same pool.
-    program = """
-import coterie, os, signal, threading, time
-threading.Thread(target=time.sleep, args=(3600,), daemon=True).start()
-pool = coterie.Pool(2)
-def interrupt():
-    # The start of a worker also counts as time in user code, so that alone does not show that the map has begun.
-    while not pool.stats().waiting or pool.stats().user_code < 0.1:
-        time.sleep(0.01)
-    os.kill(os.getpid(), signal.SIGINT)
-threading.Thread(target=interrupt).start()
-began = time.monotonic()
-try:
-    pool.map(lambda x: time.sleep(60), range(8))
-except KeyboardInterrupt:
-    print("interrupted", time.monotonic() - began < 30)
-print(pool.map(lambda x: x * x, range(4)))
-pool.close()
-pool.join()
-"""
+    program = read_program(__file__, "interrupt_like_kernel.py")
     done = run(program, "-")
     assert done.stdout.splitlines() == ["interrupted True", "[0, 1, 4, 9]"], done.stderr
     assert done.stderr == ""

@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from programs import run_python
+from programs import read_program, run_python
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="elsewhere workers are not forked by default")
 
@@ -47,31 +47,14 @@ NOT_FORKED_AFTER_USE = {
     "jax": "jax.numpy.exp(x).block_until_ready()",
     "polars": "polars.DataFrame({'k': x.ravel() > 0.5}).group_by('k').len()",
 }
-PROGRAM = """
-import io, string
-from concurrent.futures import ThreadPoolExecutor as Threads
-import numpy, {package}
-import coterie
-
-x = numpy.random.default_rng(0).random((600, 600))
-def use(_):
-    {work}
-    return getattr(string, "SETTING", "lost")
-
-string.SETTING = "seen"
-for _ in range(2):
-    # With one worker, the libraries may use all CPUs there.
-    with coterie.Pool(1) as pool:
-        print(*pool.map(use, [0]))
-    use(0)
-"""
+PROGRAM = read_program(__file__, "use_package.py")
 
 
-def run(program: str, directory: Path) -> subprocess.CompletedProcess[str]:
+def run(program: str, directory: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     script = directory / "program.py"
     script.write_text(program)
     # Two threads, also on a machine with one physical core.
-    return run_python(script, env={"OMP_NUM_THREADS": "2"})
+    return run_python(script, *arguments, env={"OMP_NUM_THREADS": "2"})
 
 
 @pytest.mark.slow
@@ -83,7 +66,7 @@ def run(program: str, directory: Path) -> subprocess.CompletedProcess[str]:
     ],
 )
 def test_workers_use_a_package_that_the_program_has_imported_and_used(package: str, tmp_path: Path) -> None:
-    done = run(PROGRAM.format(package=package, work={**FORKED, **NOT_FORKED_AFTER_USE}[package]), tmp_path)
+    done = run(PROGRAM, tmp_path, package, {**FORKED, **NOT_FORKED_AFTER_USE}[package])
     assert done.returncode == 0, done.stderr
     after_import, after_use = done.stdout.split()
     assert after_import == "seen", done.stderr

@@ -21,7 +21,7 @@ from typing import Any
 import numpy as np
 import pytest
 from hypothesis import HealthCheck, given, settings, strategies as st
-from programs import output_of
+from programs import output_of, read_program
 from systems import start_methods
 from waiting import TIMEOUT, eventually, wait_for_file
 
@@ -493,28 +493,7 @@ def test_importing_the_package_loads_no_pool() -> None:
     output_of("-c", program)
 
 
-SCRIPT = """
-import coterie, multiprocessing, os, sys
-FACTOR = 1
-
-def early(x):
-    return x * FACTOR
-
-class Thing:
-    def __init__(self, x):
-        self.x = x
-
-def begin(value):
-    global FACTOR
-    FACTOR = value
-
-if __name__ == "__main__":
-    def late(x):
-        return Thing(early(x.x) + 1)
-    with coterie.Pool(2, begin, (3,), context={context}) as pool:
-        print(pool.map(early, range(4)))
-        print([thing.x for thing in pool.map(late, map(Thing, range(4)))])
-"""
+SCRIPT = read_program(__file__, "map_functions_of_script.py")
 
 
 def leave_a_file(directory: Path) -> None:
@@ -533,8 +512,8 @@ def test_a_pool_that_is_closed_at_once_runs_the_initializer_of_each_worker(tmp_p
 @pytest.mark.parametrize("method", METHODS)
 def test_functions_of_a_script_share_its_globals_with_the_initializer(method: str, tmp_path: Path) -> None:
     script = tmp_path / "script.py"
-    script.write_text(SCRIPT.format(context=f"multiprocessing.get_context({method!r})"))
-    said = output_of(script, timeout=60).splitlines()
+    script.write_text(SCRIPT)
+    said = output_of(script, method, timeout=60).splitlines()
     assert said[0] == "[0, 3, 6, 9]"
     # Functions under the `__main__` guard do not exist in spawned workers, so they are pickled by value; the
     # functions that they call are found by name.
@@ -544,8 +523,7 @@ def test_functions_of_a_script_share_its_globals_with_the_initializer(method: st
 @pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
 def test_a_program_from_standard_input_runs(method: str) -> None:
-    program = SCRIPT.format(context=f"multiprocessing.get_context({method!r})")
-    said = output_of("-", input=program, timeout=60).splitlines()
+    said = output_of("-", method, input=SCRIPT, timeout=60).splitlines()
     # Spawned workers cannot import the program. Its functions come by value, and see what the initializer has set.
     assert said == ["[0, 3, 6, 9]", "[1, 4, 7, 10]"]
 

@@ -5,22 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from programs import run_python
+from programs import read_program, run_python
 
-SCRIPT = """
-import asyncio
-import coterie
-from coterie import aio, balance, raft, sim
-def double(x): return 2 * x
-class Silent(sim.Process):
-    def __init__(self, id): self.id = id
-async def in_a_loop():
-    global pool, result
-    async with aio.Pool(2) as pool:
-        result = await pool.map(double, [1, 2])
-out = open("out.txt", "w")
-out.write("written")
-"""
+SCRIPT = read_program(__file__, "leave_file_open.py")
 
 ENDS = {
     "pool": "pool = coterie.Pool(2); pool.map(double, [1, 2])",
@@ -67,29 +54,7 @@ def test_records_of_coteries_threads_arrive_without_blocking_the_exit() -> None:
 
 # The interpreter releases the GIL while it is finalized, so each thread that wants the GIL is ended in the middle of
 # its work.
-SLOW_END = """
-import asyncio, itertools, sys, threading, time, types
-import coterie
-class Slow:
-    def __del__(self, sleep=time.sleep): sleep(0.2)
-sys.modules["slow"] = types.ModuleType("slow")
-sys.modules["slow"].slow = Slow()
-inside = threading.Event()
-def forever(*_):
-    inside.set()
-    while True: time.sleep(0.001)
-def briefly(value):
-    inside.set()
-    print("x" * 10_000)
-    return value
-def daemon(function, *args): threading.Thread(target=function, args=args, daemon=True).start()
-def repeat(function):
-    while True:
-        function()
-        inside.set()
-class Endless:
-    __reduce__ = forever
-"""
+SLOW_END = read_program(__file__, "exit_slowly.py")
 
 BUSY_THREADS = {
     "task of a thread pool": "pool = coterie.Pool(1, backend='thread'); pool.apply_async(forever)",

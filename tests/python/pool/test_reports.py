@@ -16,7 +16,7 @@ from multiprocessing.pool import MaybeEncodingError  # type: ignore[attr-defined
 from typing import Any
 
 import pytest
-from programs import run_python
+from programs import read_program, run_python
 from systems import skip_on_windows, start_methods
 from waiting import eventually
 
@@ -266,28 +266,13 @@ def test_records_logged_before_the_pool_ends_are_delivered(caplog: pytest.LogCap
     assert caplog.messages == ["the last words"]
 
 
-PROGRAM = """
-import logging, sys
-from coterie import Pool
-
-def speak(x):
-    print("printed", x)
-    print("complained", x, file=sys.stderr)
-    logging.warning("logged %d", x)
-
-if __name__ == "__main__":
-    logging.basicConfig(format="%(processName)s here: %(message)s")
-    with Pool(1, logs={logs}) as pool:
-        pool.map(speak, range(2))
-        pool.close()
-        pool.join()
-"""
+PROGRAM = read_program(__file__, "print_and_log_in_worker.py")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("logs", [True, False])
 def test_output_of_workers_is_line_buffered(logs: bool) -> None:
-    done = run_python("-c", PROGRAM.format(logs=logs), timeout=60)
+    done = run_python("-c", PROGRAM, str(logs), timeout=60)
     assert done.returncode == 0, done.stderr
     assert done.stdout == "printed 0\nprinted 1\n"
     assert {f"complained {x}" for x in range(2)} <= set(done.stderr.splitlines())

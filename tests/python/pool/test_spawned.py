@@ -5,59 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from programs import output_of, run_python
+from programs import output_of, read_program, run_python
 from systems import start_methods
 
 pytestmark = pytest.mark.slow
 
-PROGRAM = """
-import dataclasses, functools, multiprocessing, sys, threading, coterie
-lock, calls, unit = threading.Lock(), {}, None
-
-def count(name):
-    with lock:
-        calls[name] = calls.get(name, 0) + 1
-        return calls[name]
-
-def logged(function):
-    @functools.wraps(function)
-    def wrapper(*args):
-        return function(*args)
-    return wrapper
-
-@logged
-def decorated(): return count("decorated")
-@logged
-def set_up(): count("decorated")
-@functools.lru_cache(0)
-def cached(): return count("cached")
-try:
-    import a_missing_module
-except ImportError:
-    def conditional(): return count("conditional")
-    class Conditional:
-        def __call__(self): return count("class")
-def redefined(): return "imported"
-@logged
-def decorated_twice(): return "imported"
-
-if __name__ == "__main__":
-    context = multiprocessing.get_context(sys.argv[1])
-    def redefined(): return "guarded"
-    @logged
-    def decorated_twice(): return "guarded"
-    @dataclasses.dataclass
-    class Point:
-        x: int
-    def set_unit():
-        global unit
-        unit = "m"
-    with coterie.Pool(1, set_up, context=context) as pool:
-        print([pool.apply(each) for each in (decorated, cached, conditional, Conditional()) for _ in "ab"])
-        print(pool.apply(redefined), pool.apply(decorated_twice), pool.map(Point, [1]) == [Point(1)])
-    with coterie.Executor(1, context, set_unit, max_tasks_per_child=1) as executor:
-        print([executor.submit(lambda: unit).result() for _ in "ab"])
-"""
+PROGRAM = read_program(__file__, "call_imported_and_guarded_functions.py")
 
 
 @pytest.mark.parametrize("method", start_methods("spawn", "forkserver"))
@@ -70,26 +23,7 @@ def test_workers_say_which_definitions_they_have(method: str, tmp_path: Path) ->
     ]
 
 
-CLASSES = """
-import dataclasses, multiprocessing, typing, coterie, library, pydantic
-if __name__ == "__main__":
-    @dataclasses.dataclass(slots=True)
-    class Slotted:
-        x: int
-    class Pair(typing.NamedTuple):
-        x: int
-    class Checked(pydantic.BaseModel):
-        x: int
-        @pydantic.field_validator("x")
-        @classmethod
-        def double(cls, x): return 2 * x
-    @library.with_method
-    class Extended:
-        def __init__(self, x): self.x = x
-    with coterie.Pool(1, context=multiprocessing.get_context("spawn")) as pool:
-        print(pool.map(Slotted, [1]) == [Slotted(1)], pool.apply(Extended, (2,)).method())
-        print(pool.map(Pair, [1]) == [Pair(1)], pool.apply(Checked, (), {"x": 2}).x)
-"""
+CLASSES = read_program(__file__, "send_guarded_classes.py")
 LIBRARY = """
 def with_method(kind):
     kind.method = lambda self: self.x

@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from programs import output_of
+from programs import output_of, read_program
 from waiting import TIMEOUT
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="workers must be forked")]
@@ -27,22 +27,7 @@ from coterie import Pool, Executor as Processes
 ThreadPool, Threads = functools.partial(Pool, backend="thread"), functools.partial(Processes, backend="thread")
 """
 PROGRAMS = {
-    "calls start in the order of submission": """
-rows = []
-def write(row): time.sleep(0.005); rows.append(row)
-def read(_): return rows[:]
-for kind in Pool, ThreadPool:
-    with kind(1) as pool:
-        pool.map_async(write, range(10))
-        for row in "abc": pool.apply_async(write, (row,))
-        pool.starmap_async(write, zip("def"), callback=len)
-        pool.apply_async(write, "g", callback=id)
-        pool.apply_async(write, "h")
-        print(pool.map(read, [0]))
-with Threads(1) as executor:
-    executor.map(write, range(8))
-    print(executor.submit(read, 0).result())
-""",
+    "calls start in the order of submission": read_program(__file__, "order_of_calls.py"),
     "terminate runs the inherited handler": """
 cleaned, started = fork.RawValue("i", 0), fork.Event()
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
@@ -73,24 +58,7 @@ for kind in Pool, ThreadPool:
 with Processes(3, fork) as executor:
     print(is_chunked([*executor.map(work, range(43), chunksize=5)]))
 """,
-    "a chunk finishes, and its results come together": """
-done = fork.RawArray("i", 8)
-def work(number): time.sleep(0.02); done[number] = 1; return number
-def fragile(number):
-    while number == 0 and not done[4]: time.sleep(0.001)
-    return work(number) // number
-for kind in Pool, ThreadPool:
-    with kind(2) as pool:
-        print([*pool.imap_unordered(work, range(7), 4)] in ([0, 1, 2, 3, 4, 5, 6], [4, 5, 6, 0, 1, 2, 3]))
-        print(pool.map(work, [0], sys.maxsize), [*pool.imap(work, [0], sys.maxsize)])
-        done[:] = [0] * 8
-        print(next(pool.imap(work, range(4), 4)), done[:4])
-done[:] = [0] * 8
-with Processes(2, fork) as executor:
-    try: list(executor.map(fragile, range(8), chunksize=4))
-    except ZeroDivisionError: pass
-print(done[4:])
-""",
+    "a chunk finishes, and its results come together": read_program(__file__, "results_of_chunks.py"),
     "no call waits for a worker that never starts": """
 numbers = fork.Queue()
 for _ in range(10):

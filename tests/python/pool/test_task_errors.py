@@ -11,7 +11,7 @@ from typing import Any, NoReturn
 
 import pytest
 from odd_errors import ERRORS, BuildsMessageError, FrozenError, check_arrival, described, fail
-from programs import output_of
+from programs import output_of, read_program
 from waiting import TIMEOUT
 
 import coterie
@@ -69,23 +69,7 @@ def test_an_exception_arrives_from_bags_and_arrays(name: str, tmp_path: Path) ->
     check_arrival(ca.ones(4, chunks=2).map_blocks(fail, name, dtype=float).compute, name)
 
 
-ELSEWHERE = """
-import functools, multiprocessing, sys
-import coterie, coterie.array as ca, coterie.bag as cb
-from odd_errors import ERRORS, check_arrival, fail
-if sys.argv[1] == "tblib":
-    import tblib.pickling_support
-    tblib.pickling_support.install()
-settings = {"dask": {"engine": "dask"}, "spawn": {"context": multiprocessing.get_context("spawn")}, "tblib": {}}
-with coterie.Pool(1, **settings[sys.argv[1]]) as pool:
-    for name in ERRORS:
-        check_arrival(lambda: pool.apply(fail, (1, name)), name)
-        if sys.argv[1] == "dask":
-            with coterie.use_engine("dask"):
-                check_arrival(cb.range(2, npartitions=2).map(fail, name).compute, name)
-                check_arrival(ca.ones(4, chunks=2).map_blocks(fail, name, dtype=float).compute, name)
-print("arrived")
-"""
+ELSEWHERE = read_program(__file__, "raise_odd_errors.py")
 
 
 @pytest.mark.slow

@@ -13,7 +13,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from programs import output_of, run_python
+from programs import output_of, read_program, run_python
 from systems import IS_WINDOWS
 from waiting import TIMEOUT, eventually, is_running, wait_for_file
 
@@ -23,23 +23,7 @@ from coterie._serialization.fingerprints import is_own
 
 windows_only = pytest.mark.skipif(not IS_WINDOWS, reason="other systems have their own tests of this")
 
-SCRIPT = """
-import multiprocessing, os, pathlib, subprocess, sys, time
-import coterie
-
-def start_sleeper(path):
-    sleeper = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-    pathlib.Path(path + ".new").write_text(f"{os.getpid()} {sleeper.pid}")
-    os.replace(path + ".new", path)
-    time.sleep(600)
-
-if __name__ == "__main__":
-    with coterie.Executor(1) as executor:
-        future = executor.submit(start_sleeper, sys.argv[1])
-        input()
-        future.cancel(force=True)
-        input()
-"""
+SCRIPT = read_program(__file__, "cancel_task_with_subprocess.py")
 
 
 @windows_only

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 from ports import free_ports
-from programs import output_of
+from programs import output_of, read_program
 from shops import shop_fixture  # noqa: F401 - a fixture
 from waiting import TIMEOUT, eventually
 
@@ -14,20 +14,7 @@ from coterie.tasks import Tasks
 
 pytestmark = pytest.mark.slow
 
-SHOP = """
-import os, time
-from coterie.tasks import Tasks, current_job
-
-tasks = Tasks("shop", tries=1)
-
-@tasks.task
-def work():
-    open("started", "w").close()
-    while not os.path.exists("go"):
-        time.sleep(0.01)
-    tasks.client.kv["job"] = "has written"
-    return current_job().try_number
-"""
+SHOP = read_program(__file__, "shop_with_own_client.py")
 SETTINGS = """
 TASKS = {"default": {"BACKEND": "coterie.tasks.DjangoBackend", "OPTIONS": {"url": "local:jobs"}}}
 CACHES = {"default": {"BACKEND": "coterie.django.Cache", "LOCATION": "local:cache"}}

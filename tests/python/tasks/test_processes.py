@@ -16,6 +16,7 @@ from decimal import Decimal
 
 import pytest
 from consoles import signal_group
+from programs import read_program
 from shops import shop_fixture  # noqa: F401 - a fixture
 from systems import IS_WINDOWS
 from waiting import TIMEOUT, eventually, is_running
@@ -44,33 +45,7 @@ def connection():
 @pytest.mark.slow
 @pytest.mark.ci
 def test_each_process_imports_the_module_runs_its_hooks_on_one_loop_and_exits_normally(shop):
-    shop.write("""
-        IMPORTER = os.getpid()
-        loops = []
-
-        @tasks.around_process
-        async def lifespan():
-            loops.append(asyncio.get_running_loop())
-            atexit.register(note, "atexit")
-            async with asyncio.TaskGroup():
-                note("start")
-                yield
-            note("end")
-
-        @tasks.around_job
-        def traced():
-            note("before", current_job().task)
-            yield
-            note("after")
-
-        @tasks.task
-        async def check():
-            return IMPORTER == os.getpid() and loops == [asyncio.get_running_loop()]
-
-        @tasks.task
-        def own_loop():
-            return asyncio.run(asyncio.sleep(0, True))
-    """)
+    shop.write_module(read_program(__file__, "shop_with_hooks.py"))
     jobs = [shop.enqueue(name) for name in ("own_loop", "check", "check")]
     shop.burst("--max-jobs", "2")
     assert [job.result(timeout=0) for job in jobs] == [True] * 3
@@ -466,29 +441,7 @@ def test_a_process_that_hangs_at_its_start_does_not_hold_up_a_stop(shop):
 
 @pytest.mark.slow
 def test_a_job_that_exceeds_its_time_limit_shows_where_it_was(shop):
-    shop.write("""
-        def stuck():
-            time.sleep(600)
-
-        async def suspended():
-            await asyncio.sleep(600)
-
-        @tasks.task(tries=1)
-        def plain():
-            stuck()
-
-        @tasks.task(tries=1)
-        async def blocking():
-            stuck()
-
-        @tasks.task(tries=1)
-        async def awaiting():
-            await suspended()
-
-        @tasks.task(tries=1)
-        def native():
-            sum(range(10**15))  # never releases the GIL
-    """)
+    shop.write_module(read_program(__file__, "shop_with_stuck_jobs.py"))
     expected = {
         "plain": ["plain", "stuck"],
         "blocking": ["blocking", "stuck"],
@@ -509,25 +462,11 @@ def test_a_job_that_exceeds_its_time_limit_shows_where_it_was(shop):
 @pytest.mark.requires(package="django")
 @pytest.mark.parametrize("kind", ["def", "async def"])
 @pytest.mark.parametrize("drains", [False, True])
-def test_a_job_leaves_its_language_and_time_zone_to_no_other_job_but_shares_the_caches(shop, kind, drains):
-    shop.write(f"""
-        import django
-        from django.conf import settings
-        from django.core.cache import caches
-        from django.utils import timezone, translation
-
-        settings.configure(TIME_ZONE="UTC")
-        django.setup()
-        backends = set()
-
-        @tasks.task
-        {kind} localize():
-            backends.add(caches["default"])
-            note(translation.get_language(), timezone.get_current_timezone_name())
-            translation.activate("de")
-            timezone.activate("Asia/Tokyo")
-            return len(backends)
-    """)
+def test_a_job_leaves_its_language_and_time_zone_to_no_other_job_but_shares_the_caches(
+    shop, kind, drains, monkeypatch
+):
+    monkeypatch.setenv("TASK_KIND", kind)
+    shop.write_module(read_program(__file__, "shop_with_languages.py"))
     jobs = [shop.enqueue("localize") for _ in range(2)]
     if drains:
         assert shop.launch(sys.executable, "-c", "import shop; shop.tasks.drain()").wait(TIMEOUT) == 0

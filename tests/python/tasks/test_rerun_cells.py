@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from kernels import Kernel
+from programs import read_program
 from waiting import TIMEOUT
 
 pytestmark = pytest.mark.slow
@@ -87,23 +88,7 @@ def test_a_cell_that_waits_for_the_lock_of_its_earlier_run_is_warned(kernel) -> 
     assert [output["ename"] for output in kernel.end(asked)] == ["KeyboardInterrupt"]
 
 
-MARIMO = """
-import marimo
-app = marimo.App()
-
-@app.cell
-def _():
-    import coterie, coterie.tasks, pathlib
-    tasks = coterie.tasks.Tasks("book", coterie.connect("memory:"))
-    old = tasks.task(name="version")(lambda: 1)
-    return old, pathlib, tasks
-
-@app.cell
-def _(old, pathlib, tasks):
-    tasks.task(name="version")(lambda: 2)
-    pathlib.Path("result").write_text(str(old()))
-    return
-"""
+MARIMO = read_program(__file__, "marimo_redefines_task.py")
 
 
 @pytest.mark.requires(package="marimo")

@@ -8,6 +8,7 @@ from queue import Empty
 
 import pytest
 from consoles import signal_group
+from programs import read_program
 from shops import shop_fixture  # noqa: F401 - a fixture
 from waiting import TIMEOUT, eventually
 
@@ -58,38 +59,7 @@ def test_batches_keep_the_order_and_take_no_more_than_asked():
 @pytest.mark.slow
 @pytest.mark.ci
 def test_coroutines_and_functions_run_at_the_same_time_in_one_process(shop):
-    shop.write("""
-        import contextvars, threading
-        arrived, user = [], contextvars.ContextVar("user")
-
-        @tasks.around_process
-        async def lifespan():
-            global loop
-            loop = asyncio.get_running_loop()
-            user.set("nobody")
-            yield
-            note("end")
-
-        @tasks.around_job
-        async def count():
-            arrived.append(current_job().id)
-            yield
-
-        @tasks.task
-        async def coroutine(name):
-            before = user.set(name).old_value
-            while len(arrived) < 110:
-                await asyncio.sleep(0.05)
-            assert (loop, threading.active_count() < 20) == (asyncio.get_running_loop(), True)
-            return os.getpid(), before, user.get(), current_job().id
-
-        @tasks.task
-        def function(name):
-            before = user.set(name).old_value
-            while len(arrived) < 110:
-                time.sleep(0.05)
-            return os.getpid(), before, user.get(), current_job().id
-    """)
+    shop.write_module(read_program(__file__, "shop_with_context_variables.py"))
     jobs = [shop.enqueue("function" if number < 10 else "coroutine", number) for number in range(110)]
     shop.burst(*shared(110))
     results = [job.result(timeout=0) for job in jobs]
@@ -101,29 +71,9 @@ def test_coroutines_and_functions_run_at_the_same_time_in_one_process(shop):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("hook", ["def", "async def"])
-def test_failures_postponements_and_hooks_follow_the_same_rules(shop, hook):
-    shop.write(f"""
-        import contextlib
-        from coterie.tasks import Postpone
-
-        @tasks.around_job
-        {hook} session():
-            if current_job().task == "blocked":
-                raise ConnectionError("before")
-            with contextlib.suppress(LookupError):
-                yield
-            if current_job().task == "uncommitted":
-                raise ConnectionError("after")
-
-        async def act(way):
-            note(way, current_job().try_number)
-            if way == "postponed":
-                raise Postpone(600)
-            return {{"stubborn": {{}}.popitem, "exit": sys.exit}}.get(way, int)()
-
-        for name in ("blocked", "uncommitted", "stubborn", "exit", "postponed"):
-            tasks.task(act, name=name, tries=2)
-    """)
+def test_failures_postponements_and_hooks_follow_the_same_rules(shop, hook, monkeypatch):
+    monkeypatch.setenv("HOOK_KIND", hook)
+    shop.write_module(read_program(__file__, "shop_with_failing_hook.py"))
     jobs = {
         way: shop.enqueue(way, way) for way in ("blocked", "uncommitted", "stubborn", "exit", "postponed")
     }
@@ -136,21 +86,7 @@ def test_failures_postponements_and_hooks_follow_the_same_rules(shop, hook):
 @pytest.mark.slow
 @pytest.mark.ci
 def test_after_a_crash_only_the_culprit_uses_up_tries(shop):
-    shop.write("""
-        @tasks.task(tries=1)
-        def steady(number):
-            note(number)
-            wait_for("crashed")
-            return current_job().try_number
-
-        @tasks.task(tries=1)
-        def crash():
-            wait_for("go")
-            if os.path.exists("went"):
-                pathlib.Path("crashed").touch()
-            pathlib.Path("went").touch()
-            os._exit(3)
-    """)
+    shop.write_module(read_program(__file__, "shop_with_crash.py"))
     crash = shop.enqueue("crash")
     jobs = [shop.enqueue("steady", number) for number in range(3)]
     shop.start(*shared(5))
@@ -262,28 +198,7 @@ def test_jobs_enqueue_through_a_worker_whose_client_cannot_leave_it():
 @pytest.mark.slow
 @pytest.mark.requires(package="django")
 def test_each_job_has_database_connections_of_its_own(shop):
-    shop.write("""
-        import threading, django
-        from asgiref.sync import sync_to_async
-        from django.conf import settings
-        from django.db import connection
-
-        settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "shop.db"}})
-        django.setup()
-        barrier = threading.Barrier(4, timeout=30)
-
-        @tasks.task(tries=1)
-        def query():
-            connection.cursor().execute("SELECT 1")
-            barrier.wait()
-            opened = id(connection.connection)
-            barrier.wait()
-            return opened
-
-        @tasks.task(tries=1)
-        async def query_later():
-            return await sync_to_async(query.__wrapped__)()
-    """)
+    shop.write_module(read_program(__file__, "shop_with_database.py"))
     jobs = [shop.enqueue(name) for name in ("query", "query_later") * 2]
     shop.burst(*shared(4))
     assert len({job.result(timeout=0) for job in jobs}) == 4
@@ -291,23 +206,9 @@ def test_each_job_has_database_connections_of_its_own(shop):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seconds", [1.4, 600])
-def test_a_coroutine_that_blocks_the_loop_costs_its_neighbors_no_try(shop, seconds):
-    shop.write(f"""
-        arrived = []
-
-        @tasks.task(tries=1, time_limit=2 if {seconds} > 2 else 60)
-        async def block():
-            while len(arrived) < 3:
-                await asyncio.sleep(0.01)
-            time.sleep({seconds})
-
-        @tasks.task(tries=1, time_limit=1.3)
-        async def neighbor():
-            arrived.append(1)
-            for _ in range(10):
-                await asyncio.sleep(0.02)
-            return current_job().try_number
-    """)
+def test_a_coroutine_that_blocks_the_loop_costs_its_neighbors_no_try(shop, seconds, monkeypatch):
+    monkeypatch.setenv("BLOCKED_SECONDS", str(seconds))
+    shop.write_module(read_program(__file__, "shop_with_blocked_loop.py"))
     shop.enqueue("block")
     jobs = [shop.enqueue("neighbor") for _ in range(3)]
     shop.burst(*shared(4))

@@ -19,6 +19,7 @@ from typing import Any
 
 import pytest
 from consoles import OWN_GROUP, signal_group
+from programs import read_program
 from systems import IS_WINDOWS, skip_on_windows
 from waiting import eventually, is_running
 
@@ -30,43 +31,7 @@ from coterie.tasks._settling import Settler
 
 pytestmark = pytest.mark.ci
 
-SHOP = """
-import multiprocessing, os, pathlib, subprocess, sys, threading, time
-from coterie.tasks import Tasks
-
-tasks = Tasks("shop", tries=1)
-
-@tasks.task
-def wait_for(name):
-    pathlib.Path("started").touch()
-    while not pathlib.Path(name).exists():
-        time.sleep(0.01)
-    return name
-
-@tasks.task
-def supervise():
-    context = multiprocessing.get_context("fork")
-    child = context.Process(target=time.sleep, args=[600])
-    child.start()
-    child.terminate()
-    child.join()
-    return child.exitcode, subprocess.call("touch started; until [ -e go ]; do sleep 0.01; done", shell=True)
-
-@tasks.task
-def delegate(name):
-    return wait_for.enqueue(name).id
-
-@tasks.task
-def leave_behind(seconds):
-    threading.Thread(target=time.sleep, args=[600], daemon=False).start()
-    # The program's own parent exits at once.
-    program = "import subprocess, sys; print(subprocess.Popen([sys.executable, '-Sc', 'import time; time.sleep(600)']).pid)"
-    with open("pid", "w") as file:
-        subprocess.run([sys.executable, "-Sc", program], stdout=file)
-    print("printed")
-    pathlib.Path("started").touch()
-    time.sleep(seconds)
-"""
+SHOP = read_program(__file__, "shop_with_subprocesses.py")
 
 
 @pytest.fixture
@@ -364,7 +329,7 @@ def test_a_task_enqueues_through_the_client_of_the_command(
     if method == "fork":
         skip_on_windows("fork")
     start = f"import multiprocessing\nmultiprocessing.set_start_method({method!r}, force=True)"
-    (tmp_path / "shop.py").write_text(start + SHOP)
+    (tmp_path / "shop.py").write_text(f"{start}\n{SHOP}")
     job = remote(member, "delegate").enqueue("shop.py")
     with worker(tmp_path, member.url, "shop:tasks", "--burst", "--concurrency", "1") as process:
         assert process.wait(60) == 0

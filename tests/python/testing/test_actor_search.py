@@ -11,6 +11,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from programs import read_program
 from simulating import calm, replay_arguments, report_of
 
 import coterie
@@ -26,32 +27,13 @@ HARMLESS = {
     "helper": "total = double(total) % 7",
     "logging": "log.debug('field %d', {number})",
 }
-TRANSFER = """
-import logging
-log = logging.getLogger("shop")
-
-class Form:
-    def __init__(self):
-        self.fields = {{}}
-
-    def add(self, number):
-        self.fields[number] = True
-
-def double(number):
-    return 2 * number
-
-def transfer(client, amount):
-    fields, form, total = [], Form(), 1
-    {padding}
-    with client.lock("accounts"):
-        client.kv["checking"] = str(int(client.kv["checking"]) - amount)
-        client.kv["savings"] = str(int(client.kv["savings"]) + amount)
-"""
+TRANSFER = read_program(__file__, "padded_transfer.py")
 
 
 def padded_transfer(path, statement, count):
     padding = "\n    ".join(statement.format(number=number) for number in range(count))
-    path.write_text(TRANSFER.format(padding=padding))
+    assert "# PADDING" in TRANSFER
+    path.write_text(TRANSFER.replace("# PADDING", padding))
     return runpy.run_path(str(path))["transfer"]
 
 

@@ -23,7 +23,7 @@ import coterie.aio
 from coterie.testing import actors
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
-PROGRAMS = Path(__file__).with_name("actor_programs")
+PROGRAMS = Path(__file__).with_name("programs") / "actors"
 
 
 @pytest.fixture(params=["memory", "cluster"])

@@ -16,6 +16,7 @@ from textwrap import dedent
 from xml.etree import ElementTree as ET
 
 import pytest
+from programs import read_program
 
 import coterie
 import coterie.testing
@@ -24,30 +25,7 @@ from coterie.testing import _plugin as _pytest
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
 
-BANK = """
-    import coterie.testing
-    from coterie import sim
-
-
-    class Counter(sim.Process):
-        def start(self, now, random, records, out):
-            self.value = records[-1] if records else 0
-
-        def request(self, now, id, request, out):
-            self.value += 1
-            out.answer(id, self.value)
-
-
-    @coterie.testing.worlds(Counter, seeds=50, members=1, faults=sim.Faults.swarm(early=0.0))
-    def test_no_number_is_given_twice(world):
-        numbers = []
-        for _ in range(20):
-            asked = world.request(1, "next")
-            world.run(1)
-            if answer := world.answer(asked):
-                numbers.append(answer.value)
-        assert len(numbers) == len(set(numbers))
-"""
+BANK = read_program(__file__, "check_forgetful_counter.py")
 
 
 class Project:
@@ -158,25 +136,7 @@ def test_fewer_seeds_may_see_nothing_and_others_too(project: Project) -> None:
 def test_fixtures_parameters_and_classes_go_with_worlds(project: Project) -> None:
     project.write(
         "test_together.py",
-        """
-        import pytest
-        import coterie.testing
-
-        class TestLeaders:
-            @pytest.mark.parametrize("members", [1, 3])
-            @coterie.testing.worlds(seeds=3, members=3, faults=[])
-            def test_there_is_one(self, members, world, tmp_path):
-                assert tmp_path.is_dir() and members in (1, 3)
-                assert world.run_until(lambda world: world.leader, seconds=5)
-
-        @coterie.testing.worlds(seeds=3)
-        def test_that_skips(world):
-            pytest.skip("not today")
-
-        @coterie.testing.worlds(seeds=3, seconds=2.0)
-        def test_that_lets_no_time_pass(world):
-            world.invariant("there is time", lambda world: world.now < 1.5)
-        """,
+        read_program(__file__, "check_with_fixtures_and_classes.py"),
     )
     done = project.pytest("--coterie-shrink", "5")
     assert "2 passed" in done.stdout, done.stdout
@@ -546,26 +506,7 @@ def test_the_protocols_of_the_recipes_hold_and_a_step_that_is_left_out_is_found(
         assert " messages were affected by a fault" in result.stdout
 
 
-ONE_SHOT = """
-    import coterie.testing
-    from coterie import sim
-
-    class Hasty(sim.Process):
-        '''Member 1 tells the others a value once, and never again.'''
-
-        def start(self, now, random, records, out):
-            self.value = records[-1] if records else None
-
-        def request(self, now, id, request, out):
-            self.receive(now, 1, request, out)
-            for peer in (2, 3):
-                out.send(peer, request)
-            out.answer(id)
-
-        def receive(self, now, sender, message, out):
-            self.value = message
-            out.checkpoint(message)
-"""
+ONE_SHOT = read_program(__file__, "hasty_process.py")
 
 
 @pytest.mark.slow
@@ -573,13 +514,13 @@ def test_a_protocol_that_is_over_at_once_meets_faults_too(project: Project) -> N
     project.write(
         "test_hasty.py",
         ONE_SHOT
-        + """
+        + dedent("""
     @coterie.testing.worlds(Hasty)
     def test_all_have_the_value(world):
         world.request(1, "x")
         world.run(world.end)
         assert {process.value for process in world.nodes.values() if process} == {"x"}
-""",
+"""),
     )
     done = project.pytest()
     assert done.returncode == 1, done.stdout
@@ -591,7 +532,7 @@ def test_a_test_whose_messages_met_no_fault_says_so(project: Project) -> None:
     project.write(
         "test_hasty.py",
         ONE_SHOT
-        + """
+        + dedent("""
     @coterie.testing.worlds(Hasty, seeds=5, faults=sim.Faults.swarm(early=0.0, interval=10.0))
     def test_quick(world):
         world.request(1, "x")
@@ -605,7 +546,7 @@ def test_a_test_whose_messages_met_no_fault_says_so(project: Project) -> None:
     @coterie.testing.worlds(Hasty, seeds=5)
     def test_idle(world):
         pass
-""",
+"""),
     )
     for arguments in ((), ("-n", "1")):
         done = project.pytest(*arguments)

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from programs import output_of
+from programs import output_of, read_program
 from systems import REASONS
 
 import coterie
@@ -94,23 +94,7 @@ def test_few_files_stay_open_and_none_after_the_close(client: coterie.client.Cli
     assert open_files(door.parent) == 0
 
 
-FORKS = """
-import ctypes, os, pathlib, sys, coterie
-from coterie._cluster.backends import files
-
-files.memory_files.DIRECTORY = pathlib.Path(sys.argv[1])
-files._REUSE_FOR = 3600
-lock = coterie.connect("shm://app").lock("door")
-with lock:
-    pass
-reads, writes = os.pipe()
-if {fork}():
-    lock.acquire()
-    os.write(writes, b"held")
-    os._exit(os.waitstatus_to_exitcode(os.wait()[1]))
-os.read(reads, 4)
-os._exit(lock.acquire(blocking=False))
-"""
+FORKS = read_program(__file__, "lock_after_fork.py")
 
 
 @pytest.mark.slow
@@ -118,31 +102,10 @@ os._exit(lock.acquire(blocking=False))
 def test_a_forked_child_does_not_share_the_lock_that_its_parent_takes_later(
     tmp_path: Path, fork: str
 ) -> None:
-    output_of("-c", FORKS.format(fork=fork), tmp_path)
+    output_of("-c", FORKS, tmp_path, fork)
 
 
-FORKS_WHILE_WAITING = """
-import fcntl, os, pathlib, sys, threading, time
-import coterie
-
-client = coterie.connect(f"file://{sys.argv[1]}")
-with client.lock("door") as first:
-    path = os.fsdecode(first.key)
-
-def descriptors():
-    return sum(os.path.realpath(link) == path for link in pathlib.Path("/proc/self/fd").iterdir())
-
-with open(path) as holder:
-    fcntl.flock(holder, fcntl.LOCK_EX)
-    waiting = threading.Event()
-    nap = coterie._cluster.backends.files._File.nap
-    coterie._cluster.backends.files._File.nap = lambda *arguments: (waiting.set(), nap(*arguments))
-    threading.Thread(target=client.lock("door").acquire, daemon=True).start()
-    waiting.wait()
-    if not (child := os.fork()):
-        os._exit(descriptors() - 1)  # the holder's
-    os._exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
-"""
+FORKS_WHILE_WAITING = read_program(__file__, "fork_while_waiting.py")
 
 
 def test_a_forked_child_keeps_no_file_of_a_lock_for_which_its_parent_waits(tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
-from programs import run_python
+from programs import read_program, run_python
 from waiting import TIMEOUT, eventually, refusing_address
 
 import coterie
@@ -139,24 +139,7 @@ def test_keys_and_values_are_a_mapping() -> None:
 
 @pytest.mark.slow
 def test_greenlets_go_on_while_one_waits() -> None:
-    program = """
-import warnings
-warnings.filterwarnings("ignore", "The global interpreter lock .* module 'gevent")
-from gevent import monkey; monkey.patch_all()
-import coterie, gevent
-order = []
-with coterie.connect("memory:", timeout=20) as client:
-    def work(name):
-        with client.lock("job"):
-            order.append(name)
-            gevent.sleep(0.05)
-            order.append(name)
-    gevent.joinall([gevent.spawn(work, name) for name in "abc"], raise_error=True)
-    watch = client.watch("k")
-    gevent.spawn_later(0.05, client.kv.put, "k", "v")
-    order.append(next(watch).value.decode())
-print(order[0::2] == ["a", "b", "c", "v"] or order)
-"""
+    program = read_program(__file__, "wait_in_greenlets.py")
     done = run_python("-c", program)
     assert (done.stdout, done.stderr) == ("True\n", "")
 
@@ -788,58 +771,15 @@ def test_stores_in_memory_are_separate_unless_they_have_a_name() -> None:
 
 @pytest.mark.slow
 def test_ctrl_c_ends_waiting_and_leaves_the_queue() -> None:
-    program = """
-        import _thread, signal, threading, time
-        import coterie
-
-        client = coterie.connect("memory:ctrl-c")
-        other = coterie.connect("memory:ctrl-c")
-        other.lock("door").acquire()
-        other.election("door").campaign()
-        for wait in (
-            lambda: client.lock("door").acquire(),
-            lambda: client.lock("door").acquire(timeout=60),
-            lambda: client.election("door").campaign(),
-            lambda: next(client.watch("nothing")),
-            lambda: other.lock("door2").__enter__().lost.wait(60),
-        ):
-            began = time.monotonic()
-            try:
-                threading.Timer(0.3, signal.raise_signal, [signal.SIGINT]).start()
-                wait()
-            except KeyboardInterrupt:
-                assert time.monotonic() - began < 30
-            else:
-                raise AssertionError("not interrupted")
-        end = time.monotonic() + 30
-        while client.kv.count("\\0queue/lock/door\\0") != 1:
-            assert time.monotonic() < end, "it queues still"
-        print("done")
-    """
+    program = read_program(__file__, "interrupt_each_wait.py")
     assert run(program) == "done\n"
 
 
 @pytest.mark.slow
 @pytest.mark.unix("signals")
 def test_sigint_from_outside_reaches_a_blocked_acquire() -> None:
-    program = """
-        import threading, time
-        import coterie
-        client = coterie.connect("memory:")
-        client.lock("door").acquire()
-        def announce():
-            while client.kv.count("\\0queue/lock/door\\0") < 2:
-                time.sleep(0.01)
-            print("waiting\\n", end="", flush=True)
-        threading.Thread(target=announce).start()
-        try:
-            client.lock("door").acquire()
-        except KeyboardInterrupt:
-            print("interrupted", flush=True)
-    """
-    process = subprocess.Popen(
-        [sys.executable, "-c", textwrap.dedent(program)], stdout=subprocess.PIPE, text=True
-    )
+    program = read_program(__file__, "wait_for_sigint.py")
+    process = subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE, text=True)
     assert process.stdout is not None
     with process:
         assert process.stdout.readline() == "waiting\n"
@@ -852,37 +792,7 @@ def test_sigint_from_outside_reaches_a_blocked_acquire() -> None:
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="nothing forks here")
 @pytest.mark.unix("fork")
 def test_a_forked_child_of_a_client_in_memory_is_told_to_connect_anew_and_harms_nobody() -> None:
-    program = """
-        import os
-        import coterie
-
-        client = coterie.connect("memory:forked")
-        lock = client.lock("door")
-        lock.acquire()
-        watch = client.watch("k")
-        child = os.fork()
-        if not child:
-            for use in (
-                lambda: client.kv.get("k"), lock.release, lambda: next(watch),
-                lambda: client.lock("door").acquire(), client.status,
-            ):
-                try:
-                    use()
-                except coterie.StoppedError as error:
-                    assert "connect again" in str(error)
-                else:
-                    os._exit(1)
-            assert lock.lost.is_set()
-            client.close()
-            del client, lock, watch, use
-            with coterie.connect("memory:forked") as own:
-                assert own.lock("door").acquire(timeout=30), "its memory is another one"
-            os._exit(0)
-        assert os.waitpid(child, 0)[1] == 0
-        assert not client.lock("door").acquire(blocking=False)
-        lock.release()
-        print("done")
-    """
+    program = read_program(__file__, "fork_client_in_memory.py")
     assert run(program) == "done\n"
 
 

@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from programs import output_of, run_python
+from programs import output_of, read_program, run_python
 from waiting import TIMEOUT, eventually, refusing_address, suspend
 
 import coterie
@@ -61,27 +61,7 @@ def test_a_client_that_waits_while_all_members_restart_gets_the_lock_alone() -> 
         assert not (third and waiting.locked())
 
 
-WAITING_IN_A_LOOP = """
-import asyncio, os, coterie.aio
-
-def resident():
-    with open("/proc/self/statm") as pages:
-        return int(pages.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-
-async def main():
-    async with coterie.aio.connect("memory:") as client, client.lock("task") as lock:
-        before = resident()
-        for _ in range(30_000):
-            await lock.lost.wait(0)
-        print(resident() - before)
-
-with coterie.connect("memory:") as client, client.lock("thread") as lock:
-    before = resident()
-    for _ in range(30_000):
-        lock.lost.wait(0)
-    print(resident() - before)
-asyncio.run(main())
-"""
+WAITING_IN_A_LOOP = read_program(__file__, "measure_repeated_waits.py")
 
 
 @pytest.mark.slow

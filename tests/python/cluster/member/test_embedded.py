@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 from ports import free_ports
-from programs import run_python
+from programs import read_program, run_python
 from waiting import TIMEOUT, eventually
 
 import coterie
@@ -208,22 +208,7 @@ def test_a_proxy_finishes_the_requests_of_a_backend_in_the_same_loop() -> None:
 def test_the_interpreter_exits_cleanly_also_in_a_forked_child_and_during_a_call(
     tmp_path: Path, ending: str
 ) -> None:
-    program = f"""
-import asyncio, os, sys, time, coterie.aio
-from coterie._base.awaitables import in_thread
-async def start(name):
-    await coterie.aio.Proxy("127.0.0.1:0", ["127.0.0.1:1"])
-    return await coterie.aio.Member(name, listen="127.0.0.1:0", data_dir=name, secret={SECRET})
-loop = asyncio.new_event_loop()
-member = loop.run_until_complete(start("a"))
-if not (child := os.fork()):
-    asyncio.run(start("b"))
-    sys.exit()
-assert os.waitpid(child, 0)[1] == 0
-task = loop.create_task(in_thread(lambda: time.sleep(0.1) or print("finished")))
-loop.run_until_complete(asyncio.sleep(0))
-{ending}
-"""
-    done = run_python("-Wignore::DeprecationWarning", "-c", program, cwd=tmp_path, timeout=TIMEOUT)
+    program = read_program(__file__, "exit_during_call.py")
+    done = run_python("-Wignore::DeprecationWarning", "-c", program + ending, cwd=tmp_path, timeout=TIMEOUT)
     assert (done.returncode, done.stdout) == (0, "finished\n"), done.stderr
     assert "panic" not in done.stderr

@@ -6,31 +6,10 @@ from pathlib import Path
 
 import pytest
 from namespaces import machines
+from programs import read_program
 
 # The name server is a thread of the program, so it answers only while nobody holds the GIL.
-PROGRAM = """
-import socket, threading, coterie
-
-server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-server.bind(("127.0.0.1", 53))
-asked = threading.Event()
-
-def serve():
-    while True:
-        question, asker = server.recvfrom(512)
-        if b"silent" in question:
-            asked.set()
-        else:
-            server.sendto(question[:2] + bytes([0x81, 0x83]) + question[4:], asker)
-
-threading.Thread(target=serve, daemon=True).start()
-coterie.connect("coterie://unknown.test").close()
-client = coterie.connect("coterie://silent.test", secret=bytes(32))
-asked.wait()
-client.close()
-del client
-print("done")
-"""
+PROGRAM = read_program(__file__, "connect_with_silent_name_server.py")
 
 
 @pytest.mark.slow

@@ -24,7 +24,7 @@ from typing import Any
 
 import pytest
 from filling import fill_store, make_room
-from programs import output_of
+from programs import output_of, read_program
 from waiting import eventually
 
 import coterie
@@ -858,29 +858,13 @@ def test_a_call_that_compares_values_is_repeated_only_with_the_same_fields(
     assert other.history.commands == (not compares)
 
 
-REMOVER = """
-import coterie, dataclasses, sys
-@dataclasses.dataclass
-class Job:
-    name: str
-    {field}
-with coterie.connect(sys.argv[1], secret=bytes.fromhex(sys.argv[2]), timeout=30) as client:
-    jobs, barrier = client.object("jobs", list, linearizable=True), client.barrier("step", 2)
-    if "tier" in Job.__dataclass_fields__:
-        jobs.extend([Job("old", 1), Job("new", 1), Job("new"), Job("old")] * 3)
-    for _ in range(3):
-        barrier.wait(timeout=30)
-        jobs.remove(Job({name!r}))
-    barrier.wait(timeout=30)
-    print([(job.name, job.tier) for job in jobs])
-"""
+REMOVER = read_program(__file__, "remove_jobs.py")
 
 
 @pytest.mark.slow
 def test_two_releases_with_other_fields_remove_at_the_same_time_and_agree() -> None:
-    sources = REMOVER.format(field="", name="old"), REMOVER.format(field="tier: int = 0", name="new")
     with coterie.Cluster(1) as cluster, ThreadPoolExecutor() as pool:
-        commands = [["-c", each, cluster.url, cluster.secret.hex()] for each in sources]
+        commands = [["-c", REMOVER, cluster.url, cluster.secret.hex(), each] for each in ("old", "new")]
         outputs = [*pool.map(lambda each: output_of(*each), commands)]
     expected = [("new", 1), ("new", 1), ("old", 0), ("old", 1), ("new", 1), ("old", 0)]
     assert outputs == [f"{expected}\n"] * 2
@@ -1137,20 +1121,7 @@ def test_copies_with_cycles_are_compared(connect: Connect, monkeypatch: pytest.M
         other.balance  # noqa: B018 - it raises
 
 
-SHOP = """
-import collections, coterie.client
-class Account:
-    def __init__(self):
-        self.orders, self.padding = collections.defaultdict(list), bytes(size)
-    def place(self, customer):
-        self.orders[customer].append(1)
-    @coterie.client.reads
-    def spent(self, customer):
-        return sum(self.orders[customer])
-    @coterie.client.reads
-    def __repr__(self):
-        return str(self.orders["nobody"])
-"""
+SHOP = read_program(__file__, "account_with_reads.py")
 
 
 @pytest.mark.usefixtures("no_timer")

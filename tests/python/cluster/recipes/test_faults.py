@@ -12,6 +12,7 @@ import time
 from typing import Any
 
 import pytest
+from programs import read_program
 
 import coterie
 
@@ -19,28 +20,15 @@ import coterie
 SEED = int(os.environ.get("COTERIE_CHAOS_SEED") or random.randrange(1 << 32))
 SECONDS = float(os.environ.get("COTERIE_CHAOS_SECONDS") or 10)
 
-WORKER = """
-import coterie, sys, uuid
-with coterie.connect({url!r}, secret={secret!r}, timeout=20) as client:
-    jobs, done = client.queue("jobs", tries=1000, ttl=2), client.object("done", dict)
-    hits = client.counter("hits")
-    client.service("workers", ttl=2).register(uuid.uuid4().hex)
-    while True:
-        try:
-            with jobs.get() as job:
-                done.setdefault(job.value, True)
-                print(hits.add(), flush=True)
-        except (coterie.UnavailableError, coterie.UnknownOutcomeError, coterie.LockLostError):
-            pass
-"""
+WORKER = read_program(__file__, "work_on_jobs.py")
 
 
 class Worker:
     """A consumer in another process, and the sums that the counter has returned to it."""
 
     def __init__(self, cluster: coterie.Cluster) -> None:
-        code = WORKER.format(url=cluster.url, secret=cluster.secret)
-        self.process = subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE)
+        command = [sys.executable, "-c", WORKER, cluster.url, cluster.secret.hex()]
+        self.process = subprocess.Popen(command, stdout=subprocess.PIPE)
         self.sums = list[int]()
         self._thread = threading.Thread(target=self._read)
         self._thread.start()

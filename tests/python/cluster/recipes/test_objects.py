@@ -10,7 +10,6 @@ import random
 import signal
 import subprocess
 import sys
-import textwrap
 import threading
 import time
 from collections import Counter, defaultdict
@@ -19,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from programs import run_python
+from programs import read_program, run_python
 from waiting import eventually, suspend
 
 import coterie
@@ -232,24 +231,7 @@ def test_an_object_stays_usable_after_any_exception_of_a_method(
 
 @pytest.mark.slow
 def test_ctrl_c_does_not_leave_a_change_half_done() -> None:
-    program = """
-import os, signal, coterie
-class Job:
-    def __init__(self): self.begun = self.ended = 0
-    def run(self):
-        self.begun += 1
-        os.kill(os.getpid(), signal.SIGINT)
-        for _ in range(1000): pass
-        self.ended += 1
-with coterie.connect("memory:") as client:
-    job = client.object("job", Job)
-    for _ in range(3):
-        try:
-            job.run()
-            for _ in range(1000): pass
-        except KeyboardInterrupt:
-            print(job.begun, job.ended)
-"""
+    program = read_program(__file__, "interrupt_change.py")
     done = run_python("-c", program)
     assert (done.stdout, done.stderr) == ("1 1\n2 2\n3 3\n", "")
 
@@ -581,22 +563,7 @@ def test_when_one_process_is_killed_another_goes_on_with_the_object(cluster: cot
         assert prices["killed"] - last in (0, 1), "an acknowledged change was lost"
 
 
-BANK = """
-from __future__ import annotations
-import random, sys
-import coterie
-from coterie.client import reads
-{bank}
-with coterie.connect({url!r}, secret={secret!r}, timeout=20) as client:
-    bank = client.object("bank", Bank)
-    print("ready", flush=True)
-    while True:
-        payer, payee = random.sample(["ann", "bob", "eve"], 2)
-        try:
-            bank.pay(payer, payee, random.randint(1, 50))
-        except ValueError:
-            pass
-"""
+BANK = read_program(__file__, "pay_forever.py")
 
 
 @pytest.mark.slow
@@ -605,10 +572,11 @@ def test_a_bank_on_three_processes_survives_kills_with_its_sum_intact() -> None:
         # The same code everywhere: other code could not go on after the last of these processes is killed.
         text = Path(__file__).read_text(encoding="utf-8")
         source = text[text.index("class Bank:") : text.index("class Walker:")]
-        program = BANK.format(bank=source, url=cluster.url, secret=cluster.secret)
+        program = f"from __future__ import annotations\nfrom coterie.client import reads\n{source}{BANK}"
+        command = [sys.executable, "-c", program, cluster.url, cluster.secret.hex()]
 
         def start() -> subprocess.Popen[str]:
-            process = subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE, text=True)
+            process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
             assert process.stdout is not None
             assert process.stdout.readline() == "ready\n"
             return process
@@ -640,21 +608,7 @@ def test_a_bank_on_three_processes_survives_kills_with_its_sum_intact() -> None:
 @pytest.mark.slow
 @pytest.mark.unix("fork")
 def test_a_forked_child_does_not_read_a_stale_copy() -> None:
-    program = textwrap.dedent("""
-        import os, coterie
-        with coterie.connect("memory:") as client:
-            prices, mirror = client.object("prices", dict), client.mirror("")
-            prices["tea"] = 1
-            if not os.fork():
-                for read in (lambda: prices["tea"], lambda: len(mirror), lambda: mirror["tea"]):
-                    try:
-                        print(read())
-                    except coterie.StoppedError:
-                        print("stopped")
-                os._exit(0)
-            os.wait()
-            print(prices["tea"])
-    """)
+    program = read_program(__file__, "read_in_forked_child.py")
     done = run_python("-Wignore::DeprecationWarning", "-uc", program)
     assert (done.stdout, done.stderr) == ("stopped\nstopped\nstopped\n1\n", "")
 
@@ -677,37 +631,7 @@ def test_pop_takes_the_same_element_from_each_copy_of_a_set(connect: Connect, ki
         late.pop()
 
 
-IN_ANY_PROCESS = """
-import collections, pickle, sys
-from coterie._cluster.recipes.pickling.pickles import digest_of
-from coterie._cluster.recipes.objects.records import packed
-from coterie._cluster.recipes.objects.replicas import Replica
-
-class Jobs(set):
-    pass
-
-words = {f"job{number}" for number in range(20)}
-pairs = {(word, 1) for word in words}
-mixed = {*words, *pairs, None, 1, 2.5, b"x", (1, None), frozenset(words), frozenset(pairs)}
-calls = [
-    (set, [("update", mixed), *[("pop",)] * len(mixed)]),
-    (Jobs, [("update", words), ("pop",)]),
-    (list, [("extend", words), ("__iadd__", words), ("__setitem__", slice(2), words), ("append", words)]),
-    (collections.deque, [("extendleft", frozenset(words))]),
-    (dict, [("update", pairs), ("clear",), ("__ior__", pairs), ("popitem",), ("__setitem__", 1, words)]),
-    (collections.Counter, [("update", words), ("subtract", pairs)]),
-]
-copies = [Replica("it", kind) for kind, _ in calls]
-if sys.argv[1] == "call":
-    batches = [packed(it.calls.encode(name, tuple(args), {}) for name, *args in its) for it, (_, its) in zip(copies, calls)]
-    sys.stdout.buffer.write(pickle.dumps(batches))
-else:
-    for it, batch in zip(copies, pickle.load(sys.stdin.buffer)):
-        outcomes = it.apply(1, batch, is_ours=True)
-        assert not any(outcome.error for outcome in outcomes), outcomes
-        print(digest_of([outcome.value for outcome in outcomes]), digest_of(it.state))
-    assert copies[2].state[-1] == copies[4].state[1] == words
-"""
+IN_ANY_PROCESS = read_program(__file__, "digest_calls_with_sets.py")
 
 
 @pytest.mark.slow

@@ -20,7 +20,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from programs import run_python
+from programs import read_program, run_python
 from waiting import eventually, suspend
 
 import coterie
@@ -428,22 +428,8 @@ def test_functions_of_the_wrong_kind_are_refused_when_they_are_given(connect: Co
 
 @pytest.mark.slow
 def test_closing_a_client_in_an_event_loop_leaves_no_errors(name: str) -> None:
-    code = f"""
-import asyncio, coterie.aio
-other = coterie.connect("memory:{name}")
-other.kv["a"] = "1"
-async def main():
-    async with coterie.aio.connect("memory:{name}") as client:
-        web = await client.service("web")
-        await web.register("10.0.0.5:80")
-        work = asyncio.create_task(client.queue("jobs").get())
-        await asyncio.sleep(0.05)
-    [error] = await asyncio.gather(work, return_exceptions=True)
-    assert isinstance(error, (coterie.StoppedError, coterie.LockLostError))
-for _ in range(5):
-    asyncio.run(main())
-"""
-    assert run(code) == (0, "", "")
+    code = read_program(__file__, "close_in_event_loop.py")
+    assert run(code, name) == (0, "", "")
 
 
 @pytest.mark.slow
@@ -572,8 +558,8 @@ def test_the_same_calls_work_in_asyncio(name: str) -> None:
     asyncio.run(main())
 
 
-def run(code: str) -> tuple[int, str, str]:
-    done = run_python("-c", code)
+def run(code: str, *arguments: str) -> tuple[int, str, str]:
+    done = run_python("-c", code, *arguments)
     return done.returncode, done.stdout, done.stderr
 
 

@@ -26,7 +26,7 @@ class Reader:
 def open_workers(interface):
     """Yield a function that calls each of some functions in a worker."""
     if interface == "joblib":
-        import joblib  # noqa: PLC0415 - it loads slowly
+        import joblib
 
         coterie.joblib.register()
         with joblib.parallel_config(backend="coterie", n_jobs=2):

@@ -33,7 +33,7 @@ class Scaler:
 
 
 def initialize():
-    global INITIALIZED  # noqa: PLW0603 - as programs do
+    global INITIALIZED
     INITIALIZED = "by the worker"
 
 

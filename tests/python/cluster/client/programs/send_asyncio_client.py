@@ -1,0 +1,34 @@
+import asyncio
+import multiprocessing
+
+from forking import fails, in_child, name, settings
+
+import coterie
+import coterie.aio
+
+
+async def use(client, jobs, prices, visits):
+    assert fails(lambda: prices["tea"])
+    async with prices:
+        await jobs.put(str(prices["tea"]))
+    await client.kv.put(name, str(await visits.add()))
+
+
+def task(*shared):
+    asyncio.run(use(*shared))
+
+
+async def open_all():
+    client = coterie.aio.connect(**settings)
+    prices = await client.object(name, dict)
+    await prices.update(tea=3)
+    return client, client.queue(name), prices, await client.counter(name)
+
+
+if __name__ == "__main__":
+    shared = asyncio.run(open_all())
+    in_child(lambda: task(*shared))
+    with multiprocessing.get_context("spawn").Pool(1) as pool:
+        pool.apply(task, shared), pool.apply(task, shared)
+    with coterie.connect(**settings) as client:
+        print(client.kv[name], client.queue(name).qsize())
