@@ -10,7 +10,7 @@ MAX_LINES = 15
 TRIPLE_QUOTED = re.compile(r"(\"{3}|'{3})(.*?)\1", re.DOTALL)
 # Tables of expressions have none of these. A template need not parse, so `ast` cannot decide.
 STATEMENT = re.compile(
-    r"^ *(import \w|from [\w.]+ import |(async )?(def|class|with|for|while) .*:$)", re.MULTILINE
+    r"^ *(import \S|from [\w.]+ import |(async )?(def|class|with|for|while) .*:$)", re.MULTILINE
 )
 
 
