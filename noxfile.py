@@ -637,10 +637,20 @@ def test_lowest(shell: Shell) -> None:
     # They are installed together, so that bounds that conflict fail here.
     versions = lowest_versions("array", "cron", "dask", "etcd", "metrics", "ml", "ray", "redis", "zookeeper")
     lowest.install(built_wheel(), *versions, "--group", "test")
-    names = ["array/test_names", "ml/test_ml", "test_metrics", "test_task_schedules", "pool/test_initializer"]
+    names = [
+        "array/test_numpy_functions",
+        "ml/test_ml",
+        "test_metrics",
+        "tasks/test_schedules",
+        "pool/test_initializer",
+    ]
     files = [f"tests/python/{name}.py" for name in [*names, "test_stored_releases"]]
     pytest(lowest, "-n 2 -k 'not accepts_the_class'", *files)
-    pytest(lowest, "-m ci", *(f"tests/engines/test_{name}.py" for name in ("locks", "clusters", "local_ray")))
+    pytest(
+        lowest,
+        "-m ci",
+        *(f"tests/engines/test_{name}.py" for name in ("locks", "cluster_pool_calls", "local_ray")),
+    )
     # The extra `sklearn` allows an older scikit-learn than `ml` does. zarr is no extra, but version 2 is still common.
     lowest.install(*lowest_versions("array", "sklearn"), "zarr<3")
     pytest(lowest, "tests/python/pool/test_joblib.py tests/python/array/test_zarr_versions.py")
@@ -837,7 +847,7 @@ def fuzz(shell: Shell) -> None:
 def search_arrays(shell: Shell) -> None:
     """ARRAY_EXAMPLES random expressions of arrays, against NumPy."""
     variables = {"COTERIE_ARRAY_EXAMPLES": setting("ARRAY_EXAMPLES", 100_000)}
-    pytest(shell, "-s --timeout=0 tests/python/array/test_laws.py", env=variables)
+    pytest(shell, "-s --timeout=0 tests/python/array/test_random_programs.py", env=variables)
 
 
 @check(TESTS)
@@ -847,7 +857,10 @@ def search_cluster(shell: Shell) -> None:
         shell.session.error(
             "Set CHAINS_ENGINE. The workers need tests/python and its bag directory on their PYTHONPATH."
         )
-    tests = ["array/test_laws.py::test_random_programs_give_what_numpy_gives", "bag/test_graphs.py"]
+    tests = [
+        "array/test_random_programs.py::test_random_programs_give_what_numpy_gives",
+        "bag/test_graphs.py",
+    ]
     files = [f"tests/python/{test}" for test in tests]
     pytest(shell, "-s --timeout=0", *files, env={"COTERIE_ARRAY_EXAMPLES": "2000"})
 

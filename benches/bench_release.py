@@ -59,9 +59,8 @@ def main() -> None:
 
 def newest_release() -> str:
     """Return the commit of the newest release."""
-    releases = tomllib.loads((ROOT / "tests/released/releases.toml").read_text(encoding="utf-8"))["releases"]
-    version = max(releases, key=lambda version: [*map(int, version.split("."))])
-    return releases[version]["commit"]
+    commits = tomllib.loads((ROOT / "tests/released/releases.toml").read_text(encoding="utf-8"))["commits"]
+    return list(commits.values())[-1]
 
 
 def ratio(pairs: list[tuple[float, float]]) -> float:

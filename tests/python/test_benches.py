@@ -1,25 +1,19 @@
 """`make bench` writes the tables of the docs and of the README."""
 
-import importlib
 import json
 import re
 import shutil
 from pathlib import Path
 from xml.etree import ElementTree as ET
 
+import publish
 import pytest
 from browser import open_browser
 
 ROOT = Path(__file__).parents[2]
 
 
-@pytest.fixture
-def publish(monkeypatch):
-    monkeypatch.syspath_prepend(ROOT / "benches")
-    return importlib.import_module("publish")
-
-
-def test_a_table_shows_losses_in_bold_and_the_range_of_rounds_that_differ(publish) -> None:
+def test_a_table_shows_losses_in_bold_and_the_range_of_rounds_that_differ() -> None:
     figures = [
         publish.Figure("start", "peer", "s", [0.02, 0.02], [0.04, 0.04]),
         publish.Figure("put", "peer", "/s", [1000, 1000, 1000], [7000, 8000, 12_345]),
@@ -33,7 +27,7 @@ def test_a_table_shows_losses_in_bold_and_the_range_of_rounds_that_differ(publis
     ]
 
 
-def test_a_workload_has_one_row_for_all_its_peers(publish) -> None:
+def test_a_workload_has_one_row_for_all_its_peers() -> None:
     figures = [
         publish.Figure("put", "slow", "/s", [100], [200]),
         publish.Figure("put", "fast", "/s", [400], [200]),
@@ -41,7 +35,7 @@ def test_a_workload_has_one_row_for_all_its_peers(publish) -> None:
     assert publish.table(figures).splitlines()[2:] == ["| put | 200/s | slow: 2.0; fast: **0.50** |"]
 
 
-def test_an_abridged_table_keeps_the_extremes_every_loss_and_the_mean_of_all(publish) -> None:
+def test_an_abridged_table_keeps_the_extremes_every_loss_and_the_mean_of_all() -> None:
     speedups = [4, 0.5, 32, 0.125, 2, 16, 0.25, 8]
     figures = [publish.Figure(f"at {each}", "peer", "/s", [1], [each]) for each in speedups]
     *rows, mean = publish.table(figures, is_abridged=True).splitlines()[2:]
@@ -49,7 +43,7 @@ def test_an_abridged_table_keeps_the_extremes_every_loss_and_the_mean_of_all(pub
     assert mean == "| *geometric mean of all 8* |  | 2.2 |"
 
 
-def test_a_run_of_one_table_changes_only_that_table(publish, tmp_path: Path) -> None:
+def test_a_run_of_one_table_changes_only_that_table(tmp_path: Path) -> None:
     (tmp_path / "docs/pictures").mkdir(parents=True)
     for page in ["README.md", "docs/benchmarks.md"]:
         shutil.copy(ROOT / page, tmp_path / page)
@@ -63,7 +57,7 @@ def test_a_run_of_one_table_changes_only_that_table(publish, tmp_path: Path) -> 
     assert all("77" in line or "---" in line or "Workload" in line for line in after - before)
 
 
-def test_a_run_replaces_each_table_and_the_chart_and_no_other_text(publish, tmp_path: Path) -> None:
+def test_a_run_replaces_each_table_and_the_chart_and_no_other_text(tmp_path: Path) -> None:
     (tmp_path / "docs/pictures").mkdir(parents=True)
     pages = ["README.md", "docs/benchmarks.md"]
     for page in pages:
@@ -82,7 +76,7 @@ def test_a_run_replaces_each_table_and_the_chart_and_no_other_text(publish, tmp_
 
 
 @pytest.mark.slow
-def test_the_chart_clips_no_label_in_a_wide_font(publish, tmp_path: Path) -> None:
+def test_the_chart_clips_no_label_in_a_wide_font(tmp_path: Path) -> None:
     rows = [(title, peer, 0.012 * 3**n) for n, (title, peer, *_) in enumerate(publish.HEADLINES)]
     chart = publish.chart([*rows, ("a very long title " * 9, "peer", 1.0)])
     page = f"<style>text {{ font: bold 16px monospace }}</style>{chart}"

@@ -1,11 +1,11 @@
 """The wheel is fit to publish. `make lint` checks that its generated texts are up to date."""
 
-import importlib
 import importlib.metadata
 import re
 from pathlib import Path
 
 import pytest
+import wheel_texts
 import yaml
 from markdown_it import MarkdownIt
 
@@ -13,13 +13,7 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.fixture
-def wheel_texts(monkeypatch):
-    monkeypatch.syspath_prepend(ROOT / "scripts")
-    return importlib.import_module("wheel_texts")
-
-
-@pytest.fixture
-def make_crate(wheel_texts, tmp_path):
+def make_crate(tmp_path):
     def make_crate(title, files):
         for name, text in files.items():
             file = tmp_path / title / name
@@ -70,11 +64,11 @@ def test_each_kind_of_relative_address_is_found():
         ("```python\n# `\ncalls[0](x)\n```\n[a](a.md)", "```python\n# `\ncalls[0](x)\n```\na"),
     ],
 )
-def test_the_description_loses_only_what_needs_the_repository(wheel_texts, readme, description):
+def test_the_description_loses_only_what_needs_the_repository(readme, description):
     assert wheel_texts.render_description(readme) == wheel_texts.DESCRIPTION_HEADER + description
 
 
-def test_each_distinct_license_text_appears_once_with_its_files(wheel_texts, make_crate):
+def test_each_distinct_license_text_appears_once_with_its_files(make_crate):
     first = make_crate("a 1.0", {"LICENSE": "Common terms", "vendor/NOTICE.txt": "Special terms"})
     second = make_crate("b 2.0", {"license-mit": "Common\n  terms\n", "src/license.rs": "fn main() {}"})
     licenses = wheel_texts.render_licenses([first, second])
@@ -86,12 +80,12 @@ def test_each_distinct_license_text_appears_once_with_its_files(wheel_texts, mak
     ]
 
 
-def test_a_crate_without_a_license_file_is_refused(wheel_texts, make_crate):
+def test_a_crate_without_a_license_file_is_refused(make_crate):
     with pytest.raises(SystemExit, match=r"a 1\.0 has no license file"):
         wheel_texts.render_licenses([make_crate("a 1.0", {"lib.rs": ""})])
 
 
-def test_the_check_fails_after_a_change_of_crates_or_readme(wheel_texts, make_crate, monkeypatch, tmp_path):
+def test_the_check_fails_after_a_change_of_crates_or_readme(make_crate, monkeypatch, tmp_path):
     crates = []
     monkeypatch.setattr(wheel_texts, "ROOT", tmp_path)
     monkeypatch.setattr(wheel_texts, "find_linked_crates", crates.copy)

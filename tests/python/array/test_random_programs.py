@@ -38,7 +38,7 @@ DESCRIBING = {
     "to_svg": "a picture for people",
     "visualize": "a picture for people",
 }
-# Names that have rows or tests in test_array_modules.py and test_xarray.py, or an example that runs.
+# Names that have rows or tests in test_submodules.py and test_xarray.py, or an example that runs.
 ELSEWHERE = """
     acos acosh as_gufunc asin asinh assert_eq atan atan2 atop frompyfunc groupby_reduce reshape_blockwise to_dask_dataframe atanh bitwise_invert bitwise_left_shift
     bitwise_right_shift coarsen concat cumulative_prod cumulative_sum device fix from_dask from_delayed

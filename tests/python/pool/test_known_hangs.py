@@ -1,6 +1,6 @@
 """Scenarios in which process pools are known to hang, and what this pool does in them.
 
-Others are in test_pool_failures.py: dead workers, bad pickles, exits in tasks, Ctrl-C, orphans, forks.
+Others are in test_failures.py: dead workers, bad pickles, exits in tasks, Ctrl-C, orphans, forks.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 //! When the members end a lease by themselves, its holder no longer relies on it, whatever happens to its connection.
 //!
-//! The members are real. What each incident looks like to a member is a model of TCP, which `test_outage_table.py`
+//! The members are real. What each incident looks like to a member is a model of TCP, which `test_ttl_under_faults.py`
 //! checks on real sockets.
 
 use std::time::Duration;

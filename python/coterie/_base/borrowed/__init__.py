@@ -1,6 +1,6 @@
 """The private interfaces of other libraries that Coterie uses, with one module for each library.
 
-A new release of a library may change any of them. The files `test_borrowed.py` below `tests` have a test for each, so a
+A new release of a library may change any of them. The files `test_*private_interfaces.py` below `tests` have a test for each, so a
 failure names what has changed. When they pass with a new release, raise `TESTED` in the library's module. Importing a
 module here imports no optional library.
 """

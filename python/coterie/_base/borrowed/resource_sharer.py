@@ -1,6 +1,6 @@
 """The private interfaces of `multiprocessing.resource_sharer`, the thread from which processes fetch descriptors.
 
-`tests/python/pool/test_side_effects.py` uses each of them. The module is imported only once it is needed.
+`tests/python/pool/test_descriptors.py` uses each of them. The module is imported only once it is needed.
 """
 
 # ruff: noqa: SLF001 - see above
