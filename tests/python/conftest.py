@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import importlib
 import importlib.util
 import os
@@ -24,9 +25,8 @@ from systems import is_wine, skip_on_windows, wake_event_loops_each_second
 import coterie
 
 IS_LINUX_CI = sys.platform == "linux" and "CI" in os.environ
-POOL_TESTS = Path(__file__).with_name("pool").resolve(strict=True)
 # The files about workers that start and die.
-RACY_POOL_TESTS = ("test_failures", "test_pool")
+RACY_POOL_TESTS = ("tests/python/pool/test_failures.py::", "tests/python/pool/test_pool.py::")
 
 # No example fails because the machine is busy.
 settings.register_profile("patient", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -43,9 +43,21 @@ def public_modules() -> list[ModuleType]:
     return [coterie, *(importlib.import_module(name) for name in sorted(public))]
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Hide the million objects of the collected tests from the garbage collector, which takes seconds to visit them."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
+
+
 def pytest_itemcollected(item: pytest.Item) -> None:
     """Give the marker `ci` to the tests of pools in which races are most likely."""
-    if item.path.resolve().is_relative_to(POOL_TESTS) and item.path.stem in RACY_POOL_TESTS:
+    if item.nodeid.startswith(RACY_POOL_TESTS):
         item.add_marker(pytest.mark.ci)
 
 

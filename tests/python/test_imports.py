@@ -37,8 +37,15 @@ def imported(node: ast.AST) -> Iterator[str]:
                 yield from imported(child)
 
 
-TREES = {name: ast.parse(path.read_text("utf-8")) for name, path in MODULES.items()}
-IMPORTS = {name: set(imported(tree)) for name, tree in TREES.items()}
+def parse_modules() -> Iterator[tuple[str, ast.Module]]:
+    return ((name, ast.parse(path.read_text("utf-8"))) for name, path in MODULES.items())
+
+
+@pytest.fixture(scope="module")
+def imports() -> dict[str, set[str]]:
+    return {name: set(imported(tree)) for name, tree in parse_modules()}
+
+
 TABLES = re.findall(r"(?:^#   \w.*\n)+", MODULES["coterie"].read_text("utf-8"), flags=re.MULTILINE)
 
 
@@ -57,12 +64,12 @@ def entry_of(module: str, package: str) -> str | None:
     list(zip(["coterie", "coterie._cluster"], TABLES, strict=True)),
     ids=["top", "cluster"],
 )
-def test_no_import_runs_upwards(package: str, table: str) -> None:
+def test_no_import_runs_upwards(imports, package: str, table: str) -> None:
     rows = rows_of(table)
     assert set(rows) == {entry_of(name, package) for name in NAMES} - {None}
     upwards = [
         f"{module} imports {other}"
-        for module, others in IMPORTS.items()
+        for module, others in imports.items()
         for other in sorted(others)
         if (own := entry_of(module, package))
         and (target := entry_of(other, package))
@@ -72,8 +79,8 @@ def test_no_import_runs_upwards(package: str, table: str) -> None:
     assert not upwards
 
 
-def test_no_module_imports_the_package_itself() -> None:
-    assert not [module for module, others in IMPORTS.items() if "coterie" in others]
+def test_no_module_imports_the_package_itself(imports) -> None:
+    assert not [module for module, others in imports.items() if "coterie" in others]
 
 
 def test_the_guard_sees_only_imports_at_module_level() -> None:
@@ -97,7 +104,7 @@ def hidden_imports(tree: ast.Module) -> Iterator[str]:
 
 
 def test_no_call_imports_a_constant_name() -> None:
-    assert not [f"{module}: {call}" for module, tree in TREES.items() for call in hidden_imports(tree)]
+    assert not [f"{module}: {call}" for module, tree in parse_modules() for call in hidden_imports(tree)]
 
 
 def test_the_guard_sees_constant_names() -> None:

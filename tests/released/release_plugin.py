@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import gc
 import tomllib
 from pathlib import Path
 
@@ -56,6 +57,10 @@ def count_dropped(config) -> collections.Counter[str]:
     reports = reporter.stats.get("skipped", []) if reporter else []
     causes = (report.longrepr[2].removeprefix("Skipped: ") for report in reports)
     return collections.Counter(cause for cause in causes if cause.startswith(VANISHED))
+
+
+def pytest_collection_finish():
+    gc.freeze()  # each collection of garbage would take seconds to visit the collected tests
 
 
 def pytest_sessionfinish(session):

@@ -163,12 +163,12 @@ def test_an_election_timer_is_reset_by_heartbeats_and_runs_out_without_them() ->
     world.partition([1])
     world.run(1)
     events = world.play()._events
-    countdowns = [it for event in events for it in event.countdowns if it.member == "n1"]
-    assert len([it for it in countdowns if 0.1 < it.start < 1]) > 3
-    last = [it for it in countdowns if it.start < 1][-1]
+    countdowns = [it for event in events for it in event.countdowns]
+    due_by_start = {start: due for member, start, due in countdowns if member == "n1" and 0.1 < start < 1}
+    assert len(due_by_start) > 3
     timeout = next(it for it in events if it.sentence.startswith("n1 has not heard from a leader"))
-    assert timeout.at == pytest.approx(last.due, abs=1e-4)
-    assert [it for event in events for it in event.countdowns if it.member == "n3"][-1].due is None
+    assert timeout.at == pytest.approx(due_by_start[max(due_by_start)], abs=1e-4)
+    assert [due for member, _, due in countdowns if member == "n3"][-1] is None
 
 
 def test_raft_counts_and_gives_reasons() -> None:
