@@ -27,7 +27,13 @@ def _before_fork() -> None:
 
 def _after_fork(*, child: bool = False) -> None:
     pool_resume(child)
-    if _gc_was_enabled.pop():
+    if child:
+        # Of the forks in progress, only the first has found the collector enabled. The others never end here.
+        was_enabled = any(_gc_was_enabled)
+        _gc_was_enabled.clear()
+    else:
+        was_enabled = _gc_was_enabled.pop()
+    if was_enabled:
         gc.enable()
 
 

@@ -299,3 +299,8 @@ with Pool(1) as pool:
     print(pool.map(fork, [None, 3, "a message"]))
 """)
     assert (done.stdout, done.stderr) == ("[0, 3, 1]\n", "a message\n")
+
+
+def test_forks_that_overlap_leave_the_garbage_collector_enabled() -> None:
+    done = run(read_program(__file__, "overlapping_forks"))
+    assert done.stdout == "True True True\n", done.stderr
