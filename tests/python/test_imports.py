@@ -59,6 +59,8 @@ def entry_of(module: str, package: str) -> str | None:
     return module.removeprefix(f"{package}.").split(".")[0] if module.startswith(f"{package}.") else None
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("package", "table"),
     list(zip(["coterie", "coterie._cluster"], TABLES, strict=True)),
@@ -79,6 +81,8 @@ def test_no_import_runs_upwards(imports, package: str, table: str) -> None:
     assert not upwards
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_no_module_imports_the_package_itself(imports) -> None:
     assert not [module for module, others in imports.items() if "coterie" in others]
 
@@ -103,6 +107,8 @@ def hidden_imports(tree: ast.Module) -> Iterator[str]:
                     yield ast.unparse(node)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_no_call_imports_a_constant_name() -> None:
     assert not [f"{module}: {call}" for module, tree in parse_modules() for call in hidden_imports(tree)]
 

@@ -64,6 +64,8 @@ def test_the_number_of_tasks_in_a_shuffle_is_not_quadratic(monkeypatch: pytest.M
     assert 128 < engine.tasks < 64 * 64 / 3
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("program", "joins"),
     [

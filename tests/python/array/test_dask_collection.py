@@ -30,6 +30,8 @@ def refuse(*_: Any) -> None:
     raise AssertionError("something was computed")
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "call",
     """

@@ -77,6 +77,8 @@ def test_least_squares_in_single_precision_keep_all_columns(dtype: str) -> None:
             np.testing.assert_allclose(actual, wanted, rtol=1e-5, strict=True)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("dtype", NUMBERS)
 def test_factorizations_match_numpy(dtype: str) -> None:
     values = drawn(dtype, (300, 5))
@@ -86,6 +88,7 @@ def test_factorizations_match_numpy(dtype: str) -> None:
     assert_same(lambda xp, x: xp.linalg.lstsq(x[:, :4], x[:, 4])[0], values, is_exact=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", REALS)
 def test_histograms_match_numpy(dtype: str) -> None:
     limits = [
@@ -112,6 +115,7 @@ def test_sorting_matches_numpy(dtype: str) -> None:
     assert_same(lambda xp, x: xp.argsort(x.ravel(), stable=True), values)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [*REALS, "m8[s]"])
 def test_quantiles_match_numpy(dtype: str) -> None:
     methods = itertools.cycle(ranking.METHODS)
@@ -131,6 +135,8 @@ def test_quantiles_match_numpy(dtype: str) -> None:
             assert_same(lambda xp, x: getattr(xp, name)(x, q, axis, method=method), values, is_exact=False)  # noqa: B023
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("dtype", NUMBERS)
 def test_fourier_transforms_match_numpy(dtype: str) -> None:
     values = drawn(dtype, (70, 9))

@@ -15,6 +15,8 @@ def read():
     return dask.array.from_delayed(dask.delayed(RAIN.copy)(), RAIN.shape, float).rechunk(1)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "program",
     """

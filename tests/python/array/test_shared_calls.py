@@ -74,6 +74,8 @@ def check(program, x, elements, **settings):
         np.testing.assert_allclose(result, expected, atol=1e-12)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("place", ["memory", "file", "cluster"])
 @pytest.mark.parametrize("source", [mapped, delayed])
 @pytest.mark.parametrize("program", PROGRAMS)
@@ -83,6 +85,7 @@ def test_each_chunk_is_computed_once(program, source, place, draws, monkeypatch)
     check(program, source(draws), drawn(), engine=InProcess() if place == "cluster" else None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_large_arrays_under_a_memory_limit(program, draws):
     length = calls.PIECE + 4
@@ -218,6 +221,7 @@ HISTOGRAMS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["memory", "cluster"])
 @pytest.mark.parametrize("change", [-0.1, 0.1, np.nan])
 @pytest.mark.parametrize("program", HISTOGRAMS)

@@ -44,6 +44,7 @@ def assert_close(lazy: da.Array, wanted: Any, step: str) -> None:
         np.testing.assert_allclose(lazy.compute(engine=engine), wanted, rtol=1e-9, atol=1e-12, strict=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("chunks", [(3, 3, 4), (1, 2, 4), ((0, 17, 0, 1, 52), 3, 2)])
 def test_cumulative_sums_and_products_continue_from_block_to_block(chunks: Any) -> None:
     for name, values, axis in [
@@ -57,6 +58,8 @@ def test_cumulative_sums_and_products_continue_from_block_to_block(chunks: Any) 
         np.testing.assert_allclose(lazy[::-9], wanted[::-9])
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("limit", [None, 0, 2, 9, 69, 70])
 def test_gaps_are_filled_across_blocks(limit: int | None) -> None:
     wanted = HOLES.copy()
@@ -74,6 +77,8 @@ def test_xarray_fills_gaps_across_blocks(name: str, limit: int | None) -> None:
         assert_close(lazy.data, wanted.data, "totals of scan")
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("dtype", ["f8", "f4", "u1", ">i8"])
 def test_quantiles_of_all_elements_take_two_passes(dtype: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(calls, "PIECE", 512)

@@ -159,6 +159,8 @@ def test_the_variance_of_large_numbers_keeps_its_digits() -> None:
     assert bag.from_sequence([1e9 + x for x in (4, 7, 13, 16)], npartitions=3).var().compute() == 22.5
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @quick
 @given(xs=INTEGERS, count=st.integers(1, 9), results=st.integers(1, 9))
 def test_groups_are_whole_and_in_order(xs: list[int], count: int, results: int) -> None:

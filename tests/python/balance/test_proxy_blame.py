@@ -18,6 +18,8 @@ CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nrow\r\n"
 UNFRAMED = b"HTTP/1.0 200 OK\r\n\r\nrow"
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_stalled_upload_is_the_fault_of_the_client(wire: Wire, caplog: pytest.LogCaptureFixture) -> None:
     proxy = wire.start(PeakEwma, timeout=2)
     client, backend = wire.ask(UPLOAD)
@@ -39,12 +41,16 @@ def test_a_backend_may_give_up_on_a_stalled_upload(wire: Wire, answer: bytes) ->
     assert wire.failures() == 0
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_silent_backend_is_at_fault(wire: Wire) -> None:
     wire.start(timeout=2)
     assert rest(wire.client(GET)).startswith(b"HTTP/1.1 504 ")
     assert wire.failures() == 1
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_paused_download_is_the_fault_of_the_client(wire: Wire) -> None:
     wire.start(timeout=2)
     _, backend = wire.ask()

@@ -60,6 +60,8 @@ def status(wire: Wire, path: str = "/") -> int:
     return int(rest(wire.client(f"GET {path} HTTP/1.0\r\n\r\n".encode())).split()[1])
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_timeout_sends_no_request_to_a_backend_that_fails_its_check(
     wire: Wire, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -84,6 +86,8 @@ def test_an_ejected_backend_is_preferred_to_one_that_fails_its_check(
     assert cold.paths == []
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_sole_backend_gets_requests_once_it_has_passed_its_check(
     wire: Wire, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -124,6 +128,8 @@ def test_a_route_has_its_own_thresholds(wire: Wire, caplog: pytest.LogCaptureFix
     assert (before[:5], before[-1], len(caplog.records)) == ([0] * 5, 1, 2)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("is_draining", [False, True])
 def test_a_backend_that_is_added_again_must_pass_the_check_again(
     wire: Wire, caplog: pytest.LogCaptureFixture, is_draining: bool
@@ -142,6 +148,8 @@ def test_a_backend_that_is_added_again_must_pass_the_check_again(
     assert "/" not in restarted.paths
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_check_may_take_as_long_as_a_connection(wire: Wire) -> None:
     wire.start(check="/health", connect_timeout=3600)
     backend = wire.accept()

@@ -56,6 +56,8 @@ def test_the_pickles_of_handles_name_only_public_and_frozen_paths(cluster) -> No
     assert not unknown(paths), REMEDY
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "make", [samples.public_names, samples.recorded_objects, samples.bags, samples.errors]
 )

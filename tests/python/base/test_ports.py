@@ -6,6 +6,8 @@ import contextlib
 import random
 import socket
 
+import pytest
+
 import coterie
 from coterie._base.ports import free_ports
 
@@ -18,6 +20,8 @@ def is_chosen(port, monkeypatch):
         return free_ports(1) == [port]
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_killed_member_keeps_its_port_until_the_cluster_closes(tmp_path, monkeypatch):
     for _ in range(2):  # the second cluster takes its port from the directory
         with coterie.Cluster(1, tmp_path) as cluster:

@@ -153,6 +153,8 @@ def test_a_member_that_waits_for_the_others_is_alive_and_ready_but_not_healthy(
         assert all("closed" in probe(f"{server.url}/{path}") for path in ("livez", "readyz"))
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_removed_member_that_still_runs_is_alive_but_not_ready(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

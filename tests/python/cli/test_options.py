@@ -32,6 +32,8 @@ def options() -> Iterator[Any]:
                     yield pytest.param(parser, action, id=f"{parser.prog} {action.option_strings[-1]}")
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize(("parser", "action"), list(options()))
 def test_a_second_value_is_added_or_warned_of(
     parser: Any, action: Any, capsys: pytest.CaptureFixture[str]

@@ -126,6 +126,8 @@ def test_rows_labels_and_weights_are_computed_together(kind: str, engine: Any) -
     np.testing.assert_array_equal(np.unique(rows, axis=0), np.unique(TABLE[:, :4], axis=0))
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_the_column_names_of_a_frame_are_checked() -> None:
     table = dd.from_pandas(pd.DataFrame(TABLE, columns=COLUMNS), npartitions=2)
     names = table.label.map({0: "no", 1: "yes"}, meta=("label", "str"))

@@ -164,6 +164,7 @@ def memory_files() -> set[Path]:
     return {each for each in files if "coterie-" in str(each.readlink())}
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
 @pytest.mark.unix("tools")
 def test_neither_a_kept_result_nor_an_ended_pool_holds_shared_memory() -> None:

@@ -114,6 +114,8 @@ def test_an_executor_sends_descriptors(target, options):
         assert list(executor.map(function, NUMBERS[1:], chunksize=3)) == list(NUMBERS[1:])
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_an_asyncio_pool_sends_descriptors(target):
     async def run():
         async with aio.Pool(2) as pool:
@@ -205,6 +207,8 @@ def test_waiting_calls_do_not_use_up_the_descriptors():
     assert ended.stdout.split() == ["150"] * 3, ended.stderr
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.unix("tools")
 @pytest.mark.parametrize("is_bound", [False, True])
 @pytest.mark.parametrize("are_scarce", [False, True])

@@ -390,6 +390,8 @@ def test_unusual_objects_are_left_to_pickle(pool, make):
     assert pool.apply(repr, (make(),)) == repr(pickle.loads(pickle.dumps(make())))
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("thing", [threading.Lock(), io.BufferedReader(io.BytesIO()), (n for n in "ab")])
 def test_an_object_with_state_in_c_raises_the_error_of_pickle(thing):
     with Pool(1) as pool, pytest.raises(TypeError, match="cannot pickle"):
@@ -496,6 +498,8 @@ def test_a_generator_may_reuse_its_object(pool):
     assert list(orders) == [Order(number, [number]) for number in range(500)]
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("size", [1, 3])
 def test_a_lazy_map_sees_what_its_generator_does_to_the_object_of_its_method(size):
     model = Counted()
@@ -517,12 +521,16 @@ def test_a_map_leaves_the_garbage_collector_as_it_was(pool, is_enabled):
     items = [Order(number, [number] * 1000) for number in range(200)]
     (gc.enable if is_enabled else gc.disable)()
     try:
-        assert pool.map(lambda order: (order, gc.isenabled()), items) == [(order, True) for order in items]
+        results = pool.map(lambda order: (order, gc.isenabled()), items)
+        assert all(is_enabled_in_worker for _, is_enabled_in_worker in results)
+        assert all(order == item for (order, _), item in zip(results, items, strict=True))
         assert gc.isenabled() == is_enabled
     finally:
         gc.enable()
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_class_that_workers_lack_travels_by_value():
     with Pool(2) as pool:
 

@@ -140,6 +140,8 @@ def test_random_kills_lose_double_and_reorder_nothing(outcomes_under_kills: list
     judge_exactly_once(outcomes_under_kills)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "bug",
     [

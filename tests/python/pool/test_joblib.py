@@ -50,6 +50,8 @@ def test_scikit_learn_gives_the_same_results_as_without_a_pool() -> None:
         assert learn() == together
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_workers_are_separate_processes_and_are_reused() -> None:
     def workers() -> set[int]:
         return set(joblib.Parallel()(joblib.delayed(os.getpid)() for _ in range(20)))
@@ -59,6 +61,8 @@ def test_workers_are_separate_processes_and_are_reused() -> None:
     assert first & workers()
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_parallel_calls_can_be_nested() -> None:
     def inner(number: int) -> int:
         return sum(joblib.Parallel(n_jobs=2)(joblib.delayed(pow)(number, power) for power in range(3)))
@@ -66,6 +70,8 @@ def test_parallel_calls_can_be_nested() -> None:
     assert joblib.Parallel()(joblib.delayed(inner)(number) for number in range(4)) == [1, 3, 7, 13]
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_large_arrays_arrive_whole() -> None:
     array = np.arange(2_000_000.0)
     assert joblib.Parallel()(joblib.delayed(np.sum)(array) for _ in range(3)) == [array.sum()] * 3
@@ -114,6 +120,8 @@ class Counted:
         return str, ("__main__",)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_call_is_pickled_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Counted, "pickled", 0)
     calls = (joblib.delayed(str)(each) for each in [Counted(), Counted(), Counted()])
@@ -121,6 +129,8 @@ def test_a_call_is_pickled_once(monkeypatch: pytest.MonkeyPatch) -> None:
     assert Counted.pickled == 3
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_workers_write_into_a_mapped_file(tmp_path: Path) -> None:
     squares = np.memmap(tmp_path / "squares", dtype=np.int64, shape=10, mode="w+")
 
@@ -145,6 +155,7 @@ def test_views_and_copies_of_a_mapped_file_arrive_intact(order: str, mode: str, 
         np.testing.assert_array_equal(copy, view)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_replaced", [False, True])
 def test_a_mapped_file_that_was_deleted_or_replaced_arrives_as_it_is_here(is_replaced, tmp_path):
     if is_replaced and sys.platform != "linux":
@@ -157,6 +168,7 @@ def test_a_mapped_file_that_was_deleted_or_replaced_arrives_as_it_is_here(is_rep
     assert joblib.Parallel()(joblib.delayed(np.sum)(view) for view in (mapped, mapped[2:])) == [6, 5]
 
 
+@pytest.mark.slow
 def test_arrays_are_mapped_from_files_when_joblib_is_told_so(tmp_path: Path) -> None:
     with joblib.Parallel(max_nbytes=100, temp_folder=str(tmp_path)) as parallel:
         arrays = [np.zeros(10), np.zeros(100)]
@@ -198,6 +210,7 @@ def test_similar_arrays_from_a_generator_are_told_apart():
     assert joblib.Parallel()(joblib.delayed(np.sum)(mask(ones)) for ones in range(40)) == list(range(40))
 
 
+@pytest.mark.slow
 def test_an_array_may_change_between_the_calls_of_one_parallel():
     array = np.zeros(1 << 19)
     with joblib.Parallel() as parallel:

@@ -118,6 +118,8 @@ def test_the_results_that_arrived_before_terminate_are_followed_by_an_error() ->
         next(results)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("kind", [list, set, deque, dict.fromkeys])
 def test_the_reader_may_change_the_container_that_is_mapped(pool: Pool, kind: Any) -> None:
     pending = kind(range(100))
@@ -127,6 +129,8 @@ def test_the_reader_may_change_the_container_that_is_mapped(pool: Pool, kind: An
     assert [first, *results] == list(range(100))
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("chunksize", [1, 3])
 @pytest.mark.parametrize(
     "shape",

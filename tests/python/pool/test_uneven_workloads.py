@@ -50,6 +50,8 @@ def measure(text):
     return len(text)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("longest", [300, 4000])
 def test_a_map_of_texts_with_a_few_slow_ones(longest):
     chance = random.Random(1)
@@ -58,6 +60,7 @@ def test_a_map_of_texts_with_a_few_slow_ones(longest):
         assert pool.map_async(measure, texts).get(TIMEOUT) == list(map(len, texts))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_concurrent_maps_and_calls(seed):
     chance = random.Random(seed)
@@ -87,6 +90,7 @@ def test_concurrent_maps_and_calls(seed):
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_cancelled_calls_leave_the_others_alone(seed):
     chance, futures = random.Random(seed), []

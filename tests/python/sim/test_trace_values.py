@@ -138,6 +138,8 @@ def test_changes_and_differences_are_found_in_whole_values() -> None:
     assert "n1 gets the request 50 and sets data[50] to 1." in str(world.play())
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("protocol", _playing._PROTOCOLS)
 def test_the_first_click_crashes_a_member_until_its_restart(protocol: str) -> None:
     plan = live.Plan(sim.Faults(), (), 0.1)

@@ -17,6 +17,8 @@ def stores(player):
     return [new for old, new in zip([None, *facts], facts, strict=False) if new != old]
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @calm
 def test_the_player_shows_keys_and_holders(world):
     def write(client, value):

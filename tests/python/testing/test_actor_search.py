@@ -53,6 +53,7 @@ def assert_replays(test, kind=AssertionError):
 # What is tried
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("statement", HARMLESS.values(), ids=HARMLESS)
 def test_statements_without_an_effect_cost_no_runs(statement, tmp_path, summaries):
     test = actors(seeds=8, faults=["crash"])(check_transfer)
@@ -63,6 +64,8 @@ def test_statements_without_an_effect_cost_no_runs(statement, tmp_path, summarie
     ] * 2
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_bug_after_many_statements_and_reads_is_found_and_explained(tmp_path):
     transfer = padded_transfer(tmp_path / "bank.py", "field = {number}\n    client.kv.get('{number}')", 100)
     report = assert_replays(
@@ -76,6 +79,8 @@ def test_a_bug_after_many_statements_and_reads_is_found_and_explained(tmp_path):
     )
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_search_that_is_cut_short_says_what_to_raise(tmp_path, summaries):
     transfer = padded_transfer(tmp_path / "bank.py", "", 0)
     actors(seeds=3)(check_transfer)(transfer, None)
@@ -113,6 +118,7 @@ def write_under_key(client, ttl, inside):
     client.kv.delete("door")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write", [write_under_lock, write_under_key])
 @pytest.mark.parametrize("ttl", [2, 100, 86400])
 def test_a_pause_outlasts_any_ttl(write, ttl):
@@ -140,6 +146,7 @@ def test_a_key_with_a_long_ttl_outlasts_the_faults(world):
     world.run()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [1, -1])
 def test_one_switch_finds_a_race_whichever_actor_is_started_first(order):
     def read(prices, cache):
@@ -178,6 +185,8 @@ async def visit_under_lock(client, settings):
         await visit(client, settings)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_the_tasks_of_one_event_loop_get_their_answers_in_each_order(summaries):
     @actors(seeds=20, faults=[])
     def test(world, request):
@@ -193,6 +202,7 @@ def test_the_tasks_of_one_event_loop_get_their_answers_in_each_order(summaries):
     assert "all 0 single faults" in summaries[0]
 
 
+@pytest.mark.slow
 @actors(seeds=12, faults=[])
 def test_a_switch_makes_nobody_miss_a_timeout(world):
     async def read(client):
@@ -209,6 +219,7 @@ def test_a_switch_makes_nobody_miss_a_timeout(world):
     world.run()
 
 
+@pytest.mark.slow
 def test_a_bug_that_needs_two_faults_is_found_among_many_statements():
     def send(client, sent):
         for _ in range(20):
@@ -354,6 +365,7 @@ def check_count(world, add, table=dict):
     assert table["count"] == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("add", SPELLINGS.values(), ids=SPELLINGS)
 def test_the_spelling_does_not_hide_a_race(add):
     test = actors(seeds=6, faults=[], shrink=0)(check_count)
@@ -403,6 +415,7 @@ def with_one_call(table):
     table["count"] = table.get("count") + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "add", [through_model, through_class_as_model, through_callback_of_model, with_operator, with_one_call]
 )
@@ -412,6 +425,8 @@ def test_models_and_single_calls_stay_atomic(add, summaries):
     assert ("ran in one piece" in summaries[0] and "Table.add" in summaries[0]) == (add is through_model)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_the_named_packages_are_always_interruptible(remarks):
     test = actors(seeds=6, faults=[], interruptible=[__name__])(check_count)
     assert 'before: self["count"] = count + 1' in assert_replays(lambda: test(through_model, Table))
@@ -419,6 +434,8 @@ def test_the_named_packages_are_always_interruptible(remarks):
     assert "names 'misspelled', but no such module" in remarks[0]
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_race_between_the_threads_of_one_actor_is_found():
     def count():
         total = [0]
@@ -442,6 +459,7 @@ def test_a_race_between_the_threads_of_one_actor_is_found():
     assert_replays(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["Lock", "RLock", "Semaphore"])
 def test_a_switch_comes_between_two_locks_of_one_statement(kind):
     def enter(first, second):
@@ -502,12 +520,16 @@ def read_result(_tasks, job):
         job.result()
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize(("look", "tries"), [(lambda *_: None, 1), (read_result, 2)])
 def test_a_failed_assertion_in_a_task_fails_the_test(look, tries):
     report = report_of(lambda: calm(failing_job)(look, tries))
     assert 'RAISES AssertionError at: assert len(charged) > 1, "declined"' in report
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "look",
     [
@@ -545,6 +567,8 @@ def with_broken_task(world):
     world.run(1)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("attempt", "remark"),
     [
@@ -563,6 +587,8 @@ def test_a_test_that_proves_little_gets_a_remark(attempt, remark, remarks):
     assert remark in remarks[0]
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_job_that_fails_only_in_some_orders_gets_a_remark(remarks):
     @actors(seeds=20, faults=[])
     def test(world):

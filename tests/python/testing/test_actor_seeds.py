@@ -5,6 +5,8 @@ import hashlib
 import random
 import time
 
+import pytest
+
 from coterie.testing import actors
 
 
@@ -38,6 +40,8 @@ async def mail(client, log):
             return
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_the_runs_of_these_seeds_are_known():
     digest = hashlib.sha256()
 

@@ -85,6 +85,7 @@ def check_recipes(world, app):
     assert {user.result[1] for user in users} == {1, 2}
 
 
+@pytest.mark.slow
 def test_each_actor_has_its_own_twin_of_what_a_module_has_opened(client):
     app = open_recipes(client)
     kinds = [*map(type, vars(app).values())]
@@ -96,6 +97,7 @@ def test_each_actor_has_its_own_twin_of_what_a_module_has_opened(client):
         assert app.counter.value == 0
 
 
+@pytest.mark.slow
 @calm
 def test_each_actor_has_its_own_twin_of_what_the_test_has_opened(world):
     app = open_recipes(world.client)
@@ -103,6 +105,8 @@ def test_each_actor_has_its_own_twin_of_what_the_test_has_opened(world):
     check_recipes(world, app)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_function_may_cache_what_the_first_actor_has_opened():
     get_queue = functools.cache(lambda: coterie.connect().queue("mails"))
 
@@ -116,6 +120,8 @@ def test_a_function_may_cache_what_the_first_actor_has_opened():
     test()
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_function_may_have_cached_a_lock_of_a_real_cluster(client):
     get_lock = functools.cache(functools.partial(client.lock, "setups/cached"))
     get_lock()
@@ -129,6 +135,8 @@ def test_a_function_may_have_cached_a_lock_of_a_real_cluster(client):
     assert revision_of(client) == before
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_an_event_loop_uses_twins_of_a_lock_and_a_counter():
     async def open_them():
         client = coterie.aio.connect("memory:")
@@ -157,6 +165,7 @@ def test_a_member_stands_for_a_client(tmp_path):
         assert "a" not in member.kv
 
 
+@pytest.mark.slow
 def test_a_fixture_keeps_its_lock_and_nobody_else_can_release_it(client):
     real_lock = threading.Lock()
     real_lock.acquire()
@@ -209,6 +218,8 @@ class Cache:
         self.count = 0
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("kind", [threading.Lock, threading.RLock])
 def test_a_lock_of_a_module_protects_its_variables_but_not_the_cluster(kind):
     cache = Cache(lock := kind())
@@ -256,6 +267,8 @@ def test_a_semaphore_of_a_module_gets_the_permit_of_a_crashed_actor_back():
     assert semaphore.acquire(blocking=False)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_each_actor_has_its_own_twin_of_an_executor(client):
     local = threading.local()
 
@@ -290,6 +303,8 @@ def test_a_queue_of_a_module_begins_each_run_with_the_same_items():
     test()
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_each_actor_has_its_own_locks_of_asyncio():
     lock = asyncio.Lock()
     semaphore = asyncio.Semaphore(2)
@@ -332,6 +347,8 @@ def real_thread(function, stop):
         thread.join()
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("kind", [queue.Queue, queue.SimpleQueue])
 @pytest.mark.parametrize("connects", [False, True])
 def test_a_real_thread_cannot_write_for_an_actor(kind, connects):
@@ -350,6 +367,8 @@ def test_a_real_thread_cannot_write_for_an_actor(kind, connects):
         assert "seat" not in client.kv
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("interval", [0.001, 0.3])
 def test_a_real_thread_that_polls_a_list_cannot_write_for_an_actor(interval):
     pending = []
@@ -370,6 +389,8 @@ def test_a_real_thread_that_polls_a_list_cannot_write_for_an_actor(interval):
         assert "seat" not in client.kv
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_test_that_waits_for_a_real_event_loop_is_refused():
     loop = asyncio.new_event_loop()
     with (
@@ -380,6 +401,7 @@ def test_a_test_that_waits_for_a_real_event_loop_is_refused():
         assert "the test waits for a real thread" in report_of(test, coterie.ConfigError)
 
 
+@pytest.mark.slow
 def test_a_real_thread_goes_on_with_its_own_work(client):
     stopped = threading.Event()
 
@@ -508,6 +530,8 @@ def test_datetime_reads_the_simulated_clock(remarks):
     assert isinstance(dt.datetime.now, types.BuiltinMethodType)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "clock", [time.time, lambda: dt.datetime.now(dt.UTC).timestamp()], ids=["time", "datetime"]
 )

@@ -24,6 +24,8 @@ def database(request, tmp_path):
     return database
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_transaction_that_has_read_does_not_wait_to_write(database):
     """SQLite refuses it at once, also between real processes."""
     reads = ["BEGIN", "SELECT count FROM visits"]
@@ -33,6 +35,7 @@ def test_a_transaction_that_has_read_does_not_wait_to_write(database):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("setting", "seconds"), [("SELECT 1", 5), ("PRAGMA busy_timeout = 20000", 20)])
 @calm
 def test_a_wait_for_a_lock_times_out_in_simulated_time(world, database, setting, seconds):

@@ -75,6 +75,8 @@ def test_randomness_depends_on_the_seed_alone():
     assert all(one != other for one, other in zip(drawn[1], drawn[2], strict=True))
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_nothing_stays_patched_and_no_thread_is_left():
     def state():
         originals = time.sleep, sleep, threading.Lock, threading.Thread.start, asyncio.sleep, os.urandom
@@ -171,6 +173,8 @@ async def use_recipes_in_loop(client, inside):
     await election.resign()
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("seeds", [5, pytest.param(300, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("faults", [[], ["crash", "pause", "outage", "unknown"]])
 @pytest.mark.timeout(900)  # a seed takes up to two seconds with free threading on a busy machine
@@ -212,6 +216,7 @@ def test_threads_and_executors_of_an_actor_take_turns(world):
     assert world.client.kv["count"] == b"6"
 
 
+@pytest.mark.slow
 @calm
 def test_a_loop_that_only_polls_lets_time_pass(world):
     def poll(client):
@@ -229,6 +234,8 @@ def test_a_loop_that_only_polls_lets_time_pass(world):
     assert 0.2 < world.now < 0.3
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_slow_machine_keeps_no_object_of_an_actor_alive():
     """A dropped mirror closes its watch, so a longer life would change the run of a seed."""
     real_lock = threading.Lock()
@@ -292,6 +299,7 @@ def test_each_actor_has_its_own_twin_of_a_client_from_before():
         assert "inside" not in kv
 
 
+@pytest.mark.slow
 def test_tasks_and_caches_of_a_module_run_in_each_simulation(remarks):
     with coterie.connect("memory:") as client:
         tasks = Tasks("shop", tries=2, retry_delays=[30])
@@ -337,6 +345,8 @@ def test_tasks_and_caches_of_a_module_run_in_each_simulation(remarks):
 # Faults
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_an_outage_and_an_unknown_outcome_raise_what_they_do_in_production():
     seen = set()
 
@@ -358,6 +368,7 @@ def test_an_outage_and_an_unknown_outcome_raise_what_they_do_in_production():
     assert seen == {(None, True), (unavailable, False), (unknown, False), (unknown, True)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["pause", "disconnect"])
 @pytest.mark.parametrize(("seconds", "is_lost"), [(6, False), (11, True)])
 @calm
@@ -407,6 +418,8 @@ def test_exits_and_signal_handlers_stay_in_their_actor(world):
     assert [actor.state for actor in world.actors] == ["crashed", "crashed", "returned", "returned"]
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @calm
 def test_a_lock_can_be_lost_by_hand(world):
     async def hold(client):
@@ -425,6 +438,8 @@ def test_a_lock_can_be_lost_by_hand(world):
     assert holder.result == pytest.approx(1, abs=0.1)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @actors(seeds=30)
 def test_no_fault_is_left_after_heal(world):
     def beat(client):
@@ -442,6 +457,8 @@ def test_no_fault_is_left_after_heal(world):
     assert float(world.client.kv["beat"]) > world.now - 1
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_model_without_a_client_is_atomic():
     def add(cell):
         value = cell[0]
@@ -479,6 +496,8 @@ class Worker:
         cell[0] = value + 1
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("method", ["call_function", "call_method"])
 def test_the_helpers_of_an_actor_are_not_atomic(method):
     @actors(seeds=60, faults=[])
@@ -514,6 +533,8 @@ def test_a_report_has_the_lines_of_the_project_and_not_those_of_libraries(tmp_pa
     assert "retries.py" not in report
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @calm
 def test_a_lock_that_is_lost_as_its_block_fails_cancels_nothing_outside(world):
     async def hold(client, turns):
@@ -544,6 +565,8 @@ def test_a_wait_times_out_in_a_task_that_was_once_canceled(world):
     world.start(wait, world.client)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @calm
 def test_a_run_plays(world):
     def take(client):
@@ -597,6 +620,8 @@ def unraisable(monkeypatch):
     return types
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "close",
     [
@@ -682,6 +707,8 @@ def test_an_invariant_is_checked_while_the_test_waits_for_a_queue():
     assert "nobody is busy: does not hold" in report_of(test, coterie.InvariantViolated)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @actors(seeds=30)
 def test_a_daemon_thread_ends_with_its_actor(world):
     def follow(client):
@@ -710,6 +737,7 @@ def test_runs_leave_no_simulation_behind():
     assert len(simulations) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [KeyError, asyncio.CancelledError, TimeoutError, coterie.UnavailableError])
 def test_an_exception_that_no_fault_explains_fails_the_test(error):
     def fail():
@@ -723,6 +751,8 @@ def test_an_exception_that_no_fault_explains_fails_the_test(error):
         assert f'RAISES {error.__name__} at: raise error("broken")' in report_of(test, error)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @actors(seeds=10, faults=["outage"])
 def test_a_fault_explains_an_error_that_the_application_has_translated(world):
     def write(client):
@@ -735,6 +765,8 @@ def test_a_fault_explains_an_error_that_the_application_has_translated(world):
     world.run()
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_waiting_forever_names_who_waits_for_what():
     def keep(client):
         with client.lock("door"):
@@ -755,6 +787,8 @@ def test_waiting_forever_names_who_waits_for_what():
     assert "keep-1 waits at" in report
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_replay_takes_the_faults_of_a_report():
     @actors(seeds=1, faults=[])
     def test(world):
@@ -831,6 +865,7 @@ def test_ctrl_c_ends_a_run():
     assert (time.sleep, set(threading.enumerate())) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mistake", "message"),
     [

@@ -45,6 +45,8 @@ def test_each_example_is_listed():
     assert len(files) == 13
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("name", REPORTS)
 def test_the_bug_is_found_and_its_replay_passes_after_the_fix(name):
     test, wrong, right = example(name)

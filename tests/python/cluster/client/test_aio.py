@@ -336,6 +336,8 @@ async def test_closing_the_client_ends_the_calls_that_wait(
     await one.close()
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.unix("pause")
 def test_closing_the_client_leaves_the_outcome_of_a_sent_write_unknown() -> None:
     async def close_during_a_pause(cluster: coterie.Cluster) -> None:

@@ -115,6 +115,7 @@ READS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("read_lease", [None, 0.1])
 def test_no_call_sees_a_key_after_its_time(read_lease):
     with coterie.Cluster(3, timeout=TIMEOUT, read_lease=read_lease) as cluster:
@@ -143,6 +144,8 @@ def test_expiring_keys_use_no_leases(tmp_path):
     assert (status.keys, status.leases) == (50, 0)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("snapshot_entries", [2, 10_000])
 def test_a_restart_changes_no_deadline(tmp_path, snapshot_entries):
     options = {"listen": "127.0.0.1:0", "data_dir": tmp_path, "snapshot_entries": snapshot_entries}
@@ -172,6 +175,8 @@ def test_a_stall_gives_a_key_no_more_time():
         assert "code" not in client.kv
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_format_7_lets_keys_expire_by_leases_that_get_a_deadline_with_the_upgrade(tmp_path):
     options = {"listen": "127.0.0.1:0", "data_dir": tmp_path, "timeout": TIMEOUT}
     with coterie.Member("a", format_version=7, **options) as member:

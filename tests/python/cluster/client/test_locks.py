@@ -36,6 +36,7 @@ def queue_length(client: coterie.client.Client, name: str) -> int:
     return client.kv.count(f"\0queue/lock/{name}\0")
 
 
+@pytest.mark.slow
 def test_a_client_that_waits_while_all_members_restart_gets_the_lock_alone() -> None:
     with (
         Cluster(1) as cluster,

@@ -31,6 +31,8 @@ def new_client(request: pytest.FixtureRequest, tmp_path: Path):
     return lambda package: package.connect(url, timeout=TIMEOUT)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_the_objects_of_a_client_work_in_each_block(new_client) -> None:
     client = new_client(coterie)
     name = uuid.uuid4().hex
@@ -59,6 +61,8 @@ def test_the_objects_of_a_client_work_in_each_block(new_client) -> None:
                 use()
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_the_objects_of_an_asyncio_client_work_in_each_event_loop(new_client) -> None:
     client = new_client(coterie.aio)
     name = uuid.uuid4().hex

@@ -84,6 +84,8 @@ def test_a_machine_with_a_lost_volume_joins_by_the_variable(
             assert (last.kv["color"], sorted(each.name for each in client.members)) == (b"red", [*peers])
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_wrong_settings_are_raised_and_a_takeover_that_fails_is_repeated(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -168,6 +168,8 @@ def test_only_the_owner_gets_in(url: str, directory: Path, monkeypatch: pytest.M
         connect(url)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "ending", ["kill", *(pytest.param(it, marks=pytest.mark.slow) for it in ("exit", "close"))]
 )
