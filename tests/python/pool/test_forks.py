@@ -302,5 +302,5 @@ with Pool(1) as pool:
 
 
 def test_forks_that_overlap_leave_the_garbage_collector_enabled() -> None:
-    done = run(read_program(__file__, "overlapping_forks"))
+    done = run(read_program(__file__, "overlapping_forks.py"))
     assert done.stdout == "True True True\n", done.stderr
