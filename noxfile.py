@@ -6,6 +6,7 @@ The tiers are in brackets. Words in capitals are variables: `make chaos SECONDS=
 from __future__ import annotations
 
 import json
+import logging
 import os
 import re
 import shlex
@@ -36,6 +37,8 @@ from environments import (
 )
 
 nox.needs_version = ">=2026.12.24"
+# Nox looks for uv, which no check needs.
+logging.getLogger("nox").addFilter(lambda record: record.msg != "uv binary not found.")
 
 Task = Callable[[Shell], None]
 
