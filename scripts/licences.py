@@ -20,7 +20,7 @@ def main() -> int:
     if cargo := os.environ.get(REAL_CARGO):
         return stand_in(cargo, sys.argv[1:])
     command = [os.environ.get("CARGO_DENY", "cargo-deny"), "--locked", "--workspace", "--all-features"]
-    command += ["check", "licenses", "bans", "sources"]
+    command += ["check", "--hide-inclusion-graph", "licenses", "bans", "sources"]
     variables = {"CARGO": str(Path(__file__).resolve()), REAL_CARGO: os.environ.get("CARGO", "cargo")}
     return subprocess.run(command, env=os.environ | variables, check=False).returncode
 

@@ -120,7 +120,6 @@ def test_pools_and_balancers_are_measured_as_long_as_they_are_used() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_proxy_is_measured_with_its_balancer() -> None:
     # The metrics are a backend of the proxy, which passes on the question for its own figures.
     with (

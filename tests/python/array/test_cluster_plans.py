@@ -65,7 +65,6 @@ def test_the_number_of_tasks_in_a_shuffle_is_not_quadratic(monkeypatch: pytest.M
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize(
     ("program", "joins"),
     [

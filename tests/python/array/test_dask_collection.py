@@ -31,7 +31,6 @@ def refuse(*_: Any) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize(
     "call",
     """

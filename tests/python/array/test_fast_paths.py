@@ -78,7 +78,6 @@ def test_least_squares_in_single_precision_keep_all_columns(dtype: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("dtype", NUMBERS)
 def test_factorizations_match_numpy(dtype: str) -> None:
     values = drawn(dtype, (300, 5))
@@ -136,7 +135,6 @@ def test_quantiles_match_numpy(dtype: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("dtype", NUMBERS)
 def test_fourier_transforms_match_numpy(dtype: str) -> None:
     values = drawn(dtype, (70, 9))

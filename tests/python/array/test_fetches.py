@@ -261,7 +261,6 @@ def test_a_remote_store_gets_more_requests_than_there_are_cpus(weather, monkeypa
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_netcdf_files_are_read_under_the_lock_and_unpacked_outside_of_it(weather):
     path = next(weather[1].glob("*.nc"))
     with netCDF4.Dataset(path) as file:

@@ -35,7 +35,6 @@ def in_unknown_blocks(x):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("method", ["compute", "persist"])
 @pytest.mark.parametrize("settings", [{"threads": 1}, {"num_workers": 1}, {"scheduler": "sync"}], ids=str)
 @pytest.mark.parametrize("function", [da.unique, in_unknown_blocks])

@@ -145,7 +145,6 @@ def test_the_outputs_of_every_routine_belong_together(name, arguments, request_,
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @each_case(cases(MORE))
 @pytest.mark.parametrize("request_", ["compute", "dask.persist"])
 def test_the_outputs_of_routines_with_several_runs_belong_together(name, arguments, request_, functions):
@@ -335,7 +334,6 @@ def test_the_function_that_a_routine_takes_runs_once(call, compute):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("engine", [None, InProcess()], ids=["here", "cluster"])
 @pytest.mark.parametrize("dtype", ["f4", "i1", "c16", "U3", "M8[s]", ">i4", object, str])
 @pytest.mark.parametrize("chunks", [(3, 4, -1), -1])

@@ -74,7 +74,6 @@ def test_absolute_values_of_complex_numbers_neither_overflow_nor_underflow() -> 
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("dtype", ["f4", "f8"])
 def test_a_small_operand_is_computed_before_it_is_broadcast(dtype: str) -> None:
     a = np.random.default_rng(0).random((1100, 1000)).astype(dtype)

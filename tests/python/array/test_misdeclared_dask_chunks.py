@@ -16,7 +16,6 @@ def read():
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize(
     "program",
     """

@@ -59,7 +59,6 @@ def test_cumulative_sums_and_products_continue_from_block_to_block(chunks: Any) 
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("limit", [None, 0, 2, 9, 69, 70])
 def test_gaps_are_filled_across_blocks(limit: int | None) -> None:
     wanted = HOLES.copy()
@@ -78,7 +77,6 @@ def test_xarray_fills_gaps_across_blocks(name: str, limit: int | None) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("dtype", ["f8", "f4", "u1", ">i8"])
 def test_quantiles_of_all_elements_take_two_passes(dtype: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(calls, "PIECE", 512)

@@ -137,7 +137,6 @@ def compare_with_zarr_python(directory, compressors, seed):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("compressors", COMPRESSORS)
 @pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 13), marks=pytest.mark.slow)], ids=str)
 def test_random_layouts_give_the_files_and_the_elements_of_zarr_python(tmp_path, compressors, seeds):

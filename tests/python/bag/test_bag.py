@@ -160,7 +160,6 @@ def test_the_variance_of_large_numbers_keeps_its_digits() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @quick
 @given(xs=INTEGERS, count=st.integers(1, 9), results=st.integers(1, 9))
 def test_groups_are_whole_and_in_order(xs: list[int], count: int, results: int) -> None:

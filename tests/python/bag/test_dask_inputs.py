@@ -78,7 +78,6 @@ PROGRAMS = {
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_a_program_gives_what_it_gives_in_dask(name: str, tmp_path: Path) -> None:
     wanted = PROGRAMS[name](dask.bag, dask.delayed(list)(range(12)))
@@ -128,7 +127,6 @@ def test_a_shared_result_that_cannot_be_pickled_is_computed_for_each_use() -> No
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_long_chain_of_delayed_objects_is_computed() -> None:
     value = dask.delayed(0)
     for _ in range(1200):

@@ -30,7 +30,6 @@ PROGRAMS = {
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("program", PROGRAMS.values(), ids=PROGRAMS)
 def test_a_program_gives_what_it_gives_in_dask(program: Any) -> None:
     ours, theirs = (

@@ -158,7 +158,6 @@ def test_bodies_of_any_size_and_kind_arrive_whole(backends: Callable[[str], Back
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_backend_that_ends_costs_no_request_and_is_used_again(backends: Callable[..., Backend]) -> None:
     one, other = backends("one"), backends("other", *free_ports(1))  # no connection takes this port meanwhile
     with Proxy("127.0.0.1:0", RoundRobin([one.address, other.address])) as proxy:
@@ -242,7 +241,6 @@ def test_a_response_that_arrives_together_with_interim_ones_is_passed_on() -> No
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_backend_that_hangs_costs_time_but_no_request(backends: Callable[[str], Backend]) -> None:
     with socket.create_server(("127.0.0.1", 0), backlog=50) as hangs:  # it accepts, and never answers
         addresses = [f"127.0.0.1:{hangs.getsockname()[1]}", backends("one").address]
@@ -328,7 +326,6 @@ def test_an_unhealthy_backend_gets_no_requests_until_it_is_well(backends: Callab
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_the_layers_of_a_balancer_learn_from_the_proxy(backends: Callable[[str], Backend]) -> None:
     one, other = backends("one"), backends("other")
     other.status = 500
@@ -415,7 +412,6 @@ def test_connections_are_encrypted_on_both_sides(tmp_path: Path, backends: Calla
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_slow_encrypted_client_gets_the_last_bytes_of_a_backend_that_stays_connected(
     tmp_path: Path,
 ) -> None:

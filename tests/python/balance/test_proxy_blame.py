@@ -19,7 +19,6 @@ UNFRAMED = b"HTTP/1.0 200 OK\r\n\r\nrow"
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_stalled_upload_is_the_fault_of_the_client(wire: Wire, caplog: pytest.LogCaptureFixture) -> None:
     proxy = wire.start(PeakEwma, timeout=2)
     client, backend = wire.ask(UPLOAD)
@@ -42,7 +41,6 @@ def test_a_backend_may_give_up_on_a_stalled_upload(wire: Wire, answer: bytes) ->
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_silent_backend_is_at_fault(wire: Wire) -> None:
     wire.start(timeout=2)
     assert rest(wire.client(GET)).startswith(b"HTTP/1.1 504 ")
@@ -50,7 +48,6 @@ def test_a_silent_backend_is_at_fault(wire: Wire) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_paused_download_is_the_fault_of_the_client(wire: Wire) -> None:
     wire.start(timeout=2)
     _, backend = wire.ask()

@@ -61,7 +61,6 @@ def status(wire: Wire, path: str = "/") -> int:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_timeout_sends_no_request_to_a_backend_that_fails_its_check(
     wire: Wire, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -87,7 +86,6 @@ def test_an_ejected_backend_is_preferred_to_one_that_fails_its_check(
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_sole_backend_gets_requests_once_it_has_passed_its_check(
     wire: Wire, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -129,7 +127,6 @@ def test_a_route_has_its_own_thresholds(wire: Wire, caplog: pytest.LogCaptureFix
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("is_draining", [False, True])
 def test_a_backend_that_is_added_again_must_pass_the_check_again(
     wire: Wire, caplog: pytest.LogCaptureFixture, is_draining: bool
@@ -149,7 +146,6 @@ def test_a_backend_that_is_added_again_must_pass_the_check_again(
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_check_may_take_as_long_as_a_connection(wire: Wire) -> None:
     wire.start(check="/health", connect_timeout=3600)
     backend = wire.accept()

@@ -48,7 +48,6 @@ def command(wire: Wire, to: str = "") -> Iterator[tuple[subprocess.Popen[str], s
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_new_client_replaces_an_idle_connection_but_no_busy_one(wire: Wire) -> None:
     wire.start(connections=2, timeout=3600)
     busy, busy_backend = wire.ask()
@@ -75,7 +74,6 @@ def test_a_connection_that_is_never_idle_yields_to_a_waiting_client(
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_an_added_backend_gets_no_request_before_it_passes_the_check(wire: Wire) -> None:
     added = Wire(wire.stack)  # never answers its check
     proxy = wire.start(RoundRobin, check="/health", connect_timeout=3600)
@@ -101,7 +99,6 @@ def test_an_added_backend_gets_no_request_before_it_passes_the_check(wire: Wire)
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_request_is_retried_once_after_a_timeout(wire: Wire) -> None:
     proxy = wire.start(lambda _: [Wire(wire.stack).address for _ in range(5)], timeout=1)
     assert rest(wire.client(GET)).startswith(b"HTTP/1.1 504 ")
@@ -218,7 +215,6 @@ def test_a_full_disk_causes_a_warning(wire: Wire, caplog: pytest.LogCaptureFixtu
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_rotated_access_log_is_created_again(wire: Wire, tmp_path: Path) -> None:
     log = tmp_path / "log"
     proxy = wire.start(access_log=log)

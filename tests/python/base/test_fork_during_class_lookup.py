@@ -7,7 +7,6 @@ PROGRAM = read_program(__file__, "fork_during_class_lookup.py")
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.unix("fork")
 @pytest.mark.parametrize(
     "use", ['ring.get("key")', "Faults.swarm().draw(1, members=3)"], ids=["exception", "dataclass"]

@@ -21,7 +21,6 @@ def is_chosen(port, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_killed_member_keeps_its_port_until_the_cluster_closes(tmp_path, monkeypatch):
     for _ in range(2):  # the second cluster takes its port from the directory
         with coterie.Cluster(1, tmp_path) as cluster:

@@ -84,7 +84,6 @@ def test_a_key_is_put_with_a_ttl(run: Run, member: coterie.Member) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_bytes_pass_through_pipes_and_never_reach_a_terminal_raw(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -328,7 +327,6 @@ def test_commands_whose_first_argument_is_an_address_take_it_as_an_option(
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_restore_reads_the_variables_of_the_member(
     run: Run, member: coterie.Member, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

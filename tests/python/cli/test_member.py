@@ -154,7 +154,6 @@ def test_a_member_that_waits_for_the_others_is_alive_and_ready_but_not_healthy(
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_removed_member_that_still_runs_is_alive_but_not_ready(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -33,7 +33,6 @@ def options() -> Iterator[Any]:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize(("parser", "action"), list(options()))
 def test_a_second_value_is_added_or_warned_of(
     parser: Any, action: Any, capsys: pytest.CaptureFixture[str]

@@ -211,7 +211,6 @@ def test_an_eviction_spares_a_key_that_is_written_meanwhile(url, client, monkeyp
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_full_store_refuses_writes_and_keeps_no_old_value(member):
     cache = Cache(member.url, {})
     cache.set_many({"a": "old", "b": "old"})

@@ -127,7 +127,6 @@ def test_rows_labels_and_weights_are_computed_together(kind: str, engine: Any) -
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_the_column_names_of_a_frame_are_checked() -> None:
     table = dd.from_pandas(pd.DataFrame(TABLE, columns=COLUMNS), npartitions=2)
     names = table.label.map({0: "no", 1: "yes"}, meta=("label", "str"))

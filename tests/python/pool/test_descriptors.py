@@ -115,7 +115,6 @@ def test_an_executor_sends_descriptors(target, options):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_an_asyncio_pool_sends_descriptors(target):
     async def run():
         async with aio.Pool(2) as pool:
@@ -208,7 +207,6 @@ def test_waiting_calls_do_not_use_up_the_descriptors():
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.unix("tools")
 @pytest.mark.parametrize("is_bound", [False, True])
 @pytest.mark.parametrize("are_scarce", [False, True])

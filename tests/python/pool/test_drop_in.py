@@ -227,7 +227,6 @@ if __name__ == "__main__":
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("call", ["pool.map(work, range(30))", "list(pool.imap(work, range(30)))"])
 def test_threads_finish_the_map_after_ctrl_c(call: str, tmp_path: Path) -> None:
     source = read_program(__file__, "interrupt_map_of_threads.py")

@@ -391,7 +391,6 @@ def test_unusual_objects_are_left_to_pickle(pool, make):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("thing", [threading.Lock(), io.BufferedReader(io.BytesIO()), (n for n in "ab")])
 def test_an_object_with_state_in_c_raises_the_error_of_pickle(thing):
     with Pool(1) as pool, pytest.raises(TypeError, match="cannot pickle"):
@@ -499,7 +498,6 @@ def test_a_generator_may_reuse_its_object(pool):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("size", [1, 3])
 def test_a_lazy_map_sees_what_its_generator_does_to_the_object_of_its_method(size):
     model = Counted()
@@ -530,7 +528,6 @@ def test_a_map_leaves_the_garbage_collector_as_it_was(pool, is_enabled):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_class_that_workers_lack_travels_by_value():
     with Pool(2) as pool:
 

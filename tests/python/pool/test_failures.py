@@ -141,7 +141,6 @@ def test_random_kills_lose_double_and_reorder_nothing(outcomes_under_kills: list
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize(
     "bug",
     [

@@ -62,7 +62,6 @@ def test_workers_are_separate_processes_and_are_reused() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_parallel_calls_can_be_nested() -> None:
     def inner(number: int) -> int:
         return sum(joblib.Parallel(n_jobs=2)(joblib.delayed(pow)(number, power) for power in range(3)))
@@ -71,7 +70,6 @@ def test_parallel_calls_can_be_nested() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_large_arrays_arrive_whole() -> None:
     array = np.arange(2_000_000.0)
     assert joblib.Parallel()(joblib.delayed(np.sum)(array) for _ in range(3)) == [array.sum()] * 3
@@ -121,7 +119,6 @@ class Counted:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_call_is_pickled_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Counted, "pickled", 0)
     calls = (joblib.delayed(str)(each) for each in [Counted(), Counted(), Counted()])
@@ -130,7 +127,6 @@ def test_a_call_is_pickled_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_workers_write_into_a_mapped_file(tmp_path: Path) -> None:
     squares = np.memmap(tmp_path / "squares", dtype=np.int64, shape=10, mode="w+")
 

@@ -200,7 +200,6 @@ def test_a_worker_that_is_stopped_holds_up_its_item_alone_and_goes_on(pool: Pool
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.unix("pause")
 def test_a_worker_that_is_stopped_past_its_timeout_is_replaced() -> None:
     with Pool(1, task_timeout=1) as pool:

@@ -119,7 +119,6 @@ def test_the_results_that_arrived_before_terminate_are_followed_by_an_error() ->
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("kind", [list, set, deque, dict.fromkeys])
 def test_the_reader_may_change_the_container_that_is_mapped(pool: Pool, kind: Any) -> None:
     pending = kind(range(100))
@@ -130,7 +129,6 @@ def test_the_reader_may_change_the_container_that_is_mapped(pool: Pool, kind: An
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("chunksize", [1, 3])
 @pytest.mark.parametrize(
     "shape",

@@ -658,7 +658,6 @@ def test_a_map_that_never_waits_lets_signals_and_threads_in() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("method", METHODS)
 def test_threads_that_join_together_close_each_descriptor_once(
     method: str, monkeypatch: pytest.MonkeyPatch

@@ -125,7 +125,6 @@ def test_a_subclass_replaces_every_public_method_of_its_base(ours: type, theirs:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_no_other_module_uses_a_private_name_of_these_modules() -> None:
     private = re.compile(
         r"\b_?(?:atexit|contexts|processes|spawn|subprocess|threading|util)\._[a-z]|init_main_"

@@ -137,7 +137,6 @@ class Mask:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("chunksize", [None, 1])
 def test_an_array_at_the_address_of_a_freed_one_is_not_taken_for_it(chunksize):
     with Pool(2) as pool:

@@ -86,7 +86,6 @@ def with_table(number, name="list"):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("name", TABLES)
 def test_a_pool_warns_once_that_it_copies_a_mutable_object_for_each_result(name, caplog):
     with Pool(1) as pool:

@@ -51,7 +51,6 @@ def measure(text):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("longest", [300, 4000])
 def test_a_map_of_texts_with_a_few_slow_ones(longest):
     chance = random.Random(1)

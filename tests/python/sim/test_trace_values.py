@@ -139,7 +139,6 @@ def test_changes_and_differences_are_found_in_whole_values() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("protocol", _playing._PROTOCOLS)
 def test_the_first_click_crashes_a_member_until_its_restart(protocol: str) -> None:
     plan = live.Plan(sim.Faults(), (), 0.1)

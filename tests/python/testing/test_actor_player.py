@@ -18,7 +18,6 @@ def stores(player):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @calm
 def test_the_player_shows_keys_and_holders(world):
     def write(client, value):

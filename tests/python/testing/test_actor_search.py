@@ -65,7 +65,6 @@ def test_statements_without_an_effect_cost_no_runs(statement, tmp_path, summarie
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_bug_after_many_statements_and_reads_is_found_and_explained(tmp_path):
     transfer = padded_transfer(tmp_path / "bank.py", "field = {number}\n    client.kv.get('{number}')", 100)
     report = assert_replays(
@@ -80,7 +79,6 @@ def test_a_bug_after_many_statements_and_reads_is_found_and_explained(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_search_that_is_cut_short_says_what_to_raise(tmp_path, summaries):
     transfer = padded_transfer(tmp_path / "bank.py", "", 0)
     actors(seeds=3)(check_transfer)(transfer, None)
@@ -186,7 +184,6 @@ async def visit_under_lock(client, settings):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_the_tasks_of_one_event_loop_get_their_answers_in_each_order(summaries):
     @actors(seeds=20, faults=[])
     def test(world, request):
@@ -426,7 +423,6 @@ def test_models_and_single_calls_stay_atomic(add, summaries):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_the_named_packages_are_always_interruptible(remarks):
     test = actors(seeds=6, faults=[], interruptible=[__name__])(check_count)
     assert 'before: self["count"] = count + 1' in assert_replays(lambda: test(through_model, Table))
@@ -435,7 +431,6 @@ def test_the_named_packages_are_always_interruptible(remarks):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_race_between_the_threads_of_one_actor_is_found():
     def count():
         total = [0]
@@ -521,7 +516,6 @@ def read_result(_tasks, job):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize(("look", "tries"), [(lambda *_: None, 1), (read_result, 2)])
 def test_a_failed_assertion_in_a_task_fails_the_test(look, tries):
     report = report_of(lambda: calm(failing_job)(look, tries))
@@ -529,7 +523,6 @@ def test_a_failed_assertion_in_a_task_fails_the_test(look, tries):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize(
     "look",
     [
@@ -568,7 +561,6 @@ def with_broken_task(world):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize(
     ("attempt", "remark"),
     [
@@ -588,7 +580,6 @@ def test_a_test_that_proves_little_gets_a_remark(attempt, remark, remarks):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_job_that_fails_only_in_some_orders_gets_a_remark(remarks):
     @actors(seeds=20, faults=[])
     def test(world):

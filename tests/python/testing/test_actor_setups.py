@@ -106,7 +106,6 @@ def test_each_actor_has_its_own_twin_of_what_the_test_has_opened(world):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_function_may_cache_what_the_first_actor_has_opened():
     get_queue = functools.cache(lambda: coterie.connect().queue("mails"))
 
@@ -121,7 +120,6 @@ def test_a_function_may_cache_what_the_first_actor_has_opened():
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_function_may_have_cached_a_lock_of_a_real_cluster(client):
     get_lock = functools.cache(functools.partial(client.lock, "setups/cached"))
     get_lock()
@@ -136,7 +134,6 @@ def test_a_function_may_have_cached_a_lock_of_a_real_cluster(client):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_an_event_loop_uses_twins_of_a_lock_and_a_counter():
     async def open_them():
         client = coterie.aio.connect("memory:")
@@ -219,7 +216,6 @@ class Cache:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("kind", [threading.Lock, threading.RLock])
 def test_a_lock_of_a_module_protects_its_variables_but_not_the_cluster(kind):
     cache = Cache(lock := kind())
@@ -268,7 +264,6 @@ def test_a_semaphore_of_a_module_gets_the_permit_of_a_crashed_actor_back():
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_each_actor_has_its_own_twin_of_an_executor(client):
     local = threading.local()
 
@@ -304,7 +299,6 @@ def test_a_queue_of_a_module_begins_each_run_with_the_same_items():
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_each_actor_has_its_own_locks_of_asyncio():
     lock = asyncio.Lock()
     semaphore = asyncio.Semaphore(2)
@@ -368,7 +362,6 @@ def test_a_real_thread_cannot_write_for_an_actor(kind, connects):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("interval", [0.001, 0.3])
 def test_a_real_thread_that_polls_a_list_cannot_write_for_an_actor(interval):
     pending = []
@@ -390,7 +383,6 @@ def test_a_real_thread_that_polls_a_list_cannot_write_for_an_actor(interval):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_test_that_waits_for_a_real_event_loop_is_refused():
     loop = asyncio.new_event_loop()
     with (
@@ -531,7 +523,6 @@ def test_datetime_reads_the_simulated_clock(remarks):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize(
     "clock", [time.time, lambda: dt.datetime.now(dt.UTC).timestamp()], ids=["time", "datetime"]
 )

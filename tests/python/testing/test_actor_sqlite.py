@@ -25,7 +25,6 @@ def database(request, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_transaction_that_has_read_does_not_wait_to_write(database):
     """SQLite refuses it at once, also between real processes."""
     reads = ["BEGIN", "SELECT count FROM visits"]

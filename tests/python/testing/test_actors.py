@@ -235,7 +235,6 @@ def test_a_loop_that_only_polls_lets_time_pass(world):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_slow_machine_keeps_no_object_of_an_actor_alive():
     """A dropped mirror closes its watch, so a longer life would change the run of a seed."""
     real_lock = threading.Lock()
@@ -346,7 +345,6 @@ def test_tasks_and_caches_of_a_module_run_in_each_simulation(remarks):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_an_outage_and_an_unknown_outcome_raise_what_they_do_in_production():
     seen = set()
 
@@ -419,7 +417,6 @@ def test_exits_and_signal_handlers_stay_in_their_actor(world):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @calm
 def test_a_lock_can_be_lost_by_hand(world):
     async def hold(client):
@@ -439,7 +436,6 @@ def test_a_lock_can_be_lost_by_hand(world):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @actors(seeds=30)
 def test_no_fault_is_left_after_heal(world):
     def beat(client):
@@ -458,7 +454,6 @@ def test_no_fault_is_left_after_heal(world):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_model_without_a_client_is_atomic():
     def add(cell):
         value = cell[0]
@@ -497,7 +492,6 @@ class Worker:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("method", ["call_function", "call_method"])
 def test_the_helpers_of_an_actor_are_not_atomic(method):
     @actors(seeds=60, faults=[])
@@ -534,7 +528,6 @@ def test_a_report_has_the_lines_of_the_project_and_not_those_of_libraries(tmp_pa
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @calm
 def test_a_lock_that_is_lost_as_its_block_fails_cancels_nothing_outside(world):
     async def hold(client, turns):
@@ -566,7 +559,6 @@ def test_a_wait_times_out_in_a_task_that_was_once_canceled(world):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @calm
 def test_a_run_plays(world):
     def take(client):
@@ -621,7 +613,6 @@ def unraisable(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize(
     "close",
     [
@@ -708,7 +699,6 @@ def test_an_invariant_is_checked_while_the_test_waits_for_a_queue():
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @actors(seeds=30)
 def test_a_daemon_thread_ends_with_its_actor(world):
     def follow(client):
@@ -752,7 +742,6 @@ def test_an_exception_that_no_fault_explains_fails_the_test(error):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @actors(seeds=10, faults=["outage"])
 def test_a_fault_explains_an_error_that_the_application_has_translated(world):
     def write(client):
@@ -766,7 +755,6 @@ def test_a_fault_explains_an_error_that_the_application_has_translated(world):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_waiting_forever_names_who_waits_for_what():
     def keep(client):
         with client.lock("door"):
@@ -788,7 +776,6 @@ def test_waiting_forever_names_who_waits_for_what():
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_replay_takes_the_faults_of_a_report():
     @actors(seeds=1, faults=[])
     def test(world):

@@ -498,7 +498,6 @@ def test_all_are_ready_and_commit(answer: Any) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize(
     "answer", ["no", ["ready", "no"], ["no", "ready"], ["ready"], [], None, {"a": "ready"}, OSError(), 30.0]
 )
@@ -536,7 +535,6 @@ class Late(textbook.Participant):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_participant_that_answers_too_late_aborts_the_transaction() -> None:
     other, coordinator = textbook.Participant(), textbook.Coordinator()
     for commit in (coterie.two_phase_commit, coterie.three_phase_commit):

@@ -337,7 +337,6 @@ async def test_closing_the_client_ends_the_calls_that_wait(
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.unix("pause")
 def test_closing_the_client_leaves_the_outcome_of_a_sent_write_unknown() -> None:
     async def close_during_a_pause(cluster: coterie.Cluster) -> None:

@@ -38,7 +38,6 @@ def corked(client: coterie.aio.Client, calls: list[Call]) -> Awaitable[list[Any]
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize(("format_version", "has_batches"), [(1, False), (6, False), (7, True)])
 def test_each_put_of_many_tasks_gets_its_own_revision(format_version: int, has_batches: bool) -> None:
     async def work(client: coterie.aio.Client, name: int) -> dict[bytes, int]:

@@ -154,7 +154,6 @@ def test_one_client_reads_the_writes_of_another(connect: Connect, prefix: str) -
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("value", [b"abc", "abc", bytearray(b"abc"), memoryview(b"abc")])
 def test_values_are_bytes_of_any_kind(client: Client, prefix: str, value: bytes) -> None:
     client.kv.put(prefix, value)
@@ -162,7 +161,6 @@ def test_values_are_bytes_of_any_kind(client: Client, prefix: str, value: bytes)
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("wrong", [1, None, ["a"], 1.5])
 def test_an_invalid_key_or_value_is_refused_before_anything_is_sent(
     client: Client, prefix: str, wrong: object
@@ -609,7 +607,6 @@ def test_names_of_keys_locks_and_elections_are_independent(connect: Connect, pre
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_holder_hears_that_an_operator_has_freed_its_lock(connect: Connect, prefix: str) -> None:
     one, other = connect(), connect()
     lock = one.lock(prefix, ttl=3)

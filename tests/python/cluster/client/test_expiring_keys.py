@@ -145,7 +145,6 @@ def test_expiring_keys_use_no_leases(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("snapshot_entries", [2, 10_000])
 def test_a_restart_changes_no_deadline(tmp_path, snapshot_entries):
     options = {"listen": "127.0.0.1:0", "data_dir": tmp_path, "snapshot_entries": snapshot_entries}
@@ -176,7 +175,6 @@ def test_a_stall_gives_a_key_no_more_time():
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_format_7_lets_keys_expire_by_leases_that_get_a_deadline_with_the_upgrade(tmp_path):
     options = {"listen": "127.0.0.1:0", "data_dir": tmp_path, "timeout": TIMEOUT}
     with coterie.Member("a", format_version=7, **options) as member:

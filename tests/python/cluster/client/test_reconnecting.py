@@ -27,7 +27,6 @@ def start(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_client_stops_at_a_new_cluster_that_has_got_further(start, tmp_path):
     with start("first") as member:
         client = coterie.connect(member.url, secret=SECRET, timeout=TIMEOUT)
@@ -62,7 +61,6 @@ def test_a_client_takes_the_cluster_to_which_most_addresses_belong(cluster, tmp_
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_client_refuses_a_tie_between_two_clusters_and_later_skips_the_other_one(start, tmp_path, capsys):
     [port] = free_ports(1)
     settings = {"secret": SECRET, "timeout": TIMEOUT}

@@ -32,7 +32,6 @@ def new_client(request: pytest.FixtureRequest, tmp_path: Path):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_the_objects_of_a_client_work_in_each_block(new_client) -> None:
     client = new_client(coterie)
     name = uuid.uuid4().hex
@@ -62,7 +61,6 @@ def test_the_objects_of_a_client_work_in_each_block(new_client) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_the_objects_of_an_asyncio_client_work_in_each_event_loop(new_client) -> None:
     client = new_client(coterie.aio)
     name = uuid.uuid4().hex

@@ -85,7 +85,6 @@ def test_a_machine_with_a_lost_volume_joins_by_the_variable(
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_wrong_settings_are_raised_and_a_takeover_that_fails_is_repeated(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

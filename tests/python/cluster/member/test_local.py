@@ -169,7 +169,6 @@ def test_only_the_owner_gets_in(url: str, directory: Path, monkeypatch: pytest.M
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize(
     "ending", ["kill", *(pytest.param(it, marks=pytest.mark.slow) for it in ("exit", "close"))]
 )

@@ -90,7 +90,6 @@ def test_refused_writes_stay_refused_after_a_restart_with_another_quota(
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("format_version", [4, None])
 def test_acknowledged_writes_stay_after_a_restart_with_a_lower_quota(
     tmp_path: Path, format_version: int | None
@@ -105,7 +104,6 @@ def test_acknowledged_writes_stay_after_a_restart_with_a_lower_quota(
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_raised_quota_holds_for_the_first_command_although_a_snapshot_has_the_old_one(
     tmp_path: Path,
 ) -> None:
@@ -167,7 +165,6 @@ def test_the_quota_changes_only_when_no_member_uses_format_4(three: Three) -> No
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_new_member_applies_the_log_of_format_4_under_the_quota_of_that_time(tmp_path: Path) -> None:
     with start(tmp_path, quota=SMALL, format_version=4) as first:
         before = fill(first)

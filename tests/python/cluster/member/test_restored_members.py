@@ -289,7 +289,6 @@ def test_the_doctor_advises_to_disarm_a_store_of_format_7(
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_the_doctor_names_the_format_that_holds_back_a_new_quota(
     restores: Restores, capsys: pytest.CaptureFixture[str]
 ) -> None:

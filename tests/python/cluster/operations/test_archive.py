@@ -252,7 +252,6 @@ def test_a_missing_full_copy_is_found_although_a_later_one_is_there(archived: Ar
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_the_last_changes_are_archived_if_it_ends_right_after_its_first_copy(
     archived: Archive, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -98,7 +98,6 @@ def test_a_member_that_catches_up_by_a_snapshot_records_the_missing_lines(tmp_pa
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_file_goes_on_after_a_torn_line_and_after_it_was_moved_away(tmp_path: Path) -> None:
     file, moved = tmp_path / "audit", tmp_path / "audit.1"
     with member(tmp_path) as first:

@@ -63,7 +63,6 @@ def test_certificates_are_files_or_bytes(cluster: Cluster, directory: Path) -> N
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_client_for_event_loops_shows_its_certificate_too(cluster: Cluster, directory: Path) -> None:
     async def ask() -> bytes | None:
         tls = files(directory, "client")
@@ -156,7 +155,6 @@ def test_half_an_authority_is_not_replaced(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_damaged_key_is_named(tmp_path: Path) -> None:
     certs(tmp_path, "a")
     (tmp_path / "a-key.pem").write_text("nothing")

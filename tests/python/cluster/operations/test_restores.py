@@ -161,7 +161,6 @@ def restored(source: Path, directory: Path, *options: str) -> Iterator[coterie.M
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("source", ["backup", "directory", pytest.param("archive", marks=pytest.mark.slow)])
 def test_a_restore_keeps_deadlines_and_says_what_it_leaves_out(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], source: str

@@ -186,7 +186,6 @@ def test_a_waiting_consumer_outlasts_the_loss_of_its_history(client: Client) -> 
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_the_jobs_beside_one_that_kills_its_consumer_do_not_fail_with_it(member: coterie.Member) -> None:
     jobs = with_backlog(member, tries=2)
     die(jobs, *[jobs.get(timeout=0) for _ in range(3)])

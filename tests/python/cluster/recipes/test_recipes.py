@@ -399,7 +399,6 @@ def test_a_participant_that_leaves_a_barrier_does_not_count(connect: Connect) ->
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_barrier_has_one_number_of_parties(connect: Connect) -> None:
     three, two = connect().barrier("start", 3), connect().barrier("start", 2)
     with ThreadPoolExecutor(2) as threads:

@@ -292,7 +292,6 @@ def test_a_function_that_fails_is_called_once_and_leaves_no_key(client: Client) 
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_cached_function_answers_in_an_outage_and_shares_again_after_it(
     mortal: coterie.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -372,7 +371,6 @@ def test_the_documented_rights_suffice(mortal: coterie.Cluster) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_registered_service_recovers_when_its_right_to_read_returns(mortal: coterie.Cluster) -> None:
     with mortal.connect(timeout=30) as admin:
         home = "coterie/service/web/"
