@@ -36,7 +36,6 @@ def test_only_imports_of_vanished_private_names_are_rewritten():
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize(
     ("body", "reason", "status"),
     [

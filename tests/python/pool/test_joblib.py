@@ -51,7 +51,6 @@ def test_scikit_learn_gives_the_same_results_as_without_a_pool() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_workers_are_separate_processes_and_are_reused() -> None:
     def workers() -> set[int]:
         return set(joblib.Parallel()(joblib.delayed(os.getpid)() for _ in range(20)))

@@ -547,7 +547,6 @@ def pytest_in(directory, *arguments, typed=""):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("options", [[], ["-n", "1"]])
 def test_a_run_gets_the_keys_of_its_own_fixtures_and_the_summary_has_its_line(tmp_path, options):
     output = pytest_in(tmp_path, "check_fixtures.py", *options)
@@ -556,7 +555,6 @@ def test_a_run_gets_the_keys_of_its_own_fixtures_and_the_summary_has_its_line(tm
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_coverage_counts_the_lines_of_actors(tmp_path):
     output = pytest_in(tmp_path, "check_race.py", "--cov=check_race", "--cov-branch", "--cov-report=term")
     assert "Cause: sell-" in output

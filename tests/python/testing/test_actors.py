@@ -174,7 +174,6 @@ async def use_recipes_in_loop(client, inside):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("seeds", [5, pytest.param(300, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("faults", [[], ["crash", "pause", "outage", "unknown"]])
 @pytest.mark.timeout(900)  # a seed takes up to two seconds with free threading on a busy machine

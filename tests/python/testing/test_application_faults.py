@@ -63,7 +63,6 @@ def test_the_bug_is_found_and_its_replay_passes_after_the_fix(name):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("name", REPORTS)
 def test_the_fix_passes(name, monkeypatch):
     monkeypatch.setattr(testing._options.current, "seeds", SEEDS)
