@@ -582,13 +582,15 @@ def test_nothing_is_left_of_a_pool() -> None:
         with Pool(2) as pool:
             pool.map(abs, range(10))
 
-    gc.collect()  # removes the garbage of other tests
-    before = {path.name for path in Path("/proc/self/fd").iterdir()}
-    # joblib's backend keeps idle workers for its next call.
+    def open_files() -> set[tuple[str, Path]]:
+        return {(path.name, path.resolve()) for path in Path("/proc/self/fd").iterdir() if path.exists()}
+
+    # Earlier tests may have left files and workers, which end at any time. joblib's backend keeps idle workers.
+    before = open_files()
     children = multiprocessing.active_children()
     for _ in range(3):
         use()
-    assert {path.name for path in Path("/proc/self/fd").iterdir()} == before
+    assert open_files() <= before
     assert set(multiprocessing.active_children()) <= set(children)
 
 

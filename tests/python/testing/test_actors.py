@@ -845,10 +845,11 @@ def test_ctrl_c_ends_a_run():
         while True:
             time.sleep(0.001)
 
-    before = time.sleep, set(threading.enumerate())
+    original_sleep, threads = time.sleep, set(threading.enumerate())
     with pytest.raises(KeyboardInterrupt):
         running(interrupt, seconds=10**6)()
-    assert (time.sleep, set(threading.enumerate())) == before
+    assert time.sleep is original_sleep
+    assert set(threading.enumerate()) <= threads
 
 
 @pytest.mark.slow
