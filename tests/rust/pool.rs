@@ -65,6 +65,8 @@ impl Tracker {
                     if random.below(2000) == 0 {
                         thread::sleep(Duration::from_micros(random.below(4000))); // delays later results
                     }
+                    // Without a measurement, the pool would hand over one item at a time.
+                    channel.measure(1, Duration::from_micros(50));
                     let result = (value * 3).to_le_bytes();
                     while !channel.write(BodyKind::Int, &result) {
                         let head = channel.result_head();
