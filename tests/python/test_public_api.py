@@ -42,6 +42,10 @@ def test_every_public_name_is_documented_with_an_example(public_module: ModuleTy
     assert not bare
 
 
+def test_the_type_hints_of_a_result_resolve() -> None:
+    assert typing.get_type_hints(coterie.AsyncResult)
+
+
 # Classes whose instances are never stored. They keep their own module, where `inspect.getsource` looks for them.
 UNSTORED = {"AsyncResult", "Cluster", "Executor", "Future", "Member", "Pool"}
 

@@ -9,19 +9,17 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sized
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
+from typing import Any, Generic, Self, TypeVar, cast
 
 from coterie._base.system.workers import wait_in_slices
 from coterie._coterie import PoolFunction
+from coterie._pool.backends.core import Job, Map
 from coterie._pool.chunks import Chunks
 from coterie._pool.functions import ONE, CallStyle, Function
 from coterie._pool.progress import INTERVAL, Bar, bar as new_bar
 from coterie._pool.remedies import capped_chunksize
 from coterie._pool.runtime import Calls, Runtime, TerminatedError
 from coterie._pool.whole_chunks import WholeChunks
-
-if TYPE_CHECKING:
-    from coterie._pool.backends.core import Job, Map
 
 R = TypeVar("R")
 F = TypeVar("F", bound=Function)
