@@ -22,7 +22,7 @@ from coterie.tasks import Tasks
 
 def list_private_paths() -> list[str]:
     public = samples.public_names()
-    objects = public | samples.errors() | samples.recorded_objects() | samples.bags()
+    objects = public | samples.errors() | samples.recorded_objects() | samples.bags() | samples.arrays()
     with coterie.Cluster(1) as cluster, cluster.connect() as client:
         paths = samples.names_in_pickles(objects | samples.handles(client))
         paths |= samples.names_in(samples.pickle_asynchronous_handles(cluster, pickle.dumps))

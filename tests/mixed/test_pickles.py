@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 
 import cloudpickle
+import numpy as np
 import pickle_samples as samples
 import pytest
 from waiting import TIMEOUT
@@ -18,8 +19,8 @@ from waiting import TIMEOUT
 import coterie
 from coterie import check
 
-# These have gained fields or arguments since the release, which therefore refuses them.
-REFUSED = {"Coordinator", "Diagram", "Player", "bag 3"}
+# These have gained fields, arguments or a class since the release, which therefore refuses them.
+REFUSED = {"Coordinator", "Diagram", "Player", "bag 3", "bag to_dataframe"}
 
 both_picklers = pytest.mark.parametrize(
     "dumps", [pickle.dumps, cloudpickle.dumps], ids=["pickle", "cloudpickle"]
@@ -100,6 +101,8 @@ def use(thing):  # noqa: C901, PLR0911 - a case for each kind of object
             return sorted(map(repr, thing.compute(scheduler="sync")))
         case "coterie.bag", "Item":
             return thing.compute(scheduler="sync")
+        case "coterie.bag", "LazyFrame":
+            return thing.compute(scheduler="sync").to_dict()
         case "coterie.array", "Array":
             return thing.compute().tolist()
         case "coterie.array.random", "Generator" | "RandomState":
@@ -150,6 +153,38 @@ def test_objects_give_the_same_results_in_the_release(in_release, dumps):
     different = {name: theirs[name] for name in ours if ours[name] != theirs[name]}
     assert different.keys() == REFUSED, different
     assert all(isinstance(result, Exception) for result in different.values())
+
+
+def compute_each(pickles):
+    return {name: np.ma.filled(pickle.loads(data).compute(), 0) for name, data in pickles.items()}
+
+
+def pickle_arrays(_):
+    return {name: pickle.dumps(x) for name, x in samples.arrays().items()}
+
+
+def assert_close(results, expected):
+    assert results.keys() == expected.keys()
+    for name, result in results.items():
+        np.testing.assert_allclose(
+            result.astype(complex), expected[name].astype(complex), 1e-5, 1e-8, err_msg=name
+        )
+
+
+ignore_conversions = pytest.mark.filterwarnings("ignore:sort gave elements of dtype float64")
+
+
+@ignore_conversions
+def test_the_release_computes_our_lazy_arrays(in_release):
+    # The release calls a function once for each output, so it lacks what shares the calls.
+    pickles = {name: data for name, data in pickle_arrays(None).items() if "np.modf" not in name}
+    assert_close(in_release(compute_each, pickles), compute_each(pickles))
+
+
+@ignore_conversions
+def test_we_compute_the_lazy_arrays_of_the_release(in_release):
+    pickles = in_release(pickle_arrays, None)
+    assert_close(compute_each(pickles), in_release(compute_each, pickles))
 
 
 def test_the_release_finds_its_public_classes_and_functions(in_release):

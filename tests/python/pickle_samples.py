@@ -16,14 +16,24 @@ from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
 
+import array_routines as routines
 import cloudpickle
+import numpy as np
 
 import coterie
-from coterie import aio, textbook
+import coterie.array as da
+from coterie import aio, bag, textbook
 from coterie.client import Client
 from coterie.tasks import Tasks
 
 RECORDER = Path(__file__).parents[2] / "scripts" / "record_release.py"
+# Several outputs, and unknown lengths.
+MORE_ARRAY_CASES = """
+apply_gufunc: np.modf, "()->(),()", x, output_dtypes=(float, float)
+apply_gufunc: np.modf, "()->(),()", x, output_dtypes=(object, float)
+map_blocks: np.sort, v[v > 0.5], dtype=float
+moveaxis: x[x[:, 0] > 0.5], 0, 1
+"""
 
 
 def names_in(data: bytes) -> set[str]:
@@ -87,7 +97,34 @@ def recorded_objects() -> dict[str, object]:
 def bags() -> dict[str, object]:
     """Return bags and items of each kind. Some read files, which this writes into the current directory."""
     programs = runpy.run_path(str(Path(__file__).parent / "bag" / "test_stored_bags.py"))["programs"]()
-    return {f"bag {number}": each for number, each in enumerate(programs)}
+    numbers = bag.range(6, npartitions=2)
+    more = {
+        "filter": numbers.filter(bool).flat_map(range),
+        "unzip": numbers.map(divmod, 2).unzip(2)[1],
+        "concat": bag.concat([numbers, bag.from_sequence([1, 2])]),
+        "to_dataframe": numbers.to_dataframe(),
+        **{name: getattr(numbers, name)() for name in ("all", "any", "max", "min", "sum", "var")},
+    }
+    return {f"bag {name}": each for name, each in [*enumerate(programs), *more.items()]}
+
+
+def arrays() -> dict[str, object]:
+    """Return the lazy results of each array function. Their pickles name the functions that compute the blocks."""
+    generator = np.random.default_rng(0)
+    elements = {name: generator.random(shape) for name, shape in routines.shapes_for(4096, row=32).items()}
+    elements["s"] = elements["s"] @ elements["s"].T + np.eye(64)  # positive definite
+    cases = [
+        case
+        for table in (routines.STREAMING, routines.WAITING, routines.WHOLE)
+        for case in routines.cases(table)
+    ]
+    cases += routines.cases(MORE_ARRAY_CASES)
+    results = {}
+    for name, arguments in cases:
+        sources = {key: da.from_array(x, (len(x) // 2, *x.shape[1:])) for key, x in elements.items()}
+        for number, result in enumerate(routines.apply(name, arguments, sources)):
+            results[f"{name}({arguments})[{number}]"] = result
+    return results
 
 
 def handles(client: Client) -> dict[str, object]:

@@ -16,12 +16,14 @@ from coterie._base.exports import publish_classes as _publish_classes
 from coterie.bag import random as random
 from coterie.bag._bag import Bag, map_bags as map, map_partitions
 from coterie.bag._creation import bag_range as range, concat, from_delayed, from_sequence, zip_bags as zip
+from coterie.bag._frames import LazyFrame
 from coterie.bag._lazy import Item, compute
 from coterie.bag._reading import read_csv, read_json, read_parquet, read_text
 
 __all__ = [
     "Bag",
     "Item",
+    "LazyFrame",
     "compute",
     "concat",
     "from_delayed",

@@ -22,7 +22,17 @@ _RESERVED = frozenset({"dask", "expr", "key"})
 
 
 class LazyFrame(Item):
-    """An item whose value is a pandas DataFrame. What an item lacks comes from a Dask data frame with the same rows."""
+    """The result of `Bag.to_dataframe`: an item whose value is a pandas DataFrame.
+
+    With ``dask[dataframe]`` installed, it also has the columns and methods of a Dask data frame with the same rows.
+
+    Examples
+    --------
+    >>> from coterie import bag
+    >>> frame = bag.from_sequence([{"size": 3}, {"size": 4}]).to_dataframe()
+    >>> frame.compute()["size"].tolist()
+    [3, 4]
+    """
 
     # Without this, Python would iterate by calling `__getitem__` with numbers.
     __iter__ = None

@@ -59,7 +59,7 @@ def test_the_pickles_of_handles_name_only_public_and_frozen_paths(cluster) -> No
 @pytest.mark.slow
 @pytest.mark.ci
 @pytest.mark.parametrize(
-    "make", [samples.public_names, samples.recorded_objects, samples.bags, samples.errors]
+    "make", [samples.public_names, samples.recorded_objects, samples.bags, samples.arrays, samples.errors]
 )
 def test_other_pickles_name_only_public_and_frozen_paths(make, tmp_path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
@@ -86,8 +86,9 @@ def test_each_frozen_path_leads_to_an_object_that_pickles_under_it() -> None:
             assert samples.names_in(dumps(value)) == {path}, REMEDY
 
 
-def test_the_table_has_only_paths_of_the_release() -> None:
-    assert FROZEN.keys() <= set(RECORDED_PATHS)
+def test_the_table_has_only_paths_of_the_release_and_of_one_later_module() -> None:
+    later_modules = {path.split(":")[0] for path in FROZEN.keys() - RECORDED_PATHS}
+    assert later_modules == {"coterie.array._routines.outputs"}
 
 
 def test_the_other_paths_of_the_release_lead_to_public_functions() -> None:

@@ -52,9 +52,7 @@ def call_once(
 ) -> list[Array]:
     """Return an array for each output of ``function(blocks, **kwargs)``. `loops` is the number of loop axes."""
     if len(outputs) == 1:
-        (output,) = outputs
-        call = functools.partial(_call_and_select, function, output)
-        return [call_blocks(call, name, pairs, output.letters, output.chunks, output.dtype, kwargs=kwargs)]
+        return [_call_for_one(function, name, pairs, outputs[0], kwargs)]
     letters = outputs[0].letters[:loops]
     grid = [(1,) * len(parts) for parts in outputs[0].chunks[:loops]]
     if any(one.dtype.hasobject or calls.is_open(one.dtype) for one in outputs):
@@ -73,6 +71,18 @@ def call_once(
     ]
 
 
+def _call_for_one(
+    function: Callable[..., object], name: str, pairs: Pairs, output: Output, kwargs: dict[str, object]
+) -> Array:
+    letters, chunks, dtype, select = output
+
+    # Release 0.6.0 lacks this module. It can load a pickle of this function, which names nothing from here.
+    def call(block: Block, blocks: list[NDArray], /, **named: object) -> NDArray:
+        return select(function(blocks, **named), of_block(chunks, block))
+
+    return call_blocks(call, name, pairs, letters, chunks, dtype, kwargs=kwargs)
+
+
 def _output(
     extract: Callable[..., object], name: str, results: Array, letters: Letters, output: Output
 ) -> Array:
@@ -89,12 +99,6 @@ def _shape_of(output: Output, block: Block) -> tuple[int, ...]:
     """Return the shape of an output's block. `block` begins with the indices along the loop axes."""
     indices = (*block, *(0,) * len(output.chunks))
     return of_block(output.chunks, indices[: len(output.chunks)])
-
-
-def _call_and_select(
-    function: Callable[..., object], output: Output, block: Block, blocks: list[NDArray], /, **named: object
-) -> NDArray:
-    return output.select(function(blocks, **named), _shape_of(output, block))
 
 
 def _call_and_pack(
