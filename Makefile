@@ -33,7 +33,7 @@ help:
 	@echo "make help-all      list all checks"
 
 help-all: nox
-	@$(NOX) --list
+	@$(NOX) --list | sed '/^sessions marked/d; s/^- //'
 
 clean:
 	rm -rf target/pythons target/cross/rust target/wine dist wheelhouse python/coterie/_coterie.so docs/_build docs/api

@@ -138,9 +138,9 @@ def demo(shell: Shell) -> None:
     shell.run("python -m coterie demo")
 
 
-@check(MAIN.having(package="source"))
+@check(MAIN.having("test", package="source"))
 def dev(_: Shell) -> None:
-    """Install the source tree into .venv. Run it again after a change in Rust."""
+    """Install the source tree and the tests' packages into .venv. Run it again after a change in Rust."""
 
 
 @check(LINTERS)
@@ -193,6 +193,9 @@ def fix(shell: Shell) -> None:
 @check(LINTERS)
 def stubs(shell: Shell) -> None:
     """Write python/coterie/_coterie.pyi."""
+    shell.session.log(
+        "The stubs need a build of the extension, which takes some minutes after a change in Rust."
+    )
     shell.run("python scripts/stubs.py --write")
 
 

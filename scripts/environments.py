@@ -51,7 +51,7 @@ class Environment:
     python: str | None = None
     #: Dependency groups of pyproject.toml.
     groups: tuple[str, ...] = ()
-    #: "either" is the wheel if it is up to date, and otherwise the source tree, which builds faster.
+    #: "either" is the source tree, which builds faster, unless the wheel is up to date and `make dev` has not replaced it.
     package: Literal["wheel", "source", "either"] | None = None
     is_pinned: bool = bool(PINS)
 
@@ -155,10 +155,15 @@ class Shell:
         self._do_once("pip", "", lambda: self.install("pip>=25.1"))  # for --group
         for group in environment.groups:
             self._install_group(group)
-        if environment.package == "wheel" or (environment.package == "either" and is_wheel_current()):
+        if environment.package == "wheel" or (environment.package == "either" and self._prefers_wheel()):
             self._install_wheel()
         elif environment.package:
             self.install_source(FEATURES)
+
+    def _prefers_wheel(self) -> bool:
+        record = self._record_of("package")
+        has_source = record.exists() and record.read_text(encoding="utf-8").startswith("source")
+        return not has_source and is_wheel_current()
 
     def find_python(self, version: str) -> str:
         """Return the path of a Python, which is installed from conda-forge if this machine lacks it."""
@@ -196,6 +201,7 @@ class Shell:
         self._install_group("build")
         metadata = digest_of([Path("pyproject.toml"), Path("Cargo.toml")])
         self._do_once("package", f"source {metadata}", self._link_source)
+        self.session.log("Compiling the crates takes some minutes the first time.")
         self.run(
             "cargo build --quiet --locked --workspace --exclude fuzz --lib --test member --features", features
         )
@@ -235,11 +241,14 @@ class Shell:
 
     def _do_once(self, name: str, version: str, action: Callable[[], None]) -> None:
         """Call `action`, unless the environment has a record of it for this version."""
-        record = Path(self.environment.directory, f".has-{name}")
+        record = self._record_of(name)
         if not has_record(record, version):
             record.unlink(missing_ok=True)
             action()
             record.write_text(version, encoding="utf-8")
+
+    def _record_of(self, name: str) -> Path:
+        return Path(self.environment.directory, f".has-{name}")
 
     def _words(self, command: str) -> list[str]:
         program, *arguments = shlex.split(command)

@@ -134,6 +134,19 @@ def test_the_wheel_is_outdated_by_a_change_of_the_source_but_not_by_what_is_comp
 
 
 @pytest.mark.usefixtures("project")
+@pytest.mark.parametrize("installed", ["wheel", "source"])
+def test_the_quick_tests_keep_what_is_installed_while_the_wheel_is_current(installed, monkeypatch):
+    Path("dist").mkdir()
+    Path("dist/.built").write_text(environments.digest_of_sources())
+    Path("venv/.has-package").write_text(f"{installed} digest")
+    chosen = []
+    monkeypatch.setattr(environments.Shell, "_install_wheel", lambda _: chosen.append("wheel"))
+    monkeypatch.setattr(environments.Shell, "install_source", lambda *_: chosen.append("source"))
+    environments.Shell(Mock(), environments.Environment("venv", package="either")).prepare()
+    assert chosen == [installed]
+
+
+@pytest.mark.usefixtures("project")
 @pytest.mark.parametrize(("version", "has_pins"), [("3.11.2", True), ("3.99.0", False)])
 def test_only_a_python_that_is_newer_than_the_pins_gets_the_newest_packages(version, has_pins):
     Path("venv/pyvenv.cfg").write_text(f"home = /usr/bin\nversion = {version}\n")
