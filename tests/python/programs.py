@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import subprocess
 import sys
-from collections.abc import Mapping
+import textwrap
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -47,3 +49,20 @@ def output_of(*arguments: str | os.PathLike[str], **options: Any) -> str:
     done = run_python(*arguments, **options)
     assert done.returncode == 0, done.stderr
     return done.stdout
+
+
+@contextlib.contextmanager
+def client_program(cluster: Any, code: str) -> Iterator[subprocess.Popen[str]]:
+    """Run a program with a `client` in another process, up to its first line of output."""
+    code = f"""
+import coterie, time
+with coterie.connect({cluster.url!r}, secret={cluster.secret!r}, timeout=20) as client:
+{textwrap.indent(textwrap.dedent(code), "    ")}
+"""
+    with subprocess.Popen([sys.executable, "-uc", code], stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout is not None
+        try:
+            assert process.stdout.readline() == "ready\n"
+            yield process
+        finally:
+            process.kill()

@@ -6,6 +6,7 @@ import contextlib
 import os
 import signal
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -71,3 +72,23 @@ def refusing_address() -> Iterator[str]:
     with contextlib.ExitStack() as reservation:
         [port] = free_ports(1, reservation)
         yield f"127.0.0.1:{port}"
+
+
+def in_threads(count: int, work: Callable[..., object], *, numbered: bool = False) -> None:
+    """Run `work` in `count` threads, and raise the first exception that they raised."""
+    failures: list[BaseException] = []
+
+    def run(*which: int) -> None:
+        try:
+            work(*which)
+        except BaseException as failure:
+            failures.append(failure)
+
+    threads = [threading.Thread(target=run, args=[n] if numbered else []) for n in range(count)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(60)
+    assert not any(thread.is_alive() for thread in threads)
+    for failure in failures:
+        raise failure

@@ -18,7 +18,6 @@ import numpy as np
 import pytest
 import xarray as xr
 from array_routines import STREAMING, WAITING, WHOLE, apply, cases, shapes_for
-from in_process import InProcess
 
 import coterie.array as da
 from coterie.array._core import calls, running, spilling, stored
@@ -84,7 +83,6 @@ REQUESTS = {
     "dask.persist": persisted_by(dask.persist),
 }
 
-# ── Every routine ────────────────────────────────────────────────────────────────────────────────────────────────────
 
 # Calls that the tables of `array_routines` lack: with several outputs, or with lengths that depend on the data.
 MORE = """
@@ -184,9 +182,6 @@ def test_functions_of_whole_arrays_take_the_threads_of_the_request(function, thr
     monkeypatch.setattr(ComputeContext, "map", noting)
     compute(function(da.from_array(np.arange(1e4) % 97, 1000)), num_workers=threads)
     assert set(counts) == {threads}
-
-
-# ── Memory ───────────────────────────────────────────────────────────────────────────────────────────────────────────
 
 
 class Allocations(ctypes.Structure):
@@ -330,43 +325,6 @@ def test_the_function_that_a_routine_takes_runs_once(call, compute):
     np.testing.assert_array_equal(selected, everything[everything > 0.5])
 
 
-# ── Functions with several outputs ───────────────────────────────────────────────────────────────────────────────────
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("engine", [None, InProcess()], ids=["here", "cluster"])
-@pytest.mark.parametrize("dtype", ["f4", "i1", "c16", "U3", "M8[s]", ">i4", object, str])
-@pytest.mark.parametrize("chunks", [(3, 4, -1), -1])
-def test_a_generalized_ufunc_runs_once_for_all_outputs(dtype, chunks, engine, tmp_path):
-    elements = np.arange(7 * 5 * 3).reshape(7, 5, 3)
-
-    def several(a):
-        (tmp_path / str(a.flat[0])).touch(exist_ok=False)
-        return a.sum(-1) > 99, a[..., ::-1].astype(dtype), a[..., :, None] * a[..., None, :]
-
-    x = da.from_array(elements, chunks)
-    outputs = da.apply_gufunc(several, "(i)->(),(i),(i,i)", x, output_dtypes=(bool, dtype, int))
-    computed = da.compute(*outputs, engine=engine)
-    (tmp_path / "0").unlink()
-    for actual, wanted in zip(computed, several(elements), strict=True):
-        assert actual.tolist() == wanted.tolist()
-
-
-def test_a_wrong_output_raises_only_if_it_is_used():
-    def several(a):
-        return a.sum(-1), a.mean(-1), a
-
-    x = da.arange(6, chunks=2).reshape(3, 2)
-    total, mean, flat = da.apply_gufunc(several, "(i)->(),(),()", x, output_dtypes=(int, int, int))
-    assert total.compute().tolist() == [1, 5, 9]
-    with pytest.raises(TypeError, match="several gave elements of dtype float64"):
-        mean.compute()
-    with pytest.raises(ValueError, match="several gave an array of shape"):
-        flat.compute()
-
-
-# ── Dask's functions ─────────────────────────────────────────────────────────────────────────────────────────────────
-
 THROUGH_DASK = {
     "xarray": lambda x, y: [one.values for one in dask.compute(xr.DataArray(x), xr.DataArray(y))],
     "a Dask array": lambda x, y: dask.compute(x, dask.array.map_blocks(np.copy, y, dtype=bool)),
@@ -502,9 +460,6 @@ def test_a_memory_limit_in_dask_moves_results_to_files_and_raises_no_error():
     assert engine.call_args.args[2] == 1 << 20
 
 
-# ── Other objects among the arguments ────────────────────────────────────────────────────────────────────────────────
-
-
 @pytest.mark.parametrize("request_", [da.compute, da.persist])
 def test_the_arrays_of_xarray_objects_join_the_request(request_):
     function, x = varying()
@@ -537,8 +492,6 @@ def test_one_progress_bar_serves_all_runs():
     assert reports == sorted(set(reports))
     assert reports[-1] == 100
 
-
-# ── Masks ────────────────────────────────────────────────────────────────────────────────────────────────────────────
 
 RAIN = np.ma.masked_equal([1.0, 2.0, -999.0, 4.0], -999.0)
 

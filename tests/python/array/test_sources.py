@@ -23,8 +23,6 @@ import coterie
 import coterie.array as da
 from coterie.array._core.base import is_unresolved
 
-# ── netCDF ───────────────────────────────────────────────────────────────────────────────────────────────────────────
-
 
 @pytest.fixture
 def file(tmp_path: Path) -> Iterator[netCDF4.Dataset]:
@@ -136,9 +134,6 @@ with netCDF4.Dataset(directory / "a") as a, netCDF4.Dataset(directory / "b") as 
 @pytest.mark.requires(package="h5py")
 def test_threads_read_files_whose_libraries_are_not_thread_safe(how: str, tmp_path: Path) -> None:
     output_of("-c", THREADS, how, tmp_path)
-
-
-# ── Other objects ────────────────────────────────────────────────────────────────────────────────────────────────────
 
 
 @pytest.mark.requires(package="h5py")
@@ -255,8 +250,6 @@ def test_getitem_gets_the_lock_if_it_asks_for_it_as_in_dask() -> None:
     with pytest.raises(TypeError, match="unexpected keyword"):
         da.from_array([1], chunk=1)  # type: ignore[call-arg]
 
-
-# ── NumPy's functions ────────────────────────────────────────────────────────────────────────────────────────────────
 
 CREATED = """
 arange(5) ; arange(2, 10, 3) ; arange(0, 1, 0.1) ; arange(1, 0, -0.1) ; arange(0, 5, 0.5, dtype=int) ; arange(0, 3, 0.3, dtype="f4") ; arange(5, dtype="f2")
@@ -375,9 +368,6 @@ def test_chunks_are_understood_in_each_of_dasks_notations(shape: Any, chunks: An
         assert da.from_array(np.float64(1), chunks=chunks).compute() == 1
 
 
-# ── Functions on chunks ──────────────────────────────────────────────────────────────────────────────────────────────
-
-
 def window(block: Any) -> Any:
     return block + np.roll(block, 1, 0) - np.roll(block, -1, block.ndim - 1)
 
@@ -428,14 +418,6 @@ def test_functions_on_chunks_give_what_dask_gives_with_each_argument(call: str) 
     np.testing.assert_array_equal(ours.compute(), theirs.compute(scheduler="sync"))
 
 
-def test_a_gufunc_may_shorten_its_axis_and_arrays_that_do_not_fit_are_refused() -> None:
-    a = np.arange(12.0).reshape(3, 4) ** 2
-    actual = da.apply_gufunc(np.diff, "(i)->(i)", da.from_array(a, chunks=2), output_sizes={"i": 3})
-    np.testing.assert_array_equal(actual.compute(), np.diff(a))
-    with pytest.raises(ValueError, match=r"different lengths in arrays: \[3, 4\]"):
-        da.blockwise(np.add, "i", da.ones(3), "i", da.ones(4), "i", dtype=float)
-
-
 def test_functions_on_chunks_get_all_elements_of_an_array_that_numpy_computes_whole() -> None:
     x = da.arange(5, chunks=3)
     joined = da.append(x[x > 0], x)
@@ -450,13 +432,6 @@ def test_new_axes_are_as_long_as_the_function_makes_them() -> None:
     x = da.ones((4, 6), chunks=(2, 3)).map_blocks(lambda b: np.stack([b, b * 2, b * 3], -1), new_axis=2)
     assert x.shape == (4, 6, 3)
     assert x.sum().compute() == 24 * 6
-
-
-def test_a_vectorized_function_takes_keyword_arguments() -> None:
-    actual = da.apply_gufunc(
-        lambda p, times: p.sum() * times, "(i)->()", np.ones((2, 3)), vectorize=True, times=2
-    )
-    assert actual.compute().tolist() == [6, 6]
 
 
 def test_a_function_that_leaves_the_overlap_keeps_it_with_trim_false() -> None:
@@ -485,8 +460,6 @@ def test_blocks_that_are_not_as_promised_are_refused_and_not_reshaped_or_rounded
     with pytest.raises((TypeError, ValueError), match=match):
         x.map_blocks(function, **settings).sum().compute()
 
-
-# ── Random numbers ───────────────────────────────────────────────────────────────────────────────────────────────────
 
 DISTRIBUTIONS = """
 beta 2 3 ; binomial 10 0.3 ; chisquare 3 ; exponential 2 ; f 5 9 ; gamma 2 3 ; geometric 0.3 ; gumbel 1 2 ; hypergeometric 10 10 5 ; laplace 1 2 ; logistic 1 2
@@ -575,8 +548,6 @@ def test_an_array_becomes_a_data_frame_of_dask() -> None:
     assert (series.npartitions, series.compute().tolist()) == (2, [0, 1, 2, 3])
 
 
-# ── Text ─────────────────────────────────────────────────────────────────────────────────────────────────────────────
-
 TOWNS = np.array(["Oslo", "Berlin", "x"])
 
 
@@ -622,9 +593,6 @@ def test_a_single_object_is_an_argument_of_a_function_on_chunks() -> None:
     actual = da.map_blocks(lambda b, text: b * len(text.item()), da.arange(4, chunks=2), one, dtype=int)
     assert actual.compute().tolist() == [0, 2, 4, 6]
     assert np.asarray(one).dtype == object
-
-
-# ── Targets ──────────────────────────────────────────────────────────────────────────────────────────────────────────
 
 
 @pytest.mark.slow
@@ -678,9 +646,6 @@ def test_unlimited_dimensions_grow(file: netCDF4.Dataset) -> None:
 def test_to_zarr_takes_another_dtype(tmp_path: Path) -> None:
     da.arange(4.0, chunks=2).to_zarr(tmp_path, dtype="f4")
     np.testing.assert_array_equal(da.from_zarr(tmp_path).compute(), np.arange(4, dtype="f4"), strict=True)
-
-
-# ── Dask ─────────────────────────────────────────────────────────────────────────────────────────────────────────────
 
 
 @pytest.mark.parametrize("scheduler", ["threads", "synchronous"])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 import gc
+import inspect
 import itertools
 import multiprocessing
 import os
@@ -14,7 +15,9 @@ import time
 import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from multiprocessing.pool import RemoteTraceback
+from multiprocessing.pool import (
+    RemoteTraceback,
+)
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +29,7 @@ from systems import start_methods
 from waiting import TIMEOUT, eventually, wait_for_file
 
 import coterie
-from coterie import ConfigError, Pool, StoppedError
+from coterie import ConfigError, Executor, Pool, StoppedError, aio
 from coterie._base.system import cpu_limits
 from coterie._pool import cpus
 from coterie._pool.results import AsyncResult
@@ -681,3 +684,82 @@ def test_exit_can_be_called_without_arguments() -> None:
     pool.__exit__()
     with pytest.raises(ValueError, match="not running"):
         pool.apply(abs, (1,))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", [Pool, aio.Pool, Executor])
+def test_an_unknown_setting_is_refused_without_further_errors(
+    kind: Any, capfd: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(TypeError, match="worker_count"):
+        kind(worker_count=2)
+    gc.collect()
+    assert capfd.readouterr().err == ""
+
+
+def test_each_pool_interface_takes_all_settings() -> None:
+    def settings(kind: type) -> dict[str, Any]:
+        parameters = inspect.signature(kind).parameters.values()
+        return {each.name: each.default for each in parameters if each.kind is each.KEYWORD_ONLY}
+
+    executors = settings(Executor)
+    # The standard library's names for `maxtasksperchild` and `name`.
+    del executors["max_tasks_per_child"], executors["thread_name_prefix"]
+    assert settings(Pool) == settings(aio.Pool) == executors
+
+
+class _Things:
+    """Makes objects, and knows which of them are still alive."""
+
+    def __init__(self) -> None:
+        self.alive: weakref.WeakSet[threading.Event] = weakref.WeakSet()
+
+    def make(self, number: int = 1) -> threading.Event:
+        if number == 0:
+            raise ValueError(number)
+        thing = threading.Event()
+        self.alive.add(thing)
+        return thing
+
+    def are_gone(self) -> bool:
+        gc.collect()
+        return not self.alive
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["calls dropped early", "calls dropped late", "map dropped", "map failed"])
+def test_threads_keep_no_result_that_nobody_wants(how: str) -> None:
+    things = _Things()
+    with Pool(1, backend="thread") as pool:
+        if how == "calls dropped early":
+            begin = threading.Event()
+            pool.apply_async(begin.wait)
+            for _ in range(50):
+                pool.apply_async(things.make)
+            begin.set()
+        elif how == "calls dropped late":
+            results = [pool.apply_async(things.make) for _ in range(50)]
+            eventually(lambda: pool.stats().waiting == 0)
+            del results
+        elif how == "map dropped":
+            pool.map_async(things.make, range(1, 50))
+        else:
+            with pytest.raises(ValueError, match="0"):
+                pool.map(things.make, [1, 2, 3, 0, 4, 5, 6] * 50)
+        eventually(lambda: pool.stats().waiting == 0)
+        eventually(things.are_gone)
+        assert pool.map(abs, range(-50, 0)) == list(range(50, 0, -1))
+
+
+@pytest.mark.slow
+def test_threads_keep_no_item_that_was_cancelled() -> None:
+    things, begin = _Things(), threading.Event()
+    with Executor(1, backend="thread") as executor:
+        eventually(executor.submit(begin.wait).running)
+        try:
+            assert executor.submit(id, things.make()).cancel()
+            with pytest.raises(TimeoutError):
+                next(executor.map(id, (things.make() for _ in range(50)), timeout=0))
+            eventually(things.are_gone)
+        finally:
+            begin.set()

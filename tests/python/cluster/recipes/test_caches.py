@@ -8,13 +8,15 @@ import inspect
 import pickle
 import sys
 import threading
+import time
 import types
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
 from filling import fill_store
+from programs import client_program
 from waiting import TIMEOUT, eventually
 
 import coterie
@@ -240,3 +242,80 @@ def test_a_cached_function_may_call_itself_with_the_same_arguments():
             return "page" if len(attempts) > 1 else fetch(url)
 
         assert (fetch("home"), fetch("home"), len(attempts)) == ("page", "page", 2)
+
+
+Connect = Callable[[], Client]
+
+
+def test_one_caller_computes_and_the_others_get_its_result(connect: Connect) -> None:
+    computed = []
+
+    def function(connect: Connect) -> Callable[[int], int]:
+        @connect().cached("squares", ttl=60)
+        def square(number: int) -> int:
+            computed.append(number)
+            time.sleep(0.05)
+            return number**2
+
+        return square  # type: ignore[no-any-return]
+
+    functions = [function(connect) for _ in range(8)]
+    with ThreadPoolExecutor(8) as threads:
+        assert list(threads.map(lambda square: square(3), functions)) == [9] * 8
+    assert computed == [3]
+    assert functions[0](4) == 16
+    assert computed == [3, 4]
+
+
+def test_a_result_is_computed_again_when_it_is_old_and_an_old_one_serves_meanwhile(connect: Connect) -> None:
+    client, begun, goes_on = connect(), threading.Event(), threading.Event()
+    results = iter([1, 2])
+
+    @client.cached("number", ttl=0.2, stale=60)
+    def number() -> int:
+        result = next(results)
+        if result == 2:
+            begun.set()
+            assert goes_on.wait(20)
+        return result
+
+    assert number() == number() == 1
+    time.sleep(0.25)
+    with ThreadPoolExecutor(1) as threads:
+        fresh = threads.submit(number)
+        assert begun.wait(20)
+        assert number() == 1
+        goes_on.set()
+        assert fresh.result() == 2
+    assert number() == 2
+
+
+@pytest.mark.slow
+def test_when_the_computing_process_is_killed_another_one_computes(
+    cluster: coterie.Cluster, name: str
+) -> None:
+    code = f"""
+        @client.cached({name!r}, ttl=60)
+        def work():
+            print("ready")
+            time.sleep(60)
+        work()
+    """
+    with cluster.connect() as client, client_program(cluster, code) as process:
+        work = client.cached(name, ttl=60)(lambda: "done here")
+        with ThreadPoolExecutor(1) as threads:
+            result = threads.submit(work)
+            time.sleep(0.2)
+            assert not result.done()
+            process.kill()
+            assert result.result(20) == "done here"
+
+
+@pytest.mark.slow
+def test_old_results_that_nobody_asks_for_are_deleted(connect: Connect) -> None:
+    client = connect()
+    double = client.cached("double", ttl=0.05)(lambda number: 2 * number)
+    for number in range(300):
+        assert double(number) == 2 * number
+        time.sleep(0.001)
+    assert client.kv.count("coterie/cached/double/") < 200

@@ -8,6 +8,7 @@ import gc
 import json
 import logging
 import queue
+import signal
 import threading
 import time
 import uuid
@@ -17,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from programs import client_program
 from waiting import eventually
 
 import coterie
@@ -25,7 +27,7 @@ from coterie._cluster.recipes.following import copies
 from coterie._cluster.recipes.queues.asynchronous.consumers import QueueConsumer
 from coterie._cluster.recipes.queues.items import ItemState
 from coterie._cluster.recipes.queues.synchronous import leases
-from coterie.client import Client
+from coterie.client import Client, WorkItem
 
 Connect = Callable[[], Client]
 
@@ -434,3 +436,128 @@ def test_the_end_of_a_block_completes_a_postponement_that_has_failed(connect, mo
         with contextlib.suppress(*[coterie.UnavailableError] * is_caught):
             job.postpone(600)
     assert jobs.counts() == {"waiting": 1, "running": 0, "failed": 0}
+
+
+def test_one_consumer_gets_items_in_order(connect: Connect) -> None:
+    jobs, producer = connect().queue("jobs"), connect().queue("jobs")
+    producer.put("late", delay=0.3)
+    for number in range(5):
+        producer.put(str(number), priority=0 if number < 4 else -1)
+    assert [take(jobs)[0] for _ in range(5)] == [b"4", b"0", b"1", b"2", b"3"]
+    with pytest.raises(queue.Empty):
+        jobs.get(timeout=0)
+    assert jobs.qsize() == 1
+    assert take(jobs)[0] == b"late"
+    assert jobs.qsize() == 0
+
+
+def test_an_item_whose_block_fails_comes_again_and_then_is_a_failure(connect: Connect) -> None:
+    jobs = connect().queue("jobs", tries=3)
+    jobs.put("poison")
+    jobs.put("fine")
+    for tries in (1, 2, 3):
+        job = jobs.get(timeout=5)
+        assert (job.value, job.tries) == (b"poison", tries)
+        with pytest.raises(ZeroDivisionError), job:
+            _ = 1 / 0
+    assert take(jobs)[0] == b"fine"
+    assert jobs.failures() == [b"poison"]
+    assert jobs.retry_failures() == 1
+    assert jobs.failures() == []
+    assert take(jobs)[0] == b"poison"
+
+
+def test_an_item_that_is_taken_without_with_comes_again(connect: Connect, caplog) -> None:
+    jobs = connect().queue("jobs")
+    jobs.put("job")
+    job = jobs.get(timeout=5)
+    with pytest.warns(ResourceWarning, match="neither done nor given back"):
+        del job
+    assert "an item of 'jobs' was neither done nor given back" in caplog.text
+    with connect().queue("jobs").get(timeout=5) as job:
+        assert job.tries == 2
+    with pytest.raises(TypeError, match="not dict"):
+        jobs.put({"to": "ann"})
+
+
+def test_an_item_can_be_ended_once_and_inside_its_block(connect: Connect) -> None:
+    jobs = connect().queue("jobs")
+    jobs.put("a")
+    with jobs.get(timeout=5) as job:
+        job.give_back()
+    with jobs.get(timeout=5) as job:
+        assert job.tries == 2
+        job.done()
+    assert jobs.qsize() == 0
+    for again in (job.done, job.give_back, job.__enter__):
+        with pytest.raises(coterie.RequestError, match="was already done or given back"):
+            again()
+
+
+@pytest.mark.slow
+def test_each_item_goes_to_one_of_many_consumers(connect: Connect) -> None:
+    queues = [connect().queue("jobs") for _ in range(8)]
+    with ThreadPoolExecutor(16) as threads:
+        taken = [
+            threads.submit(lambda jobs: [take(jobs)[0] for _ in range(25)], queues[n % 8]) for n in range(16)
+        ]
+        for number in range(400):
+            queues[number % 3].put(str(number))
+        values = [value for each in taken for value in each.result()]
+    assert sorted(values) == sorted(str(number).encode() for number in range(400))
+
+
+def test_a_consumer_that_was_cut_off_too_long_learns_that_its_item_went_to_another(connect: Connect) -> None:
+    client = connect()
+    slow, quick = client.queue("jobs"), connect().queue("jobs")
+    slow.put("job")
+    job: WorkItem = slow.get()
+    [consumer] = [entry.key for entry in client.kv.range("coterie/queue/jobs/live/consumer/")]
+    client.kv.delete(consumer)  # what the members do when the lease of the consumer ends
+    assert take(quick)[0] == b"job"
+    with pytest.raises(coterie.LockLostError, match="went to another consumer"):
+        job.done()
+    slow.put("next")
+    assert take(slow)[0] == b"next"
+
+
+@pytest.mark.slow
+@pytest.mark.unix("pause")
+def test_no_item_is_lost_when_consumers_are_killed_and_stopped(cluster: coterie.Cluster, name: str) -> None:
+    code = f"""
+        jobs = client.queue({name!r}, tries=100, ttl=1)
+        print("ready")
+        while True:
+            with jobs.get() as job:
+                client.kv.put({name!r} + "/done/" + job.value.decode(), "")
+    """
+    with cluster.connect(timeout=20) as client:
+        jobs = client.queue(name)
+        for number in range(400):
+            jobs.put(str(number))
+        with contextlib.ExitStack() as stack:
+            consumers = [stack.enter_context(client_program(cluster, code)) for _ in range(3)]
+            for number in range(4):
+                time.sleep(0.2)
+                victim = consumers.pop(0)
+                victim.send_signal(signal.SIGKILL if number % 2 else signal.SIGSTOP)
+                consumers.append(stack.enter_context(client_program(cluster, code)))
+            eventually(lambda: jobs.qsize() == 0)
+        assert client.kv.count(f"{name}/done/") == 400
+
+
+def test_a_consumer_that_is_interrupted_before_its_answer_can_still_take_the_item(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt(consumer: str) -> None:
+        ask(consumer)
+        raise KeyboardInterrupt
+
+    jobs = connect().queue("jobs", tries=1)
+    ask = jobs._consumer._ask
+    jobs.put("job")
+    with monkeypatch.context() as patch:
+        patch.setattr(jobs._consumer, "_ask", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            jobs.get(timeout=5)
+    assert take(jobs)[0] == b"job"

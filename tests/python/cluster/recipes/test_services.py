@@ -7,21 +7,24 @@ import contextlib
 import fractions
 import os
 import random
+import signal
+import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
 from typing import Any
 
 import pytest
 from ports import free_ports
-from waiting import eventually
+from programs import client_program
+from waiting import eventually, suspend
 
 import coterie
 import coterie.aio
 from coterie import _coterie
-from coterie.balance import Hashed, Healthy, RoundRobin
+from coterie.balance import Hashed, Healthy, RoundRobin, Trusted
 from coterie.client import Client
 from coterie.ring import Anchor, BoundedLoad, ConsistentHash, Jump, Ketama, Maglev, Rendezvous
 
@@ -594,3 +597,83 @@ def test_a_service_logs_that_its_cluster_was_replaced(tmp_path, caplog) -> None:
     [error] = errors()
     assert "'web'" in error
     assert "put back to another state" in error
+
+
+Connect = Callable[[], Client]
+
+
+def test_balancers_follow_a_service(connect: Connect) -> None:
+    web, other = connect().service("web"), connect().service("web")
+    web.register("a:80")
+    plain, layered = (
+        RoundRobin(web),
+        Healthy(Trusted(RoundRobin(other), require={"tls": True}, labels=lambda _: {"tls": True})),
+    )
+    for balancer in (plain, layered):
+        eventually(lambda balancer=balancer: balancer.backends == ["a:80"])  # type: ignore[misc]
+    other.register("b:80")
+    for balancer in (plain, layered):
+        eventually(lambda balancer=balancer: balancer.backends == ["a:80", "b:80"])  # type: ignore[misc]
+        assert {balancer.pick(), balancer.pick()} == {"a:80", "b:80"}
+    web.unregister("a:80")
+    plain.add("local")
+    for balancer in (plain, layered):
+        eventually(lambda balancer=balancer: "a:80" not in balancer.backends)  # type: ignore[misc]
+    assert plain.backends == ["b:80", "local"], "a backend of the program's own must stay"
+    assert list(web) == ["b:80"]
+    with pytest.raises(coterie.RequestError, match="was not registered"):
+        web.unregister("b:80")
+
+
+def test_a_service_goes_on_when_a_function_of_the_program_fails(
+    connect: Connect, caplog: pytest.LogCaptureFixture
+) -> None:
+    web = connect().service("web")
+
+    def labels(address: str) -> dict[str, bool]:
+        if address == "b:80":
+            sys.exit("no labels")
+        return {"tls": True}
+
+    balancer = Trusted(RoundRobin(web), require={"tls": True}, labels=labels)
+    for address in ("a:80", "b:80", "c:80"):
+        web.register(address)
+    assert list(web) == ["a:80", "b:80", "c:80"]
+    assert {balancer.pick() for _ in range(4)} == {"a:80", "c:80"}
+    assert "a balancer does not follow the service 'web': 'b:80'" in caplog.text
+
+
+@pytest.mark.slow
+def test_the_address_of_a_killed_process_leaves_the_list(cluster: coterie.Cluster, name: str) -> None:
+    code = f"""
+        client.service({name!r}).register("killed:80")
+        print("ready")
+        time.sleep(60)
+    """
+    with cluster.connect() as client:
+        web = client.service(name)
+        web.register("here:80")
+        with client_program(cluster, code) as process:
+            eventually(lambda: list(web) == ["here:80", "killed:80"])
+            process.kill()
+            eventually(lambda: list(web) == ["here:80"])
+
+
+@pytest.mark.slow
+@pytest.mark.unix("pause")
+def test_a_stopped_process_leaves_the_list_and_comes_back_when_it_goes_on(
+    cluster: coterie.Cluster, name: str
+) -> None:
+    code = f"""
+        client.service({name!r}, ttl=1).register("stopped:80")
+        print("ready")
+        time.sleep(60)
+    """
+    with cluster.connect() as client:
+        web = client.service(name)
+        with client_program(cluster, code) as process:
+            eventually(lambda: list(web) == ["stopped:80"])
+            suspend(process.pid)
+            eventually(lambda: not list(web))
+            process.send_signal(signal.SIGCONT)
+            eventually(lambda: list(web) == ["stopped:80"])

@@ -1,0 +1,40 @@
+"""The keys of a lease vanish with it, and with its process."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+from programs import client_program
+from waiting import eventually
+
+import coterie
+import coterie.aio
+from coterie.client import Client
+
+Connect = Callable[[], Client]
+
+
+def test_the_keys_of_a_lease_vanish_with_it_but_not_those_that_another_has_set(connect: Connect) -> None:
+    client = connect()
+    with client.lease(5) as lease:
+        lease.put("mine", "1")
+        lease.put("taken", "1")
+        client.kv["taken"] = "2"
+        assert client.kv["mine"] == b"1"
+    assert (client.kv.get("mine"), client.kv["taken"]) == (None, b"2")
+
+
+@pytest.mark.slow
+def test_keys_vanish_when_the_process_of_their_lease_is_killed(cluster: coterie.Cluster, name: str) -> None:
+    with cluster.connect() as client:
+        code = f"""
+            lease = client.lease(60)
+            lease.put({name!r}, "up")
+            print("ready")
+            time.sleep(60)
+        """
+        with client_program(cluster, code) as process:
+            assert client.kv[name] == b"up"
+            process.kill()
+            eventually(lambda: client.kv.get(name) is None)
