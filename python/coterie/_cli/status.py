@@ -7,6 +7,7 @@ import contextlib
 import json
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from typing import NamedTuple
 
 from coterie._cli._shared import Parser, complain, counted, dialer_of
 from coterie._cli.keys import client_of
@@ -16,7 +17,8 @@ from coterie._cluster.connect.synchronous import Client
 from coterie._cluster.connect.urls import member_addresses
 from coterie._cluster.member.dialer import Dialer
 from coterie._cluster.member.reports import MemberView, is_full, latest_view, view_of
-from coterie.exceptions import AuthError, ConfigError, CoterieError, UnavailableError
+from coterie._coterie import ClientCore
+from coterie.exceptions import AuthError, ConfigError, CoterieError, RequestError, UnavailableError
 
 # The fields that hold ids. The JSON output repeats them as strings: JavaScript and jq round numbers above 2**53.
 _IDS = ("id", "cluster", "member", "leader")
@@ -74,10 +76,16 @@ def declare_status(command: Parser) -> None:
 def run_status(args: argparse.Namespace) -> int:
     """Print a table or JSON. Without a majority, raise the error only after the members are printed."""
     dialer = dialer_of(args)
-    with Client(args.url, dialer.open(args.url), args.timeout) as client:
-        # Listing the members needs no majority, so the table is printed during an outage, too.
-        members = list(client.members)
-        status, keys, trouble = _store_status(client)
+    try:
+        members, status, keys, trouble = _ask_cluster(args.url, dialer.open(args.url), args.timeout)
+    except RequestError as refusal:
+        # A client refuses a URL that names two clusters. The table shows one of them, and names the other's members.
+        may_be_tie = args.url.startswith("coterie:") and not isinstance(refusal, AuthError)
+        answers = _ask_all(dialer, member_addresses(args.url)) if may_be_tie else {}
+        if not answers:
+            raise
+        complain(args, str(refusal))
+        members, status, keys, trouble = _ask_latest(dialer, answers)
     given = [] if args.url.startswith("memory:") else member_addresses(args.url)
     addresses = [*given, *(member.address for member in members)]
     answers = _ask_all(dialer, addresses)
@@ -86,9 +94,7 @@ def run_status(args: argparse.Namespace) -> int:
     members = sorted(latest.members if latest else members, key=lambda member: member.name)
     if latest and status and all(member.id != status.member for member in members):
         # The addresses lead to two clusters. Fetch the status again, from the cluster that the table shows.
-        address = next(address for address, answer in answers.items() if answer is latest)
-        with Client(f"coterie://{address}", dialer.open_member(address), args.timeout) as client:
-            status, keys, trouble = _store_status(client)
+        _, status, keys, trouble = _ask_latest(dialer, answers)
     # Compare the ids, because a different member may have taken over an address.
     views = [it if (it := answers.get(member.address)) and it.id == member.id else None for member in members]
     silent = [member.name for member, view in zip(members, views, strict=True) if view is None]
@@ -123,12 +129,32 @@ def _check(args: argparse.Namespace, silent: list[str]) -> int:
     return 0
 
 
-def _store_status(client: Client) -> tuple[Status | None, str, UnavailableError | None]:
-    """Return the store's status, its key count as text, and the error if they are unavailable."""
-    try:
-        return client.status(), _keys(client), None
-    except UnavailableError as error:
-        return None, "", error
+class _Report(NamedTuple):
+    """What a cluster says about itself."""
+
+    members: list[MemberInfo]
+    status: Status | None
+    #: The number of keys, as text.
+    keys: str
+    #: The reason why there is no status.
+    error: UnavailableError | None
+
+
+def _ask_cluster(url: str, core: ClientCore, timeout: float) -> _Report:
+    with Client(url, core, timeout) as client:
+        # Listing the members needs no majority, so the table is printed during an outage, too.
+        members = list(client.members)
+        try:
+            return _Report(members, client.status(), _keys(client), None)
+        except UnavailableError as error:
+            return _Report(members, None, "", error)
+
+
+def _ask_latest(dialer: Dialer, answers: dict[str, MemberView]) -> _Report:
+    """Ask the cluster of the member that has the latest membership."""
+    latest = latest_view(answers.values())
+    address = next(address for address, answer in answers.items() if answer is latest)
+    return _ask_cluster(f"coterie://{address}", dialer.open_member(address), dialer.timeout)
 
 
 def _print_others(members: list[MemberInfo], answers: dict[str, MemberView]) -> None:

@@ -76,12 +76,12 @@ def test_a_client_refuses_a_tie_between_two_clusters_and_later_skips_the_other_o
         ):
             new.kv.get("color")
         (tmp_path / "secret").write_bytes(SECRET)
-        for command in (
-            ["backup", url, str(tmp_path / "backup")],
-            ["roles", "enable", "--url", url],
-            ["status", url],
-        ):
-            assert main([*command, "--secret-file", str(tmp_path / "secret")]) == 1
+        for exit_status, command in [
+            (1, ["backup", url, str(tmp_path / "backup")]),
+            (1, ["roles", "enable", "--url", url]),
+            (0, ["status", url]),
+        ]:
+            assert main([*command, "--secret-file", str(tmp_path / "secret")]) == exit_status
             assert "names two clusters" in capsys.readouterr().err
     with trial, client:
 
