@@ -110,6 +110,7 @@ def with_requirements(test: doctest.DocTest) -> object:
 
 
 @pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.usefixtures("nothing_is_saved")
 @pytest.mark.parametrize("example", [with_requirements(test) for test in doctests()])
 def test_docstring(example: doctest.DocTest) -> None:

@@ -36,6 +36,7 @@ PROGRAM = read_program(__file__, "measure_memory_of_operations.py")
 
 @pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="the system does not tell the memory")
+@pytest.mark.timeout(660)
 def test_no_operation_needs_much_more_than_its_memory_limit() -> None:
     output = output_of("-c", PROGRAM, json.dumps(WORK), timeout=600)
     peaks = dict(map(json.loads, output.splitlines()))

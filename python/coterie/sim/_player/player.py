@@ -43,7 +43,7 @@ class Player:
     0.000000 s  The run begins.
     0.002598 s  n3 receives PreVote yes from n1, starts an election for term 1 and sends RequestVote to n1 and n2. n3 has 2 of 3 pre-votes, a majority.
     0.003171 s  n3 receives Vote yes from n1, becomes the leader of term 1, appends entry 2 and sends Append to n1 and n2. n3 has 2 of 3 votes, a majority.
-    0.003515 s  n3 receives Appended from n2, commits entries 1 to 2 and sends Append to n2. n3 has 2 of 3 acknowledgments of entry 2, a majority.
+    0.003515 s  Taken together, n3 receives Appended from n2, commits entries 1 to 2 and sends Append to n2. n3 has 2 of 3 acknowledgments of entry 2, a majority.
     1.000000 s  The recording ends.
     """
 
