@@ -584,8 +584,10 @@ def install_release(shell: Shell, release: str) -> str:
     environment = Environment(f"target/tags/python-{release}")
     if not (environment.bin / "coterie").exists():
         # These tests need no optimization, which would take three times as long.
-        variables = {"MATURIN_PEP517_ARGS": "--profile dev", "CARGO_PROFILE_DEV_OPT_LEVEL": "0"}
-        variables |= {
+        variables = {
+            "MATURIN_PEP517_ARGS": "--profile dev",
+            "CARGO_PROFILE_DEV_OPT_LEVEL": "0",
+            "CARGO_PROFILE_DEV_DEBUG": "false",
             "PYO3_PYTHON": str(ROOT / environment.interpreter),
             "CARGO_TARGET_DIR": release_target(release),
         }

@@ -14,6 +14,7 @@ import re
 import runpy
 from collections.abc import Callable
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 
 import array_routines as routines
@@ -119,6 +120,8 @@ def arrays() -> dict[str, object]:
         for case in routines.cases(table)
     ]
     cases += routines.cases(MORE_ARRAY_CASES)
+    if not find_spec("bottleneck"):
+        cases = [case for case in cases if case[0] not in ("xarray.ffill", "xarray.bfill")]
     results = {}
     for name, arguments in cases:
         sources = {key: da.from_array(x, (len(x) // 2, *x.shape[1:])) for key, x in elements.items()}
