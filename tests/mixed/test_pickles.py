@@ -4,6 +4,7 @@
 """
 
 import asyncio
+import operator
 import os
 import pickle
 import subprocess
@@ -18,6 +19,7 @@ from waiting import TIMEOUT
 
 import coterie
 from coterie import check
+from coterie.tasks import Tasks
 
 # These have gained fields, arguments or a class since the release, which therefore refuses them.
 REFUSED = {"Coordinator", "Diagram", "Player", "bag 3", "bag to_dataframe"}
@@ -75,6 +77,22 @@ def test_the_release_uses_handles(in_release, dumps):
         assert handles["Job"].result(timeout=0) == 5
         with handles["queue"].get(timeout=30) as item:
             assert item.value == b"item"
+
+
+def read_result(data):
+    return pickle.loads(data).result(timeout=0)
+
+
+def test_the_release_uses_a_job_whose_tasks_have_made_their_own_client(in_release, tmp_path, monkeypatch):
+    with coterie.Cluster(1) as cluster:
+        (tmp_path / "secret").write_bytes(cluster.secret)
+        monkeypatch.setenv("COTERIE_URL", cluster.url)
+        monkeypatch.setenv("COTERIE_SECRET_FILE", str(tmp_path / "secret"))
+        tasks = Tasks("own client")
+        with tasks.client:
+            job = tasks.task(operator.add, name="add").enqueue(2, 3)
+            tasks.drain()
+            assert in_release(read_result, pickle.dumps(job)) == 5
 
 
 def use_asynchronous_handles(data):

@@ -17,6 +17,7 @@ import pytest
 
 import coterie
 from coterie._base import former
+from coterie._cluster.connect.following import connect_following
 
 RECORDED = Path(__file__).parents[2] / "data" / "release-0.6.0"
 RECORDED_PATHS = (RECORDED / "pickled-paths.txt").read_text().split()
@@ -47,8 +48,9 @@ def unknown(paths: set[str]) -> set[str]:
     }
 
 
-def test_the_pickles_of_handles_name_only_public_and_frozen_paths(cluster) -> None:
-    with cluster.connect(timeout=30) as client:
+@pytest.mark.parametrize("connect", [coterie.connect, connect_following])
+def test_the_pickles_of_handles_name_only_public_and_frozen_paths(cluster, connect) -> None:
+    with connect(cluster.url, secret=cluster.secret, timeout=30) as client:
         paths = samples.names_in_pickles(samples.handles(client))
     for dumps in (pickle.dumps, cloudpickle.dumps):
         paths |= samples.names_in(samples.pickle_asynchronous_handles(cluster, dumps))

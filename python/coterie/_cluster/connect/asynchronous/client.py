@@ -30,6 +30,7 @@ from coterie._cluster.client.values import Key, LockInfo, Status
 from coterie._cluster.connect.asynchronous.hosted import open_hosted
 from coterie._cluster.connect.directories import LocalDirectory
 from coterie._cluster.connect.environment import DEFAULTS
+from coterie._cluster.connect.following_cores import open_following
 from coterie._cluster.connect.urls import capabilities_of, open_core, origin_for
 from coterie._cluster.recipes.barriers.asynchronous.barriers import ClusterBarrier
 from coterie._cluster.recipes.caches.asynchronous.caches import cached, origins
@@ -177,16 +178,16 @@ def connect(
     b'red' 3
     """
     origin = origin_for(Client, url, timeout=timeout, grace=grace, cluster=cluster, secret=secret, tls=tls)
-    return open_client(Client, origin)
+    return open_client(origin)
 
 
-def open_client(kind: type[Client], origin: Origin) -> Client:
-    """Implement `connect` with a client of the class `kind`."""
+def open_client(origin: Origin) -> Client:
+    """Implement `connect`, once its arguments are completed."""
 
     def new_client() -> Client:
         if (process := simulated.current.process) is not None:
             return process.connect(Client, adapt_core, origin.options)
-        client = origin.new_client(kind)
+        client = origin.new_client(Client)
         connection_of(client).opened()  # so that wrong settings are reported here
         return client
 
@@ -253,6 +254,8 @@ class Client(BaseClient):
         # so its locks would not exclude any other process.
         is_portable = not capabilities_of(origin.url).is_in_memory
         open_inner = functools.partial(cls._open_core, origin)
+        if origin.follows:
+            open_inner = functools.partial(open_following, origin.url, open_inner)
         connection = Connection(origin, open_inner, has_loop_ended, is_portable=is_portable)
         client = cls(origin.url, cast("Core", connection), origin.options["timeout"])
         at_fork(client, Client._leave_parent, connection)
