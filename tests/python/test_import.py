@@ -39,6 +39,18 @@ def test_modules_are_loaded_when_they_are_named() -> None:
     assert ours <= modules_after("import coterie; coterie.textbook, coterie.balance, coterie.ring")
 
 
+@pytest.mark.slow
+def test_packages_that_a_program_has_blocked_count_as_absent() -> None:
+    code = """
+import sys
+sys.modules.update(dict.fromkeys(["dask", "dask.dataframe", "distributed", "tblib", "xarray"]))
+import coterie.array as da
+from coterie import bag
+print(da.arange(3).sum().compute(), bag.range(3, npartitions=2).sum().compute())
+"""
+    assert output_of("-c", code) == "3 3\n"
+
+
 def test_the_guard_sees_imports() -> None:
     seen = modules_after("import coterie, asyncio; coterie.ConsistentHash")
     assert {"coterie", "coterie._coterie", "asyncio"} <= seen

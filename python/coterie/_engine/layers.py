@@ -63,7 +63,7 @@ class Layer(Mapping[Hashable, object]):
     def sent(self) -> dict[Hashable, object]:
         """Return the tasks that a pickle of this layer holds."""
         try:
-            tasks = self.remote() if "distributed" in sys.modules else ""
+            tasks = self.remote() if sys.modules.get("distributed") is not None else ""
         # Let the tasks raise the error. If it were raised here, Dask would only say that it cannot pickle the graph.
         except ConfigError as error:
             own = (key for key, task in self._tasks.items() if not is_future(task))

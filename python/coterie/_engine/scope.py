@@ -35,15 +35,17 @@ def is_instance(thing: object, name: str) -> bool:
 
 def default_client() -> Client | None:
     """Return Dask's default client, or None."""
-    with contextlib.suppress(KeyError, ValueError):
-        return sys.modules["distributed"].default_client()
+    if (distributed := sys.modules.get("distributed")) is not None:
+        with contextlib.suppress(ValueError):
+            return distributed.default_client()
     return None
 
 
 def is_dask_worker() -> bool:
     """Whether this thread runs a task of a Dask worker."""
-    with contextlib.suppress(KeyError, ValueError):
-        return sys.modules["distributed"].get_worker() is not None
+    if (distributed := sys.modules.get("distributed")) is not None:
+        with contextlib.suppress(ValueError):
+            return distributed.get_worker() is not None
     return False
 
 

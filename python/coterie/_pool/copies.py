@@ -132,7 +132,7 @@ class SharedCopies:
 
     def share_view(self, view: memoryview, *, at_once: bool = False) -> memoryview:
         """Return the shared copy of a large read-only buffer, such as Arrow's. Return other buffers unchanged."""
-        if not view.readonly or view.nbytes < _LARGE or "numpy" not in sys.modules:
+        if not view.readonly or view.nbytes < _LARGE or sys.modules.get("numpy") is None:
             return view
         core = self._core()
         if core is None or core.is_placed(view):

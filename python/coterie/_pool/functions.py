@@ -98,7 +98,7 @@ def dump_by_name(thing: object, take: Take | None = None, reducers: Reducers | N
 
 def _extra_reducers(reducers: Reducers) -> Reducers:
     """Return `reducers` together with those of multiprocessing, and those for exceptions that tblib pickles."""
-    errors = tblib_reducers() if "tblib" in sys.modules else {}
+    errors = tblib_reducers() if sys.modules.get("tblib") is not None else {}
     return {**errors, **stdlib.REDUCERS, **reducers}
 
 

@@ -151,7 +151,9 @@ class Pickler(pickler.Pickler):
                 copies[name] = sent_generator(value)
             elif type(value) in _CONTAINERS and (reduced := self._main.reduce_sentinel(value)):
                 copies[name] = Call(reduced[0], *reduced[1])
-            elif "numpy" in sys.modules and globals_of([function], "STORE_SUBSCR", "STORE_SLICE"):
+            elif sys.modules.get("numpy") is not None and globals_of(
+                [function], "STORE_SUBSCR", "STORE_SLICE"
+            ):
                 self._shared_arrays |= Contents(value).shared_arrays
 
 

@@ -333,7 +333,7 @@ def _prepare(items: list[Item], settings: Settings, name: str) -> _Prepared:
     # keeps the partitions that it computed from the earlier result, so the two results would be mixed.
     stored = dict.fromkeys(leaf for leaf in leaves(prepared) if type(leaf) is Stored)
     checksums = (zlib.crc32(blob) for one in stored for blob in one.pickles())
-    if "distributed" in sys.modules:
+    if sys.modules.get("distributed") is not None:
         from coterie._engine.dask import has_changed
 
         if has_changed(name, checksums):

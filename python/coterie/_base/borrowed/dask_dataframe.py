@@ -94,7 +94,7 @@ def shuffles_of(array: Any) -> frozenset[tuple[str, int]]:
 
 def _frame_layers(array: Any) -> Iterator[tuple[str, Any]]:
     """Yield the layers of an array's graph that may come from a data frame, with their names."""
-    if "dask.dataframe" in sys.modules:
+    if sys.modules.get("dask.dataframe") is not None:
         import dask.highlevelgraph
 
         kind = dask.highlevelgraph.MaterializedLayer

@@ -184,7 +184,7 @@ def _write(write: _Function, /, *args: object, **settings: object) -> object:
 
 def _scheduler(find: _Function, /, *args: object, **settings: object) -> object:
     """Keep a write to netCDF from importing `distributed` to look for a client, which can take longer than the write."""
-    may_have_client = "distributed" in sys.modules
+    may_have_client = sys.modules.get("distributed") is not None
     if args or settings or not _is_own_write.get() or may_have_client or dask_settings.get("scheduler"):
         return find(*args, **settings)
     return "threaded"
