@@ -1,10 +1,13 @@
 """How the reference is built; `make docs`."""
 
+import builtins
 import importlib
 import inspect
 import pkgutil
 from pathlib import Path
 from typing import Any
+
+from sphinx.addnodes import pending_xref
 
 import coterie
 
@@ -20,7 +23,8 @@ html_static_path, html_css_files = ["_static"], ["narrow.css", "output.css"]
 html_title = f"Coterie {release}"
 
 # Methods of compiled classes are documented where they are written, and inherited by the public class.
-CLASS_OPTIONS = "   :members:\n   :inherited-members: BaseException, Future\n   :show-inheritance:\n"
+CLASS_OPTIONS = "   :members:\n   :inherited-members: BaseException, Future, tuple\n   :show-inheritance:\n"
+default_role = "py:obj"  # a name in backticks is code, and a link if the reference has it
 autodoc_typehints = "signature"
 numpydoc_show_class_members = False  # autodoc lists them already
 
@@ -94,6 +98,20 @@ def is_error(thing: object) -> bool:
     return inspect.isclass(thing) and issubclass(thing, BaseException)
 
 
+def unlink_builtins(_app: Any, document: Any) -> None:
+    """Keep `str` in a signature from leading to `Bag.str`. Sphinx would take any name that ends like it."""
+    for reference in document.findall(pending_xref):
+        if "refspecific" in reference and hasattr(builtins, reference["reftarget"]):
+            reference.replace_self(reference.children)
+
+
+def skip_tuple_fields(_app: Any, _kind: str, _name: str, member: object, *_: object) -> bool | None:
+    """Leave out the fields of named tuples that have no description of their own."""
+    return str(member.__doc__).startswith("Alias for field number") or None
+
+
 def setup(app: Any) -> None:
     app.connect("builder-inited", write_reference)
     app.connect("builder-inited", write_player)
+    app.connect("autodoc-skip-member", skip_tuple_fields)
+    app.connect("doctree-read", unlink_builtins)
