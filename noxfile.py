@@ -17,6 +17,7 @@ import time
 import tomllib
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Literal
 
 import nox
 
@@ -41,6 +42,7 @@ nox.needs_version = ">=2026.12.24"
 logging.getLogger("nox").addFilter(lambda record: record.msg != "uv binary not found.")
 
 Task = Callable[[Shell], None]
+Tier = Literal["quick", "test", "test-all", "check", "ci", "nightly"]
 
 #: The commit of each release, by version. The oldest comes first.
 RELEASES = tomllib.loads((ROOT / "tests/released/releases.toml").read_text(encoding="utf-8"))["commits"]
@@ -71,7 +73,7 @@ IS_LINUX = sys.platform == "linux"
 
 
 def check(
-    environment: Environment, *tiers: str, after: Sequence[str] = (), parallel: bool = False
+    environment: Environment, *tiers: Tier, after: Sequence[str] = (), parallel: bool = False
 ) -> Callable[[Task], Task]:
     """Add a row to the table. With `parallel`, another such row may run beside it; the others need both CPUs."""
 
