@@ -111,11 +111,12 @@ def test_only_a_read_is_sent_again_if_the_outcome_is_unknown(gateway, status):
 
 @pytest.mark.parametrize(("code", "message", "error"), REFUSED)
 def test_a_refusal_is_raised_at_once(gateway, code, message, error):
-    gateway.statuses.append((code, message))
+    gateway.statuses += [(code, message)] * 3
     with coterie.connect(gateway.url, timeout=30) as client, pytest.raises(error) as raised:
         client.kv.put("a", "1")
     assert not isinstance(raised.value, coterie.OverloadedError)
-    assert len(gateway.paths) == 1
+    # A user may have the right to write but not to read, so the write is tried again without its previous entry.
+    assert len(gateway.paths) == (2 if error is coterie.AuthError else 1)
 
 
 def test_a_member_that_stays_overloaded_says_so(gateway):
