@@ -28,7 +28,8 @@ def test_each_new_page_of_an_unchanged_site_can_be_found(tmp_path, monkeypatch):
     with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path / "data") as member:
         monkeypatch.setenv("COTERIE_URL", member.url)
         output_of("manage.py", "migrate", timeout=600)
-        command = [sys.executable, "-m", "coterie", "worker", "teashop.settings.dev", "--concurrency", "2"]
+        # Wagtail looks for a page's entry and then inserts it, so two jobs for one page must not run at once.
+        command = [sys.executable, "-m", "coterie", "worker", "teashop.settings.dev", "--concurrency", "1"]
         with subprocess.Popen(command) as worker:
             try:
                 output = output_of("manage.py", "shell", "--command", PROGRAM.read_text(), timeout=240)
