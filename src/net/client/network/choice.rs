@@ -22,6 +22,9 @@ pub(super) enum Affiliation {
 }
 
 /// The connections of a new client, one for each cluster that has answered.
+///
+/// A member names the identity 0 while it starts, just after its cluster has formed, and in earlier releases. Such
+/// members share one entry. They may belong to any cluster, so they are never taken for proof of a second one.
 #[derive(Default)]
 pub(super) struct Candidates(BTreeMap<u64, Candidate>);
 
@@ -29,6 +32,12 @@ struct Candidate {
     line: OpenConnection,
     /// The given addresses that have answered for the cluster, or that its members list.
     addresses: BTreeSet<String>,
+}
+
+impl Candidate {
+    const fn has_identity(&self) -> bool {
+        self.line.agreement.identity != 0
+    }
 }
 
 /// Returns the given addresses that belong to the cluster of a connection, as far as its handshake shows.
@@ -61,19 +70,28 @@ impl Candidates {
     /// Adds a connection. Returns whether the choice is settled, whatever the other addresses answer.
     pub(super) fn add(&mut self, line: OpenConnection, given: &[String]) -> bool {
         let addresses = addresses_of(&line, given);
-        let new = Candidate { line, addresses: BTreeSet::new() };
-        let candidate = self.0.entry(new.line.agreement.identity).or_insert(new);
-        candidate.addresses.extend(addresses);
-        are_most(&candidate.addresses, given)
+        let identity = line.agreement.identity;
+        let mut candidate = Candidate { line, addresses };
+        if let Some(earlier) = self.0.remove(&identity) {
+            if addresses_of(&earlier.line, given).len() >= candidate.addresses.len() {
+                candidate.line = earlier.line;
+            }
+            candidate.addresses.extend(earlier.addresses);
+        }
+        let is_settled = are_most(&candidate.addresses, given);
+        self.0.insert(identity, candidate);
+        is_settled
     }
 
     /// Returns the connection to the cluster with the most addresses, and these addresses. Fails if two clusters have
     /// equally many.
     pub(super) fn choose(self) -> Option<Result<(OpenConnection, BTreeSet<String>), String>> {
         let mut candidates: Vec<Candidate> = self.0.into_values().collect();
-        candidates.sort_by_key(|candidate| candidate.addresses.len());
+        candidates.sort_by_key(|candidate| (candidate.addresses.len(), candidate.has_identity()));
         let best = candidates.pop()?;
-        if let Some(next) = candidates.pop() {
+        if best.has_identity()
+            && let Some(next) = candidates.into_iter().rfind(Candidate::has_identity)
+        {
             let (chosen, other) = (&best.line.address, &next.line.address);
             let complaint = format!("the URL names two clusters, one at {chosen} and one at {other}");
             if next.addresses.len() == best.addresses.len() {

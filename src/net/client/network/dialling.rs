@@ -184,7 +184,7 @@ impl NetworkTask {
                 Err(failure) => failure,
                 Ok(line) => {
                     match self.cluster.affiliation(&line, &self.endpoints.addresses, self.shared.seen()) {
-                        Affiliation::Own if !is_first || line.agreement.identity == 0 => {
+                        Affiliation::Own if !is_first => {
                             return Some(DialRound { own: Some(line), ..round });
                         }
                         Affiliation::Stranger => (line.address, HandshakeError::OtherIdentity),

@@ -52,12 +52,30 @@ def test_a_cluster_keeps_its_identity_and_its_clients_through_a_restart(start):
         assert (client.kv["color"], client.status().cluster) == (b"red", identity)
 
 
-def test_a_client_takes_the_cluster_to_which_most_addresses_belong(cluster, tmp_path):
+# Below format 8, a cluster has no identity, like one that has only just formed.
+@pytest.mark.parametrize("options", [{}, {"format_version": 7}], ids=["with identity", "without identity"])
+def test_a_client_takes_the_cluster_to_which_most_addresses_belong(cluster, tmp_path, options):
     settings = {"secret": cluster.secret, "timeout": TIMEOUT}
-    with coterie.Member("trial", listen="127.0.0.1:0", data_dir=tmp_path, **settings) as trial:
+    with coterie.Member("trial", listen="127.0.0.1:0", data_dir=tmp_path, **settings, **options) as trial:
         trial.kv["trial"] = ""
-        with coterie.connect(cluster.url.replace("://", f"://{trial.address},"), **settings) as client:
-            assert "trial" not in client.kv
+        for _ in range(5):
+            with coterie.connect(cluster.url.replace("://", f"://{trial.address},"), **settings) as client:
+                assert "trial" not in client.kv
+
+
+def test_a_client_passes_over_a_member_that_still_waits_for_its_peers(start, tmp_path):
+    waiting_address, absent_address = (f"127.0.0.1:{port}" for port in free_ports(2))
+    peers = {"waiting": waiting_address, "absent": absent_address}
+    with (
+        start("data") as member,
+        coterie.Member(
+            "waiting", listen=waiting_address, peers=peers, data_dir=tmp_path / "w", secret=SECRET
+        ),
+    ):
+        member.kv["color"] = "red"
+        url = f"coterie://{waiting_address},{member.address}"
+        with coterie.connect(url, secret=SECRET, timeout=TIMEOUT) as client:
+            assert client.kv["color"] == b"red"
 
 
 @pytest.mark.slow
