@@ -51,6 +51,37 @@ struct Tally {
     bytes: usize,
     /// The chunks that a later batch reads again, and their bytes.
     waiting: BTreeMap<ChunkId, usize>,
+    /// The tasks that read each chunk in the batch that makes it.
+    spans: BTreeMap<ChunkId, Span>,
+}
+
+/// The first and the last task that read a chunk, and the chunk's size.
+struct Span {
+    first: usize,
+    last: usize,
+    bytes: usize,
+}
+
+impl Tally {
+    /// Returns the number and the bytes of the chunks that wait for a later task of their batch, where these are most.
+    fn most_between_tasks(&self) -> (usize, usize) {
+        let spans =
+            self.spans.iter().filter(|(id, span)| span.first < span.last && !self.waiting.contains_key(id));
+        // At each task, the chunks that it reads for the last time come first.
+        let mut events: Vec<(usize, bool, usize)> = spans
+            .flat_map(|(_, span)| [(span.first, true, span.bytes), (span.last, false, span.bytes)])
+            .collect();
+        events.sort_unstable();
+        let (mut chunks, mut bytes) = (0, 0);
+        let mut most = (0, 0);
+        for (_, begins, size) in events {
+            (chunks, bytes) = if begins { (chunks + 1, bytes + size) } else { (chunks - 1, bytes - size) };
+            if bytes > most.1 {
+                most = (chunks, bytes);
+            }
+        }
+        most
+    }
 }
 
 #[derive(Default)]
@@ -60,6 +91,8 @@ pub(super) struct Schedule {
     pub(super) has_sources: bool,
     /// The [`Demand::rank`] of the current batch's first chunk.
     first_rank: usize,
+    /// The number of tasks that have been rehearsed.
+    tasks: usize,
     /// The statistics for `explain`, keyed by whether the array is a source and by its name.
     tallies: Option<BTreeMap<(bool, String), Tally>>,
 }
@@ -94,6 +127,7 @@ impl Schedule {
             let bytes = self.visit(&pass.piece, &region(&pass.cuts, task), &mut order);
             order.task_bytes = order.task_bytes.max(bytes);
             order.tasks.push((number, task));
+            self.tasks += 1;
             order.chunks.range(made..).for_each(|id| heads.made(id));
             next[number] += 1;
             offer(self, &mut heads, number, task + 1);
@@ -157,8 +191,12 @@ impl Schedule {
             demand.region = bounding(&demand.region, &read.region);
             if let Some(tally) = tally {
                 tally.bytes += if call.is_source() { (count(&demand.region) - before) * size } else { 0 };
+                let kept = bytes.max(count(&demand.region) * size);
                 if demand.rank < self.first_rank {
-                    tally.waiting.insert(id, bytes.max(count(&demand.region) * size));
+                    tally.waiting.insert(id, kept);
+                } else if let Some(span) = tally.spans.get_mut(&id) {
+                    span.last = self.tasks;
+                    span.bytes = kept;
                 }
             }
             return [bytes, 0];
@@ -166,6 +204,7 @@ impl Schedule {
         if let Some(tally) = tally {
             tally.chunks += 1;
             tally.bytes += bytes;
+            tally.spans.insert(id, Span { first: self.tasks, last: self.tasks, bytes });
         }
         // The inputs are computed one after the other, and the block is allocated after the last input.
         let mut inputs = 0;
@@ -185,14 +224,21 @@ impl Schedule {
     /// Returns lines that say how many chunks of each source are fetched, and how many blocks of each function are
     /// computed.
     pub(super) fn describe(&self) -> impl Iterator<Item = String> {
-        self.tallies.iter().flatten().rev().map(|((is_source, name), Tally { chunks, bytes, waiting })| {
+        self.tallies.iter().flatten().rev().map(|((is_source, name), tally)| {
             let (verb, noun) = if *is_source { ("fetches", "chunk") } else { ("computes", "block") };
-            let chunks = counted(*chunks, noun);
-            let bytes = with_unit(*bytes);
-            let line = format!("{name}: {verb} {chunks} ({bytes}), each once");
-            let kept = waiting.len();
-            let size = with_unit(waiting.values().sum());
-            if kept == 0 { line } else { format!("{line}; keeps {kept} for a later pass ({size})") }
+            let chunks = counted(tally.chunks, noun);
+            let mut clauses =
+                vec![format!("{name}: {verb} {chunks} ({}), each once", with_unit(tally.bytes))];
+            if !tally.waiting.is_empty() {
+                let size = with_unit(tally.waiting.values().sum());
+                clauses.push(format!("keeps {} for a later pass ({size})", tally.waiting.len()));
+            }
+            // The memory of a task includes the one chunk that it shares with the next task.
+            let (kept, bytes) = tally.most_between_tasks();
+            if kept > 1 {
+                clauses.push(format!("keeps up to {kept} for later tasks ({})", with_unit(bytes)));
+            }
+            clauses.join("; ")
         })
     }
 }

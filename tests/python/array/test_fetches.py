@@ -229,6 +229,13 @@ def test_explain_counts_the_chunks_of_each_source(weather):
     assert "fetches 16 chunks (8.6 MiB), each once; keeps 16 for a later pass" in anomaly(t).data.explain()
 
 
+def test_explain_counts_the_blocks_that_wait_for_later_tasks():
+    rows = da.ones((1024, 1024), chunks=(128, 1024)).map_blocks(np.sort, dtype=float)
+    columns = rows.rechunk((1024, 128)).map_blocks(np.cumsum, axis=0, dtype=float)
+    assert "keeps" not in rows.sum().explain()
+    assert "keeps up to 8 for later tasks (8.0 MiB)" in columns.sum().explain()
+
+
 def most_fetches_at_once(directory, wanted, **settings):
     """Read a store whose first fetches wait until `wanted` are under way."""
     under_way = [0, 0]
