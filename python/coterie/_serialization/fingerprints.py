@@ -14,6 +14,7 @@ import weakref
 import zlib
 from collections import deque
 from collections.abc import Callable
+from importlib.machinery import EXTENSION_SUFFIXES
 from types import BuiltinMethodType, FunctionType, MethodType, ModuleType
 from typing import Any, NoReturn
 
@@ -213,6 +214,9 @@ def _is_own_module(namespace: introspection.Namespace) -> bool:
     if name == "__main__" or not isinstance(path, str):
         return name == "__main__"
     path = os.path.normcase(path)
+    # On Windows, the standard library's extension modules are in a directory beside the others.
+    if name in sys.stdlib_module_names and path.endswith(tuple(EXTENSION_SUFFIXES)):
+        return False
     return (
         name.partition(".")[0] != "coterie"
         and f"-packages{os.sep}" not in path

@@ -9,8 +9,9 @@ import sys
 import sysconfig
 import threading
 import time
+from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 
 import pytest
 from programs import output_of, read_program, run_python
@@ -180,6 +181,20 @@ def test_the_last_of_more_than_64_workers_is_replaced() -> None:
 def test_a_notebook_tells_its_own_modules_from_libraries() -> None:
     assert is_own(wait_for_file)
     assert not any(map(is_own, [os, subprocess.Popen, pytest, pytest.fixture, Pool]))
+
+
+@pytest.mark.parametrize(
+    ("file", "is_of_program"),
+    [
+        (f"_ctypes{EXTENSION_SUFFIXES[-1]}", False),
+        (f"fast{EXTENSION_SUFFIXES[-1]}", True),
+        ("queue.py", True),
+    ],
+)
+def test_the_standard_extension_modules_are_a_library_in_any_directory(tmp_path, file, is_of_program):
+    module = ModuleType(file.partition(".")[0])
+    module.__file__ = str(tmp_path / "DLLs" / file)
+    assert is_own(module) is is_of_program
 
 
 NOTEBOOK = """
