@@ -11,6 +11,7 @@ import os
 import re
 import shlex
 import shutil
+import subprocess
 import sys
 import sysconfig
 import tempfile
@@ -129,8 +130,17 @@ class Shell:
 
     def run_tests(self, command: str, *arguments: str | Path, env: Variables | None = None) -> None:
         """Run tests, and print only their totals unless one fails."""
-        report = self.session.run(*self._words(command), *arguments, env=self._variables(env), silent=True)
-        print(*TEST_RESULT.findall(str(report)), sep="\n", flush=True)
+        # With `silent=True`, nox would lose a report that is not UTF-8, such as one from Windows.
+        with tempfile.TemporaryFile("w+", encoding="utf-8", errors="replace") as report:
+            words = [*self._words(command), *arguments]
+            try:
+                self.session.run(*words, env=self._variables(env), stdout=report, stderr=subprocess.STDOUT)
+            except BaseException:
+                report.seek(0)
+                print(report.read(), flush=True)
+                raise
+            report.seek(0)
+            print(*TEST_RESULT.findall(report.read()), sep="\n", flush=True)
 
     def install(self, *arguments: str | Path) -> None:
         # Most installed modules are never imported. The others are compiled at their first import.

@@ -1,14 +1,18 @@
 """The table of checks in noxfile.py, its environments, and the Makefile that leads to it."""
 
+import contextlib
 import json
 import os
 import re
+import shlex
 import subprocess
+import sys
 import tomllib
 from pathlib import Path
 from unittest.mock import Mock
 
 import environments
+import nox.command
 import pytest
 from programs import output_of, run_python
 
@@ -104,6 +108,16 @@ def test_a_tag_of_another_version_is_refused():
     done = run_python("-m", "nox", "--sessions", "check-tag", cwd=ROOT, env={"TAG": "v0.0.1"})
     assert done.returncode == 1
     assert "The tag is 'v0.0.1', but Cargo.toml has version" in done.stderr
+
+
+@pytest.mark.parametrize(("exit_status", "shown"), [(0, "1 passed\n"), (1, "caf\ufffd\n1 passed\n\n")])
+def test_a_report_is_shown_in_full_only_after_a_failure_whatever_its_encoding(capsys, exit_status, shown):
+    code = f"import os, sys; os.write(1, b'caf\\xe9\\n1 passed\\n'); sys.exit({exit_status})"
+    session = Mock(run=lambda *words, **options: nox.command.run(words, **options))
+    shell = environments.Shell(session, environments.Environment("venv"))
+    with pytest.raises(nox.command.CommandFailed) if exit_status else contextlib.nullcontext():
+        shell.run_tests(shlex.quote(sys.executable), "-c", code)
+    assert capsys.readouterr().out == shown
 
 
 @pytest.mark.usefixtures("project")

@@ -102,6 +102,7 @@ def test_the_clients_of_a_process_share_a_store_that_outlasts_them(url: str) -> 
         async with coterie.aio.connect(url, timeout=TIMEOUT) as client:
             return await client.kv.get("color")
 
+    earlier_threads = threading.enumerate()
     with connect(url) as first, connect(url) as second, second.lock("door") as lock:
         first.kv["color"] = "red"
         assert not first.lock("door").acquire(blocking=False)
@@ -109,7 +110,9 @@ def test_the_clients_of_a_process_share_a_store_that_outlasts_them(url: str) -> 
         first.close()
         assert asyncio.run(read()) == b"red"
         assert (second.status().term, lock.lost.is_set()) == (term, False)
-    assert "coterie-standby" not in [thread.name for thread in threading.enumerate()]
+    assert "coterie-standby" not in [
+        each.name for each in threading.enumerate() if each not in earlier_threads
+    ]
     assert asyncio.run(read()) == b"red"
 
 
