@@ -650,6 +650,7 @@ def test_lowest(shell: Shell) -> None:
     names = [
         "array/test_numpy_functions",
         "ml/test_ml",
+        "ml/test_kmeans",
         "test_metrics",
         "tasks/test_schedules",
         "pool/test_initializer",

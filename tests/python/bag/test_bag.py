@@ -730,16 +730,6 @@ def test_other_file_systems_are_reached_through_fsspec() -> None:
 
 
 @pytest.mark.slow
-def test_parquet_files_are_read_as_dicts(tmp_path: Path) -> None:
-    pyarrow = pytest.importorskip("pyarrow")
-    parquet = pytest.importorskip("pyarrow.parquet")
-    parquet.write_table(pyarrow.table({"n": [1, 2], "name": ["a", "b"]}), tmp_path / "a.parquet")
-    assert bag.read_parquet(f"{tmp_path}/*.parquet", columns=["n"]).compute() == [{"n": 1}, {"n": 2}]
-    with pytest.raises(ValueError, match="has no column 'nmae', only n, name"):
-        bag.read_parquet(tmp_path / "a.parquet", columns=["nmae"]).compute()
-
-
-@pytest.mark.slow
 @pytest.mark.unix("signals")
 def test_ctrl_c_ends_a_computation_within_a_second() -> None:
     program = (

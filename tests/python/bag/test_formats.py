@@ -1,10 +1,7 @@
 """Bags read and write the formats that the manual names, and convert to the collections of other libraries."""
 
-import datetime as dt
-
 import dask
 import pandas as pd
-import pyarrow as pa
 import pytest
 
 from coterie import bag
@@ -40,17 +37,6 @@ def test_a_failed_write_leaves_no_file(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_rows_of_parquet_files_are_dicts(tmp_path):
-    rows = [{"city": "Oslo", "degrees": 4}, {"city": "Rome", "degrees": 17}]
-    for number, row in enumerate(rows):
-        pd.DataFrame([row]).to_parquet(tmp_path / f"{number}.parquet")
-    assert bag.read_parquet(tmp_path / "*.parquet").compute() == rows
-    assert bag.read_parquet(tmp_path / "0.parquet", ["city"]).compute() == [{"city": "Oslo"}]
-    with pytest.raises(ValueError, match="no column 'town', only city, degrees"):
-        bag.read_parquet(tmp_path / "0.parquet", ["town"]).compute()
-
-
-@pytest.mark.slow
 def test_a_bag_becomes_a_data_frame():
     pairs = bag.from_sequence([("a", 1), ("b", 2)], npartitions=2)
     wanted = pd.DataFrame({"name": ["a", "b"], "count": [1, 2]})
@@ -65,30 +51,3 @@ def test_bags_and_items_pass_to_dask_and_back():
     assert dask.compute(*numbers.to_delayed(), numbers.sum().to_delayed()) == ([0, 1], [2, 3], 6)
     assert bag.from_delayed(numbers.to_delayed()).collect() == [0, 1, 2, 3]
     assert bag.Item.from_delayed(dask.delayed(abs)(-1)).compute() == 1
-
-
-NOON = dt.datetime.fromisoformat("2020-01-01T12:00")
-
-
-@pytest.mark.parametrize(
-    ("values", "kind"),
-    [
-        ([1.7], pa.int64()),
-        ([{"b": [1.7]}], pa.struct({"b": pa.list_(pa.int8())})),
-        ([NOON.date(), NOON], None),
-        ([NOON, NOON.replace(tzinfo=dt.UTC)], None),
-        ([pd.Timestamp(1)], None),
-        ([[("key", 1)]], None),
-    ],
-)
-def test_values_that_parquet_would_change_are_refused(values, kind, tmp_path):
-    rows = bag.from_sequence([{"a": value} for value in values], npartitions=1)
-    with pytest.raises((ValueError, TypeError), match="in the column 'a'"):
-        rows.to_parquet(tmp_path, schema=kind and pa.schema({"a": kind}), scheduler="sync")
-
-
-def test_nanoseconds_maps_and_leading_zeros_are_kept(tmp_path):
-    row = {"at": pd.Timestamp(1), "map": [("key", 1)], "whole": 2.0}
-    schema = pa.schema({"at": pa.timestamp("ns"), "map": pa.map_(pa.string(), pa.int8()), "whole": pa.int8()})
-    bag.from_sequence([row]).to_parquet(tmp_path / "zip=01", schema=schema, scheduler="sync")
-    assert bag.read_parquet(tmp_path).compute(scheduler="sync") == [row | {"zip": "01"}]

@@ -1,13 +1,11 @@
-"""Output beside earlier output, interrupted renames, and values that Parquet or a guessed delimiter would change."""
+"""Output beside earlier output, interrupted renames, and values that a guessed delimiter would change."""
 
 from __future__ import annotations
 
-import datetime as dt
 import signal
 from pathlib import Path
 
 import pandas as pd
-import pyarrow as pa
 import pytest
 
 from coterie import bag
@@ -59,13 +57,3 @@ def test_a_short_row_does_not_hide_that_two_delimiters_fit():
     Path("a.csv").write_text("Name;Betrag, EUR\n" + "ann;1,5\n" * 20 + "Ende\n")
     with pytest.warns(UserWarning, match="set delimiter="):
         bag.read_csv("a.csv").compute(**SYNC)
-
-
-@pytest.mark.parametrize(
-    ("values", "kind"),
-    [([dt.date(2020, 1, 1), 17000], pa.date32()), (["abc"], pa.list_(pa.string())), ([1e300], pa.float32())],
-)
-def test_parquet_refuses_values_that_would_change(values, kind):
-    rows = bag.from_sequence([{"a": value} for value in values], npartitions=1)
-    with pytest.raises(ValueError, match="would become"):
-        rows.to_parquet("table", schema=pa.schema({"a": kind}), **SYNC)

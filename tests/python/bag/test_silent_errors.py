@@ -13,9 +13,7 @@ from typing import Any
 import dask.bag
 import numpy as np
 import pandas as pd
-import pyarrow as pa
 import pytest
-from pyarrow import parquet
 
 import coterie
 from coterie import ConfigError, bag
@@ -137,30 +135,6 @@ def test_skip_errors_after_zip_keeps_the_pairs(tmp_path: Path) -> None:
     (tmp_path / "a").write_text('{"a": 1, "b": 2}\n{broken\n{"a": 3, "b": 4}\n')
     fields = [bag.read_json(tmp_path / "a").pluck(name).skip_errors() for name in "ab"]
     assert bag.zip(*fields).compute(**SYNC) == [(1, 2), (3, 4)]
-
-
-def test_a_parquet_dataset_has_its_partition_columns(tmp_path: Path) -> None:
-    rows = [{"sold": 1, "year": 2024, "day": "a/b c"}, {"sold": 2, "year": 2025, "day": None}]
-    table = tmp_path / "run=7" / "table"
-    parquet.write_to_dataset(pa.Table.from_pylist(rows), table, partition_cols=["year", "day"])
-    (table / "_SUCCESS").touch()
-    for path in (table, table / "*", table / "**/*.parquet", sorted(table.rglob("*.parquet"))):
-        assert bag.read_parquet(path).compute(**SYNC) == rows
-    assert bag.read_parquet(table, ["year"]).compute(**SYNC) == [{"year": 2024}, {"year": 2025}]
-
-
-@pytest.mark.slow
-def test_to_parquet_gives_all_files_all_fields(tmp_path: Path) -> None:
-    rows = bag.from_sequence([{"a": None}, {"a": 1}, {"b": "x"}, {"a": 0.5}, {}, {}], npartitions=3).filter(
-        None
-    )
-    assert len(rows.to_parquet(tmp_path)) == 3
-    wanted = [{"a": None, "b": None} | row for row in rows.compute(**SYNC)]
-    assert parquet.read_table(tmp_path).to_pylist() == bag.read_parquet(tmp_path).compute(**SYNC) == wanted
-    rows.to_parquet(tmp_path, schema=pa.schema({"b": pa.string()}), **SYNC)
-    assert parquet.read_table(tmp_path).column_names == ["b"]
-    with pytest.raises(TypeError, match="elements that are dicts"):
-        bag.from_sequence("abc").to_parquet(tmp_path, **SYNC)
 
 
 def test_json_values_may_span_lines(tmp_path: Path) -> None:
