@@ -51,13 +51,16 @@ if __name__ == "__main__":
         "module": library.make_reader_of_both(),
     }
     outcomes = {}
+    messages = []
+    # The pool's own thread may issue the warning, and on free-threaded Python `catch_warnings` sees only its caller's.
+    warnings.showwarning = lambda message, *_: messages.append(str(message))
+    warnings.simplefilter("always")
     with coterie.Pool(2, initialize) as pool:
         RATE = FACTOR = ONLY_BY_VALUE = LIMITS["low"] = 2
         OPTIONS.is_dry = True
         library.SETTING = "call"
         for name, task in tasks.items():
-            with warnings.catch_warnings(record=True) as caught:
-                warnings.simplefilter("always")
-                results = pool.map(task, range(8))
-            outcomes[name] = results[0], [str(each.message) for each in caught]
+            messages.clear()
+            results = pool.map(task, range(8))
+            outcomes[name] = results[0], messages.copy()
     print(json.dumps(outcomes))
