@@ -262,9 +262,9 @@ def getmaskarray(a: ArrayLike) -> Array:
     array([False,  True, False])
     """
     if may_have_mask(a):
-        import dask.array.ma
+        from dask.array import ma
 
-        return elementwise.asarray(dask.array.ma.getmaskarray(a))
+        return elementwise.asarray(ma.getmaskarray(a))
     return masking.checked_mask_of(elementwise.asarray(a))
 
 

@@ -10,6 +10,7 @@ import os
 import pickle
 import random
 import shutil
+from pathlib import Path
 from unittest import mock
 
 import numcodecs
@@ -416,3 +417,9 @@ print("distributed" in sys.modules)
 """
     assert output_of("-c", program).strip() == "False"
     assert xr.load_dataarray(tmp_path / "a.nc").sum() == 4
+
+
+@pytest.mark.slow
+def test_chunks_are_written_while_another_thread_imports_a_part_of_zarr():
+    program = Path(__file__).with_name("programs") / "write_zarr_during_import.py"
+    assert output_of(program).strip() == "[0, 1, 2, 3]"

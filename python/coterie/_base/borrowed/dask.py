@@ -136,9 +136,9 @@ def with_chunks(array: Any, chunks: tuple[tuple[float, ...], ...]) -> Any:
 
 def joined(chunks: list[Any]) -> Any:
     """Join the chunks of an array, which are in a list for each axis."""
-    import dask.array.core
+    from dask.array.core import concatenate3
 
-    return dask.array.core.concatenate3(chunks)
+    return concatenate3(chunks)
 
 
 def map_nested(function: Callable[[Any], object], lists: list[Any]) -> Any:

@@ -30,10 +30,9 @@ _SHUFFLES = frozenset(
 def to_array(frame: Any) -> Any:
     """Return a Dask array with a chunk of unknown length for each partition of a data frame or a series."""
     import dask.array
-    import dask.dataframe.methods
+    from dask.dataframe.methods import values
 
     specs = task_spec()
-    values = dask.dataframe.methods.values
     plan = _plan(frame)
     meta = values(frame._meta)
     name = f"values-{plan._name}"
@@ -52,12 +51,12 @@ def to_array(frame: Any) -> Any:
 def to_pandas(frame: Any) -> Any:
     """Compute a data frame or a series, with its rows in the order of `to_array`."""
     import dask.base
-    import dask.dataframe.dispatch
+    from dask.dataframe.dispatch import concat
 
     plan = _plan(frame)
     get = dask.base.get_scheduler(collections=[frame])
     partitions = get(plan.__dask_graph__(), plan.__dask_keys__())
-    return dask.dataframe.dispatch.concat(list(partitions))
+    return concat(list(partitions))
 
 
 def register_array_class(kind: type, meta_of: Callable[[Any], object]) -> None:

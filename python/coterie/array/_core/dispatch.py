@@ -58,9 +58,9 @@ def ignores_dask_masks(function: _F) -> _F:
     """Pass a function Dask's masked arrays without their masks, because NumPy's function of that name ignores them."""
 
     def unmasked(x: Any) -> object:
-        import dask.array.ma
+        from dask.array import ma
 
-        return dask.array.ma.getdata(x)
+        return ma.getdata(x)
 
     return _converting(function, unmasked)
 
@@ -69,9 +69,9 @@ def fills_dask_masks(function: _F) -> _F:
     """Pass a function that skips nan Dask's arrays of floats with nan in place of their masked elements."""
 
     def filled(x: Any) -> object:
-        import dask.array.ma
+        from dask.array import ma
 
-        return dask.array.ma.filled(x, np.nan) if x.dtype.kind == "f" else x
+        return ma.filled(x, np.nan) if x.dtype.kind == "f" else x
 
     return _converting(function, filled)
 

@@ -252,11 +252,11 @@ def _admit_masked(x: Any) -> Array:
     """Convert a masked Dask array. Many functions refuse any mask, so drop one that hides nothing, as netCDF4's often do."""
     if x.dtype.names:  # each field has its own mask
         return from_dask(x, is_implicit=True)
-    import dask.array.ma
+    from dask.array import ma
 
     # Only the chunks know their fill value. The first one often has masked elements, too.
     first = (x.blocks[(0,) * x.ndim] if x.ndim else x).compute()
-    mask = dask.array.ma.getmaskarray(x)
+    mask = ma.getmaskarray(x)
     if np.ma.is_masked(first) or (x.npartitions > 1 and mask.any().compute()):
         return from_dask(x, is_implicit=True, fill_value=fill_value_of(first))
     plain = x.map_blocks(_still_unmasked, meta=np.empty((0,) * x.ndim, x.dtype))

@@ -278,8 +278,8 @@ def _slices(box: _Box) -> tuple[slice, ...]:
 
 def _is_empty(chunk: NDArray, fill_value: object) -> bool:
     """Whether a chunk has only the fill value, by zarr's rules for NaN and negative zero."""
-    import zarr.buffer.cpu
+    # While another thread imports `zarr.buffer`, it is not yet an attribute of `zarr`.
+    from zarr.buffer.cpu import NDBuffer
 
-    buffer = zarr.buffer.cpu.NDBuffer
     sample = chunk.flat[:: chunk.size // _SAMPLE + 1]
-    return all(buffer.from_numpy_array(elements).all_equal(fill_value) for elements in (sample, chunk))
+    return all(NDBuffer.from_numpy_array(elements).all_equal(fill_value) for elements in (sample, chunk))
