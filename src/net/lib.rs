@@ -34,6 +34,7 @@
 //!     addresses: [member.address().to_string()].into_iter().collect(),
 //!     cluster: config.cluster.clone(),
 //!     stays: false,
+//!     directory: None,
 //!     secret: Some(Secret::new(secret)),
 //!     tls: None,
 //! };
@@ -87,6 +88,7 @@
 pub mod client;
 pub mod descriptors;
 pub mod node;
+mod presence;
 pub mod proxy;
 pub mod rpc;
 #[expect(unsafe_code, reason = "system calls without a safe wrapper")]

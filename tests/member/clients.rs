@@ -31,6 +31,7 @@ fn endpoints(addresses: impl IntoIterator<Item = String>) -> Endpoints {
         addresses: addresses.into_iter().collect(),
         cluster: "coterie".to_owned(),
         stays: false,
+        directory: None,
         secret: Some(Secret::new(b"the secret of these tests")),
         tls: None,
     }

@@ -20,11 +20,12 @@ const MAY_USE: &[(&str, &str)] = &[
     ("core/verification", "base"),
     ("net/system", ""),
     ("net/descriptors", "system"),
+    ("net/presence", "descriptors system"),
     ("net/proxy", "descriptors system"),
     ("net/rpc", "descriptors system"),
     ("net/node", "rpc system"),
     ("net/client/local", "node rpc system"),
-    ("net/client", "rpc system"),
+    ("net/client", "presence rpc system"),
 ];
 
 #[test]

@@ -315,8 +315,9 @@ impl ClientCore {
     /// Return a client of the cluster whose members listen at these addresses.
     ///
     /// Unless ``waits`` is true, requests fail as soon as no member can be reached. If ``stays`` is true, the
-    /// client does not reconnect to the leader.
+    /// client does not reconnect to the leader. ``directory`` is the member's ``local:`` directory.
     #[staticmethod]
+    #[pyo3(signature = (addresses, cluster, secret, tls, grace, waits, stays, directory = None))]
     #[expect(clippy::too_many_arguments, reason = "a connection has as many settings")]
     fn network(
         py: Python<'_>,
@@ -327,12 +328,13 @@ impl ClientCore {
         grace: Option<f64>,
         waits: bool,
         stays: bool,
+        directory: Option<PathBuf>,
     ) -> PyResult<Self> {
         let secret = SecretSource::read(secret)?;
         let tls = Option::<Certificates>::read(tls)?;
         // Detach from the interpreter, because a DNS lookup may take seconds.
         let endpoints = py.detach(|| member::endpoints(addresses, cluster, &secret, tls.as_ref()))?;
-        let endpoints = client::Endpoints { stays, ..endpoints };
+        let endpoints = client::Endpoints { stays, directory, ..endpoints };
         let network = py.detach(|| ClientNetwork::start(endpoints, waits)).map_err(errors::no_thread)?;
         Ok(Self::over(network, grace))
     }
@@ -585,6 +587,19 @@ impl ClientCore {
     /// End a lease, and release everything that depends on it.
     fn revoke(&self, lease: LeaseId, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
         self.command(how, &StoreCommand::Revoke { lease }, convert::nothing)
+    }
+
+    /// Revoke the leases of the dead processes of a ``local:`` directory, in the background unless ``waits`` is true.
+    #[pyo3(name = "_free_dead_holders")]
+    fn free_dead_holders(&self, py: Python<'_>, timeout: f64, waits: bool) -> PyResult<()> {
+        let client = self.usable()?;
+        let timeout = duration(timeout);
+        if !waits {
+            py.detach(|| client.free_dead_holders(timeout, || {}));
+            return Ok(());
+        }
+        call_blocking(py, None, |waiter| client.free_dead_holders(timeout, || waiter.finish(Ok(()))))
+            .map(drop)
     }
 
     /// Acquire the primitive that ``purpose`` names: a ``lock``, an ``election``, a ``permit`` of a

@@ -89,7 +89,7 @@ pub(crate) fn endpoints(
     let loopback =
         matches!(secret, SecretSource::Automatic) && tls.is_none() && addresses.iter().all(is_loopback);
     let secret = secret.load(&cluster, loopback).map_err(errors::config)?;
-    Ok(Endpoints { addresses, cluster, secret, tls, stays: false })
+    Ok(Endpoints { addresses, cluster, secret, tls, stays: false, directory: None })
 }
 
 /// A running member.

@@ -15,6 +15,7 @@ use coterie_core::store::{self, Put, Revision, StoreAnswer, StoreCommand, StoreQ
 
 use super::batches;
 use super::compat::BatchSupport;
+use super::holders::HolderLocks;
 use super::leases::LeaseRenewer;
 use super::stamps::Stamps;
 use super::transport::Transport;
@@ -49,6 +50,7 @@ pub struct ClientInner {
     pub(super) settings: ClientSettings,
     sessions: Mutex<ClientSessions>,
     pub(super) leases: Arc<LeaseRenewer>,
+    pub(super) holder: Mutex<HolderLocks>,
     closed: AtomicBool,
     /// The latest member that did not support the request types that are newer than Coterie's first release.
     pub(super) first_release: Mutex<Option<NodeId>>,
@@ -150,6 +152,7 @@ impl Client {
             settings,
             sessions: Mutex::default(),
             leases: Arc::default(),
+            holder: Mutex::default(),
             closed: AtomicBool::new(false),
             first_release: Mutex::default(),
             batches: Mutex::default(),
@@ -264,6 +267,8 @@ struct CloseOnDrop<F: FnOnce()> {
 impl<F: FnOnce()> Drop for CloseOnDrop<F> {
     fn drop(&mut self) {
         self.inner.transport.close();
+        // Other clients now revoke the leases that this one could not.
+        *locked(&self.inner.holder) = HolderLocks::default();
         if let Some(done) = locked(&self.done).take() {
             done();
         }

@@ -131,7 +131,13 @@ impl ClientInner {
             return done(Ok(id));
         }
         drop(state);
-        let grant = move |inner: &Arc<Self>| inner.grant(name, kind, deadline, done);
+        let grant = move |inner: &Arc<Self>| {
+            if !inner.needs_sweep() {
+                return inner.grant(name, kind, deadline, done);
+            }
+            let this = Arc::clone(inner);
+            inner.free_dead_holders(deadline, move || this.grant(name, kind, deadline, done));
+        };
         if self.transport.member().is_some() {
             return grant(self);
         }
@@ -143,7 +149,8 @@ impl ClientInner {
     /// Requests a new lease, which is reserved for `name`.
     fn grant(self: &Arc<Self>, name: Bytes, kind: LeaseKind, deadline: Instant, done: impl OnDone<LeaseId>) {
         let home = self.settings.grace.map_or(0, |_| self.transport.home());
-        let command = StoreCommand::Grant { lease: 0, ttl: kind.ttl, home };
+        let command = StoreCommand::Grant { lease: self.new_lease_id(), ttl: kind.ttl, home };
+        self.record_expiry(kind.ttl);
         let asked = self.now();
         let this = Arc::clone(self);
         self.command(&command, deadline, move |answer| {
@@ -502,8 +509,9 @@ fn renew(inner: &Arc<ClientInner>, lease: LeaseId, timeout: Duration) {
             // Retry sooner if the time to live is short, to fit in several attempts before the lease ends.
             renewed.renew_at = inner.now() + RETRY_DELAY.min(renewed.kind.ttl / 10);
         }
-        let renew_at = renewed.renew_at;
+        let ClientLease { renew_at, kind, .. } = *renewed;
         inner.wake_renewer_by(state, renew_at);
+        inner.record_expiry(kind.ttl);
         // Check that each lock's key still exists. An operator can delete the key without ending the lease.
         for lost in held {
             lost.check(inner);

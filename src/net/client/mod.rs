@@ -28,6 +28,7 @@ mod batches;
 mod calls;
 mod compat;
 mod failure;
+mod holders;
 mod leases;
 mod local;
 mod locks;

@@ -25,6 +25,7 @@ mod search;
 mod shared;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
@@ -64,11 +65,14 @@ pub struct Endpoints {
     /// If true, the client uses only these addresses and does not follow the leader. This is useful for
     /// asking a specific member about itself.
     pub stays: bool,
+    /// The `local:` directory whose only member has these addresses, if there is one.
+    pub directory: Option<PathBuf>,
 }
 
 /// A client's [`Transport`] to the members of a cluster, over TCP.
 pub struct ClientNetwork {
     shared: Arc<SharedConnection>,
+    directory: Option<PathBuf>,
     /// The process's fork count when the client was created. A different count means that this is a forked
     /// child, where `thread` does not exist.
     forks: u64,
@@ -87,6 +91,7 @@ impl ClientNetwork {
         let shared = Arc::<SharedConnection>::default();
         let runtime = Arc::new(tokio::runtime::Builder::new_current_thread().enable_all().build()?);
         let turns = Arc::<Turns>::default();
+        let directory = endpoints.directory.clone();
         let main_task = runtime.spawn(NetworkTask::new(endpoints, wait, Arc::clone(&shared)).run());
         // Only the thread owns the runtime, because dropping the runtime from one of its own tasks would panic.
         let weak = Arc::downgrade(&runtime);
@@ -99,7 +104,14 @@ impl ClientNetwork {
                 runtime.shutdown_background();
             }
         })?;
-        Ok(Arc::new(Self { shared, forks: rpc::forks(), turns, runtime: weak, thread: Some(thread) }))
+        Ok(Arc::new(Self {
+            shared,
+            directory,
+            forks: rpc::forks(),
+            turns,
+            runtime: weak,
+            thread: Some(thread),
+        }))
     }
 
     fn is_inherited(&self) -> bool {
@@ -167,6 +179,10 @@ impl Transport for ClientNetwork {
         if !self.shared.has_leases.swap(true, Relaxed) {
             self.shared.wakeup.notify_one();
         }
+    }
+
+    fn directory(&self) -> Option<&Path> {
+        self.directory.as_deref()
     }
 
     fn trouble(&self) -> Option<String> {

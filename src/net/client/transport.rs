@@ -1,5 +1,6 @@
 //! The interface through which a client's requests reach a member.
 
+use std::path::Path;
 use std::time::Duration;
 
 use coterie_core::base::id::NodeId;
@@ -78,6 +79,11 @@ pub trait Transport: Send + Sync {
 
     /// Asks the members to end a new lease as soon as they know that the client is gone.
     fn hold(&self, _lease: LeaseId, _attachment: u64) {}
+
+    /// Returns the `local:` directory of the store, if it has one.
+    fn directory(&self) -> Option<&Path> {
+        None
+    }
 
     /// Returns why the cluster is unavailable, if the transport knows a reason.
     fn trouble(&self) -> Option<String> {

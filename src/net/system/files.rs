@@ -8,7 +8,8 @@ pub(crate) use super::native::files::expose;
 pub(crate) use super::native::files::{
     FileExt, HOME_VARIABLE, MAKE_PRIVATE, allocate, allocated_bytes, append, create_anonymous,
     create_private_directory, duplicate, free_bytes, is_device_name, is_exposed, is_regular, is_same_file,
-    open_private, remove, rename, resolve, state_directory, sync_directory, try_lock, written,
+    open_private, remove, rename, resolve, state_directory, sync_directory, try_lock, try_lock_shared,
+    written,
 };
 
 /// What [`open_private`] does with an existing file. A missing file is always created.

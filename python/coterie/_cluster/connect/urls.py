@@ -102,8 +102,9 @@ def open_core(
     if (directory := LocalDirectory.of(url)) is not None:
         directory.check_options(cluster, secret, tls)
         addresses = directory.client_addresses() if waits else directory.member_addresses()
+        path = None if directory.cluster_addresses() else directory.path
         return _coterie.ClientCore.network(
-            addresses, cluster, directory.secret_file, None, grace, waits, stays
+            addresses, cluster, directory.secret_file, None, grace, waits, stays, path
         )
     if scheme == "memory" and colon:
         return _coterie.ClientCore.memory(rest or None, grace)

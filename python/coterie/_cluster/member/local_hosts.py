@@ -11,6 +11,7 @@ import weakref
 from collections.abc import Callable
 from typing import Protocol
 
+from coterie import _coterie
 from coterie._base.durable import make_directories, write_durably
 from coterie._base.exits import last_at_exit
 from coterie._base.ports import free_ports
@@ -32,13 +33,16 @@ _PORTS = 4
 _SEGMENT_BYTES = 4 << 20
 # Seconds between two checks whether another process has created the store.
 _CREATION_INTERVAL = 0.005
+# Seconds between two searches for dead holders. Processes that stand by search, too, because a host of 0.7.0 does not.
+_SWEEP_INTERVAL = 0.1
+_STANDBY_SWEEP_INTERVAL = 2.0
 
 
 class ClientCore(Protocol):
     """A client's core, as its host sees it."""
 
-    #: Closes the core, in any thread.
-    disconnect: Callable[[], None]
+    #: The blocking core, which any thread may use.
+    compiled: _coterie.ClientCore
 
 
 def add_client(
@@ -67,13 +71,17 @@ class LocalHost(Host):
         # A client that was dropped without being closed still counts, because its watches may be in use.
         self._clients: list[weakref.ref[ClientCore]] = []
         self._has_dropped_clients = False
+        self._swept_at = time.monotonic()
 
     def add_client(self, timeout: float, connect: Callable[[LocalHost], ClientCore]) -> ClientCore:
         """Return a new client's core. The first one starts the host."""
         try:
-            if not self._ports:
+            if is_first := not self._ports:
                 self._begin(timeout)
             core = connect(self)
+            # This process may end before its standby thread has had a turn.
+            if is_first and self._member is not None:
+                self._free_dead_holders(core, timeout, waits=True)
         except BaseException:
             self._stop_if_unused()
             raise
@@ -97,7 +105,7 @@ class LocalHost(Host):
         # A member that has stopped would not notice that the holders of this process's locks are gone.
         if self._member is not None and not self._is_cut_off():
             for core in self._cores():
-                core.disconnect()
+                core.compiled.close()
         self.stop()
 
     def at_exit(self) -> None:
@@ -148,8 +156,19 @@ class LocalHost(Host):
             self._release()
         elif may_host():
             super()._check()
+            self._sweep_if_due()
         else:
             self._release()
+
+    def _sweep_if_due(self) -> None:
+        interval = _STANDBY_SWEEP_INTERVAL if self._member is None else _SWEEP_INTERVAL
+        if time.monotonic() >= self._swept_at + interval and (cores := self._cores()):
+            # This thread must not wait for the member, because it may have to start it.
+            self._free_dead_holders(cores[0], _STANDBY_SWEEP_INTERVAL, waits=False)
+
+    def _free_dead_holders(self, core: ClientCore, timeout: float, *, waits: bool) -> None:
+        self._swept_at = time.monotonic()
+        core.compiled._free_dead_holders(timeout, waits)  # noqa: SLF001 - other backends lack it
 
     def _release(self) -> None:
         if self._is_cut_off():
@@ -158,7 +177,7 @@ class LocalHost(Host):
                 runtime_of(self._member).core.kill()
             # Each client waits for a member that is gone, so they are closed at the same time.
             for core in self._cores():
-                try_spawn(core.disconnect)
+                try_spawn(core.compiled.close)
         super()._release()
 
     def _take_over(self) -> None:

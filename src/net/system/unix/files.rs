@@ -98,7 +98,16 @@ pub(crate) fn sync_directory(path: &Path) -> io::Result<()> {
 
 /// Locks a file until it is closed. Returns false if the lock is held already.
 pub(crate) fn try_lock(file: &File) -> io::Result<bool> {
-    match flock(file, FlockOperation::NonBlockingLockExclusive) {
+    try_flock(file, FlockOperation::NonBlockingLockExclusive)
+}
+
+/// Like [`try_lock`], but any number of these locks can be held at once.
+pub(crate) fn try_lock_shared(file: &File) -> io::Result<bool> {
+    try_flock(file, FlockOperation::NonBlockingLockShared)
+}
+
+fn try_flock(file: &File, operation: FlockOperation) -> io::Result<bool> {
+    match flock(file, operation) {
         Err(Errno::WOULDBLOCK) => Ok(false),
         result => Ok(result.map(|()| true)?),
     }

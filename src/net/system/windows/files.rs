@@ -192,14 +192,22 @@ pub(crate) fn sync_directory(path: &Path) -> io::Result<()> {
 }
 
 pub(crate) fn try_lock(file: &File) -> io::Result<bool> {
+    lock_within(file, LOCKFILE_EXCLUSIVE_LOCK, Some(LOCK_TIMEOUT))
+}
+
+pub(crate) fn try_lock_shared(file: &File) -> io::Result<bool> {
+    lock_within(file, 0, None)
+}
+
+fn lock_within(file: &File, mode: u32, timeout: Option<Duration>) -> io::Result<bool> {
     let lock = || {
         let mut position = OVERLAPPED::default();
         position.Anonymous.Anonymous.OffsetHigh = (LOCKED_BYTE >> 32) as u32;
-        let flags = LOCKFILE_EXCLUSIVE_LOCK | LOCKFILE_FAIL_IMMEDIATELY;
+        let flags = mode | LOCKFILE_FAIL_IMMEDIATELY;
         // SAFETY: the handle is open and synchronous, so `position` is not used after the call.
         checked(unsafe { LockFileEx(file.as_raw_handle(), flags, 0, 1, 0, &raw mut position) })
     };
-    match retry(|error| has_code(error, ERROR_LOCK_VIOLATION).then_some(LOCK_TIMEOUT), lock) {
+    match retry(|error| timeout.filter(|_| has_code(error, ERROR_LOCK_VIOLATION)), lock) {
         Err(error) if has_code(&error, ERROR_LOCK_VIOLATION) => Ok(false),
         locked => locked.map(|()| true),
     }

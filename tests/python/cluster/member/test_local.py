@@ -357,3 +357,88 @@ def test_the_directory_grows_to_three_members(url: str, directory: Path, tmp_pat
         with connect(url) as client, client.queue("jobs").get(timeout=TIMEOUT) as job:
             assert job.value == b"mail"
         assert (remote.queue("jobs").qsize(), host_of(directory)) == (0, first.pid)
+
+
+def kill(process: Process) -> None:
+    process.kill()
+    process.wait()
+
+
+HOLD = "lock = client.lock('door', ttl=600); assert lock.acquire(blocking=False)"
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_the_next_process_finds_free_what_a_killed_host_held(start, url, directory) -> None:
+    host = start()
+    host.run(HOLD)
+    host.run("election = client.election('boss', ttl=500); term = election.campaign('me')")
+    host.run("jobs = client.queue('jobs', ttl=400); jobs.put('mail'); job = jobs.get()")
+    kill(host)
+    with connect(url) as client:
+        assert (client.locks(), [*directory.glob("local.holder.*")]) == ([], [])
+        with client.queue("jobs").get(timeout=TIMEOUT) as job:
+            assert (job.value, job.tries) == (b"mail", 2)
+
+
+@pytest.mark.slow
+def test_a_waiter_gets_the_lock_of_a_killed_host(start, url) -> None:
+    host = start()
+    host.run(HOLD)
+    with connect(url) as client:
+        assert not client.lock("door").acquire(blocking=False)
+        kill(host)
+        assert client.lock("door").acquire(timeout=TIMEOUT)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("grace", "ttl", "is_freed"), [(None, 600, False), (600, 600, False), (None, 3, True), (1, 600, True)]
+)
+def test_a_long_grace_period_runs_on_between_hosts(grace, ttl, is_freed, start, url) -> None:
+    def is_free() -> bool:
+        with connect(url) as client:
+            return not client.locks()
+
+    holder = start(f"client = coterie.connect(sys.argv[1], timeout={TIMEOUT}, grace={grace})")
+    holder.run(f"lock = client.lock('door', ttl={ttl}); lock.acquire()")
+    kill(holder)
+    if is_freed:
+        eventually(is_free)
+    else:
+        assert not is_free()
+
+
+@pytest.mark.slow
+@pytest.mark.unix("pause")
+@pytest.mark.parametrize("has_file", [True, False])
+def test_a_suspended_holder_keeps_its_locks_for_their_ttl_and_no_longer(
+    has_file, start, url, directory
+) -> None:
+    host = start()
+    holder = start(f"never_host(); client = connect(); {HOLD}")
+    holder.run("brief = client.lock('window', ttl=2); brief.acquire()")
+    suspend(holder.pid)
+    kill(host)
+    if not has_file:
+        next(directory.glob("local.holder.*")).unlink()
+    with connect(url) as client:
+        assert client.lock("window").acquire(timeout=TIMEOUT)
+        assert not client.lock("door").acquire(blocking=False)
+
+
+@pytest.mark.slow
+@pytest.mark.unix("fork")
+def test_a_child_that_was_forked_without_hooks_neither_frees_nor_keeps_a_lock(start, url) -> None:
+    host = start()
+    holder = start(f"never_host(); client = connect(); {HOLD}")
+    holder.run("import ctypes, os; libc = ctypes.PyDLL(None); os.waitpid(libc.fork() or os._exit(0), 0)")
+    holder.run(
+        "libc.fork() or libc._exit(libc.getchar())"
+    )  # this child lives until the test closes its input
+    kill(host)
+    with connect(url) as client:
+        assert not client.lock("door").acquire(blocking=False)
+    kill(holder)
+    with connect(url) as client:
+        assert client.lock("door").acquire(blocking=False)

@@ -4,7 +4,6 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
 from typing import TYPE_CHECKING, cast
 
 from coterie._cluster.client.arguments import seconds
@@ -16,6 +15,7 @@ from coterie._cluster.connect.urls import open_core
 
 if TYPE_CHECKING:
     from coterie._cluster.member.local_hosts import LocalHost
+    from coterie._coterie import ClientCore
 
 
 def open_hosted(directory: LocalDirectory, origin: Origin) -> Core:
@@ -27,7 +27,7 @@ def open_hosted(directory: LocalDirectory, origin: Origin) -> Core:
 
     def connect(host: LocalHost) -> _HostedCore:
         blocking = open_core(origin.url, **origin.options)
-        return _HostedCore(adapt_core(blocking, timeout), blocking.close, host)
+        return _HostedCore(adapt_core(blocking, timeout), cast("ClientCore", blocking), host)
 
     return cast("Core", local_hosts.add_client(directory, timeout, connect))
 
@@ -35,9 +35,9 @@ def open_hosted(directory: LocalDirectory, origin: Origin) -> Core:
 class _HostedCore:
     """A proxy for a core, which leaves its host when it is closed."""
 
-    def __init__(self, inner: Core, disconnect: Callable[[], None], host: LocalHost) -> None:
+    def __init__(self, inner: Core, compiled: ClientCore, host: LocalHost) -> None:
         self._inner = inner
-        self.disconnect = disconnect
+        self.compiled = compiled
         self._host = host
 
     def close(self) -> None:
