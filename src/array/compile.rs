@@ -17,6 +17,7 @@ use super::program::{
     CallSite, ChunkedArray, ChunkedArrays, Leaf, LeafSource, Program, ProgramPiece, SiteInputs, Step,
 };
 use super::rows;
+use super::ufunc::ElementLoop;
 use super::view::{Address, Axis, compose, identity, read_part, read_region};
 
 /// The result of a compilation.
@@ -337,7 +338,7 @@ impl Program {
                 && let Step::Apply { outputs: others, more: longer, .. } = steps.remove(other)
                 && let Step::Apply { kernel, known, outputs, more, .. } = &mut steps[at]
             {
-                *kernel = kernel::sin_cos();
+                *kernel = ElementLoop::Own(kernel::sin_cos());
                 *more = longer.max(*more);
                 outputs.extend(others);
                 // The fused loop writes the sine first.
@@ -383,7 +384,7 @@ impl Program {
         sides.iter().find_map(|&(first, other)| {
             let earlier = writer(first).filter(|_| uses[first] == 1)?;
             let (known, &[a, b]) = steps[earlier].fusible()? else { return None };
-            let kernel = kernel::with_sum(known, *sum == Fusible::Sum)?;
+            let kernel = ElementLoop::Own(kernel::with_sum(known, *sum == Fusible::Sum)?);
             // The fused loop is vectorized only if its first operand is an array, so a constant goes second.
             let swaps = writer(a).is_some_and(|at| is_number(&steps[at]));
             let inputs = if swaps { vec![b, a, other] } else { vec![a, b, other] };

@@ -29,6 +29,11 @@ impl DType {
         named.find(|known| known.kind() == kind && known.size() == size as usize).unwrap_or(Opaque(size))
     }
 
+    /// Returns the unsigned type of the same size for a signed integer, and any other type unchanged.
+    pub(super) fn without_sign(self) -> Self {
+        if self.kind() == 'i' { Self::new('u', self.size() as u32) } else { self }
+    }
+
     /// Returns NumPy's kind character.
     pub const fn kind(self) -> char {
         match self {

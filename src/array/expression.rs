@@ -13,10 +13,11 @@ use super::boxes::{Bounds, Region, lengths};
 use super::dtype::DType;
 use super::error::{ComputeError, FunctionFailure, Result};
 use super::fold::Fold;
-use super::kernel::{self, Kernel};
 use super::memory::{Block, ElementMemory, strides};
 use super::random::Distribution;
+use super::ufunc::{ElementLoop, Ufunc};
 use super::view::{Address, Axis, compose, identity};
+use super::{cast, kernel};
 
 /// The maximum depth of an elementwise expression whose inputs are reshaped recursively (see `reshaped`).
 const DEPTH_MAX: usize = 1_000;
@@ -47,8 +48,8 @@ pub enum Op {
     Count,
     /// Random numbers, each a function of the seed and of its index in C order.
     Random(Distribution, Random),
-    /// An elementwise operation, given by its NumPy name and its kernel. All inputs have the shape of the result.
-    Map(Box<str>, Kernel),
+    /// An elementwise operation, given by its NumPy name and its loop. All inputs have the shape of the result.
+    Map(Box<str>, ElementLoop),
     /// A view, whose elements are elements of the input. There is one [`Axis`] for each axis of the input.
     View(Vec<Axis>),
     /// The input's elements in C order, in another shape.
@@ -227,7 +228,15 @@ impl ExpressionNode {
     /// engine has no loop for it.
     pub fn map(name: &str, inputs: &[Expression], shape: &[usize]) -> Option<Expression> {
         let (kernel, dtype) = kernel::find(name, inputs.first()?.dtype)?;
-        Some(Self::apply(name, kernel, dtype, inputs, shape))
+        Some(Self::apply(name, ElementLoop::Own(kernel), dtype, inputs, shape))
+    }
+
+    /// Like [`Self::map`], with one of NumPy's loops.
+    ///
+    /// # Safety
+    /// The loop must be for the number and the type of the inputs.
+    pub unsafe fn map_ufunc(name: &str, ufunc: Ufunc, inputs: &[Expression], shape: &[usize]) -> Expression {
+        Self::apply(name, ElementLoop::NumPy(ufunc), ufunc.result, inputs, shape)
     }
 
     /// Converts elements to another type. Returns `None` if the engine does not support one of the types.
@@ -235,7 +244,7 @@ impl ExpressionNode {
         if input.dtype == dtype {
             return Some(Arc::clone(input));
         }
-        let kernel = kernel::cast(input.dtype, dtype)?;
+        let kernel = ElementLoop::Own(cast::find(input.dtype, dtype)?);
         Some(Self::apply("cast", kernel, dtype, slice::from_ref(input), &input.shape))
     }
 
@@ -243,10 +252,16 @@ impl ExpressionNode {
     /// no loop for elements of this size.
     pub fn select(mask: Expression, yes: Expression, no: Expression, shape: &[usize]) -> Option<Expression> {
         let dtype = yes.dtype;
-        Some(Self::apply("where", kernel::select(dtype)?, dtype, &[mask, yes, no], shape))
+        Some(Self::apply("where", ElementLoop::Own(kernel::select(dtype)?), dtype, &[mask, yes, no], shape))
     }
 
-    fn apply(name: &str, kernel: Kernel, dtype: DType, inputs: &[Expression], shape: &[usize]) -> Expression {
+    fn apply(
+        name: &str,
+        kernel: ElementLoop,
+        dtype: DType,
+        inputs: &[Expression],
+        shape: &[usize],
+    ) -> Expression {
         let inputs: Vec<_> = inputs.iter().map(|input| Self::broadcast(input, shape)).collect();
         let op = Op::Map(name.into(), kernel);
         // If the inputs are reshaped, apply the operation first and reshape its result. A reshape needs a copy,

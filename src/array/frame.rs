@@ -144,7 +144,7 @@ impl<'a> TileProgram<'a> {
                     let count = if is_scalar { 1 } else { count + more };
                     // SAFETY: each buffer has room for a tile, no output overlaps an operand, and earlier steps
                     // have written the operands.
-                    unsafe { kernel(operands, &targets[..outputs.len()], count) }
+                    unsafe { kernel.run(operands, &targets[..outputs.len()], count) }
                 }
             }
         }

@@ -1,17 +1,11 @@
 //! Inner loops: each applies one operation to the elements of a tile. On x86-64 each loop is compiled twice,
 //! for all CPUs and for those with AVX2 and FMA; the version is chosen at run time.
 
-#![expect(
-    clippy::cast_lossless,
-    clippy::unnecessary_cast,
-    clippy::useless_conversion,
-    reason = "one text is compiled for every type"
-)]
-
+use std::f64::consts::{LOG2_E, LOG10_E};
 use std::{mem, slice};
 
 use super::dtype::DType::{self, Bool, F32, F64};
-use super::math;
+use super::math::{self, single};
 
 /// An operand of a loop: an array of elements, or a scalar that is used for all results.
 #[derive(Clone, Copy, Debug)]
@@ -25,8 +19,8 @@ pub struct Operand {
 /// A loop with the arguments `(operands, outputs, count)`. It writes `count` results to each output.
 ///
 /// # Safety
-/// Each operand must have `count` elements, or one element if it is a scalar. Each output must have room for
-/// `count` elements, and must not overlap any operand or any other output.
+/// Each operand must have `count` elements, or one element if it is a scalar. If all are scalars, `count` must be 1.
+/// Each output must have room for `count` elements, and must not overlap any operand or any other output.
 pub type Kernel = unsafe fn(&[Operand], &[*mut u8], usize);
 
 /// The arguments of a [`Kernel`]. The methods are unsafe: they rely on the safety contract of [`Kernel`], and
@@ -108,9 +102,10 @@ compiled_twice!(unary, unary_loop, <A, B>, (F: Fn(A) -> B));
 compiled_twice!(binary, binary_loop, <A, B, C>, (F: Fn(A, B) -> C));
 compiled_twice!(ternary, ternary_loop, <T>, (F: Fn(T, T, T) -> T));
 compiled_twice!(
-    /// Returns a loop for a function with two implementations. It uses the branch-free `Fast` if the CPU has FMA
-    /// and `Fits` accepts the argument. Otherwise it uses `Slow`, from the system's math library.
-    fitting, fitting_loop, <A, B>, (Fast: Fn(A) -> B, Slow: Fn(A) -> B, Fits: Fn(A) -> bool)
+    /// Returns a loop for a function with three implementations. It uses `Fast` for a tile if `Fits` accepts all of its
+    /// arguments, and otherwise `General`, which must agree with it. A CPU without FMA gets `System`, from the system's
+    /// math library.
+    fitting, fitting_loop, <A, B>, (Fits: Fn(A) -> bool, Fast: Fn(A) -> B, General: Fn(A) -> B, System: Fn(A) -> B)
 );
 
 compiled_twice!(
@@ -120,16 +115,10 @@ compiled_twice!(
 
 #[inline(always)]
 unsafe fn unary_loop<A: Copy, B: Copy>(call: LoopCall<'_>, f: impl Fn(A) -> B) {
-    // SAFETY: as the caller promises; only the first element of a scalar is read.
-    unsafe {
-        let output = call.output::<B>(0);
-        if call.inputs[0].is_scalar {
-            output.fill(f(call.first(0)));
-        } else {
-            for (output, input) in output.iter_mut().zip(call.elements(0)) {
-                *output = f(*input);
-            }
-        }
+    // SAFETY: as the caller promises.
+    let (input, output) = unsafe { (call.elements::<A>(0), call.output::<B>(0)) };
+    for (output, input) in output.iter_mut().zip(input) {
+        *output = f(*input);
     }
 }
 
@@ -139,7 +128,6 @@ unsafe fn binary_loop<A: Copy, B: Copy, C: Copy>(call: LoopCall<'_>, f: impl Fn(
     unsafe {
         let output = call.output::<C>(0);
         match (call.inputs[0].is_scalar, call.inputs[1].is_scalar) {
-            (true, true) => output.fill(f(call.first(0), call.first(1))),
             (true, false) => {
                 // A scalar is read once before the loop, so that the loop compiles to vector instructions.
                 let a = call.first(0);
@@ -153,7 +141,7 @@ unsafe fn binary_loop<A: Copy, B: Copy, C: Copy>(call: LoopCall<'_>, f: impl Fn(
                     *output = f(*a, b);
                 }
             }
-            (false, false) => {
+            _ => {
                 for ((output, a), b) in output.iter_mut().zip(call.elements(0)).zip(call.elements(1)) {
                     *output = f(*a, *b);
                 }
@@ -209,30 +197,19 @@ unsafe fn ternary_loop<T: Copy>(call: LoopCall<'_>, f: impl Fn(T, T, T) -> T) {
 #[inline(always)]
 unsafe fn fitting_loop<A: Copy, B: Copy>(
     call: LoopCall<'_>,
-    fast: impl Fn(A) -> B,
-    slow: impl Fn(A) -> B,
     fits: impl Fn(A) -> bool,
+    fast: impl Fn(A) -> B,
+    general: impl Fn(A) -> B,
+    system: impl Fn(A) -> B,
 ) {
-    let is_modern = call.is_modern;
-    let careful = |x| if is_modern && fits(x) { fast(x) } else { slow(x) };
-    if call.inputs[0].is_scalar {
-        // SAFETY: as the caller promises.
-        return unsafe { call.output(0).fill(careful(call.first(0))) };
-    }
-    // SAFETY: as the caller promises; the operand is not a scalar.
-    let (input, output) = unsafe { (call.elements::<A>(0), call.output::<B>(0)) };
-    // The first loop has no branch, so it is vectorized. The second loop recomputes the tile only if `fast`
-    // does not support one of the arguments.
-    let mut unfit = !is_modern;
-    if is_modern {
-        for (output, input) in output.iter_mut().zip(input) {
-            *output = fast(*input);
-            unfit |= !fits(*input);
-        }
-    }
-    if unfit {
-        for (output, input) in output.iter_mut().zip(input) {
-            *output = careful(*input);
+    // SAFETY: as the caller promises.
+    unsafe {
+        if !call.is_modern {
+            unary_loop(call, system);
+        } else if call.elements::<A>(0).iter().fold(true, |all, x| all & fits(*x)) {
+            unary_loop(call, fast);
+        } else {
+            unary_loop(call, general);
         }
     }
 }
@@ -241,7 +218,7 @@ unsafe fn fitting_loop<A: Copy, B: Copy>(
 #[inline(always)]
 unsafe fn sin_cos_loop(call: LoopCall<'_>) {
     let is_modern = call.is_modern;
-    // SAFETY: as the caller promises; for a scalar, `TileProgram::run` asks for one element only.
+    // SAFETY: as the caller promises.
     let (input, sine, cosine) = unsafe { (call.elements::<f64>(0), call.output(0), call.output(1)) };
     let mut unfit = !is_modern;
     if is_modern {
@@ -282,23 +259,29 @@ pub(super) fn with_sum(first: Fusible, is_sum: bool) -> Option<Kernel> {
     })
 }
 
+/// Whether NumPy's loop for an operation is to be used on this CPU even if the engine has one. The engine's loops for
+/// these functions are for CPUs with AVX2 but without AVX-512, on which NumPy's are several times as slow.
+pub fn prefers_numpy(name: &str) -> bool {
+    #[cfg(target_arch = "x86_64")]
+    if is_modern() && !is_x86_feature_detected!("avx512f") {
+        return false;
+    }
+    matches!(name, "tanh" | "log1p" | "log2" | "log10")
+}
+
 /// Returns the loop for the operation that NumPy calls `name` on operands of this type, and the type of its
 /// results. Returns `None` if the engine has no such loop, and NumPy has to do the work.
 pub fn find(name: &str, operand: DType) -> Option<(Kernel, DType)> {
     if let Some(kernel) = predicate(name, operand) {
         return Some((kernel, Bool));
     }
-    // This operation has its own name, because the engine cannot tell complex numbers from other opaque elements.
-    if (name, operand) == ("complex_absolute", DType::Opaque(16)) {
-        let fast = |Complex(x, y)| math::hypot(x, y);
-        let slow = |Complex(x, y)| x.hypot(y);
-        return Some((fitting(fast, slow, |Complex(x, y)| math::fits_hypot(x, y)), F64));
+    if let Some(kernel) = function(name, operand) {
+        return Some((kernel, if operand == F32 { F32 } else { F64 }));
     }
     let kernel = match operand {
         Bool => of_bools(name),
         F32 | F64 => of_floats(name, operand),
-        DType::I8 | DType::I16 | DType::I32 | DType::I64 => of_signed(name, operand),
-        _ => of_unsigned(name, operand),
+        _ => of_integers(name, operand),
     };
     Some((kernel?, operand))
 }
@@ -307,6 +290,56 @@ pub fn find(name: &str, operand: DType) -> Option<(Kernel, DType)> {
 #[derive(Clone, Copy)]
 #[repr(C, packed)]
 struct Complex(f64, f64);
+
+/// Returns the loop for a function of [`math`].
+fn function(name: &str, operand: DType) -> Option<Kernel> {
+    // Only what is inlined into a loop is compiled for its CPU.
+    macro_rules! inlined {
+        (|$x:ident: $T:ty| $($body:expr),+) => { fitting($(#[inline(always)] |$x: $T| $body),+) };
+    }
+    macro_rules! of_some {
+        (|$x:ident: $T:ty| $fits:expr, $fast:expr, $system:expr) => {
+            inlined!(|$x: $T| $fits, $fast, if $fits { $fast } else { $system }, $system)
+        };
+    }
+    macro_rules! of_all {
+        (|$x:ident: $T:ty| $fast:expr, $system:expr) => {
+            fitting(
+                |_| true,
+                #[inline(always)]
+                |$x: $T| $fast,
+                |x| x,
+                |$x: $T| $system,
+            )
+        };
+    }
+    macro_rules! of_both_types {
+        ($T:ty, $math:ident) => {
+            match name {
+                "sin" => of_some!(|x: $T| $math::fits_sin_cos(x), $math::sin_cos(x).0, x.sin()),
+                "cos" => of_some!(|x: $T| $math::fits_sin_cos(x), $math::sin_cos(x).1, x.cos()),
+                "exp" => inlined!(|x: $T| $math::fits_exp(x), $math::exp(x), $math::exp_of_any(x), x.exp()),
+                "log" => inlined!(|x: $T| $math::fits_ln(x), $math::ln(x), $math::ln_of_any(x), x.ln()),
+                "log1p" => of_all!(|x: $T| $math::ln_1p(x), x.ln_1p()),
+                "tanh" => of_all!(|x: $T| $math::tanh(x), x.tanh()),
+                _ => return None,
+            }
+        };
+    }
+    Some(match (name, operand) {
+        // This operation has its own name, because the engine cannot tell complex numbers from other opaque elements.
+        ("complex_absolute", DType::Opaque(16)) => {
+            of_some!(|z: Complex| math::fits_hypot(z.0, z.1), math::hypot(z.0, z.1), z.0.hypot(z.1))
+        }
+        // Double precision makes the results exact for powers of the base.
+        ("log2", F32) => of_all!(|x: f32| (math::ln_of_any(x.into()) * LOG2_E) as f32, x.log2()),
+        ("log10", F32) => of_all!(|x: f32| (math::ln_of_any(x.into()) * LOG10_E) as f32, x.log10()),
+        ("hypot", F32) => binary(single::hypot),
+        (_, F32) => of_both_types!(f32, single),
+        (_, F64) => of_both_types!(f64, math),
+        _ => return None,
+    })
+}
 
 fn predicate(name: &str, operand: DType) -> Option<Kernel> {
     macro_rules! compare {
@@ -344,21 +377,12 @@ fn of_bools(name: &str) -> Option<Kernel> {
 }
 
 fn of_floats(name: &str, operand: DType) -> Option<Kernel> {
-    // Single-precision arguments are widened, because the polynomials exist only for double precision.
-    macro_rules! fitting {
-        ($fast:expr, $slow:ident, $fits:expr) => {
-            fitting(|x: T| $fast(x.into()) as T, |x: T| f64::from(x).$slow() as T, |x: T| $fits(x.into()))
-        };
-    }
     floats!(operand, T, {
         match name {
             "add" => binary(|a: T, b: T| a + b),
             "subtract" => binary(|a: T, b: T| a - b),
             "multiply" => binary(|a: T, b: T| a * b),
             "divide" => binary(|a: T, b: T| a / b),
-            "floor_divide" => binary(|a: T, b: T| floor_divide(a.into(), b.into()) as T),
-            "remainder" => binary(|a: T, b: T| remainder(a.into(), b.into()) as T),
-            "power" => binary(T::powf),
             // `maximum` and `minimum` propagate nan, and `fmax` and `fmin` ignore it. Rust's `max` always ignores it.
             "maximum" => binary(|a: T, b: T| if a >= b || a.is_nan() { a } else { b }),
             "minimum" => binary(|a: T, b: T| if a <= b || a.is_nan() { a } else { b }),
@@ -376,172 +400,33 @@ fn of_floats(name: &str, operand: DType) -> Option<Kernel> {
             "trunc" => unary(T::trunc),
             "rint" => unary(T::round_ties_even),
             "sqrt" => unary(T::sqrt),
-            "sin" => fitting!(|x| math::sin_cos(x).0, sin, math::fits_sin_cos),
-            "cos" => fitting!(|x| math::sin_cos(x).1, cos, math::fits_sin_cos),
-            "exp" => fitting!(math::exp, exp, |_: f64| true),
-            "log" => fitting!(math::ln, ln, math::fits_ln),
-            "tan" => unary(T::tan),
-            "exp2" => unary(T::exp2),
-            "expm1" => unary(T::exp_m1),
-            "log1p" => unary(T::ln_1p),
-            "log2" => unary(T::log2),
-            "log10" => unary(T::log10),
-            "cbrt" => unary(T::cbrt),
-            "sinh" => unary(T::sinh),
-            "cosh" => unary(T::cosh),
-            "tanh" => unary(T::tanh),
-            "arcsin" => unary(T::asin),
-            "arccos" => unary(T::acos),
-            "arctan" => unary(T::atan),
-            "arctan2" => binary(T::atan2),
-            "hypot" => binary(T::hypot),
             "copysign" => binary(T::copysign),
             _ => return None,
         }
     })
 }
 
-/// Returns the loop for an operation that is the same for signed and unsigned integers. As in NumPy, results
-/// wrap around, division by zero gives 0, and a shift by at least the type's width moves all bits out.
+/// As in NumPy, results wrap around.
 fn of_integers(name: &str, operand: DType) -> Option<Kernel> {
-    integers!(operand, T, {
-        match name {
-            "add" => binary(T::wrapping_add),
-            "subtract" => binary(T::wrapping_sub),
-            "multiply" => binary(T::wrapping_mul),
-            "maximum" | "fmax" => binary(T::max),
-            "minimum" | "fmin" => binary(T::min),
-            "negative" => unary(T::wrapping_neg),
-            "square" => unary(|a: T| a.wrapping_mul(a)),
-            "bitwise_and" => binary(|a: T, b: T| a & b),
-            "bitwise_or" => binary(|a: T, b: T| a | b),
-            "bitwise_xor" => binary(|a: T, b: T| a ^ b),
-            "invert" => unary(|a: T| !a),
-            "left_shift" => binary(|a: T, b: T| {
-                let is_inside = (0..T::BITS as T).contains(&b);
-                if is_inside { a.wrapping_shl(b as u32) } else { 0 }
-            }),
-            _ => return None,
-        }
-    })
-}
-
-fn of_signed(name: &str, operand: DType) -> Option<Kernel> {
-    signed!(operand, T, {
-        match name {
-            // Quotients round down, as in NumPy. Rust's division rounds toward zero.
-            "floor_divide" => binary(|a: T, b: T| {
-                let is_below = b != 0 && a.wrapping_rem(b) != 0 && (a < 0) != (b < 0);
-                if b == 0 { 0 } else { a.wrapping_div(b) - T::from(is_below) }
-            }),
-            "remainder" => binary(|a: T, b: T| {
-                let rest = if b == 0 { 0 } else { a.wrapping_rem(b) };
-                if rest != 0 && (rest < 0) != (b < 0) { rest + b } else { rest }
-            }),
-            "absolute" => unary(T::wrapping_abs),
-            "sign" => unary(T::signum),
-            "right_shift" => {
-                binary(|a: T, b: T| a >> if (0..T::BITS as T).contains(&b) { b as u32 } else { T::BITS - 1 })
-            }
-            _ => return of_integers(name, operand),
-        }
-    })
-}
-
-fn of_unsigned(name: &str, operand: DType) -> Option<Kernel> {
-    unsigned!(operand, T, {
-        match name {
-            "floor_divide" => binary(|a: T, b: T| a.checked_div(b).unwrap_or(0)),
-            "remainder" => binary(|a: T, b: T| a.checked_rem(b).unwrap_or(0)),
-            "absolute" => unary(|a: T| a),
-            "right_shift" => binary(|a: T, b: T| if b < T::BITS as T { a >> b } else { 0 }),
-            _ => return of_integers(name, operand),
-        }
-    })
-}
-
-/// Returns the quotient rounded toward negative infinity, as in Python.
-#[inline(always)]
-fn floor_divide(a: f64, b: f64) -> f64 {
-    if b == 0.0 {
-        return a / b;
-    }
-    // `(a / b).floor()` would be inconsistent with the remainder when the division rounds up to an integer. For
-    // example, 1 // 0.1 must be 9, but 1 / 0.1 rounds to 10.
-    let rest = a % b;
-    let mut quotient = (a - rest) / b;
-    if rest != 0.0 && (b < 0.0) != (rest < 0.0) {
-        quotient -= 1.0;
-    }
-    if quotient == 0.0 {
-        return 0f64.copysign(a / b);
-    }
-    let floor = quotient.floor();
-    // The quotient is an integer except for the rounding error of the division, so round it to the nearest integer.
-    if quotient - floor > 0.5 { floor + 1.0 } else { floor }
-}
-
-/// Returns the remainder of [`floor_divide`], which has the sign of the divisor.
-#[inline(always)]
-fn remainder(a: f64, b: f64) -> f64 {
-    let rest = a % b;
-    if rest == 0.0 {
-        return 0f64.copysign(b);
-    }
-    if (b < 0.0) == (rest < 0.0) || rest.is_nan() { rest } else { rest + b }
-}
-
-/// Returns the loop that converts elements from one type to another.
-pub fn cast(from: DType, to: DType) -> Option<Kernel> {
-    // Each macro dispatches on one type and returns an `Option`, so nesting two gives a nested `Option`.
-    let loops = match (from, to) {
-        (_, Bool) => return numbers!(from, A, unary(|x: A| x != (0 as A))),
-        (Bool, _) => return numbers!(to, T, unary(|x: u8| u8::from(x != 0) as T)),
-        // These conversions match NumPy on x86. For a small integer type, the float is converted to 32 bits
-        // and the low bits are kept. So -5.0 becomes 251 as `U8`.
-        (F32 | F64, _) => floats!(from, A, {
-            match to {
-                DType::I8 => Some(unary(|x: A| to_i32(f64::from(x)) as i8)),
-                DType::I16 => Some(unary(|x: A| to_i32(f64::from(x)) as i16)),
-                DType::I32 => Some(unary(|x: A| to_i32(f64::from(x)))),
-                DType::I64 => Some(unary(|x: A| to_i64(f64::from(x)))),
-                DType::U8 => Some(unary(|x: A| to_i32(f64::from(x)) as u8)),
-                DType::U16 => Some(unary(|x: A| to_i32(f64::from(x)) as u16)),
-                DType::U32 => Some(unary(|x: A| to_u32(f64::from(x)))),
-                DType::U64 => Some(unary(|x: A| to_u64(f64::from(x)))),
-                _ => floats!(to, T, unary(|x: A| x as T)),
+    match name {
+        "maximum" | "fmax" => integers!(operand, T, binary(T::max)),
+        "minimum" | "fmin" => integers!(operand, T, binary(T::min)),
+        // In two's complement, these results do not depend on whether the type has a sign.
+        _ => unsigned!(operand.without_sign(), T, {
+            match name {
+                "add" => binary(T::wrapping_add),
+                "subtract" => binary(T::wrapping_sub),
+                "multiply" => binary(T::wrapping_mul),
+                "negative" => unary(T::wrapping_neg),
+                "square" => unary(|a: T| a.wrapping_mul(a)),
+                "bitwise_and" => binary(|a: T, b: T| a & b),
+                "bitwise_or" => binary(|a: T, b: T| a | b),
+                "bitwise_xor" => binary(|a: T, b: T| a ^ b),
+                "invert" => unary(|a: T| !a),
+                _ => return None,
             }
         }),
-        _ => integers!(from, A, numbers!(to, T, unary(|x: A| x as T))),
-    };
-    loops.flatten()
-}
-
-/// Truncates to an integer. Returns `i32::MIN` for nan and for values out of range.
-#[inline(always)]
-fn to_i32(x: f64) -> i32 {
-    if x > -2_147_483_649.0 && x < 2_147_483_648.0 { x as i32 } else { i32::MIN }
-}
-
-/// Like `to_i32`, with 64 bits.
-#[inline(always)]
-fn to_i64(x: f64) -> i64 {
-    if x.abs() < 9_223_372_036_854_775_808.0 { x as i64 } else { i64::MIN }
-}
-
-/// Like `to_i32`, but unsigned. A value of 2^31 or more is converted by subtracting 2^31, calling `to_i32`,
-/// and restoring the highest bit. Negative values wrap around.
-#[inline(always)]
-fn to_u32(x: f64) -> u32 {
-    const HALF: u32 = 1 << 31;
-    if x >= f64::from(HALF) { to_i32(x - f64::from(HALF)) as u32 ^ HALF } else { to_i32(x) as u32 }
-}
-
-/// Like `to_u32`, with 64 bits.
-#[inline(always)]
-fn to_u64(x: f64) -> u64 {
-    const HALF: u64 = 1 << 63;
-    if x >= HALF as f64 { to_i64(x - HALF as f64) as u64 ^ HALF } else { to_i64(x) as u64 }
+    }
 }
 
 /// Returns the loop for `where`: the first operand is a mask that selects the second operand where it is

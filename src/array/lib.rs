@@ -53,6 +53,8 @@
 //!   sink  budget where the results of tiles go, and how much memory they may take
 //!   merge        combines the cells of a reduction's tasks, in task order
 //!   kernel fold  the loops: one operation over a tile, compiled for old and for modern CPUs
+//!   cast  math   the loops that convert types; sines, logarithms and the like without branches
+//!   ufunc        NumPy's own loops, for all other elementwise operations
 //!   workers      the threads for functions, which cannot be interrupted
 //!   memory       blocks and buffers; `strided` copies between them
 //!   system       what differs between Linux, macOS and Windows
@@ -83,6 +85,7 @@ mod bins;
 mod boxes;
 mod budget;
 mod cache;
+mod cast;
 mod chunks;
 mod compile;
 mod dtype;
@@ -113,6 +116,7 @@ mod spill;
 mod split;
 mod strided;
 mod system;
+mod ufunc;
 mod view;
 mod workers;
 
@@ -129,5 +133,6 @@ pub use settings::{ComputeObserver, SolveSettings, ThreadWrapper};
 pub use solve::{compute, compute_block, explain};
 pub use sort::sort_lines;
 pub use split::cuts;
+pub use ufunc::{ElementLoop, Ufunc, UfuncFunction};
 pub use view::Axis;
 pub use workers::any_function_running;

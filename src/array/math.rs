@@ -1,11 +1,11 @@
-//! Sine, cosine, exponential, logarithm and hypotenuse without branches, so that compilers turn loops over them
-//! into vector instructions.
+//! Mathematical functions without branches, so that compilers turn loops over them into vector instructions.
 //!
-//! Each function is accurate to 2 ULP (units in the last place) for arguments that pass its `fits_*` check.
-//! For other arguments, the caller uses the system's math library. The functions here need a CPU with fused
-//! multiply-add. The polynomials come from Sun's fdlibm.
+//! Each function is accurate to 2 ULP (units in the last place) for arguments that pass its `fits_*` check. All need a
+//! CPU with fused multiply-add. The polynomials of the sine, the cosine and the logarithm come from Sun's fdlibm.
 
 #![forbid(unsafe_code)]
+
+pub(super) mod single;
 
 use std::f64::consts::{FRAC_2_PI, FRAC_PI_2, LOG2_E};
 
@@ -15,7 +15,7 @@ const ROUND: f64 = 6_755_399_441_055_744.0; // 1.5 · 2^52
 /// Whether [`sin_cos`] supports an argument.
 #[inline(always)]
 pub(super) fn fits_sin_cos(x: f64) -> bool {
-    x.abs() <= 1e9
+    (x.abs() <= 1e9) | x.is_nan()
 }
 
 /// Returns the sine and the cosine.
@@ -65,12 +65,9 @@ fn power_of_two(n: f64) -> f64 {
     f64::from_bits((n + ROUND).to_bits().wrapping_add(1023) << 52)
 }
 
-/// Returns e to the power of x, for every x.
+/// Returns `(m, n)`, such that e to the power of x is m · 2ⁿ.
 #[inline(always)]
-pub(super) fn exp(x: f64) -> f64 {
-    // Beyond these bounds the result is infinite or 0 anyway. nan fails both comparisons, and passes through.
-    let x = if x > 710.0 { 710.0 } else { x };
-    let x = if x < -746.0 { -746.0 } else { x };
+fn split_exp(x: f64) -> (f64, f64) {
     let n = x.mul_add(LOG2_E, ROUND) - ROUND;
     // ln 2 is split into two parts, so that the remainder keeps its precision for a large n.
     let r = n.mul_add(-1.908_214_929_270_587_7e-10, n.mul_add(-0.693_147_180_369_123_8, x));
@@ -81,10 +78,52 @@ pub(super) fn exp(x: f64) -> f64 {
     let first = s.mul_add(factorials(120.0, 24.0), factorials(6.0, 2.0));
     let second = s.mul_add(factorials(362_880.0, 40_320.0), factorials(5_040.0, 720.0));
     let third = s.mul_add(factorials(6_227_020_800.0, 479_001_600.0), factorials(39_916_800.0, 3_628_800.0));
-    let power = s.mul_add(q.mul_add(q.mul_add(third, second), first), r) + 1.0;
+    (s.mul_add(q.mul_add(q.mul_add(third, second), first), r) + 1.0, n)
+}
+
+/// Whether [`exp`] supports an argument: the result is not subnormal, and not close to overflowing.
+#[inline(always)]
+pub(super) fn fits_exp(x: f64) -> bool {
+    x.abs() <= 708.0
+}
+
+/// Returns e to the power of x.
+#[inline(always)]
+pub(super) fn exp(x: f64) -> f64 {
+    let (mantissa, n) = split_exp(x);
+    mantissa * power_of_two(n)
+}
+
+/// Like [`exp`], for every x.
+#[inline(always)]
+pub(super) fn exp_of_any(x: f64) -> f64 {
+    // Beyond these bounds the result is infinite or 0 anyway. nan fails both comparisons, and passes through.
+    let x = if x > 710.0 { 710.0 } else { x };
+    let x = if x < -746.0 { -746.0 } else { x };
+    let (mantissa, n) = split_exp(x);
     // Multiply by 2ⁿ in two steps: the result may be subnormal, and 2ⁿ itself may be too large for a float.
     let half = (0.5 * n + ROUND) - ROUND;
-    power * power_of_two(half) * power_of_two(n - half)
+    mantissa * power_of_two(half) * power_of_two(n - half)
+}
+
+/// Returns the hyperbolic tangent, for every x.
+#[inline(always)]
+pub(super) fn tanh(x: f64) -> f64 {
+    // Beyond this bound the result rounds to 1.
+    let a = x.abs();
+    let a = if a > 20.0 { 20.0 } else { a };
+    let (mantissa, n) = split_exp(a + a);
+    let far = 1.0 - 2.0 / mantissa.mul_add(power_of_two(n), 1.0);
+    // Near 0 that difference cancels, so a polynomial takes over: a least-squares fit at Chebyshev nodes.
+    let z = a * a;
+    let w = z * z;
+    let mut series = -1.607_510_052_173_756e-5;
+    series = w.mul_add(series, z.mul_add(7.714_940_593_784_619e-5, -2.285_684_029_089_354_7e-4));
+    series = w.mul_add(series, z.mul_add(5.863_184_069_196_762e-4, -1.454_959_344_288_653_2e-3));
+    series = w.mul_add(series, z.mul_add(3.591_989_232_196_168e-3, -8.863_221_003_407_402e-3));
+    series = w.mul_add(series, z.mul_add(2.186_948_757_534_787e-2, -5.396_825_393_117_541e-2));
+    series = w.mul_add(series, z.mul_add(0.133_333_333_332_616_6, -0.333_333_333_333_328_5));
+    if a < 0.625 { (z * a).mul_add(series, a) } else { far }.copysign(x)
 }
 
 /// Whether [`ln`] supports an argument.
@@ -96,6 +135,36 @@ pub(super) fn fits_ln(x: f64) -> bool {
 /// Returns the natural logarithm.
 #[inline(always)]
 pub(super) fn ln(x: f64) -> f64 {
+    scaled_ln(x, -0.0, -0.0)
+}
+
+/// Like [`ln`], for every x.
+#[inline(always)]
+pub(super) fn ln_of_any(x: f64) -> f64 {
+    let (factor, exponent) = if x < f64::MIN_POSITIVE { (power_of_two(53.0), -53.0) } else { (1.0, 0.0) };
+    with_special_logarithms(x, scaled_ln(x * factor, exponent, -0.0))
+}
+
+/// Returns ln(1 + x), for every x.
+#[inline(always)]
+pub(super) fn ln_1p(x: f64) -> f64 {
+    let sum = 1.0 + x;
+    // What the sum has rounded away, times the derivative of the logarithm, corrects the result.
+    let lost = x - (sum - 1.0);
+    with_special_logarithms(sum, scaled_ln(sum, -0.0, lost / sum).copysign(x))
+}
+
+/// Returns `logarithm` if `x` is positive and finite, and otherwise the logarithm of `x`.
+#[inline(always)]
+fn with_special_logarithms(x: f64, logarithm: f64) -> f64 {
+    let result = if x < f64::INFINITY { logarithm } else { x };
+    let result = if x < 0.0 { f64::NAN } else { result };
+    if x == 0.0 { f64::NEG_INFINITY } else { result }
+}
+
+/// Returns `ln(x · 2^exponent) + correction`. An argument of -0 costs nothing, because adding it changes no number.
+#[inline(always)]
+fn scaled_ln(x: f64, exponent: f64, correction: f64) -> f64 {
     const ROOT: u64 = 0x3fe6_a09e_0000_0000; // √½
     const ONE: u64 = 0x3ff0_0000_0000_0000;
     const FRACTION: u64 = (1 << 52) - 1;
@@ -104,7 +173,8 @@ pub(super) fn ln(x: f64) -> f64 {
     let bits = x.to_bits().wrapping_add(ONE - ROOT);
     // Convert the exponent to a float by manipulating its bits, because no vector instruction does this conversion
     // before AVX-512.
-    let k = f64::from_bits((bits >> 52) | 0x4330_0000_0000_0000) - (4_503_599_627_370_496.0 + 1023.0);
+    let k =
+        f64::from_bits((bits >> 52) | 0x4330_0000_0000_0000) - (4_503_599_627_370_496.0 + 1023.0) + exponent;
     let f = f64::from_bits((bits & FRACTION) + ROOT) - 1.0;
     // ln(1 + f) = ln(1 + s) - ln(1 - s), whose series has only odd powers of s.
     let s = f / (2.0 + f);
@@ -118,7 +188,9 @@ pub(super) fn ln(x: f64) -> f64 {
     );
     let half = 0.5 * f * f;
     // The small terms come first, so that the large ones do not round them away.
-    k * 1.908_214_929_270_587_7e-10 + s * (half + even + odd) - half + f + k * 0.693_147_180_369_123_8
+    k * 1.908_214_929_270_587_7e-10 + correction + s * (half + even + odd) - half
+        + f
+        + k * 0.693_147_180_369_123_8
 }
 
 /// Whether [`hypot`] supports these arguments: the sum of their squares neither underflows nor overflows.

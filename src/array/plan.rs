@@ -14,6 +14,7 @@ use super::expression::{Expression, ExpressionNode, Op};
 use super::need::{Needs, needs};
 use super::rewrite;
 use super::split::{Evaluator, in_blocks};
+use super::ufunc::ElementLoop;
 use super::view::Axis;
 
 /// An expression with several readers is recomputed, not stored, if it has at most this many operations per element.
@@ -269,8 +270,9 @@ pub(super) fn weight(op: &Op) -> usize {
     match op {
         Op::Memory(_) => 0,
         Op::Random(..) | Op::Call(_) => 8,
+        Op::Map(_, ElementLoop::NumPy(ufunc)) if matches!(ufunc.result.kind(), 'f' | 'V') => 4,
         Op::Map(name, _) => match &**name {
-            "sin" | "cos" | "tan" | "exp" | "log" | "power" | "arctan2" | "tanh" => 4,
+            "sin" | "cos" | "exp" | "log" | "log1p" | "log2" | "log10" | "tanh" => 4,
             _ => 1,
         },
         _ => 1,

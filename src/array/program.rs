@@ -10,9 +10,10 @@ use coterie_core::base::random::Random;
 
 use super::boxes::{Bounds, BoxIndex, Region, lengths, offset};
 use super::expression::Expression;
-use super::kernel::{Fusible, Kernel};
+use super::kernel::Fusible;
 use super::memory::{Block, ElementMemory};
 use super::random::Distribution;
+use super::ufunc::ElementLoop;
 use super::view::{Address, Axis, identity};
 
 /// The source of a leaf's elements. A leaf is an input of a program.
@@ -49,7 +50,13 @@ pub(super) enum Step {
     /// Reads a tile of the leaf with this index.
     Load { leaf: usize, value: usize },
     /// Applies a kernel. `more` is the number of extra elements that are computed beyond the end of the tile.
-    Apply { kernel: Kernel, known: Option<Fusible>, inputs: Vec<usize>, outputs: Vec<usize>, more: usize },
+    Apply {
+        kernel: ElementLoop,
+        known: Option<Fusible>,
+        inputs: Vec<usize>,
+        outputs: Vec<usize>,
+        more: usize,
+    },
     /// The elements of the value `of`, starting at the offset `by`.
     Shift { of: usize, by: usize, value: usize },
 }

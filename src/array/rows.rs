@@ -94,7 +94,7 @@ fn find_shared(program: &Program, row: usize) -> (Vec<Shared>, Vec<Position>) {
                 let inputs: Vec<Position> = inputs.collect();
                 let is_same = |known: &Shared| {
                     let Step::Apply { kernel: other, .. } = program.steps[known.step] else { return false };
-                    std::ptr::fn_addr_eq(*kernel, other) && known.inputs == inputs
+                    kernel.is_same(&other) && known.inputs == inputs
                 };
                 let known = shared.iter().position(is_same).map(|known| (known, start));
                 (outputs[0], start, known, new(inputs, first.is_none()))

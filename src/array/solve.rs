@@ -33,6 +33,7 @@ use super::settings::SolveSettings;
 use super::sink::{Folding, Sink};
 use super::spill::buffer_in_file;
 use super::split::split;
+use super::ufunc::ElementLoop;
 use super::view::Axis;
 use super::workers::{watched, with_deep_stack};
 
@@ -513,6 +514,11 @@ impl<'a> Solver<'a> {
         }
         let is_loop = |step: &&Step| matches!(step, Step::Apply { .. });
         let loops = programs.iter().map(|program| program.steps.iter().filter(is_loop).count());
+        let by_numpy = programs.iter().flat_map(|program| &program.steps).filter_map(|step| match step {
+            Step::Apply { kernel: ElementLoop::NumPy(ufunc), .. } => Some(ufunc.name),
+            _ => None,
+        });
+        let by_numpy = Vec::from_iter(by_numpy.collect::<BTreeSet<_>>()).join(" and ");
         let ends = jobs.iter().map(|job| match &job.op {
             Op::Fold(fold, _) => match fold.name().split_once('_') {
                 Some(("where", extreme)) => format!("the index of the {extreme}"),
@@ -524,10 +530,11 @@ impl<'a> Solver<'a> {
             _ => "an array in memory".to_owned(),
         });
         notes.push(format!(
-            "reads {} of shape {shape:?} in {}, applies {}, computes {}",
+            "reads {} of shape {shape:?} in {}, applies {}{}, computes {}",
             if sources.is_empty() { "constants".to_owned() } else { sources.join(", ") },
             counted(box_count(&pass.cuts), "task"),
             counted(loops.max().unwrap_or(0), "operation"),
+            if by_numpy.is_empty() { by_numpy } else { format!(" including {by_numpy} (by NumPy)") },
             ends.collect::<Vec<_>>().join(", "),
         ));
     }

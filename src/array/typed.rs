@@ -45,7 +45,6 @@ macro_rules! typed {
         }
     };
 }
-macro_rules! signed { ($d:expr, $T:ident, $k:expr) => { typed!($d, $T, [I8 i8, I16 i16, I32 i32, I64 i64], $k) } }
 macro_rules! unsigned { ($d:expr, $T:ident, $k:expr) => { typed!($d, $T, [U8 u8, U16 u16, U32 u32, U64 u64], $k) } }
 macro_rules! floats { ($d:expr, $T:ident, $k:expr) => { typed!($d, $T, [F32 f32, F64 f64], $k) } }
 macro_rules! integers {

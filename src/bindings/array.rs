@@ -2,6 +2,8 @@
 
 #![expect(clippy::disallowed_methods, reason = "the clock limits how often progress is reported")]
 
+mod ufuncs;
+
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -12,7 +14,7 @@ use std::time::{Duration, Instant};
 use coterie_array::{
     Axis, AxisSpan, Block, BlockFunction, Bounds, Call, ComputeError, DType, Distribution, ElementMemory,
     Expression, ExpressionNode, Fold, FunctionFailure, Op, Region, SolveSettings, ThreadWrapper, TracedBlock,
-    rewrite,
+    kernel, rewrite,
 };
 use coterie_core::base::random::Random;
 use coterie_macros::shielded;
@@ -181,8 +183,16 @@ impl ArrayNode {
     /// Returns the elementwise operation that NumPy calls `name`, applied to inputs of a single type. Returns None if
     /// the engine has no loop for the operation.
     #[staticmethod]
-    fn map(name: &str, inputs: Vec<Self>, shape: Vec<usize>) -> Option<Self> {
-        ExpressionNode::map(name, &expressions(inputs), &shape).map(Self)
+    fn map(py: Python<'_>, name: &str, inputs: Vec<Self>, shape: Vec<usize>) -> PyResult<Option<Self>> {
+        let inputs = expressions(inputs);
+        let own = ExpressionNode::map(name, &inputs, &shape).map(Self);
+        if own.is_some() && !kernel::prefers_numpy(name) {
+            return Ok(own);
+        }
+        let Some(first) = inputs.first() else { return Ok(None) };
+        let Some(ufunc) = ufuncs::find(py, name, first.dtype, inputs.len())? else { return Ok(own) };
+        // SAFETY: the loop was found for these inputs.
+        Ok(Some(Self(unsafe { ExpressionNode::map_ufunc(name, ufunc, &inputs, &shape) })))
     }
 
     /// Returns the elements of `yes` where the mask is true, and of `no` elsewhere, or None if the engine has

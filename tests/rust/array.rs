@@ -70,14 +70,13 @@ fn run(name: &str, inputs: &[&[f64]]) -> Vec<f64> {
 #[test]
 fn kernels_match_plain_loops() {
     let (a, b) = (numbers(1003), numbers(1003).into_iter().rev().collect::<Vec<_>>());
-    let references: [(&str, Binary); 7] = [
+    let references: [(&str, Binary); 6] = [
         ("add", |a, b| a + b),
         ("subtract", |a, b| a - b),
         ("multiply", |a, b| a * b),
         ("divide", |a, b| a / b),
         ("maximum", f64::max),
         ("minimum", f64::min),
-        ("floor_divide", |a, b| (a / b).floor()),
     ];
     for (name, plain) in references {
         let expected: Vec<f64> = a.iter().zip(&b).map(|(a, b)| plain(*a, *b)).collect();

@@ -40,6 +40,8 @@ __all__ = [
 _WEAK = (int, float, complex)
 _COMPARISONS = frozenset({"equal", "not_equal", "less", "less_equal", "greater", "greater_equal"})
 _LOGICAL = frozenset({"logical_and", "logical_or", "logical_xor", "logical_not"})
+# The engine knows only the size of these numbers, so the name of a loop tells their type.
+_LOOP_PREFIXES = {"e": "half_", "F": "complex_", "D": "complex_"}
 
 
 def is_operand(thing: object) -> bool:
@@ -155,8 +157,10 @@ def _nodes(
         resolved = (np.dtype(bool),) * len(resolved)
     nodes = [cast(array, kind) for array, kind in zip(arrays, resolved, strict=False)]
     # The engine needs all operands to have one dtype, but NumPy compares signed with unsigned integers using two.
-    if ufunc.nout == 1 and None not in nodes and len(set(resolved[: ufunc.nin])) == 1:
-        loop = f"complex_{name}" if resolved[0].kind == "c" else name
+    has_one_dtype = None not in nodes and len(set(resolved[: ufunc.nin])) == 1
+    # The engine finds a loop by its name, which a ufunc of another library may share.
+    if ufunc.nout == 1 and has_one_dtype and vars(np).get(name) is ufunc:
+        loop = _LOOP_PREFIXES.get(resolved[0].char, "") + name
         expression = ArrayNode.map(loop, [node for node in nodes if node], list(shape))
         if expression is not None:
             return [expression]

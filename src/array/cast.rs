@@ -1,0 +1,66 @@
+//! The loops that convert elements to another type.
+//!
+//! C does not define the integer for nan, or for a float out of range, so NumPy's results depend on the CPU. On x86-64
+//! they are the least integer. On ARM they are the nearest one, and 0 for nan, as in Rust.
+
+#![expect(clippy::cast_lossless, clippy::unnecessary_cast, reason = "one text is compiled for every type")]
+
+use super::dtype::DType::{self, Bool, F32, F64};
+use super::kernel::{Kernel, unary};
+
+const IS_X86: bool = cfg!(target_arch = "x86_64");
+
+/// Truncates a float of the type `$A` to a signed integer.
+macro_rules! to_signed {
+    ($x:expr, $A:ty, $I:ty) => {
+        if IS_X86 {
+            let least = <$I>::MIN as $A;
+            let inside = if $x.abs() < -least { $x } else { least };
+            // SAFETY: the number is in range. Unlike `as`, this conversion becomes a vector instruction.
+            unsafe { inside.to_int_unchecked::<$I>() }
+        } else {
+            $x as $I
+        }
+    };
+}
+
+/// Truncates a float to the unsigned integer `$U`. x86-64 converts it to `$I` without the highest bit, so negative
+/// numbers wrap around.
+macro_rules! to_unsigned {
+    ($x:expr, $A:ty, $I:ty, $U:ty) => {
+        if IS_X86 {
+            const HALF: $U = 1 << (<$U>::BITS - 1);
+            let (rest, highest) = if $x >= HALF as $A { ($x - HALF as $A, HALF) } else { ($x, 0) };
+            to_signed!(rest, $A, $I) as $U ^ highest
+        } else {
+            $x as $U
+        }
+    };
+}
+
+/// Returns the loop that converts elements from one type to another.
+pub(super) fn find(from: DType, to: DType) -> Option<Kernel> {
+    // A loop that keeps only the low bits serves both the signed and the unsigned type.
+    macro_rules! without_sign {
+        ($dtype:expr, $T:ident, $kernel:expr) => {
+            floats!($dtype, $T, $kernel).or_else(|| unsigned!($dtype.without_sign(), $T, $kernel))
+        };
+    }
+    match (from, to) {
+        (_, Bool) => without_sign!(from, A, unary(|x: A| x != (0 as A))),
+        (Bool, _) => without_sign!(to, T, unary(|x: u8| u8::from(x != 0) as T)),
+        (F32 | F64, _) => floats!(from, A, {
+            match to {
+                // The float is converted to 32 bits first. So -5.0 becomes 251 as `U8`.
+                DType::I8 | DType::U8 => unary(|x: A| to_signed!(x, A, i32) as u8),
+                DType::I16 | DType::U16 => unary(|x: A| to_signed!(x, A, i32) as u16),
+                DType::I32 => unary(|x: A| to_signed!(x, A, i32)),
+                DType::I64 => unary(|x: A| to_signed!(x, A, i64)),
+                DType::U32 => unary(|x: A| to_unsigned!(x, A, i32, u32)),
+                DType::U64 => unary(|x: A| to_unsigned!(x, A, i64, u64)),
+                _ => floats!(to, T, unary(|x: A| x as T))?,
+            }
+        }),
+        _ => integers!(from, A, without_sign!(to, T, unary(|x: A| x as T))?),
+    }
+}

@@ -1,0 +1,138 @@
+"""Elementwise functions run inside the fused loop, with NumPy's results or within two units in the last place."""
+
+import os
+import pickle
+import platform
+import subprocess
+import sys
+import warnings
+
+import numpy as np
+import pytest
+
+import coterie.array as da
+
+UFUNCS = sorted(
+    {
+        one.__name__
+        for one in vars(np).values()
+        if isinstance(one, np.ufunc) and one.nout == 1 and one.signature is None
+    }
+)
+# For these, Coterie has loops of its own that may round differently.
+APPROXIMATED = ["sin", "cos", "exp", "log", "log1p", "log2", "log10", "tanh"]
+SPECIAL = [0.0, -0.0, 1.0, -1.0, np.inf, -np.inf, np.nan]
+
+
+def samples(dtype, count, seed=0):
+    random = np.random.default_rng(seed)
+    kind = np.dtype(dtype).kind
+    if kind in "iu":
+        return random.integers(-70, 70, count).astype(dtype)
+    values = random.normal(0, 2, count) + (1j * random.normal(size=count) if kind == "c" else 0)
+    return values.astype(dtype)
+
+
+@pytest.mark.parametrize("dtype", ["f2", "f4", "f8", "c8", "c16", "i1", "u2", "i4", "i8", "u8"])
+@np.errstate(all="ignore")
+def test_each_ufunc_is_fused_and_gives_numpys_results(dtype):
+    code = np.dtype(dtype).char
+    others = {"f": [*APPROXIMATED, "hypot"], "d": APPROXIMATED, "D": ["absolute"]}.get(code, [])
+    for name in UFUNCS:
+        ufunc = getattr(np, name)
+        has_loop = any(one.startswith(code * ufunc.nin + "->") for one in ufunc.types)
+        may_raise = name == "power" and np.dtype(dtype).kind in "iu"
+        if not has_loop or may_raise or name in others or name.startswith("logical"):
+            continue
+        operands = [samples(dtype, 1100, seed) for seed in range(ufunc.nin)]
+        lazy = ufunc(*map(da.asarray, operands))
+        assert lazy.explain().startswith("1. reads memory of"), name
+        np.testing.assert_array_equal(lazy.compute(), ufunc(*operands), name, strict=True)
+
+
+@pytest.mark.parametrize("dtype", ["f4", "f8"])
+@pytest.mark.parametrize("name", APPROXIMATED)
+@np.errstate(all="ignore")
+def test_functions_are_within_two_units_and_keep_special_values(name, dtype):
+    if np.finfo(np.longdouble).eps >= np.finfo(dtype).eps:
+        pytest.skip("this platform has no wider float to compare with")
+    function = getattr(np, name)
+    any_bits = np.frombuffer(np.random.default_rng(0).bytes(40_000), dtype)
+    scaled = [samples(dtype, 5000) * scale for scale in (1e-7, 0.2, 1, 50, 400, 3e4)]
+    x = np.concatenate([*scaled, abs(scaled[2]), np.arange(5000) * np.pi / 2, any_bits, SPECIAL], dtype=dtype)
+    actual = function(da.asarray(x)).compute()
+    exact = function(x.astype(np.longdouble))
+    rounded = exact.astype(dtype)
+    is_right = (actual == rounded) | (abs(actual - exact) <= 2 * np.spacing(abs(rounded)))
+    if name not in ("sin", "cos", "exp", "log"):
+        is_right |= actual == function(x)
+    is_right &= np.signbit(actual) == np.signbit(rounded)
+    assert x[~np.where(np.isnan(exact), np.isnan(actual), is_right)].tolist() == []
+
+
+@pytest.mark.parametrize("dtype", ["f4", "f8"])
+@pytest.mark.parametrize("name", [*APPROXIMATED, "tan", "cbrt", "arcsinh"])
+def test_a_result_depends_on_neither_its_neighbors_nor_the_strides(name, dtype):
+    function = getattr(da, name)
+    x = abs(samples(dtype, 600))
+    wanted = function(da.asarray(x)).compute()
+    among_special = np.concatenate([x, SPECIAL], dtype=dtype)
+    np.testing.assert_array_equal(function(da.asarray(among_special)).compute()[:600], wanted)
+    np.testing.assert_array_equal(function(da.asarray(x)[::-1]), wanted[::-1])
+    np.testing.assert_array_equal(function(da.from_array(x[:30], 1).map_blocks(np.copy)), wanted[:30])
+
+
+@pytest.mark.parametrize("dtype", ["f4", "f8"])
+def test_chunks_do_not_decide_whether_an_exponent_is_a_scalar(dtype):
+    bases = np.concatenate([abs(samples(dtype, 300)), SPECIAL], dtype=dtype)
+    exponents = np.array([[2], [0.5], [-1], [1], [0], [2.2], [3]], dtype)
+    together = da.power(da.asarray(bases), exponents).compute()
+    by_rows = da.power(da.asarray(bases), da.from_array(exponents, 1).map_blocks(np.copy)).compute()
+    np.testing.assert_array_equal(by_rows, together)
+    np.testing.assert_array_equal(together[0], bases * bases)
+    np.testing.assert_array_equal(together[1, :300], np.sqrt(bases[:300]))
+    np.testing.assert_array_equal(together[1, 300:], [0, 0, 1, np.nan, np.inf, np.inf, np.nan])
+    np.testing.assert_array_equal(together[5, :300], bases[:300] ** 2.2)
+
+
+@pytest.mark.parametrize("dtype", ["f4", "f8"])
+@np.errstate(all="ignore")
+def test_hypotenuses_overflow_only_if_they_must(dtype):
+    limits = np.finfo(dtype)
+    sides = np.array([*SPECIAL, limits.max, limits.max / 2, limits.tiny, *samples(dtype, 40)], dtype)
+    np.testing.assert_allclose(da.hypot(da.asarray(sides)[:, None], sides), np.hypot(sides[:, None], sides), limits.eps)
+
+
+def test_floating_point_errors_stay_silent():
+    x = da.asarray([-2.0, 0.0, 1e300])
+    with np.errstate(all="raise"), warnings.catch_warnings(action="error"):
+        sines, powers, quotients = da.compute(da.arcsin(x), x**2.2, da.arange(3) // 0)
+        assert np.add(1.0, 1.0) == 2  # NumPy does not take the errors for its own
+    np.testing.assert_array_equal([sines, powers, quotients], [[np.nan, 0, np.nan], [np.nan, 0, np.inf], [0, 0, 0]])
+
+
+def test_a_negative_power_of_integers_raises():
+    with pytest.raises(ValueError, match="negative integer powers"):
+        (da.arange(3) ** da.asarray([1, -1, 1])).compute()
+
+
+def test_an_expression_with_numpys_loops_can_be_pickled():
+    x = samples("c8", 10)
+    lazy = da.arcsinh(abs(da.exp(da.asarray(x))))
+    np.testing.assert_array_equal(pickle.loads(pickle.dumps(lazy)), np.arcsinh(abs(np.exp(x))))
+
+
+@pytest.mark.parametrize("to", ["i1", "i2", "i4", "i8", "u1", "u2"])
+@np.errstate(invalid="ignore")
+def test_nan_becomes_the_integer_that_numpy_gives_on_this_cpu(to):
+    for x in (np.full(64, np.nan, "f4"), np.full(64, np.nan)):
+        np.testing.assert_array_equal(da.asarray(x).astype(to), x.astype(to))
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(platform.machine() not in ("x86_64", "AMD64"), reason="only x86-64 has AVX-512")
+def test_all_of_this_holds_without_numpys_widest_vectors():
+    features = np.show_config("dicts")["SIMD Extensions"].get("found", [])
+    widest = [name for name in features if "512" in name or name == "X86_V4"] or features
+    environment = {**os.environ, "NPY_DISABLE_CPU_FEATURES": " ".join(widest)}
+    subprocess.run([sys.executable, "-m", "pytest", "-q", "-m", "not slow", __file__], env=environment, check=True)
