@@ -81,7 +81,7 @@ pub(super) fn failure(py: Python<'_>, failure: &ClientFailure) -> PyErr {
         ClientFailure::Refused(StoreRefusal::LeaseNotFound) => {
             with_refusal::<RequestError>(py, &message, "lease_not_found")
         }
-        ClientFailure::Unknown => UnknownOutcomeError::new_err(message),
+        ClientFailure::Unknown(_) => UnknownOutcomeError::new_err(message),
         ClientFailure::Stopped(_) => StoppedError::new_err(message),
         ClientFailure::LeaseLost => LockLostError::new_err(message),
         ClientFailure::Auth(_) => AuthError::new_err(message),

@@ -22,7 +22,7 @@ const MAY_USE: &[(&str, &str)] = &[
     ("net/descriptors", "system"),
     ("net/presence", "descriptors system"),
     ("net/proxy", "descriptors system"),
-    ("net/rpc", "descriptors system"),
+    ("net/rpc", "descriptors presence system"),
     ("net/node", "rpc system"),
     ("net/client/local", "node rpc system"),
     ("net/client", "presence rpc system"),

@@ -17,15 +17,19 @@ import time
 import weakref
 from collections.abc import Callable, Sequence
 from math import inf
+from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from coterie._base import simulated
 from coterie._base.former import keep_pickled_paths
+from coterie._base.warning import warn_caller
 from coterie._cluster.client.cores import Compare, Step, TransactionReply
 from coterie._cluster.client.holds import checked_ttl
 from coterie._cluster.client.keys import home_of
 from coterie._cluster.client.rules import NO_RECORDS
 from coterie._cluster.client.synchronous.contexts import context_of
+from coterie._cluster.connect.directories import LocalDirectory
+from coterie._cluster.connect.environment import variable
 from coterie._cluster.connect.following import connect_following, test_client
 from coterie._cluster.connect.synchronous import Client, WorkQueue
 from coterie._cluster.recipes.caches.results import DEFAULT_RESERVE, Budget, size_of
@@ -34,7 +38,7 @@ from coterie._cluster.recipes.queues.backlog import Layout, StoredItem, unchange
 from coterie._cluster.recipes.queues.synchronous.producers import Producer
 from coterie._cluster.recipes.queues.synchronous.queues import producer_of
 from coterie._cluster.recipes.queues.tested import note_enqueued
-from coterie.exceptions import CompactedError, QuotaError, RequestError, StoppedError
+from coterie.exceptions import CompactedError, ConfigError, QuotaError, RequestError, StoppedError
 
 JobStatus = Literal["waiting", "running", "done", "failed", "canceled", "unknown"]
 Hook = Callable[[], object]
@@ -171,6 +175,8 @@ class JobStore:
     job_hooks: tuple[Hook, ...] = ()
     #: In a job's process, if the worker's client cannot leave the worker: calls a method of the worker's store by name.
     forward: Callable[..., Any] | None = None
+    # The result of `_local_address` when the store was created.
+    _first_address: tuple[str, str] | None = None
     _spaces = simulated.PerProcess(functools.partial(_Space, DEFAULT_BUDGET))
 
     def __init__(
@@ -184,6 +190,7 @@ class JobStore:
         self._name = name
         self._client = client
         self._settings = settings
+        self._first_address = _local_address()
         self._spaces = simulated.PerProcess(functools.partial(_Space, budget))
         self.home = home_of("queue", name)
         self.keys = Layout(name)
@@ -213,7 +220,21 @@ class JobStore:
         return self._client
 
     def _connect(self) -> Client:
-        return worker_client[0] if worker_client else connect_following()
+        if worker_client:
+            return worker_client[0]
+        self._warn_of_chdir()
+        return connect_following()
+
+    def _warn_of_chdir(self) -> None:
+        if self._first_address is None or (address := _local_address()) is None:
+            return
+        first_url, first_path = self._first_address
+        url, path = address
+        if url == first_url and Path(path).resolve() != Path(first_path).resolve():
+            warn_caller(
+                f"the working directory has changed since the tasks {self._name!r} were defined, so COTERIE_URL={url} "
+                f"now means {path}, and workers of {first_path} do not see these jobs: give an absolute path"
+            )
 
     @property
     def tries(self) -> int:
@@ -415,6 +436,14 @@ def _from_json(value: bytes) -> object:
     except ValueError:
         return json.loads(value)
     return result if end == len(text) else json.loads(value)
+
+
+def _local_address() -> tuple[str, str] | None:
+    """Return ``COTERIE_URL`` and the directory that it means now; None unless it is a ``local:`` address."""
+    with contextlib.suppress(ConfigError):  # `connect` reports it
+        if (url := variable("URL")) and (directory := LocalDirectory.of(url)):
+            return url, str(directory.path)
+    return None
 
 
 def to_json(value: object) -> bytes:

@@ -20,7 +20,7 @@ use super::leases::LeaseRenewer;
 use super::stamps::Stamps;
 use super::transport::Transport;
 use super::{ClientFailure, WaitingCall};
-use crate::rpc::DialFailure;
+use crate::rpc::{DialFailure, describe_silent_host};
 use crate::system::locked;
 
 /// The settings of a client.
@@ -541,7 +541,7 @@ impl ClientInner {
             // This arm must come before the arms that retry. A retry uses a new stamp, so a command that was already
             // applied would be applied again.
             Err(error) if waiting.uncertain && !matches!(error, ReplicaError::Denied(_)) => {
-                Err(ClientFailure::Unknown)
+                Err(ClientFailure::Unknown(self.silent_host()))
             }
             // The command was not applied in this session, so it is sent in a new one.
             Err(ReplicaError::SessionExpired) if has_tries => return self.send(waiting),
@@ -570,7 +570,13 @@ impl ClientInner {
 
     /// Converts an error into a failure for the caller, and adds the cause if the client knows it.
     fn failure(&self, error: ReplicaError) -> ClientFailure {
+        if error == ReplicaError::TimedOut
+            && let Some(why) = self.silent_host()
+        {
+            return ClientFailure::Unavailable(why);
+        }
         match (error, self.transport.trouble()) {
+            (ReplicaError::Unknown, _) => ClientFailure::Unknown(self.silent_host()),
             // If the client has closed itself, report the client's reason, which the transport does not know.
             (ReplicaError::Stopped(_), _) if self.why.get().is_some() => self.stopped(),
             // If no member could be reached, there is no need to add that no majority answered.
@@ -580,6 +586,12 @@ impl ClientInner {
             (ReplicaError::TimedOut, Some(trouble)) => ClientFailure::no_majority(&trouble),
             (error, _) => error.into(),
         }
+    }
+
+    /// Explains a missing answer, if this is a client of a `local:` directory.
+    pub(super) fn silent_host(&self) -> Option<String> {
+        let directory = self.transport.directory().filter(|_| !self.is_closed())?;
+        Some(self.transport.trouble().unwrap_or_else(|| describe_silent_host(directory)))
     }
 
     fn mark_answered(self: &Arc<Self>, stamp: SessionStamp, expired: bool) {
@@ -766,9 +778,9 @@ mod tests {
         let stopped = || ReplicaError::Stopped("the member has ended".into());
         let ended = ClientFailure::Stopped("the member has ended".to_owned());
         assert_eq!(put([stopped()]), ended);
-        assert_eq!(put([ReplicaError::Unknown, stopped()]), ClientFailure::Unknown);
-        assert_eq!(put([ReplicaError::Unknown, ReplicaError::TimedOut]), ClientFailure::Unknown);
-        assert_eq!(put([ReplicaError::Unknown, ReplicaError::SessionExpired]), ClientFailure::Unknown);
+        assert_eq!(put([ReplicaError::Unknown, stopped()]), ClientFailure::Unknown(None));
+        assert_eq!(put([ReplicaError::Unknown, ReplicaError::TimedOut]), ClientFailure::Unknown(None));
+        assert_eq!(put([ReplicaError::Unknown, ReplicaError::SessionExpired]), ClientFailure::Unknown(None));
         assert_eq!(put([ReplicaError::SessionExpired, stopped()]), ended);
     }
 
@@ -776,6 +788,9 @@ mod tests {
     fn a_denial_settles_an_unknown_outcome_but_refused_credentials_do_not() {
         let why = || "no".to_owned();
         assert_eq!(put([ReplicaError::Unknown, ReplicaError::Denied(why())]), ClientFailure::Auth(why()));
-        assert_eq!(put([ReplicaError::Unknown, ReplicaError::Unauthorized(why())]), ClientFailure::Unknown);
+        assert_eq!(
+            put([ReplicaError::Unknown, ReplicaError::Unauthorized(why())]),
+            ClientFailure::Unknown(None)
+        );
     }
 }

@@ -84,7 +84,7 @@ impl Client {
             };
             let leased = StoreCommand::Put(Put { lease: PutLease::With(lease), ..put.clone() });
             self.clone().command(&leased, timeout, move |answer| {
-                if matches!(answer, Ok(_) | Err(ClientFailure::Unknown | ClientFailure::Unavailable(_))) {
+                if matches!(answer, Ok(_) | Err(ClientFailure::Unknown(_) | ClientFailure::Unavailable(_))) {
                     return done(answer);
                 }
                 // The key was not set, perhaps because the lease had expired.

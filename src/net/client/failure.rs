@@ -18,9 +18,9 @@ pub enum ClientFailure {
         /// Whether the client had found the cluster unavailable by the end of the caller's own wait.
         was_unavailable: bool,
     },
-    /// The request may have taken effect, or may still do so.
-    #[error("the outcome is unknown: no answer came in time, and the request may have taken effect")]
-    Unknown,
+    /// The request may have taken effect, or may still do so. The text says who has not answered, if that is known.
+    #[error("the outcome is unknown: no answer came in time, and the request may have taken effect{}", .0.as_ref().map(|why| format!("; {why}")).unwrap_or_default())]
+    Unknown(Option<String>),
     /// Only the leader accepts this request, and the member that received it is not the leader.
     #[error("the member that was asked is not the leader of term {term}")]
     NotLeader {
@@ -94,7 +94,7 @@ impl From<ReplicaError> for ClientFailure {
             ReplicaError::Unauthorized(why) | ReplicaError::Denied(why) => Self::Auth(why),
             // Commands in a session are retried after these errors, so reaching this arm means that no attempts are
             // left.
-            ReplicaError::SessionExpired | ReplicaError::Unknown => Self::Unknown,
+            ReplicaError::SessionExpired | ReplicaError::Unknown => Self::Unknown(None),
         }
     }
 }

@@ -171,7 +171,9 @@ impl ClientInner {
                     Err(ClientFailure::Internal("the answer to the request for a lease has the wrong type"))
                 }
                 // Report a plain timeout. If the lease was granted after all, it expires unused.
-                Err(ClientFailure::Unknown) => Err(ReplicaError::TimedOut.into()),
+                Err(ClientFailure::Unknown(why)) => {
+                    Err(why.map_or_else(|| ReplicaError::TimedOut.into(), ClientFailure::Unavailable))
+                }
                 Err(failure) => Err(failure),
             });
         });

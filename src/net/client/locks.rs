@@ -147,7 +147,8 @@ impl Acquisition {
             self.inner.stopped()
         } else if transport.is_unavailable() || until <= self.inner.now() {
             let silent = || "no majority of the members answered in time".to_owned();
-            ClientFailure::Unanswered { why: transport.trouble().unwrap_or_else(silent), was_unavailable }
+            let why = self.inner.silent_host().or_else(|| transport.trouble()).unwrap_or_else(silent);
+            ClientFailure::Unanswered { why, was_unavailable }
         } else {
             // The task must not keep a dropped client alive. A pending request keeps the acquisition alive.
             let this = Arc::downgrade(self);
@@ -270,10 +271,10 @@ impl Acquisition {
                 self.begin_again();
             }
             // The command may already have added the lease to the queue, or may still do so.
-            Err(ClientFailure::Unknown) => {
+            Err(unknown @ ClientFailure::Unknown(_)) => {
                 claim.update(|used| used.outcome_unknown = true);
                 claim.give_back();
-                self.fail(ClientFailure::Unknown);
+                self.fail(unknown);
             }
             Ok(CommandOutcome::Held { .. }) => {
                 claim.leave();
@@ -316,7 +317,7 @@ impl Acquisition {
 
     /// Ends the acquisition after a failure. A client that waits for the lock outlasts any outage, so it tries again.
     fn fail(self: &Arc<Self>, failure: ClientFailure) {
-        let is_outage = matches!(failure, ClientFailure::Unavailable(_) | ClientFailure::Unknown);
+        let is_outage = matches!(failure, ClientFailure::Unavailable(_) | ClientFailure::Unknown(_));
         if self.inner.is_closed() {
             self.finish(Err(self.inner.stopped()));
         } else if is_outage && self.acquire.wait && locked(&self.progress).done.is_some() {
@@ -435,7 +436,7 @@ impl LeaseClaim {
         // command could release the lock after this lease has reacquired it.
         self.update(|used| used.count += 1);
         self.send_release(RELEASE_TIMEOUT, |claim, answer| {
-            claim.update(|used| used.outcome_unknown |= answer == Err(ClientFailure::Unknown));
+            claim.update(|used| used.outcome_unknown |= matches!(answer, Err(ClientFailure::Unknown(_))));
             claim.leave();
         });
     }

@@ -186,7 +186,12 @@ impl Transport for ClientNetwork {
     }
 
     fn trouble(&self) -> Option<String> {
-        locked(&self.shared.trouble).describe()
+        let trouble = locked(&self.shared.trouble).describe()?;
+        let Some(host) = self.directory().map(rpc::describe_silent_host) else { return Some(trouble) };
+        // The cause may also be in this process, such as a lack of descriptors.
+        let causes: BTreeSet<String> =
+            locked(&self.shared.trouble).unreached.values().map(|it| it.why.clone()).collect();
+        Some(if causes.is_empty() { host } else { format!("{host} ({})", Vec::from_iter(causes).join("; ")) })
     }
 
     fn dial_failure(&self, address: &str) -> Option<DialFailure> {

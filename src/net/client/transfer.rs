@@ -39,13 +39,13 @@ impl Client {
                 done(Ok(MemberAnswer::Done));
             }
             // Any other `Ok` means that another member was elected, or that the old leader was re-elected.
-            Ok(_) | Err(ClientFailure::Unknown | ClientFailure::Unavailable(_))
+            Ok(_) | Err(ClientFailure::Unknown(_) | ClientFailure::Unavailable(_))
                 if deadline > now() + RETRY_DELAY && !client.is_closed() =>
             {
                 let inner = client.inner.clone();
                 inner.run_later(RETRY_DELAY, move |_| client.transfer_unless_leading(to, deadline, done));
             }
-            answer => done(answer.and(Err(ClientFailure::Unknown))),
+            answer => done(answer.and(Err(ClientFailure::Unknown(None)))),
         });
     }
 }

@@ -24,7 +24,7 @@ use coterie_core::raft::Membership;
 use coterie_core::replica::{ConnectionEnd, ReplicaMessage};
 use coterie_core::store::{AGREED_TIME_FROM, LOGGED_QUOTA_FROM};
 use tokio::io::AsyncReadExt;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
@@ -38,14 +38,14 @@ use super::log::{LogLevel, MemberLog};
 use super::open_files::{ConnectionRoom, room_for};
 use super::shared::MemberShared;
 use crate::rpc::{
-    ADDRESS_BOOK, Agreement, ConnectionParty, Counters, FrameReader, HANDSHAKE_TIMEOUT, HANDSHAKES_MAX,
-    HandshakeError, HandshakeRefusal, Hello, INITIAL_QUOTA, KnownMember, MESSAGE, MarkedDescriptor,
-    NetworkStream, OutgoingBytes, PEER_PAYLOAD_MAX, PING, PING_EVERY, PresentedCertificate, Priority,
-    Protection, Receiving, SILENCE_MAX, Secret, SecretTls, Sending, Tls, UntilEnd, accept, dial_in, in_time,
-    ping, prepare,
+    ADDRESS_BOOK, Agreement, ConnectionParty, Counters, DirectoryListener, FrameReader, HANDSHAKE_TIMEOUT,
+    HANDSHAKES_MAX, HandshakeError, HandshakeRefusal, Hello, INITIAL_QUOTA, KnownMember, MESSAGE,
+    MarkedDescriptor, NetworkStream, OutgoingBytes, PEER_PAYLOAD_MAX, PING, PING_EVERY, PresentedCertificate,
+    Priority, Protection, Receiving, SILENCE_MAX, Secret, SecretTls, Sending, Tls, UntilEnd, accept, dial_in,
+    in_time, ping, prepare,
 };
 use crate::system::ExitWatch;
-use crate::system::sockets::{RawSocket, raw_socket, reset_on_close};
+use crate::system::sockets::{RawSocket, reset_on_close};
 
 /// All connections of a member.
 pub(super) struct MemberNetwork {
@@ -144,7 +144,7 @@ impl AgreedConnection {
     fn new(socket: KnownSocket, stream: NetworkStream, agreement: Agreement) -> Self {
         let certificate = stream.certificate();
         let is_secret_tls = matches!(stream, NetworkStream::SecretTls(_));
-        let exit = ExitWatch::new(stream.tcp());
+        let exit = stream.tcp().map(ExitWatch::new).unwrap_or_default();
         let (receiving, sending) = stream.split();
         Self { _socket: socket, receiving, sending, agreement, certificate, is_secret_tls, exit }
     }
@@ -165,8 +165,8 @@ struct KnownSocket {
 }
 
 impl KnownSocket {
-    fn new(sockets: Rc<RefCell<BTreeSet<RawSocket>>>, stream: &TcpStream) -> Self {
-        let descriptor = raw_socket(stream);
+    fn new(sockets: Rc<RefCell<BTreeSet<RawSocket>>>, stream: &NetworkStream) -> Self {
+        let descriptor = stream.raw_socket();
         sockets.borrow_mut().insert(descriptor);
         Self { sockets, descriptor, _mark: MarkedDescriptor::of(stream) }
     }
@@ -176,6 +176,11 @@ impl Drop for KnownSocket {
     fn drop(&mut self) {
         self.sockets.borrow_mut().remove(&self.descriptor);
     }
+}
+
+/// Formats the address from which a connection has come. One through a Unix socket has none.
+fn describe_source(address: Option<impl ToString>) -> String {
+    address.map_or_else(|| "the directory's socket".to_owned(), |address| address.to_string())
 }
 
 /// Formats a refusal for the member's log. Omits the advice that is meant for clients, and formats ids the
@@ -524,7 +529,7 @@ impl MemberNetwork {
         };
         let dialling = first.dial_or(fallback, |protection, secret| async move {
             let mut stream = in_time(HANDSHAKE_TIMEOUT, protection.connect(address)).await?;
-            let socket = KnownSocket::new(Rc::default(), stream.tcp());
+            let socket = KnownSocket::new(Rc::default(), &stream);
             // Clone the hello, because other tasks may change it while this task waits.
             let own = self.own.borrow().clone();
             let agreement = dial_in(&mut stream, &own, self.config.format_version, secret.as_ref()).await?;
@@ -612,29 +617,52 @@ impl MemberNetwork {
 
     /// Accepts connections, and serves each in a task of its own.
     pub(super) async fn listen(self: Rc<Self>, listener: TcpListener) {
+        let at_port = async {
+            loop {
+                let accepted = listener.accept().await;
+                self.admit(accepted.map(|(stream, from)| (NetworkStream::Plain(stream), Some(from)))).await;
+            }
+        };
+        tokio::join!(self.listen_in_directory(), at_port);
+    }
+
+    /// Accepts the connections from other containers, if this is the member of a `local:` directory.
+    async fn listen_in_directory(self: &Rc<Self>) {
+        // The socket must not be a way around the protection of the port.
+        let needs_tls = self.tls.is_some() || self.secret_tls.as_ref().is_some_and(|tls| tls.is_required);
+        if self.secret.is_none() || needs_tls {
+            return;
+        }
+        match DirectoryListener::open(&self.config.data_dir) {
+            Ok(Some(mut listener)) => loop {
+                self.admit(listener.accept().await.map(|stream| (NetworkStream::Unix(stream), None))).await;
+            },
+            Ok(None) => {}
+            Err(error) => self.log.once(LogLevel::Warning, format!("cannot serve other containers: {error}")),
+        }
+    }
+
+    async fn admit(self: &Rc<Self>, accepted: io::Result<(NetworkStream, Option<SocketAddr>)>) {
         // Anybody can begin a handshake, so both the number of handshakes and their duration are limited.
-        let is_full = |stream: &TcpStream| {
+        let is_full = |stream: &NetworkStream| {
             self.handshakes.get() >= HANDSHAKES_MAX || room_for(stream) == ConnectionRoom::Nobody
         };
-        loop {
-            match listener.accept().await {
-                Ok((stream, _)) if is_full(&stream) => Counters::count(&self.shared.counters.too_many),
-                Ok((stream, from)) => {
-                    Counters::count(&self.shared.counters.accepted);
-                    tokio::task::spawn_local(Rc::clone(&self).serve(stream, from));
-                }
-                // For example, the process has no free descriptors. The open connections are not affected.
-                Err(error) => {
-                    self.log.once(LogLevel::Warning, format!("cannot accept connections: {error}"));
-                    // The connection still waits in the backlog, so without a pause this would be a busy
-                    // loop.
-                    sleep(Duration::from_millis(50)).await;
-                }
+        match accepted {
+            Ok((stream, _)) if is_full(&stream) => Counters::count(&self.shared.counters.too_many),
+            Ok((stream, from)) => {
+                Counters::count(&self.shared.counters.accepted);
+                tokio::task::spawn_local(Rc::clone(self).serve(stream, from));
+            }
+            // For example, the process has no free descriptors. The open connections are not affected.
+            Err(error) => {
+                self.log.once(LogLevel::Warning, format!("cannot accept connections: {error}"));
+                // The connection still waits in the backlog, so without a pause this would be a busy loop.
+                sleep(Duration::from_millis(50)).await;
             }
         }
     }
 
-    async fn serve(self: Rc<Self>, stream: TcpStream, from: SocketAddr) {
+    async fn serve(self: Rc<Self>, stream: NetworkStream, from: Option<SocketAddr>) {
         self.handshakes.update(|count| count + 1);
         let outcome = self.shake_hands(stream).await;
         self.handshakes.update(|count| count - 1);
@@ -648,7 +676,7 @@ impl MemberNetwork {
     }
 
     /// Counts and logs an incoming connection whose handshake has failed.
-    fn note_refusal(&self, error: &HandshakeError, from: SocketAddr) {
+    fn note_refusal(&self, error: &HandshakeError, from: Option<SocketAddr>) {
         use HandshakeError::{
             ByPeer, Encrypted, Garbage, Here, Network, NoCertificate, OtherIdentity, TooSlow,
         };
@@ -679,16 +707,18 @@ impl MemberNetwork {
             _ => error.to_string(),
         };
         // Omit the port, which changes with each attempt, so that `once` can recognize a repeated message.
-        self.log.once(level, format!("refused a connection from {}, because {why}", from.ip()));
+        let from = describe_source(from.map(|from| from.ip()));
+        self.log.once(level, format!("refused a connection from {from}, because {why}"));
     }
 
-    async fn shake_hands(&self, stream: TcpStream) -> Result<AgreedConnection, HandshakeError> {
+    async fn shake_hands(&self, stream: NetworkStream) -> Result<AgreedConnection, HandshakeError> {
         let socket = KnownSocket::new(Rc::clone(&self.sockets), &stream);
         let room = room_for(&stream);
-        prepare(&stream)?;
+        stream.tcp().map_or(Ok(()), prepare)?;
         // Reload changed credentials here, as `introduce` does, so that the outcome is logged.
         self.reload_credentials();
         let encrypting = async {
+            let NetworkStream::Plain(stream) = stream else { return Ok(stream) };
             match (&self.secret_tls, &self.tls) {
                 (Some(secret_tls), tls) => secret_tls.accept(stream, tls.as_ref()).await,
                 (None, Some(tls)) => tls.accept(stream).await,
@@ -837,7 +867,8 @@ impl MemberNetwork {
         Ok(())
     }
 
-    async fn serve_client(&self, mut connection: AgreedConnection, from: SocketAddr) {
+    async fn serve_client(&self, mut connection: AgreedConnection, from: Option<SocketAddr>) {
+        let from = describe_source(from);
         let caller = self.identify(&connection);
         let is_lifeline = connection.agreement.hello.is_lifeline();
         let client =

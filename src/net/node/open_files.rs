@@ -5,9 +5,7 @@
 //! refuses connections that get the highest numbers, which keeps those descriptors free for files. So there
 //! is no need to count the descriptors opened by this member, by other members or by the host program.
 
-use tokio::net::TcpStream;
-
-use crate::system::children::Descriptor as _;
+use crate::system::children::Descriptor;
 use crate::system::{descriptor_limit, raise_descriptor_limit};
 
 /// The number of descriptors that client connections must leave free, capped at a quarter of the limit. Peers and
@@ -25,7 +23,7 @@ pub(super) enum ConnectionRoom {
 }
 
 /// Returns which kinds of connection can still be accepted, judging by the descriptor of a new socket.
-pub(super) fn room_for(connection: &TcpStream) -> ConnectionRoom {
+pub(super) fn room_for(connection: &impl Descriptor) -> ConnectionRoom {
     let Some(limit) = descriptor_limit() else { return ConnectionRoom::Anybody };
     let left = limit.saturating_sub(connection.descriptor() as u64);
     let reserve = RESERVE.min(limit / 4);

@@ -23,6 +23,7 @@ mod authority;
 mod counters;
 mod dial_failure;
 mod handshake;
+mod local_host;
 mod names;
 mod outgoing;
 mod protection;
@@ -41,6 +42,7 @@ pub use handshake::{
     Agreement, ConnectionParty, HandshakeError, HandshakeRefusal, Hello, KnownMember, dial_in,
 };
 pub(crate) use handshake::{accept, in_time};
+pub(crate) use local_host::{DirectoryListener, connect_across_containers, describe_silent_host};
 pub use names::{CertificateOwner, CertificateSummary, PresentedCertificate};
 pub use outgoing::{OutgoingBytes, Priority};
 pub use protection::Protection;

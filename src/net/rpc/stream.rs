@@ -13,7 +13,8 @@ use tokio::net::TcpStream;
 
 use super::tls::TlsStream;
 use super::{Counters, PART, PROGRESS_EVERY, PresentedCertificate, secret_tls};
-use crate::system::sockets::limit_queues;
+use crate::system::children::{Descriptor, RawDescriptor};
+use crate::system::sockets::{RawSocket, UnixStream, limit_queues, raw_socket, raw_unix_socket};
 use crate::system::{ExitWatch, now};
 
 /// A connection to another process.
@@ -25,6 +26,15 @@ pub enum NetworkStream {
     Tls(Box<TlsStream>),
     /// A connection with TLS, authenticated only by the proofs of the secret.
     SecretTls(Box<TlsStream>),
+    /// A connection through the socket of a `local:` directory. It cannot end with a reset, so it has no route, and its
+    /// end is no evidence of an exit.
+    Unix(UnixStream),
+}
+
+impl Descriptor for NetworkStream {
+    fn descriptor(&self) -> RawDescriptor {
+        self.raw_socket() as RawDescriptor
+    }
 }
 
 /// A stream of bytes in both directions.
@@ -59,6 +69,10 @@ impl NetworkStream {
                 let (receiving, sending) = stream.into_split();
                 (Box::new(receiving), Box::new(sending))
             }
+            Self::Unix(stream) => {
+                let (receiving, sending) = tokio::io::split(stream);
+                (Box::new(receiving), Box::new(sending))
+            }
             Self::Tls(stream) | Self::SecretTls(stream) => {
                 let (receiving, sending) = tokio::io::split(stream);
                 (Box::new(receiving), Box::new(sending))
@@ -80,11 +94,20 @@ impl NetworkStream {
         Some(PresentedCertificate::new(stream.get_ref().1.peer_certificates().unwrap_or_default()))
     }
 
-    /// Returns the underlying TCP connection.
-    pub fn tcp(&self) -> &TcpStream {
+    /// Returns the underlying TCP connection, if there is one.
+    pub fn tcp(&self) -> Option<&TcpStream> {
         match self {
-            Self::Plain(stream) => stream,
-            Self::Tls(stream) | Self::SecretTls(stream) => stream.get_ref().0,
+            Self::Plain(stream) => Some(stream),
+            Self::Tls(stream) | Self::SecretTls(stream) => Some(stream.get_ref().0),
+            Self::Unix(_) => None,
+        }
+    }
+
+    pub(crate) fn raw_socket(&self) -> RawSocket {
+        match self {
+            Self::Plain(stream) => raw_socket(stream),
+            Self::Tls(stream) | Self::SecretTls(stream) => raw_socket(stream.get_ref().0),
+            Self::Unix(stream) => raw_unix_socket(stream),
         }
     }
 
@@ -92,6 +115,7 @@ impl NetworkStream {
         match self {
             Self::Plain(stream) => stream,
             Self::Tls(stream) | Self::SecretTls(stream) => stream,
+            Self::Unix(stream) => stream,
         }
     }
 
@@ -104,7 +128,7 @@ impl NetworkStream {
 
     /// Returns a checksum of the connection's two addresses. Both ends of one TCP connection compute the same value.
     pub(super) fn route(&self) -> Option<u32> {
-        let ends = [self.tcp().local_addr().ok()?, self.tcp().peer_addr().ok()?];
+        let ends = [self.tcp()?.local_addr().ok()?, self.tcp()?.peer_addr().ok()?];
         let mut ends = ends.map(|end| format!("{} {}", end.ip().to_canonical(), end.port()));
         ends.sort();
         Some(crc32c::crc32c(ends.join(" ").as_bytes()))
@@ -238,7 +262,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 
 #[tokio::test]
 async fn a_reset_by_a_running_process_is_not_taken_for_an_orderly_close() {
-    use crate::system::sockets::{raw_socket, reset_on_close};
+    use crate::system::sockets::reset_on_close;
 
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
     for expected in [ConnectionEnd::Closed, ConnectionEnd::Reset] {

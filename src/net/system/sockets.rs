@@ -7,9 +7,10 @@ use std::time::Duration;
 use socket2::{Domain, SockRef, Socket, Type};
 
 use super::native::sockets as native;
-pub use super::native::sockets::{RawSocket, WakeupChannel};
+pub use super::native::sockets::{RawSocket, UnixStream, WakeupChannel};
 pub(crate) use super::native::sockets::{
-    UnixStream, connect, is_out_of_sockets, is_port_taken, limit_queues, raw_socket, send_before_close,
+    UnixListener, accept_unix, connect, connect_in, is_out_of_sockets, is_port_taken, limit_queues,
+    listen_in, network_namespace, raw_socket, raw_unix_socket, send_before_close,
 };
 
 /// Returns a socket that is ready for [`listen`]. An IPv6 socket also accepts IPv4.

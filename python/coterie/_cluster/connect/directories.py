@@ -1,8 +1,10 @@
 """The address ``local:DIRECTORY``, and the files by which clients find the directory's member.
 
-The directory is an ordinary data directory with two more files. ``local.secret`` has the secret. ``local.ports`` has a
+The directory is an ordinary data directory with a few more files. ``local.secret`` has the secret. ``local.ports`` has a
 few ports: the member listens on the first, and the others are spare. A client cannot be given another address once it
 has started. So it gets all of these ports, and keeps its locks if the member has to move to a spare one.
+
+``src/net/client/holders.rs`` and ``src/net/rpc/local_host.rs`` describe the other files.
 """
 
 from __future__ import annotations
@@ -81,9 +83,21 @@ class LocalDirectory(NamedTuple):
 
     def write_ports(self, ports: list[int]) -> None:
         """Record the member's port and the spare ones."""
-        write_durably(
-            self.ports_file, json.dumps({"ports": ports, "inode": self.path.stat().st_ino}).encode()
-        )
+        status = self.path.stat()
+        record = {"ports": ports, "inode": status.st_ino, "device": status.st_dev}
+        if record != self._ports_record():
+            write_durably(self.ports_file, json.dumps(record).encode())
+
+    def has_changed_volume(self) -> bool:
+        """Return whether the ports were chosen on another volume, where the original may have the same inode number."""
+        device = self.path.stat().st_dev
+        return self._ports_record().get("device", device) != device  # 0.7.0 records no device
+
+    def _ports_record(self) -> dict[str, object]:
+        try:
+            return dict(json.loads(self.ports_file.read_bytes()))
+        except (FileNotFoundError, TypeError, ValueError):  # `ports` reports damage
+            return {}
 
     def cluster_addresses(self) -> list[str]:
         """Return the addresses of all members if others have ever joined the directory's member; otherwise none."""
@@ -110,6 +124,19 @@ class LocalDirectory(NamedTuple):
         if ports := self.ports():
             return ports
         raise ConfigError(f"there is no store in {self.path}: check the path, or connect to create one")
+
+
+def directory_served_at(addresses: list[str], secret: object) -> Path | None:
+    """Return the ``local:`` directory that has this secret file and these ports, if there is one.
+
+    Commands such as ``coterie status`` ask each member by its address, which another container cannot reach.
+    """
+    if not isinstance(secret, (str, Path)):
+        return None
+    directory = LocalDirectory(Path(secret).absolute().parent)
+    if Path(secret).name != directory.secret_file.name or directory.cluster_addresses():
+        return None
+    return directory.path if set(addresses) <= {*map(loopback, directory.ports())} else None
 
 
 def loopback(port: int) -> str:

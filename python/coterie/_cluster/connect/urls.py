@@ -15,7 +15,7 @@ from coterie._base.address import Address, wrong_address
 from coterie._cluster.client.arguments import File, certificates, seconds, secret_source, text
 from coterie._cluster.client.connections import Origin, PortableClient, refuse_pickling
 from coterie._cluster.client.cores import Capabilities, StoppableCore
-from coterie._cluster.connect.directories import LocalDirectory
+from coterie._cluster.connect.directories import LocalDirectory, directory_served_at
 from coterie._cluster.connect.environment import SecretLines, completed, secret_in, variable
 from coterie.exceptions import ConfigError
 
@@ -109,7 +109,9 @@ def open_core(
     if scheme == "memory" and colon:
         return _coterie.ClientCore.memory(rest or None, grace)
     if scheme == "coterie" and rest.startswith("//"):
-        return _coterie.ClientCore.network(member_addresses(url), cluster, secret, tls, grace, waits, stays)
+        addresses = member_addresses(url)
+        path = directory_served_at(addresses, secret) if tls is None else None
+        return _coterie.ClientCore.network(addresses, cluster, secret, tls, grace, waits, stays, path)
     raise ConfigError(
         f"{url!r} is not the address of a cluster; addresses start with coterie://, local:, memory:, etcd://, redis://, zookeeper://, file:/// or shm://"
     )

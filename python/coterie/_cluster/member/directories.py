@@ -50,7 +50,7 @@ def check_before_start(data_dir: Path, listen: str, given: Collection[str], dial
     """Raise `ConfigError` if the start would disturb a cluster. `given` are the other members in the settings."""
     identity = identity_in(data_dir)
     # `Member` reports a directory that is in use.
-    if identity is None or _is_locked(data_dir):
+    if identity is None or is_locked(data_dir):
         return
     with contextlib.closing(Prober(dialer)) as prober:
         _refuse_copy(data_dir, identity, listen, prober)
@@ -105,7 +105,8 @@ def _refuse_copy(data_dir: Path, identity: Identity, listen: str, prober: Prober
         )
 
 
-def _is_locked(data_dir: Path) -> bool:
+def is_locked(data_dir: Path) -> bool:
+    """Return whether a member runs in a directory."""
     with contextlib.suppress(OSError), (data_dir / "LOCK").open("rb") as lock:
         if not files.try_lock(lock.fileno(), shared=True):
             return True

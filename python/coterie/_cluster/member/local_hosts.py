@@ -19,6 +19,7 @@ from coterie._base.system import at_fork, ownership
 from coterie._cluster.client.connections import opening
 from coterie._cluster.client.threads import try_spawn
 from coterie._cluster.connect.directories import LocalDirectory, loopback
+from coterie._cluster.member.directories import is_locked
 from coterie._cluster.member.embedded import Host
 from coterie._cluster.member.hosting import may_host
 from coterie._cluster.member.member import Member, runtime_of
@@ -129,14 +130,23 @@ class LocalHost(Host):
 
     def _await_ports(self, timeout: float) -> set[int]:
         deadline = time.monotonic() + timeout
-        while not (ports := self._local.ports()):
+        while not (ports := self._own_ports()):
             if time.monotonic() > deadline:
                 raise UnavailableError(
                     f"no process has created the store in {self._directory} within {timeout:g} seconds: "
-                    "check that the process which should run its member is running, and not suspended"
+                    "check that the process which should serve it is running, and not suspended"
                 )
             time.sleep(_CREATION_INTERVAL)
         return set(ports)
+
+    def _own_ports(self) -> list[int]:
+        """Return the directory's ports, unless they may be those of the original from which it was copied."""
+        # A volume's number can also change at a reboot. Ports that are in use for this directory stay, because a host of
+        # 0.7.0 or a cluster's member never records the new number.
+        if self._ports or not self._local.has_changed_volume():
+            return self._local.ports()
+        is_in_use = self._local.cluster_addresses() or is_locked(self._directory)
+        return self._local.ports() if is_in_use else []
 
     def _cores(self) -> list[ClientCore]:
         return [core for reference in self._clients if (core := reference()) is not None]
@@ -187,12 +197,13 @@ class LocalHost(Host):
 
     def _new_member(self) -> Member:
         # A copy of a directory gets a new secret along with its new ports, so the original's member is a stranger to it.
-        if not self._local.ports() or not self._local.secret_file.exists():
+        ports = self._own_ports()
+        if not ports or not self._local.secret_file.exists():
             write_durably(self._local.secret_file, secrets.token_hex(32).encode())
         # The directory is often inside a project. Its secret and its data must not be committed.
         if not (ignored := self._local.path / ".gitignore").exists():
             write_durably(ignored, b"*\n")
-        listen = loopback(_choose_port(self._local))
+        listen = loopback(_choose_port(self._local, ports))
         member = Member(_NAME, listen=listen, data_dir=self._directory, **self._options)
         runtime_of(member).keep_at_exit()
         return member
@@ -218,13 +229,11 @@ def _prepare(directory: LocalDirectory) -> None:
     ownership.keep_others_out(path)
 
 
-def _choose_port(directory: LocalDirectory) -> int:
+def _choose_port(directory: LocalDirectory, known: list[int]) -> int:
     """Return a free port, if possible one that the clients know, and record it. The caller has locked the directory."""
-    known = directory.ports()
     port = next(filter(_is_free, known), None)
     ports = free_ports(_PORTS) if port is None else [port, *(each for each in known if each != port)]
-    if ports != known:
-        directory.write_ports(ports)
+    directory.write_ports(ports)
     return ports[0]
 
 

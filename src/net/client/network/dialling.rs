@@ -17,9 +17,9 @@ use super::connection::has_leader;
 use super::{Endpoints, NetworkTask, sleep_until};
 use crate::rpc::{
     self, Agreement, ConnectionParty, DialFailure, HandshakeError, HandshakeRefusal, Hello, MarkedDescriptor,
-    Protection, Receiving, Sending,
+    NetworkStream, Protection, Receiving, Sending,
 };
-use crate::system::sockets::{RawSocket, raw_socket};
+use crate::system::sockets::RawSocket;
 use crate::system::{locked, now};
 
 /// How long the client waits for an address before it dials again. The earlier attempt goes on, because the network or
@@ -244,7 +244,7 @@ impl NetworkTask {
         } else if self.waits {
             let first = self.waiting.first_key_value();
             if first.is_some_and(|(_, pending)| now() - pending.asked > LOGGED_AFTER) {
-                self.shared.log_unreached();
+                self.shared.log_unreached(self.endpoints.directory.as_deref());
             }
         } else {
             self.give_up_all(&ReplicaError::TimedOut);
@@ -302,10 +302,10 @@ pub(super) async fn dial(
     let begun = now();
     let (first, fallback) = Protection::of_client(address, endpoints.tls.as_ref(), endpoints.secret.as_ref());
     let reach = first.dial_or(fallback, |protection, secret| async move {
-        let mut stream = protection.connect(address).await?;
+        let mut stream = open_stream(endpoints, address, protection).await?;
         // Mark the socket so that a forked child closes its copy. Otherwise the copy would keep the connection open,
         // and the locks held, after this process has died.
-        let mark = MarkedDescriptor::of(stream.tcp());
+        let mark = MarkedDescriptor::of(&stream);
         let own = Hello {
             party: ConnectionParty::Client,
             cluster: endpoints.cluster.clone(),
@@ -318,10 +318,23 @@ pub(super) async fn dial(
         };
         let agreement = rpc::dial_in(&mut stream, &own, VERSION, secret.as_ref()).await?;
         let address = address.to_owned();
-        let socket = raw_socket(stream.tcp());
+        let socket = stream.raw_socket();
         let (receiving, sending) = stream.split_without_shutdown();
         let handshake = now() - begun;
         Ok(OpenConnection { address, agreement, socket, handshake, receiving, sending, _mark: mark })
     });
     tokio::time::timeout(DIAL_TIMEOUT, reach).await.unwrap_or(Err(HandshakeError::TooSlow))
+}
+
+async fn open_stream(
+    endpoints: &Endpoints,
+    address: &str,
+    protection: Protection<'_>,
+) -> Result<NetworkStream, HandshakeError> {
+    if let Some(directory) = &endpoints.directory
+        && let Some(stream) = rpc::connect_across_containers(directory).await?
+    {
+        return Ok(NetworkStream::Unix(stream));
+    }
+    protection.connect(address).await
 }

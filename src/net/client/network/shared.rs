@@ -2,6 +2,7 @@
 //! connection.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -15,7 +16,7 @@ use tokio::sync::Notify;
 use super::lifeline::TiedConnections;
 use super::requests::{AnswerListener, WaitingRequest};
 use crate::client::calls::ClientInner;
-use crate::rpc::{Counters, DialFailure};
+use crate::rpc::{Counters, DialFailure, describe_silent_host};
 use crate::system::{locked, now};
 
 /// The longest that corking may delay a request, in case the caller is busy or blocked and cannot turn corking off.
@@ -47,7 +48,7 @@ pub(super) struct ConnectionTrouble {
     pub(super) silent_from: Option<Instant>,
     /// A message for the user, set while the connected member knows of no leader.
     pub(super) leaderless: Option<String>,
-    /// The addresses about which a warning was logged already.
+    /// The addresses or hosts about which a warning was logged already.
     logged: BTreeSet<String>,
 }
 
@@ -92,8 +93,15 @@ impl SharedConnection {
         self.observer().map_or(0, |client| client.seen())
     }
 
-    /// Logs a warning for each address at which no member was reached, once per address.
-    pub(super) fn log_unreached(&self) {
+    /// Logs a warning for each address at which no member was reached, once per address. For a `local:` directory,
+    /// logs one about its host instead.
+    pub(super) fn log_unreached(&self, directory: Option<&Path>) {
+        if let Some(warning) = directory.map(describe_silent_host) {
+            if locked(&self.trouble).logged.insert(warning.clone()) {
+                tracing::warn!("{warning}");
+            }
+            return;
+        }
         let ConnectionTrouble { unreached, logged, .. } = &mut *locked(&self.trouble);
         for (address, DialFailure { why, .. }) in
             unreached.iter().filter(|(address, _)| logged.insert((*address).clone()))

@@ -1,13 +1,17 @@
 //! Sockets.
 
+use std::fs::{self, File, Permissions};
 use std::io::{self, PipeReader, PipeWriter, Read as _, Write as _};
 use std::net::SocketAddr;
 pub(crate) use std::os::fd::BorrowedFd as BorrowedSocket;
 use std::os::fd::{AsRawFd as _, RawFd};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
 
 use rustix::io::ioctl_fionbio;
 use socket2::Socket;
-pub(crate) use tokio::net::UnixStream;
+pub(crate) use tokio::net::UnixListener;
+pub use tokio::net::UnixStream;
 use tokio::net::{TcpStream, ToSocketAddrs};
 
 /// The number by which the system knows a socket.
@@ -41,6 +45,43 @@ pub(crate) fn is_out_of_sockets(error: &io::Error) -> bool {
 /// Connects to the first address that accepts.
 pub(crate) async fn connect(name: impl ToSocketAddrs) -> io::Result<TcpStream> {
     TcpStream::connect(name).await
+}
+
+pub(crate) fn raw_unix_socket(stream: &UnixStream) -> RawSocket {
+    stream.as_raw_fd()
+}
+
+/// Identifies the processes that share this one's loopback ports. Returns `None` if the system does not tell.
+pub(crate) fn network_namespace() -> Option<u64> {
+    fs::metadata("/proc/self/ns/net").ok().map(|namespace| namespace.ino())
+}
+
+/// Listens at a new Unix socket in a private directory. Only this user can connect.
+pub(crate) fn listen_in(directory: &Path, name: &str) -> io::Result<UnixListener> {
+    let (path, _directory) = socket_path(directory, name)?;
+    let listener = UnixListener::bind(&path)?;
+    fs::set_permissions(&path, Permissions::from_mode(0o600)).inspect_err(|_| _ = fs::remove_file(&path))?;
+    Ok(listener)
+}
+
+pub(crate) async fn accept_unix(listener: &UnixListener) -> io::Result<UnixStream> {
+    Ok(listener.accept().await?.0)
+}
+
+/// Connects to a Unix socket in a directory.
+pub(crate) async fn connect_in(directory: &Path, name: &str) -> io::Result<UnixStream> {
+    let (path, _directory) = socket_path(directory, name)?;
+    UnixStream::connect(path).await
+}
+
+/// Returns a path that fits into the 108 bytes of a socket's address. It is valid while the returned file is open.
+fn socket_path(directory: &Path, name: &str) -> io::Result<(PathBuf, Option<File>)> {
+    let path = directory.join(name);
+    if std::os::unix::net::SocketAddr::from_pathname(&path).is_ok() {
+        return Ok((path, None));
+    }
+    let directory = File::open(directory)?;
+    Ok((format!("/proc/self/fd/{}/{name}", directory.as_raw_fd()).into(), Some(directory)))
 }
 
 /// Limits how many seconds sent bytes may stay unacknowledged, and how many unsent bytes the kernel buffers. A limit

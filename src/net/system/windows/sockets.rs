@@ -4,6 +4,7 @@ use std::io::{self, Read as _, Write as _};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::windows::io::AsRawSocket as _;
 pub(crate) use std::os::windows::io::BorrowedSocket;
+use std::path::Path;
 use std::pin::Pin;
 use std::ptr::null_mut;
 use std::task::{Context, Poll};
@@ -157,7 +158,29 @@ impl WakeupChannel {
 
 /// A connection over a Unix socket. There is never one, because tokio has none on Windows.
 #[derive(Debug)]
-pub(crate) enum UnixStream {}
+pub enum UnixStream {}
+
+pub(crate) type UnixListener = UnixStream;
+
+pub(crate) const fn raw_unix_socket(stream: &UnixStream) -> RawSocket {
+    match *stream {}
+}
+
+pub(crate) const fn network_namespace() -> Option<u64> {
+    None
+}
+
+pub(crate) fn listen_in(_directory: &Path, _name: &str) -> io::Result<UnixListener> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
+pub(crate) fn accept_unix(_listener: &UnixListener) -> impl Future<Output = io::Result<UnixStream>> {
+    std::future::pending()
+}
+
+pub(crate) fn connect_in(_directory: &Path, _name: &str) -> impl Future<Output = io::Result<UnixStream>> {
+    std::future::ready(Err(io::ErrorKind::Unsupported.into()))
+}
 
 impl UnixStream {
     pub(crate) fn connect(_path: &str) -> impl Future<Output = io::Result<Self>> {

@@ -13,7 +13,7 @@ import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
@@ -25,6 +25,7 @@ from waiting import TIMEOUT, eventually, suspend
 import coterie
 import coterie.aio
 from coterie.__main__ import main
+from coterie.tasks import Tasks
 
 # A process that runs each line of its input, and answers each with a line.
 SHELL = f"""
@@ -46,8 +47,17 @@ class Process(subprocess.Popen[str]):
 
 
 @pytest.fixture
-def directory(tmp_path: Path) -> Path:
-    return tmp_path / "store"
+def directory(tmp_path: Path, request: pytest.FixtureRequest) -> Path:
+    return tmp_path / getattr(request, "param", "store")
+
+
+@pytest.fixture
+def container() -> list[str]:
+    """The beginning of a command that runs with loopback ports of its own."""
+    command = ["unshare", "--map-root-user", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "-"]
+    if not shutil.which("unshare") or subprocess.run([*command, "true"], check=False).returncode:
+        pytest.skip("needs Linux's network namespaces")
+    return command
 
 
 @pytest.fixture
@@ -60,8 +70,8 @@ def start(url: str) -> Iterator:
     """A function that starts a process and runs a first line in it."""
     with contextlib.ExitStack() as stack:
 
-        def start(code: str = "client = connect(); client.status()") -> Process:
-            command = [sys.executable, "-c", SHELL, url]
+        def start(code: str = "client = connect(); client.status()", inside: Sequence[str] = ()) -> Process:
+            command = [*inside, sys.executable, "-c", SHELL, url]
             process = stack.enter_context(
                 Process(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
             )
@@ -442,3 +452,112 @@ def test_a_child_that_was_forked_without_hooks_neither_frees_nor_keeps_a_lock(st
     kill(holder)
     with connect(url) as client:
         assert client.lock("door").acquire(blocking=False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("directory", ["store", "long" * 40], indirect=True, ids=["short", "long"])
+def test_containers_share_the_store_and_take_over_from_each_other(container, start, url, directory) -> None:
+    host = start(inside=container)
+    holder = start(f"never_host(); client = connect(); {HOLD}", inside=container)
+    assert (directory / "local.socket").stat().st_mode & 0o777 == 0o600
+    (directory / "local.socket").unlink()
+    with connect(url) as client:
+        assert not client.lock("door").acquire(blocking=False)
+        kill(host)
+        holder.run("client.kv['color'] = 'red'; assert not lock.lost.is_set()")
+        assert client.kv["color"] == b"red"
+        assert not client.lock("door").acquire(blocking=False)
+        kill(holder)
+        assert client.lock("door").acquire(timeout=TIMEOUT)
+    assert not (directory / "local.socket").exists()
+
+
+@pytest.mark.slow
+def test_the_commands_reach_another_container(container, start, url, tmp_path) -> None:
+    start(inside=container)
+    assert "leader" in output_of("-m", "coterie", "status", url)
+    assert "healthy" in output_of("-m", "coterie", "doctor", url)
+    output_of("-m", "coterie", "backup", url, str(tmp_path / "backup"))
+
+
+@pytest.mark.slow
+def test_the_socket_requires_the_secret(container, start, directory) -> None:
+    start(inside=container)
+    addresses = [f"127.0.0.1:{ports_of(directory)[0]}"]
+    for secret in (False, b"a secret of some length"):
+        stranger = coterie._coterie.ClientCore.network(
+            addresses, "coterie", secret, None, None, True, False, directory
+        )
+        with contextlib.closing(stranger), pytest.raises(coterie.AuthError):
+            stranger.get("color", TIMEOUT)
+
+
+@pytest.mark.slow
+def test_a_closed_socket_frees_no_lock(container, start, url) -> None:
+    start(inside=container)
+    with connect(url) as client, client.lock("door", ttl=600) as lock:
+        ended = 0
+        for entry in [*Path("/proc/self/fd").iterdir()]:
+            with contextlib.suppress(OSError):
+                if entry.is_socket():
+                    with socket.socket(fileno=os.dup(int(entry.name))) as connection:
+                        if str(connection.getpeername()).endswith("local.socket"):
+                            connection.shutdown(socket.SHUT_RDWR)
+                            ended += 1
+        assert ended
+        with connect(url) as rival:
+            assert not rival.lock("door").acquire(timeout=0.5)
+        assert not lock.lost.is_set()
+
+
+@pytest.mark.slow
+def test_a_directory_can_be_copied_after_a_kill(start, directory, tmp_path) -> None:
+    host = start()
+    holder = start(f"never_host(); client = connect(); client.kv['color'] = 'red'; {HOLD}")
+    kill(host)
+    kill(holder)
+    with connect(f"local:{shutil.copytree(directory, tmp_path / 'copy')}") as copy:
+        assert (copy.kv["color"], copy.locks()) == (b"red", [])
+
+
+@pytest.mark.slow
+def test_a_copy_with_the_same_inode_number_on_another_volume_is_another_store(
+    url, directory, tmp_path
+) -> None:
+    with connect(url) as client:
+        client.kv["color"] = "red"
+    path = shutil.copytree(directory, tmp_path / "copy")
+    record = json.loads((path / "local.ports").read_text())
+    record |= {"inode": path.stat().st_ino, "device": record["device"] + 1}
+    (path / "local.ports").write_text(json.dumps(record))
+    with connect(f"local:{path}") as copy, connect(url) as original:
+        copy.kv["color"] = "green"
+        assert original.kv["color"] == b"red"
+
+
+@pytest.mark.slow
+@pytest.mark.unix("pause")
+def test_errors_name_the_directory_and_its_host(start, url, directory) -> None:
+    host = start()
+    with connect(url) as early:
+        early.kv["color"] = "red"
+        suspend(host.pid)
+        with connect(url) as late:
+            for client in (early, late):
+                for call, arguments in ((client.kv.get, ["color"]), (client.kv.put, ["color", "green"])):
+                    with pytest.raises(coterie.CoterieError) as caught:
+                        call(*arguments, timeout=0.2)
+                    assert f"process {host.pid}, which serves the store in {directory}" in str(caught.value)
+            host.send_signal(signal.SIGCONT)
+
+
+@pytest.mark.slow
+def test_tasks_warn_if_a_chdir_has_changed_their_directory(tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("COTERIE_URL", "local:store")
+    early = Tasks("early")
+    Path("other").mkdir()
+    monkeypatch.chdir("other")
+    with pytest.warns(Warning, match="working directory has changed"):
+        early._store.client.close()
+    Tasks("late")._store.client.close()
