@@ -137,8 +137,6 @@ const PIECE_BYTES: usize = 256 << 10;
 const PIECES_MAX: usize = 16;
 /// How long lines of the audit trail are batched, so that the snapshot thread is not woken for each write.
 const AUDIT_EVERY: Duration = Duration::from_millis(50);
-/// How long the member keeps sending queued data after it has closed.
-const LINGER: Duration = Duration::from_millis(100);
 
 impl Driver {
     /// Runs the member until it is closed, is killed or fails.
@@ -158,6 +156,7 @@ impl Driver {
         if let Some(failure) = self.look_for_another_cluster().await {
             self.fail(failure);
         }
+        self.campaign_if_sole_voter();
         while !self.has_ended() {
             alarm.wait(self.next_alarm(), &self.shared.inbox).await;
             self.shared.inbox.take(&mut batch);
@@ -199,9 +198,7 @@ impl Driver {
         drop(running);
         self.end();
         listening.abort();
-        // After a graceful shutdown, allow time for the remaining queued data to be sent.
-        let in_order = self.work.failure.is_none() && !self.work.killed;
-        tokio::time::sleep(if in_order { LINGER } else { Duration::ZERO }).await;
+        self.linger().await;
         self.work.failure.map_or(Ok(()), Err)
     }
 

@@ -39,6 +39,8 @@ const MOVE_EVERY: Duration = Duration::from_millis(20);
 /// A thousand clients would stall the new leader if they all reconnected their leases and watches at once.
 const MOVED_AT_ONCE: usize = 16;
 const FLUSH_MAX: Duration = Duration::from_millis(800);
+/// How long the member keeps sending queued data after it has closed.
+const LINGER: Duration = Duration::from_millis(100);
 
 impl ClosingStage {
     fn moving_clients(now: Instant) -> Self {
@@ -140,6 +142,20 @@ impl Driver {
             }
             _ => {}
         }
+    }
+
+    /// After a graceful shutdown, allows time for the remaining queued data to be sent.
+    pub(super) async fn linger(&self) {
+        if self.work.failure.is_some() || self.work.killed {
+            return tokio::time::sleep(Duration::ZERO).await;
+        }
+        // A client's connection ends once its data is sent. Nothing tells when that is so for a peer.
+        let sent = async {
+            while self.work.has_met_peer || !self.network.clients.borrow().is_empty() {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        let _ = tokio::time::timeout(LINGER, sent).await;
     }
 
     /// Tells the next group of clients which member is the leader, so that they move to it. Returns the

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use coterie_core::base::id::{NodeId, RequestId};
-use coterie_core::raft::{Membership, RaftRequest, WEIGHT};
+use coterie_core::raft::{Membership, RaftRequest, RaftRole, WEIGHT};
 use coterie_core::replica::ReplicaRequest;
 use coterie_core::store::{CALLERS_FROM, SEMANTICS};
 use tokio::time::timeout;
@@ -36,6 +36,16 @@ impl Driver {
             self.check_own_address();
             self.form();
             self.show_awaited();
+        }
+    }
+
+    /// Starts an election if no other member votes, because there is then no leader to wait for.
+    pub(super) fn campaign_if_sole_voter(&mut self) {
+        let raft = self.replica().raft();
+        // A member that has just formed its cluster is a candidate already.
+        if raft.role() == RaftRole::Follower && self.work.membership.each_voter().eq([raft.id()]) {
+            self.request(RequestSource::Nobody, ReplicaRequest::Raft(RaftRequest::Campaign));
+            self.run_effects();
         }
     }
 
