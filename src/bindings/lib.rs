@@ -16,6 +16,7 @@ mod bell;
 mod cached;
 mod cluster;
 mod errors;
+mod forks;
 mod guard;
 mod interpreter;
 mod logger;
@@ -60,6 +61,8 @@ mod _coterie {
     };
     #[pymodule_export]
     use super::cluster::simulated::PySimulatedCluster;
+    #[pymodule_export]
+    use super::forks::{forks_note_hooks, forks_sleep, forks_watch};
     #[pymodule_export]
     use super::pool::{
         PoolCore, PoolEncoder, PoolFunction, PoolJob, PoolListener, PoolMap, PoolWorkerChannel,

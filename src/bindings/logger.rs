@@ -156,6 +156,7 @@ fn deliver(requests: Receiver<LogRequest>) {
         match request {
             LogRequest::Record(record) => {
                 let _inside = gate::enter();
+                let _busy = super::forks::enter();
                 // After the interpreter has ended, records are dropped.
                 interpreter::try_attach(|_| LOGGER.get_or_create().map(|logger| record.log(logger)));
             }

@@ -14,6 +14,17 @@ pub(super) fn protect_thread() {
     glibc::protect_thread();
 }
 
+/// Registers functions that run at each fork, whichever code makes it.
+#[cfg(unix)]
+pub(super) fn at_fork(before: extern "C" fn(), in_parent: extern "C" fn(), in_child: extern "C" fn()) {
+    // SAFETY: the functions stay valid, because Python never unloads an extension module.
+    unsafe { libc::pthread_atfork(Some(before), Some(in_parent), Some(in_child)) };
+}
+
+/// Does nothing, because no process forks on Windows.
+#[cfg(windows)]
+pub(super) const fn at_fork(_: extern "C" fn(), _: extern "C" fn(), _: extern "C" fn()) {}
+
 /// Returns the address of a function of the running interpreter, if it exports one of that name.
 #[cfg(unix)]
 pub(super) fn python_function(name: &CStr) -> Option<NonNull<c_void>> {

@@ -7,18 +7,10 @@ package.
 
 from __future__ import annotations
 
-import os
 import sys
 
+from coterie._base.system.forks import at_fork as at_fork
 from coterie.exceptions import ConfigError
-
-if sys.platform == "win32":
-
-    def at_fork(**_hooks: object) -> None:
-        """Like `os.register_at_fork`. No process forks on Windows."""
-
-else:
-    at_fork = os.register_at_fork
 
 
 def refuse_on_windows(feature: str, remedy: str) -> None:

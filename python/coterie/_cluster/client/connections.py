@@ -7,9 +7,10 @@ import threading
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from os import getpid
 from typing import Any, Generic, NoReturn, Protocol, Self, TypeVar, cast
 
-from coterie._base.system import at_fork
+from coterie._base.system import at_fork, forks
 
 _T = TypeVar("_T")
 
@@ -127,10 +128,11 @@ class Connection(Generic[_Core]):
         *,
         is_portable: bool,
     ) -> None:
+        forks.notice()
         self.origin = origin
         #: Whether another process would reach the same store.
         self.is_portable = is_portable
-        self._process = os.getpid()
+        self._process = getpid()
         self._open_inner = open_inner
         self._is_stale = is_stale
         self._inner: _Core | None = None
@@ -141,6 +143,7 @@ class Connection(Generic[_Core]):
 
     def opened(self) -> _Core:
         """Return the core of this process."""
+        forks.notice()
         if self._inner is None:
             self.on_open()
             with opening[0]:
@@ -150,6 +153,7 @@ class Connection(Generic[_Core]):
 
     def is_closed(self) -> bool:
         """Return whether the client is closed in this process."""
+        forks.notice()
         return self._was_closed if self._inner is None else self._inner.is_closed()
 
     def is_usable(self) -> bool:
@@ -158,12 +162,13 @@ class Connection(Generic[_Core]):
 
     def close(self) -> object:
         """Close the core of this process. It stays closed in processes that are forked later."""
+        forks.notice()
         self._was_closed = True
         return self.opened().close()
 
     def can_reopen(self) -> bool:
         """Return whether the client is closed, and may open another core in this process."""
-        return self.is_closed() and (self.is_portable or self._process == os.getpid())
+        return self.is_closed() and (self.is_portable or self._process == getpid())
 
     def reopen(self) -> None:
         """Replace the closed core. After an error, the client stays closed."""
@@ -187,13 +192,26 @@ class Connection(Generic[_Core]):
         inner = self.opened()
         attribute = getattr(inner, name)
         if callable(attribute):
-            vars(self)[name] = attribute
+            vars(self)[name] = _in_this_process(self, name, attribute) if self.is_portable else attribute
             if inner is not self._inner:  # another thread has reopened the client meanwhile
                 vars(self).pop(name, None)
         return attribute
 
     def __reduce__(self) -> NoReturn:
         refuse_pickling(self)
+
+
+def _in_this_process(connection: Connection[Any], name: str, method: Callable[..., _T]) -> Callable[..., _T]:
+    """Return a function that calls a core's method, or in a forked child that of the child's own core."""
+    process = getpid()
+    reference = weakref.ref(connection)  # the connection stores the function
+
+    def call(*args: object, **named: object) -> _T:
+        if process == getpid() or (inherited := reference()) is None:
+            return method(*args, **named)
+        return cast("_T", getattr(inherited.opened(), name)(*args, **named))
+
+    return call
 
 
 def connection_of(client: PortableClient) -> Connection[Any]:

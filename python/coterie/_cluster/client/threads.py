@@ -15,7 +15,7 @@ from typing import Annotated, Final, Generic, TypeAlias, TypeVar, TypeVarTuple, 
 
 from coterie import _coterie
 from coterie._base import simulated
-from coterie._base.system import at_fork
+from coterie._base.system import at_fork, forks
 from coterie._cluster.client.cores import PRESENT, Core, Hold
 from coterie.exceptions import CoterieError
 
@@ -160,6 +160,7 @@ def spawn(function: Callable[[*_Ts], None], *arguments: *_Ts, end: Callable[[], 
     """
 
     def run() -> None:
+        forks.begin_thread()
         try:
             with contextlib.suppress(CoterieError):
                 function(*arguments)

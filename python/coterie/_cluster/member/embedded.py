@@ -11,7 +11,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from coterie._base.system import at_fork, files
+from coterie._base.system import at_fork, files, forks
 from coterie._cluster.client.arguments import address, directory_path, peer_addresses, refused
 from coterie._cluster.client.connections import Origin, connection_of, opening
 from coterie._cluster.connect.environment import DEFAULTS, completed, variable
@@ -71,6 +71,7 @@ def open_embedded(
     kind: Any, plain: type, name: str, data_dir: str | os.PathLike[str], options: dict[str, Any]
 ) -> Any:
     """Implement `embed` with a client of the class `kind`, whose base class is `plain`."""
+    forks.notice()
     # Check the option names in every process, including standby processes that do not run the member.
     inspect.signature(Member).bind(name, data_dir=data_dir, **options)
     if options.get("join") is None:
@@ -180,7 +181,7 @@ class Host:
     def _supervise(self) -> None:
         pause = _POLL_INTERVAL
         delay = _RESTART_DELAY
-        while not self._stopping.wait(pause):
+        while not forks.wait(self._stopping, pause):
             pause = _POLL_INTERVAL
             try:
                 self._check()
