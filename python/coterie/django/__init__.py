@@ -1,6 +1,7 @@
 """Coterie for Django sites: `Cache` is a backend for the setting ``CACHES``. It needs Django 5.2 or later."""
 
 # `_cache` has Django's interface, `_entries` reads and writes the keys, and `_space` limits the room that they take.
+# `_increments` lets threads share a write.
 
 from coterie._base import exports
 from coterie.django._cache import Cache

@@ -7,6 +7,8 @@ counter would never expire.
 
 from __future__ import annotations
 
+import functools
+import itertools
 import pickle
 import secrets
 import struct
@@ -19,6 +21,7 @@ from coterie._cluster.client.synchronous.contexts import Context
 from coterie._cluster.client.values import Entry
 from coterie._cluster.recipes.caches.results import size_of
 from coterie._cluster.recipes.following.synchronous.followers import delete_each
+from coterie.django._increments import Batch, batches
 from coterie.django._space import Space
 from coterie.exceptions import OverloadedError, QuotaError
 
@@ -30,6 +33,8 @@ _PICKLE_PROTOCOL = 5
 _SINGLE_READS_MAX = 8
 # The longest pause after a conflict with another writer, in seconds.
 _BACKOFF_MAX = 0.02
+# A writer gives up only after this many conflicts. The time alone says little, because the process may have been paused.
+_CONFLICTS_MIN = 500
 
 
 class Entries:
@@ -114,16 +119,10 @@ class Entries:
 
     def increment(self, key: bytes, delta: float) -> Any:
         """Add to the value of a key, keep its deadline, and return the sum; None if the key does not exist."""
-        for entry in self._versions(key):
-            [deadline] = _DEADLINE.unpack_from(entry.value)
-            ttl = deadline - time.time()
-            if ttl <= 0:
-                self._kv.compare_and_swap(key, entry, None)
-                continue
-            total = _decode(entry.value) + delta
-            if self._swap(key, entry, _encode(total, deadline), ttl):
-                return total
-        return None
+        write = functools.partial(self._write_increments, key)
+        if type(delta) is not int:  # adding it may fail, which must not affect other callers
+            return write(Batch(delta))[0]
+        return batches.get().increment((id(self._kv), key), delta, write, self._context.timeout)
 
     def delete(self, key: bytes) -> bool:
         """Delete a key, and return whether it existed."""
@@ -137,6 +136,22 @@ class Entries:
         """Delete all keys with a prefix."""
         self._kv.delete(prefix=prefix)
 
+    def _write_increments(self, key: bytes, batch: Batch) -> list[Any]:
+        """Apply increments in one write, and return the sum after each; None for each if the key does not exist."""
+        for entry in self._versions(key):
+            [deadline] = _DEADLINE.unpack_from(entry.value)
+            ttl = deadline - time.time()
+            if ttl <= 0:
+                self._kv.compare_and_swap(key, entry, None)
+                continue
+            _, *totals = itertools.accumulate([_decode(entry.value), *batch.deltas])
+            stored = _encode(totals[-1], deadline)
+            batch.may_be_written = True
+            if self._swap(key, entry, stored, ttl):
+                return totals
+            batch.may_be_written = False
+        return [None] * len(batch.deltas)
+
     def _swap(self, key: bytes, expected: Entry | None, stored: bytes, ttl: float) -> bool:
         self._space.reserve(self._context, size_of(key, stored))
         return self._kv.compare_and_swap(key, expected, stored, ttl=ttl)
@@ -144,13 +159,15 @@ class Entries:
     def _versions(self, key: bytes) -> Iterator[Entry]:
         """Yield a key's current entry for each try of a compare-and-swap, while the key exists."""
         until = time.monotonic() + self._context.timeout
+        conflicts = 0
         while (entry := self._kv.entry(key)) is not None:
-            if time.monotonic() > until:
+            if conflicts >= _CONFLICTS_MIN and time.monotonic() > until:
                 raise OverloadedError(
                     f"other writers kept changing {key!r} for {self._context.timeout:g} seconds: "
                     "try again, or spread the writes over several keys"
                 )
             yield entry
+            conflicts += 1
             time.sleep(secrets.SystemRandom().uniform(0, _BACKOFF_MAX))
 
     def _batches(self, values: Mapping[bytes, object], ttl: float) -> Iterator[dict[bytes, bytes]]:
