@@ -874,6 +874,17 @@ fn claim_takes_the_same_items_as_take_item_which_needs_semantics_6() {
     }
 }
 
+#[test]
+fn large_recent_revisions_do_not_outlast_a_bound_on_the_history() {
+    let limits = StoreLimits { history_bytes: 8000, request_bytes_max: 2000, ..StoreLimits::default() };
+    let mut log = Log::with(limits);
+    assert!(log.store.upgrade(SEMANTICS));
+    for _ in 0..10 {
+        log.put("k", &"v".repeat(1000));
+    }
+    assert_eq!(log.store.crowded(), Some(HistoryExcess { revision: 6, awaited: None }));
+}
+
 /// If the history is too large, the store proposes to compact its older half. If that includes recent
 /// revisions, the compaction waits for watches to deliver them.
 #[test]

@@ -139,6 +139,11 @@ def _add_settings(command: Parser) -> None:
         help="seconds for which old revisions stay readable (default %(default)s)",
     )
     command.add_argument(
+        "--history-bytes",
+        type=whole_number,
+        help="the most bytes that old revisions may take (default: an eighth of the quota)",
+    )
+    command.add_argument(
         "--quota",
         type=whole_number,
         help="the maximum size of the store, in bytes; by default the cluster keeps its quota, and a new cluster has 2 GiB",

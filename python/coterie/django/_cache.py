@@ -172,8 +172,14 @@ class Cache(BaseCache):  # type: ignore[misc]
         seconds = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
         return inf if seconds is None or seconds > _TIMEOUT_MAX else float(seconds)
 
+    def _client(self) -> Client:
+        """Return this process's client for the cache's address. A forked child can use it, too."""
+        if test_client:
+            return test_client[-1]
+        return shared_client(self._location or None, history_bytes=self._space.history_bytes)
+
     def _entries(self) -> Entries:
-        context = context_of(_client_for(self._location))
+        context = context_of(self._client())
         # The backends that have leases are those that have expiring keys.
         if not context.capabilities.has_leases:
             raise ConfigError(
@@ -193,8 +199,3 @@ def _skipping_large_value(key: str) -> Iterator[None]:
         yield
     except EntryTooLargeError as error:
         log.warning("%r is not cached: %s", key, error)
-
-
-def _client_for(location: str) -> Client:
-    """Return this process's client for an address. A forked child can use it, too."""
-    return test_client[-1] if test_client else shared_client(location or None)

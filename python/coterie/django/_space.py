@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Iterator
 
 from coterie._cluster.client.cores import STEPS_MAX
+from coterie._cluster.client.keys import keys_after, range_arguments
 from coterie._cluster.client.synchronous.contexts import Context
 from coterie._cluster.client.synchronous.keyvalue import KeyValue
+from coterie._cluster.client.values import Entry
 from coterie._cluster.recipes.caches.results import DEFAULT_RESERVE, Budget, size_of
 from coterie._cluster.recipes.caches.synchronous.caches import measure
 from coterie.exceptions import QuotaError
@@ -25,6 +28,9 @@ _MEASURE_INTERVAL = 1.0
 _MEASURE_SHARE = 1 / 64
 # How many keys an eviction reads at once.
 _PAGE = 512
+# The history of a new ``local:`` store, as a fraction of the budget. The minimum leaves room for jobs and watches.
+_HISTORY_SHARE = 1 / 8
+_HISTORY_BYTES_MIN = 4 << 20
 
 
 class EntryTooLargeError(QuotaError):
@@ -38,6 +44,8 @@ class Space:
         self.home = home
         self._budget = Budget(budget)
         self._budget_bytes = self._budget.limit
+        #: The bound on the history of a store that is created for this cache.
+        self.history_bytes = max(int(self._budget_bytes * _HISTORY_SHARE), _HISTORY_BYTES_MIN)
         # The bytes that this process has written since it measured the free space.
         self._written = 0
 
@@ -58,7 +66,7 @@ class Space:
             self._measure(context)
         # Evict before refusing, or keys that never expire could keep the store full for good.
         if self._budget.spend(size):
-            self._evict(context.kv, size)
+            self._evict(context, size)
         if size > self._room():
             raise QuotaError(
                 f"the cache leaves {_RESERVE:.0%} of the store to locks and jobs, and only "
@@ -73,13 +81,10 @@ class Space:
         self._written = 0
         measure(context, self._budget)
 
-    def _evict(self, kv: KeyValue, size: int) -> None:
+    def _evict(self, context: Context, size: int) -> None:
         """Delete the keys that were written longest ago, until a quarter of the budget is free and `size` bytes fit."""
-        stored: list[tuple[int, bytes, int]] = []
-        start = b""
-        while page := kv.range(self.home, start=start, limit=_PAGE):
-            stored += [(each.mod_revision, each.key, size_of(each.key, each.value)) for each in page]
-            start = page[-1].key + b"\0"
+        entries = _scan(context, self.home)
+        stored = [(each.mod_revision, each.key, size_of(each.key, each.value)) for each in entries]
         room = self._budget.kept(size)
         evicted = []
         for revision, key, used in sorted(stored, reverse=True):
@@ -87,11 +92,19 @@ class Space:
             if room < 0:
                 evicted.append((key, revision))
         for at in range(0, len(evicted), STEPS_MAX):
-            _delete_unchanged(kv, evicted[at : at + STEPS_MAX])
+            _delete_unchanged(context.kv, evicted[at : at + STEPS_MAX])
         if evicted:
             log.info(
                 "evicted %d keys of %s, which may use %d bytes", len(evicted), self.home, self._budget.limit
             )
+
+
+def _scan(context: Context, prefix: str) -> Iterator[Entry]:
+    """Yield the entries with a prefix. Unlike `kv.range`, hold only one response, and need no old revision."""
+    bounds = range_arguments(prefix, None, None)
+    while page := context.core.range(*bounds, _PAGE, False, False, False, None, context.timeout)[0]:
+        yield from (Entry(*fields) for fields in page)
+        bounds = keys_after(page[-1][0], bounds, descending=False)
 
 
 def _delete_unchanged(kv: KeyValue, keys: list[tuple[bytes, int]]) -> None:

@@ -19,6 +19,9 @@ pub struct StoreLimits {
     /// in version 1 of the [semantics](super::SEMANTICS), where every member compacts its own store at the
     /// same log entry. From version 2 on, the leader compacts by age and by size.
     pub revisions_max: u64,
+    /// The size of the history, in bytes, beyond which this member proposes a compaction, even if the quota allows
+    /// more. It decides no command, so it alone is neither replicated nor stored. Default: no bound.
+    pub history_bytes: u64,
     /// The bug that a test has planted, if any.
     #[cfg(feature = "mutants")]
     pub mutant: Option<StoreMutant>,
@@ -32,6 +35,7 @@ impl Default for StoreLimits {
             answer_bytes_max: 4 << 20,
             operations_max: 128,
             revisions_max: 100_000,
+            history_bytes: u64::MAX,
             #[cfg(feature = "mutants")]
             mutant: None,
         }

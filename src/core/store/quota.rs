@@ -85,7 +85,8 @@ impl Store {
     pub(super) fn excess_history(&self) -> Option<HistoryExcess> {
         let quota = self.limits.quota;
         let past = self.past_bytes();
-        let bound = if self.alarm && self.is_full_of_history() { 0 } else { quota / HISTORY_PART };
+        let allowed = self.limits.history_bytes.min(quota / HISTORY_PART);
+        let bound = if self.alarm && self.is_full_of_history() { 0 } else { allowed };
         // In semantics version 1, the store compacts itself after a fixed number of revisions.
         if self.semantics() == 1 || past <= bound {
             return None;
@@ -102,7 +103,9 @@ impl Store {
         // store, compact all of it.
         let half = compacted + (latest - compacted).div_ceil(2);
         let revision = if room < bound && past > quota / 2 { last } else { half.min(last) };
-        let can_wait = latest - revision < REVISIONS_RECENT && room >= 2 * bound;
+        // The revisions that wait for watches must fit into `history_bytes`, even if each is of the largest size.
+        let fitting = self.limits.history_bytes / self.limits.request_bytes_max.max(1);
+        let can_wait = latest - revision < fitting.clamp(1, REVISIONS_RECENT) && room >= 2 * bound;
         (revision > compacted).then_some(HistoryExcess { revision, awaited: can_wait.then_some(latest) })
     }
 }

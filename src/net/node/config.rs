@@ -65,6 +65,9 @@ pub struct Config {
     /// The minimum time for which a revision of the store stays readable. `None`: until a client compacts the
     /// history. Default 1 h.
     pub history: Option<Duration>,
+    /// The size of the history, in bytes, beyond which old revisions are discarded earlier. It never exceeds an eighth
+    /// of the quota, which is also the default.
+    pub history_bytes: Option<u64>,
     /// The maximum size of the store, in bytes. This member sets it for the whole cluster while it is the leader. With
     /// `None`, the cluster keeps its current quota, and a new cluster gets 2 GiB.
     pub quota: Option<u64>,
@@ -176,6 +179,7 @@ impl Config {
             read_lease: None,
             grace: replica.grace,
             history: replica.history,
+            history_bytes: None,
             quota: None,
             segment_bytes: wal::WalSettings::default().segment_bytes,
             snapshot_entries: raft.snapshot_log_entries,
@@ -203,6 +207,8 @@ impl Config {
         ensure(self.clients_max > 0, "clients_max", "must be positive")?;
         ensure(self.watches_max > 0, "watches_max", "must be positive")?;
         ensure(self.leases_max > 0, "leases_max", "must be positive")?;
+        let complaint = "has no effect without `history`: leave it out, or give `history` in seconds";
+        ensure(self.history_bytes.is_none() || self.history.is_some(), "history_bytes", complaint)?;
         let Self { segment_bytes, format_version: format, .. } = *self;
         ensure(SEGMENT_BYTES.contains(&segment_bytes), "segment_bytes", "must be from 64 KiB to 4 GiB")?;
         let complaint = format!("this release knows the formats {VERSION_MIN} to {VERSION}, not {format}");

@@ -87,7 +87,8 @@ impl Member {
         let name = config.name.clone();
         let config = config.clone();
         let executor = Executor::new(id, Replica::new(id, replica).map_err(ConfigError::from)?, wal);
-        let mut store = Store::new(StoreLimits { quota, ..StoreLimits::default() });
+        let history_bytes = config.history_bytes.unwrap_or(u64::MAX);
+        let mut store = Store::new(StoreLimits { quota, history_bytes, ..StoreLimits::default() });
         store.pace_watches();
         if audit.is_some() {
             store.keep_audit_lines();

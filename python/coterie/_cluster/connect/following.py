@@ -5,7 +5,9 @@ from __future__ import annotations
 import dataclasses
 
 from coterie._base import simulated
-from coterie._cluster.connect.environment import DEFAULTS
+from coterie._cluster.connect import history_bounds
+from coterie._cluster.connect.directories import LocalDirectory
+from coterie._cluster.connect.environment import DEFAULTS, variable
 from coterie._cluster.connect.synchronous.client import Client, open_client
 from coterie._cluster.connect.urls import origin_for
 
@@ -27,10 +29,15 @@ def connect_following(url: str | None = None, *, is_lazy: bool = False, **option
     return origin.new_client(Client) if is_lazy else open_client(origin)
 
 
-def shared_client(url: str | None) -> Client:
-    """Return this process's following client for an address. Django's backends share it, as it has threads of its own."""
+def shared_client(url: str | None, *, history_bytes: int | None = None) -> Client:
+    """Return this process's following client for an address. Django's backends share it, as it has threads of its own.
+
+    If the client creates a ``local:`` store, `history_bytes` becomes the bound on its history.
+    """
     clients = _shared_clients.get()
     if url not in clients:
+        if history_bytes is not None and (directory := LocalDirectory.of(url or variable("URL") or "")):
+            history_bounds.propose(directory.path, history_bytes)
         client = connect_following(url)
         if clients.setdefault(url, client) is not client:
             client.close()  # another thread was faster

@@ -120,6 +120,9 @@ class Member(Client):
 
         The last 64 revisions stay for three more seconds, unless the store is three quarters full. A burst of writes
         can fill the store before its history is discarded.
+    history_bytes : int, optional
+        The most bytes that old revisions may take, if less than an eighth of `quota`. The leader's value applies.
+        Below 96 MiB, fewer than 64 revisions stay for three more seconds.
     quota : int, optional
         The maximum size of the store, in bytes; by default the cluster keeps its quota, and a new cluster has 2 GiB.
         The leader's value applies to the whole cluster, so give all members the same value.
@@ -234,6 +237,7 @@ class Member(Client):
         read_lease: float | None = None,
         grace: float | None = 0.03,
         history: float | None = 3600.0,
+        history_bytes: int | None = None,
         quota: int | None = None,
         segment_bytes: int = 64 << 20,
         snapshot_entries: int = 100_000,
@@ -273,6 +277,7 @@ class Member(Client):
             "history": history,
         }
         numbers = {
+            "history_bytes": history_bytes,
             "quota": quota,
             "segment_bytes": segment_bytes,
             "snapshot_entries": snapshot_entries,
