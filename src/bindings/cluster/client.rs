@@ -184,7 +184,7 @@ impl<T: Send> BlockedCall<T> {
         let mut finished = None;
         loop {
             // Wait in short intervals, because Python runs signal handlers only while the thread is attached.
-            py.detach(|| {
+            let wait_briefly = || {
                 let soon = until.min(client::now() + look_up);
                 wait(soon, &mut |context| {
                     // Start the call inside the wait, so that this thread sends the request itself if it is
@@ -195,7 +195,8 @@ impl<T: Send> BlockedCall<T> {
                     let received = Pin::new(&mut self.0).poll(context);
                     received.map(|result| finished = Some(result.unwrap_or(Err(NO_RESULT))))
                 });
-            });
+            };
+            py.detach(|| crate::forks::idle(wait_briefly));
             if finished.is_some() {
                 return Ok(finished);
             }

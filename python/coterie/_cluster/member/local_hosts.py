@@ -18,6 +18,7 @@ from coterie._base.ports import free_ports
 from coterie._base.system import at_fork, ownership
 from coterie._cluster.client.connections import opening
 from coterie._cluster.client.threads import try_spawn
+from coterie._cluster.connect import history_bounds
 from coterie._cluster.connect.directories import LocalDirectory, loopback
 from coterie._cluster.member.directories import is_locked
 from coterie._cluster.member.embedded import Host
@@ -204,7 +205,8 @@ class LocalHost(Host):
         if not (ignored := self._local.path / ".gitignore").exists():
             write_durably(ignored, b"*\n")
         listen = loopback(_choose_port(self._local, ports))
-        member = Member(_NAME, listen=listen, data_dir=self._directory, **self._options)
+        bound = history_bounds.settle(self._directory)
+        member = Member(_NAME, listen=listen, data_dir=self._directory, history_bytes=bound, **self._options)
         runtime_of(member).keep_at_exit()
         return member
 
@@ -218,7 +220,8 @@ def _prepare(directory: LocalDirectory) -> None:
             raise ConfigError(
                 f"{each} belongs to another user: run this program as that user, or name another directory"
             )
-    names = {each.name for each in path.iterdir() if not each.name.startswith(".")} - {"lost+found"}
+    names = {each.name for each in path.iterdir() if not each.name.startswith(".")}
+    names -= {"lost+found", history_bounds.FILE}
     # Look for the store after the listing, because another process may be creating it.
     if names and not directory.has_store():
         raise ConfigError(
