@@ -26,6 +26,7 @@ from django.conf import settings
 from django.core.cache.backends.base import BaseCache
 from django.core.cache.backends.redis import RedisCache
 
+from coterie._cluster.connect.following import shared_client
 from coterie.django import Cache
 
 CALLS = 1600
@@ -70,6 +71,9 @@ def compare_cpu(directory: Path, rounds: int) -> None:
             ours, theirs, disk = zip(*samples, strict=True)
             print(f"{name:18}" + "".join(f"{median(each) * 1e6:10.0f}" for each in (ours, theirs, disk)))
             figures.record(f"CPU for a cache's {name}", "Redis", "s", theirs=theirs, ours=ours)
+        shared_client(
+            url
+        ).close()  # or this process would take over the directory that is about to be deleted
 
 
 @contextlib.contextmanager
@@ -131,7 +135,7 @@ def main() -> None:
     settings.configure()
     for name in options.parts or parts:
         # The system's temporary directory may be in memory, where a sync costs nothing.
-        with tempfile.TemporaryDirectory(dir=".", ignore_cleanup_errors=True) as directory:
+        with tempfile.TemporaryDirectory(dir=".") as directory:
             parts[name](Path(directory).absolute(), options.rounds)
 
 

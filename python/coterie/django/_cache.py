@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from math import inf
 from typing import Any
 from urllib.parse import quote
@@ -25,6 +24,8 @@ _DEFAULT_OPTIONS = {"name": "default", "budget": "64 MiB"}
 # Longer timeouts, in seconds, mean never. The store's limit is about 95 years.
 _TIMEOUT_MAX = 2e9
 _MISSING = object()
+# A value that is too large stays uncached, as in memcached, so that a large page is still served.
+_NOT_CACHED = "%r is not cached: %s"
 
 # Django creates a backend for each thread or task. They share a space for each cache.
 _spaces = PerProcess(dict[tuple[str, str, int | str], Space])
@@ -91,8 +92,10 @@ class Cache(BaseCache):  # type: ignore[misc]
         self, key: str, value: object, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> None:
         """Set a key. Without room, delete its old value and raise `QuotaError`; for a value that is too large, warn."""
-        with _skipping_large_value(key):
+        try:
             self._entries().set(self._key(key, version), value, self._ttl(timeout))
+        except EntryTooLargeError as error:
+            log.warning(_NOT_CACHED, key, error)
 
     def get_or_set(
         self, key: str, default: object, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -101,8 +104,10 @@ class Cache(BaseCache):  # type: ignore[misc]
         if (value := self.get(key, _MISSING, version)) is not _MISSING:
             return value
         value = default() if callable(default) else default
-        with _skipping_large_value(key):
+        try:
             self.add(key, value, timeout, version)
+        except EntryTooLargeError as error:
+            log.warning(_NOT_CACHED, key, error)
         return self.get(key, value, version)  # another caller may have been faster
 
     def set_many(
@@ -190,12 +195,3 @@ class Cache(BaseCache):  # type: ignore[misc]
 
     def __repr__(self) -> str:
         return f"<Cache {self._name!r} with the key prefix {self.key_prefix!r}>"
-
-
-@contextlib.contextmanager
-def _skipping_large_value(key: str) -> Iterator[None]:
-    """Leave a value uncached, as memcached does, so that a large page is still served."""
-    try:
-        yield
-    except EntryTooLargeError as error:
-        log.warning("%r is not cached: %s", key, error)

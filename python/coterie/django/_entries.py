@@ -21,7 +21,7 @@ from coterie._cluster.client.synchronous.contexts import Context
 from coterie._cluster.client.values import Entry
 from coterie._cluster.recipes.caches.results import size_of
 from coterie._cluster.recipes.following.synchronous.followers import delete_each
-from coterie.django._increments import Batch, batches
+from coterie.django._increments import Batch, batches, streaks
 from coterie.django._space import Space
 from coterie.exceptions import OverloadedError, QuotaError
 
@@ -138,21 +138,34 @@ class Entries:
 
     def _write_increments(self, key: bytes, batch: Batch) -> list[Any]:
         """Apply increments in one write, and return the sum after each; None for each if the key does not exist."""
+        expected = streaks.get().expected(key) if type(batch.deltas[0]) is int else None
+        if expected is not None and (totals := self._try_increments(key, expected, batch)):
+            return totals
         for entry in self._versions(key):
-            [deadline] = _DEADLINE.unpack_from(entry.value)
-            ttl = deadline - time.time()
-            if ttl <= 0:
-                self._kv.compare_and_swap(key, entry, None)
-                continue
-            _, *totals = itertools.accumulate([_decode(entry.value), *batch.deltas])
-            stored = _encode(totals[-1], deadline)
-            batch.may_be_written = True
-            if self._swap(key, entry, stored, ttl):
+            if totals := self._try_increments(key, entry, batch):
                 return totals
-            batch.may_be_written = False
+        streaks.get().forget(key)
         return [None] * len(batch.deltas)
 
-    def _swap(self, key: bytes, expected: Entry | None, stored: bytes, ttl: float) -> bool:
+    def _try_increments(self, key: bytes, expected: Entry | bytes, batch: Batch) -> list[Any] | None:
+        """Apply increments and return their sums, unless the key has another value or has passed its deadline."""
+        before = expected.value if isinstance(expected, Entry) else expected
+        [deadline] = _DEADLINE.unpack_from(before)
+        ttl = deadline - time.time()
+        if ttl <= 0:
+            self._kv.compare_and_swap(key, expected, None)
+            return None
+        _, *totals = itertools.accumulate([_decode(before), *batch.deltas])
+        stored = _encode(totals[-1], deadline)
+        batch.may_be_written = True
+        if not self._swap(key, expected, stored, ttl):
+            batch.may_be_written = False
+            return None
+        if type(totals[-1]) is int:
+            streaks.get().note(key, before, stored)
+        return totals
+
+    def _swap(self, key: bytes, expected: Entry | bytes | None, stored: bytes, ttl: float) -> bool:
         self._space.reserve(self._context, size_of(key, stored))
         return self._kv.compare_and_swap(key, expected, stored, ttl=ttl)
 

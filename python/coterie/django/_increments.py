@@ -1,4 +1,4 @@
-"""Lets the threads of a process share a write when they increment the same key.
+"""Saves requests when a process increments a key often: its threads share a write, and a sole writer skips the read.
 
 The increments that arrive during a write form the next batch. Its first caller writes it, and the others wait.
 """
@@ -13,6 +13,11 @@ from typing import Any
 from coterie._base.simulated import PerProcess
 from coterie._base.system import at_fork
 from coterie.exceptions import CoterieError, UnknownOutcomeError
+
+# A wrong expectation costs a write, so it takes this many increments in a row without another writer.
+_STREAK_MIN = 8
+# How many keys' streaks are remembered.
+_STREAKS_MAX = 1024
 
 
 class Batch:
@@ -91,5 +96,29 @@ class _Batches:
             batch.ended.set()
 
 
+class _Streaks:
+    """Remembers the counters that only this process has been changing, so that an increment need not read them."""
+
+    def __init__(self) -> None:
+        self._written: dict[bytes, tuple[bytes, int]] = {}
+
+    def expected(self, key: bytes) -> bytes | None:
+        """Return the value that a key probably has. The write must check it."""
+        value, streak = self._written.get(key, (b"", 0))
+        return value if streak >= _STREAK_MIN else None
+
+    def note(self, key: bytes, before: bytes, after: bytes) -> None:
+        """Record that this process has changed a key."""
+        value, streak = self._written.get(key, (b"", 0))
+        if len(self._written) > _STREAKS_MAX:
+            self._written.clear()
+        self._written[key] = after, (streak + 1 if value == before else 1)
+
+    def forget(self, key: bytes) -> None:
+        """Record that a key does not exist."""
+        self._written.pop(key, None)
+
+
+streaks = PerProcess(_Streaks)
 batches = PerProcess(_Batches)
 at_fork(after_in_child=lambda: batches.get().reset())

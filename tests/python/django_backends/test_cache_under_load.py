@@ -75,6 +75,18 @@ def test_all_callers_learn_that_their_shared_write_has_failed(cache, before_swap
     assert errors == [others] * 4
 
 
+def test_a_sole_writer_skips_the_read_and_still_notices_changes(cache, monkeypatch):
+    assert [cache.incr("hits") for _ in range(10)][-1] == 10
+    with monkeypatch.context() as patch:
+        patch.delattr(_entries.Entries, "_versions")
+        assert cache.incr("hits") == 11
+    cache.set("hits", 100)
+    assert [cache.incr("hits") for _ in range(10)][-1] == 110
+    cache.delete("hits")
+    with pytest.raises(ValueError, match="not found"):
+        cache.incr("hits")
+
+
 def test_a_paused_increment_gives_up_only_after_many_conflicts(cache, before_swap, monkeypatch):
     hours = iter(range(0, 10**9, 3600))
     clock = SimpleNamespace(monotonic=hours.__next__, sleep=lambda _: None, time=time.time)
