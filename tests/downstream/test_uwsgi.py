@@ -32,6 +32,7 @@ def serving(options):
     """Run uWSGI, and yield its address."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         options += f" --http-socket fd://{listener.fileno()} --module preforked_site --need-app"
+        options += f" --socket-timeout {TIMEOUT}"
         command = [sys.executable, "-c", "import pyuwsgi; pyuwsgi.run()", *options.split()]
         with subprocess.Popen(command, pass_fds=[listener.fileno()], start_new_session=True) as server:
             try:

@@ -18,9 +18,8 @@ from programs import output_of, read_program
 from waiting import eventually
 
 import coterie
-from coterie._cluster.client.synchronous.keyvalue import KeyValue
 from coterie._cluster.connect import following
-from coterie.django import Cache, _cache
+from coterie.django import Cache, _cache, _space
 from coterie.tasks import Tasks
 
 HOME = "coterie/django-cache/"
@@ -196,15 +195,13 @@ def test_the_oldest_entries_of_a_name_are_evicted_even_without_a_timeout(url, cl
 def test_an_eviction_spares_a_key_that_is_written_meanwhile(url, client, monkeypatch):
     roomy = Cache(url, {})
     roomy.set_many(dict.fromkeys(range(50), bytes(1000)))
-    read_range = KeyValue.range
+    scan = _space._scan
 
-    def write_after_the_last_page(*arguments, **options):
-        page = read_range(*arguments, **options)
-        if not page:
-            roomy.set(0, "saved")
-        return page
+    def write_after_the_last_page(*arguments):
+        yield from scan(*arguments)
+        roomy.set(0, "saved")
 
-    monkeypatch.setattr(KeyValue, "range", write_after_the_last_page)
+    monkeypatch.setattr(_space, "_scan", write_after_the_last_page)
     Cache(url, {"OPTIONS": {"budget": 10_000}}).set("new", bytes(5000))
     assert roomy.get(0) == "saved"
     assert client.kv.count(HOME) < 10

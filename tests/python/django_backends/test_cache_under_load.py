@@ -18,8 +18,8 @@ from coterie.django import Cache, _entries, _increments
 
 
 @pytest.fixture
-def cache():
-    cache = Cache("memory:increments", {})
+def cache(request):
+    cache = Cache("memory:increments", {"KEY_PREFIX": request.node.name})
     cache.set("hits", 0)
     yield cache
     following._shared_clients.get().pop("memory:increments").close()
