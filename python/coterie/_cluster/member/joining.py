@@ -14,6 +14,7 @@ import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from coterie._base.system import forks
 from coterie._cluster.client.values import MemberInfo, members_of
 from coterie._cluster.connect.synchronous import Client
 from coterie._cluster.connect.urls import member_addresses
@@ -198,14 +199,16 @@ class Joining:
         while not (self._stopping.is_set() or self._member.has_ended()):
             with contextlib.suppress(CoterieError):
                 return members_of(self._local.members(_RETRY_INTERVAL))
-            self._stopping.wait(_POLL_INTERVAL)
+            forks.wait(self._stopping, _POLL_INTERVAL)
         return None
 
     def _was_replaced(self) -> bool:
         """Return False when the member has found its leader, or True when a peer with a leader does not list it."""
         asks_at = time.monotonic() + _CONTACT_TIMEOUT
         while not (
-            self._member.has_ended() or has_contact(self._member) or self._stopping.wait(_POLL_INTERVAL)
+            self._member.has_ended()
+            or has_contact(self._member)
+            or forks.wait(self._stopping, _POLL_INTERVAL)
         ):
             if time.monotonic() < asks_at or self._identity is None:
                 continue
@@ -230,7 +233,7 @@ class Joining:
             # In a new cluster, `has_met_cluster` becomes true just before a member receives the log. Pause before
             # calling `_was_added`, so that this member does not try to join the cluster that it has just formed.
             has_met_cluster = self._member.status()["has_met_cluster"]
-            if self._stopping.wait(_POLL_INTERVAL) or self._member.has_ended() or self._was_added():
+            if forks.wait(self._stopping, _POLL_INTERVAL) or self._member.has_ended() or self._was_added():
                 return False
             if has_met_cluster:
                 break
@@ -268,7 +271,7 @@ class Joining:
                 if str(error) != self.obstacle and not self._stopping.is_set():
                     _log.warning("%s has not joined %s yet: %s", self._member.name, self._url, error)
                 self.obstacle = str(error)
-            self._stopping.wait(_RETRY_INTERVAL)
+            forks.wait(self._stopping, _RETRY_INTERVAL)
 
     def _attempt(self, client: Client) -> bool:
         """Take the remaining steps of joining, and return whether nothing is left to do."""
