@@ -31,7 +31,8 @@ from array_operations import HELPERS, OPERATIONS, SOURCES, WORDS, File
 
 import coterie.array as da
 from coterie._coterie import array_compute
-from coterie.array._core import calls, running, stored
+from coterie.array._core import calls, running
+from coterie.array._sources import stored
 
 _Array = np.ndarray[Any, Any]
 

@@ -74,10 +74,10 @@ from coterie.array import (
 from coterie.array._array import Array
 from coterie.array._core import running as _running
 from coterie.array._core.dispatch import register_by_name as _register_by_name
-from coterie.array._core.replay import record_functions as _record_functions
+from coterie.array._core.recording import record_functions as _record_functions
 from coterie.array._core.running import *
-from coterie.array._interop import dask as _dask
-from coterie.array._interop.dask import *
+from coterie.array._dask import collection as _collection
+from coterie.array._dask.collection import *
 from coterie.array._io import files as _files, storing as _storing
 from coterie.array._io.files import *
 from coterie.array._io.storing import *
@@ -131,7 +131,7 @@ __all__ += _array_api.__all__
 __all__ += _blocks.__all__
 __all__ += _correlation.__all__
 __all__ += _creation.__all__
-__all__ += _dask.__all__
+__all__ += _collection.__all__
 __all__ += _differences.__all__
 __all__ += _elementwise.__all__
 __all__ += _files.__all__

@@ -1,4 +1,4 @@
-"""The chunked array class. Its methods call all four subpackages."""
+"""The chunked array class. Its methods call all subpackages."""
 
 from __future__ import annotations
 
@@ -15,14 +15,26 @@ import numpy as np
 from coterie._base.borrowed import dask as borrowed_dask
 from coterie._engine import layers
 from coterie.array import standard
-from coterie.array._core import base, chunking, earlier, explaining, foreign, interface, replay, running
+from coterie.array._core import (
+    adapters,
+    base,
+    chunking,
+    earlier,
+    explaining,
+    foreign,
+    interface,
+    recording,
+    running,
+)
 from coterie.array._core.earlier import also_accepts
 from coterie.array._core.masks import has_mask, is_masked
 from coterie.array._core.resolver import boxed
 from coterie.array._core.state import BaseArray
 from coterie.array._core.types import ArrayLike, ChunksLike, DTypeLike, Function, NDArray, Shape
-from coterie.array._interop import dask, dask_disguise, dask_tasks, picture, protocols, xarray_hooks
-from coterie.array._interop.dask import from_dask
+from coterie.array._dask import collection as dask, disguise as dask_disguise, tasks as dask_tasks
+from coterie.array._dask.adapter import DaskAdapter
+from coterie.array._dask.collection import from_dask
+from coterie.array._interop import picture, protocols, xarray_hooks
 from coterie.array._io import files, storing
 from coterie.array._routines import (
     blocks,
@@ -87,7 +99,7 @@ class _InstallsHooks:
     """A method that installs the xarray hooks when it is looked up on an instance. NumPy looks on the class."""
 
     def __init__(self, method: Function) -> None:
-        self._method = replay.record_method(method)
+        self._method = recording.record_method(method)
 
     def __get__(self, array: Array | None, owner: type | None = None) -> Callable[..., Any]:
         if array is None:
@@ -734,7 +746,8 @@ class Array(BaseArray):
 
 
 base.register_array_class(Array)
-replay.record_methods(Array, properties=("T", "mT", "real", "imag"))
+adapters.register(DaskAdapter())
+recording.record_methods(Array, properties=("T", "mT", "real", "imag"))
 
 
 def _unpickled(expression: bytes) -> Array:

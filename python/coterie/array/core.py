@@ -19,7 +19,7 @@ from coterie._base.sizes import parse_bytes
 from coterie.array._array import Array as Array  # noqa: PLC0414 - dask.array.core exports the class, too
 from coterie.array._core import chunking
 from coterie.array._core.types import Chunks, DTypeLike, NDArray
-from coterie.array._interop.dask import PerformanceWarning, from_delayed
+from coterie.array._dask.collection import PerformanceWarning, from_delayed
 from coterie.array._io.storing import store
 from coterie.array._routines.blocks import aligned, blockwise, lengths_of, map_blocks
 from coterie.array._routines.creation import asanyarray, asarray, from_array

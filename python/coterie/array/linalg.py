@@ -26,7 +26,7 @@ import numpy as np
 from numpy.linalg import LinAlgError
 
 from coterie.array import random
-from coterie.array._core import calls, chunking, replay
+from coterie.array._core import calls, chunking, recording
 from coterie.array._core.base import Array, is_unresolved, known_shape
 from coterie.array._core.dispatch import dispatch, ignores_dask_masks
 from coterie.array._core.types import ArrayLike, Axes, DTypeLike, NDArray, Shape
@@ -715,4 +715,4 @@ def vector_norm(
     return norms.reshape([1 if one in axes else n for one, n in enumerate(x.shape)]) if keepdims else norms
 
 
-replay.record_functions(globals())
+recording.record_functions(globals())

@@ -24,7 +24,7 @@ from typing import Any, overload
 
 import numpy as np
 
-from coterie.array._core import replay
+from coterie.array._core import recording
 from coterie.array._core.base import Array, assign
 from coterie.array._core.foreign import may_have_mask
 from coterie.array._core.interface import SplitEvery
@@ -321,4 +321,4 @@ def where(condition: ArrayLike, x: object = None, y: object = None) -> Any:
     return mask_rules.where(condition, x, y)
 
 
-replay.record_functions(globals())
+recording.record_functions(globals())

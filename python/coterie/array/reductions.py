@@ -18,8 +18,8 @@ import numpy as np
 from coterie.array._core import calls
 from coterie.array._core.base import Array, known_shape
 from coterie.array._core.interface import Out
-from coterie.array._core.sources import takes
 from coterie.array._core.types import ArrayLike, DTypeLike
+from coterie.array._core.validation import takes
 from coterie.array._routines.arguments import write
 from coterie.array._routines.reductions import reduction
 from coterie.array._routines.shapes import with_axis

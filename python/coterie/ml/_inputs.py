@@ -9,7 +9,8 @@ from typing import Any
 import numpy as np
 
 from coterie._base.borrowed import dask as borrowed_dask, dask_dataframe
-from coterie.array._core import foreign, stored
+from coterie.array._core import foreign
+from coterie.array._sources import stored
 
 
 def admitted(*data: Any, counts_rows: bool = True, backs_up: bool = True) -> list[Any]:

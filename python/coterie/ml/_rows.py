@@ -16,7 +16,7 @@ from coterie._base.sizes import parse_bytes
 from coterie._base.system.free_memory import free_memory
 from coterie._engine.cancellation import checked
 from coterie.array import Array, compute, from_array, ma, persist
-from coterie.array._core import calls, chunking, dask_graphs, running, sharing
+from coterie.array._core import calls, chunking, running, sharing
 from coterie.array._core.base import is_same, is_unresolved
 from coterie.array._core.calls import node
 from coterie.array._core.expressions import Call, Map, View, operations_of
@@ -254,7 +254,7 @@ class Rows:
             bounds = [*(start for start, _ in self._ranges), self._ranges[-1][1]]
             self._cuts = [(first, bounds[first : end + 1]) for first, end in pairwise(firsts)]
             ranges = [range(cuts[0], cuts[-1]) for _, cuts in self._cuts]
-            nodes = dask_graphs.connected(list(map(node, self._arrays)), engine)
+            nodes = running.prepare(self._arrays, engine)
             self._pieces = cluster.row_tasks(nodes, engine, ranges)
         kept = [piece for piece in self._pieces if isinstance(piece, Handle)]
         with engine.cancelling_on_error(kept):

@@ -10,7 +10,8 @@ import numpy as np
 import pytest
 
 import coterie.array as da
-from coterie.array._core import backups, spilling
+from coterie.array._core import spilling
+from coterie.array._dask import backups
 from coterie.exceptions import UnavailableError
 
 MATRIX = np.cov(np.random.default_rng(0).random((4, 9)))

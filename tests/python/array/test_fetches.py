@@ -19,7 +19,7 @@ from waiting import TIMEOUT
 
 import coterie
 import coterie.array as da
-from coterie.array._core import stored
+from coterie.array._sources import stored
 
 pytestmark = pytest.mark.filterwarnings("ignore:Consolidated metadata")
 

@@ -20,10 +20,11 @@ import xarray as xr
 from array_routines import STREAMING, WAITING, WHOLE, apply, cases, shapes_for
 
 import coterie.array as da
-from coterie.array._core import calls, running, spilling, stored
+from coterie.array._core import calls, running, spilling
 from coterie.array._core.context import ComputeContext, active_context
 from coterie.array._core.threads import inside
-from coterie.array._interop import dask_requests
+from coterie.array._dask import requests as dask_requests
+from coterie.array._sources import stored
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*(encountered in|degrees of freedom|Casting complex)")
 

@@ -25,10 +25,10 @@ import xarray as xr
 import zarr
 
 import coterie.array as da
-from coterie.array._core import dask_graphs
 from coterie.array._core.base import arrays_in
 from coterie.array._core.calls import node
 from coterie.array._core.expressions import flattened
+from coterie.array._dask import graphs as dask_graphs
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 

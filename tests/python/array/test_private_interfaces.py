@@ -36,7 +36,7 @@ from coterie._base.borrowed import (
     zarr as borrowed_zarr,
 )
 from coterie._engine.scope import is_instance
-from coterie.array._core import stored
+from coterie.array._sources import stored
 
 # ── Releases ──
 

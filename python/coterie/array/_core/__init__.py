@@ -1,1 +1,4 @@
-"""The state of an array, and its computation. Nothing here imports the other directories."""
+"""The state of an array, and its computation.
+
+Of the other directories, this one imports only `_sources`. It reaches Dask through `adapters`.
+"""

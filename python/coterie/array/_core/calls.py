@@ -15,9 +15,9 @@ from coterie.array._core.base import Array, from_node, known_shape, state_of, wi
 from coterie.array._core.expressions import Block, BlockFunction, Call, Opaque, Region, View, last_operation
 from coterie.array._core.masks import is_masked, refuse_mask
 from coterie.array._core.nested import Nested
-from coterie.array._core.sources import check_plain, check_unmasked, declared
 from coterie.array._core.threads import this_thread
 from coterie.array._core.types import Chunks, DType, DTypeLike, Function, NDArray, Span
+from coterie.array._core.validation import check_plain, check_unmasked, declared
 from coterie.exceptions import InternalError
 
 #: Computes one block of a result from the block's index, its region, and the input blocks.

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from coterie._base.sizes import parse_bytes
-from coterie.array._core import dask_settings
+from coterie.array._core import adapters
 from coterie.array._core.types import Chunks, DType, Shape
 
 # The size of an "auto" chunk in bytes, which is dask's default.
@@ -23,7 +23,7 @@ TOLERANCE = 1.25
 
 def auto_size() -> int:
     """Return the size of an "auto" chunk in bytes: Dask's setting, or its default."""
-    return parse_bytes(dask_settings.get("array.chunk-size") or TARGET)
+    return parse_bytes(adapters.setting("array.chunk-size") or TARGET)
 
 
 def uniform(length: int, size: int) -> tuple[int, ...]:

@@ -11,10 +11,10 @@ import numpy as np
 
 from coterie._base.borrowed import dask as borrowed_dask, xarray as borrowed_xarray
 from coterie._engine.scope import is_instance
-from coterie.array._core import foreign
+from coterie.array._core import adapters, foreign
 from coterie.array._core.base import Array, map_arrays
 from coterie.array._core.context import ComputeContext
-from coterie.array._core.stored import is_from
+from coterie.array._sources.stored import is_from
 
 _Change = Callable[[list[Any]], Sequence[object]]
 
@@ -83,25 +83,15 @@ def compute_others(context: ComputeContext, args: tuple[object, ...]) -> tuple[A
 
 def _computer_of(collection: object) -> Callable[[ComputeContext, list[Any]], Sequence[object]]:
     if foreign.is_delayed(collection) or foreign.is_dask_array(collection):
-        return _compute_on_dask
+        return adapters.dask().compute
     if is_from(collection, "dask.dataframe"):
         return _compute_frames
     return _compute_bags if is_instance(collection, "coterie.bag._lazy.Lazy") else _compute_each
 
 
-def _compute_on_dask(context: ComputeContext, group: list[Any]) -> Sequence[object]:
-    import dask
-
-    # Dask returns results in the wrong order if collections of several kinds alternate.
-    ordered = sorted(group, key=foreign.is_delayed)
-    results = dask.compute(*ordered, **context.settings_for_dask)
-    values = dict(zip(map(id, ordered), results, strict=True))
-    return [values[id(one)] for one in group]
-
-
 def _compute_frames(context: ComputeContext, group: list[Any]) -> Sequence[object]:
     """Compute Dask's data frames, apart from its other collections: it warns of a mixture, and optimizes less."""
-    return _compute_on_dask(context, group)
+    return adapters.dask().compute(context, group)
 
 
 def _compute_bags(_context: ComputeContext, group: list[Any]) -> Sequence[object]:

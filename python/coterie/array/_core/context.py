@@ -16,10 +16,10 @@ from coterie._base.system import at_fork
 from coterie._engine import choice
 from coterie._pool import cpus
 from coterie._pool.progress import Bar, Watcher
-from coterie.array._core import dask_settings
-from coterie.array._core.stored import REMOTE_THREADS
+from coterie.array._core import adapters
 from coterie.array._core.threads import this_thread
 from coterie.array._core.types import NDArray
+from coterie.array._sources.stored import REMOTE_THREADS
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -133,11 +133,11 @@ def local_context(
         if count is not None and count < 1:
             raise ValueError(f"{name}= must be at least 1, not {count}")
     if scheduler is None:
-        scheduler = dask_settings.get("scheduler")
+        scheduler = adapters.setting("scheduler")
     name = scheduler.lower() if isinstance(scheduler, str) else getattr(scheduler, "__name__", "")
     if name in (*choice.ALONE, "get_sync") or this_thread.deep:
         return ComputeContext(threads=0)
-    if chosen := threads or num_workers or dask_settings.num_workers():
+    if chosen := threads or num_workers or adapters.num_workers():
         return ComputeContext(threads=chosen)
     return ComputeContext(threads=_cpu_count(cpus.sharers), remote_threads=REMOTE_THREADS)
 

@@ -18,14 +18,15 @@ from typing import Any, TypeVar, cast
 
 import numpy as np
 
+from coterie.array._core import adapters
 from coterie.array._core.base import arrays_in, is_unresolved, map_arrays
 from coterie.array._core.foreign import admit_all, may_have_mask
 from coterie.array._core.inference import call_on_ones, describe
 from coterie.array._core.masks import is_masked, refuse_mask
 from coterie.array._core.selection import before_selection
-from coterie.array._core.sources import has_unit
 from coterie.array._core.types import Function
 from coterie.array._core.unresolved import AwaitsElements, AwaitsLengths
+from coterie.array._core.validation import has_unit
 
 _F = TypeVar("_F", bound=Function)
 
@@ -56,24 +57,12 @@ def like(numpy_function: Function, elementwise: bool = False) -> Callable[[_F], 
 
 def ignores_dask_masks(function: _F) -> _F:
     """Pass a function Dask's masked arrays without their masks, because NumPy's function of that name ignores them."""
-
-    def unmasked(x: Any) -> object:
-        from dask.array import ma
-
-        return ma.getdata(x)
-
-    return _converting(function, unmasked)
+    return _converting(function, lambda x: adapters.dask().drop_mask(x))
 
 
 def fills_dask_masks(function: _F) -> _F:
     """Pass a function that skips nan Dask's arrays of floats with nan in place of their masked elements."""
-
-    def filled(x: Any) -> object:
-        from dask.array import ma
-
-        return ma.filled(x, np.nan) if x.dtype.kind == "f" else x
-
-    return _converting(function, filled)
+    return _converting(function, lambda x: adapters.dask().fill_mask(x))
 
 
 def ignores_unit(function: _F) -> _F:

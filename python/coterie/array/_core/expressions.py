@@ -14,8 +14,8 @@ import numpy as np
 
 from coterie._coterie import ArrayBlock, ArrayNode, array_steps
 from coterie.array._core.homes import Home
-from coterie.array._core.sources import Reader
 from coterie.array._core.types import NDArray, Span, ViewAxis
+from coterie.array._sources.readers import Reader
 from coterie.exceptions import InternalError
 
 #: The index of a block along each axis.

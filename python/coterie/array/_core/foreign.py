@@ -5,7 +5,7 @@
     xarray objects with chunks               give their arrays
     Zarr and similar arrays                  are read lazily, in multiples of their stored chunks
     HDF5 and netCDF variables                get such chunks, but are read at once, so that their file may be closed
-    units and sparse arrays                  are refused with the remedy (see `sources.check_plain`)
+    units and sparse arrays                  are refused with the remedy (see `validation.check_plain`)
     delayed objects                          are refused where an array is needed, because their shape is unknown
 
 Everything else, such as numbers, lists, NumPy arrays and pandas objects, is left to NumPy.
@@ -13,39 +13,32 @@ Everything else, such as numbers, lists, NumPy arrays and pandas objects, is lef
 
 from __future__ import annotations
 
-import contextlib
-import functools
-import math
-import weakref
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
 
-from coterie._base.borrowed import dask as borrowed_dask, dask_dataframe
+from coterie._base.borrowed import dask as borrowed_dask
+from coterie._base.exports import import_on_use
 from coterie._coterie import ArrayNode
-from coterie._engine import layers
-from coterie._engine.scope import default_client, is_dask_worker, is_future, is_instance
-from coterie.array._core import backups, calls, chunking, dask_graphs, stored
-from coterie.array._core.base import Array, from_node, map_arrays
-from coterie.array._core.context import ComputeContext
+from coterie._engine.scope import is_future, is_instance
+from coterie.array._core import adapters, calls
+from coterie.array._core.base import Array, map_arrays
 from coterie.array._core.expressions import (
-    Block,
-    Region,
     functions_in,
-    last_operation,
     operations_of,
 )
-from coterie.array._core.masks import LazyFillValue, Masked, fill_value_of
 from coterie.array._core.memory import from_numpy
-from coterie.array._core.reading import reading
-from coterie.array._core.resolver import Resolver, Unresolved, unresolved_of
-from coterie.array._core.sources import MisdeclaredError, Reader, check_plain, declared, dtype_of, fitting
-from coterie.array._core.types import Chunks, ChunksLike, DType, NDArray, Shape
-from coterie.array._core.unresolved import AwaitsElements, promise, resolved_inputs, steps_of
+from coterie.array._core.unresolved import resolved_inputs, steps_of
+from coterie.array._core.validation import check_plain
+from coterie.array._sources import stored
+from coterie.array._sources.reading import from_source, is_source
 
-if TYPE_CHECKING:
-    from distributed import Client, Future
+# Lazy arrays that earlier releases have pickled expect these names in this module.
+__getattr__ = import_on_use(
+    __name__,
+    dict.fromkeys(("_Blocks", "_as_block", "_checked", "_still_unmasked"), "coterie.array._dask.inputs"),
+)
 
 _FAMILIAR = frozenset({np.ndarray, int, float, complex, bool, str, slice, type(None), list, tuple, dict})
 
@@ -67,9 +60,7 @@ def admit(thing: Any, *, backs_up: bool = True) -> Any:
     if is_lazy(thing):
         if stored.is_from(thing, "xarray"):
             return admit(thing.data, backs_up=backs_up)
-        if has_masked_chunks(thing):
-            return _admit_masked(thing)
-        return from_dask(thing, is_implicit=True, backs_up=backs_up)
+        return adapters.dask().admit(thing, backs_up=backs_up)
     check_plain(thing)
     if isinstance(thing, np.ndarray) or stored.is_from(thing, "xarray") or not is_source(thing):
         return thing
@@ -86,21 +77,12 @@ def admit_all(things: Any) -> Any:
 def admit_lazy(things: Any) -> Any:
     """Convert only what Dask would compute among the arguments for a user's function, which gets the rest unchanged."""
 
-    def convert(thing: Any) -> object:
-        if is_dask_array(thing):
-            return from_dask(thing)
-        # As in Dask, the function gets the whole value of any other collection.
-        import dask
-
-        thing = thing if is_future(thing) else layers.started(dask.delayed(thing))
-        return thing.result() if is_future(thing) else dask_graphs.Argument(thing)
-
     def is_dasks(thing: object) -> bool:
         if type(thing) in _FAMILIAR or isinstance(thing, Array):
             return False
         return (hasattr(type(thing), "__dask_graph__") and stored.is_from(thing, "dask")) or is_future(thing)
 
-    return map_arrays(convert, things, is_dasks)
+    return map_arrays(adapters.dask().admit_argument, things, is_dasks)
 
 
 def is_delayed(thing: object) -> bool:
@@ -125,119 +107,6 @@ def is_lazy(thing: Any) -> bool:
     return is_dask_array(thing) or stored.is_from(thing, "dask.dataframe")
 
 
-# ── Files and other sources ──────────────────────────────────────────────────────────────────────────────────────────
-
-
-def is_source(thing: Any) -> bool:
-    """Whether an object can be read in parts, by slices."""
-    if (
-        not hasattr(type(thing), "__getitem__")
-        or isinstance(thing, np.generic)
-        or not hasattr(thing, "shape")
-    ):
-        return False
-    if thing.shape is None:
-        raise ValueError("the data set is empty: it has a dtype, but neither a shape nor elements")
-    try:
-        np.dtype(thing.dtype)
-    except (AttributeError, TypeError):
-        return False
-    # A pandas object is already in memory, and is indexed by label, not by position.
-    return hasattr(thing, "chunks") or not hasattr(thing, "to_numpy")
-
-
-def from_source(
-    source: Any,
-    chunks: ChunksLike = "auto",
-    dtype: DType | None = None,
-    lock: object = False,
-    getitem: Callable[..., object] | None = None,
-    asarray: bool | None = None,
-) -> Array:
-    """Return an array that reads the parts of a source when they are needed."""
-    shape = tuple(map(int, source.shape))
-    dtype = dtype_of(source) if dtype is None else dtype
-    chunks = chunking.of_source(source, chunks, shape, dtype)
-    read = Reader(source, dtype, lock, getitem, asarray)
-    if dtype.hasobject:
-        everything = tuple((0, length) for length in shape)
-        return promise(AwaitsElements(lambda: read(everything), (), {}), chunks, dtype)
-    return from_node(reading(read, chunks), chunks, dtype)
-
-
-# ── Dask ─────────────────────────────────────────────────────────────────────────────────────────────────────────────
-
-
-def from_dask(
-    x: Any, *, is_implicit: bool = False, backs_up: bool = True, fill_value: object = None
-) -> Array:
-    """Convert an array or a data frame of Dask.
-
-    An implicit conversion must work wherever `np.asarray(x)` would. So Dask's default client computes the chunks, and
-    unknown lengths are computed when a function needs them.
-    """
-    if is_instance(x, dask_dataframe.SCALAR):
-        import dask.array
-
-        x = dask.array.from_delayed(dask.delayed(x), (), x.dtype)
-    # This also copies a Dask array, because a later assignment to it must not change the result.
-    x = dask_dataframe.with_ordered_shuffles(x) if is_dask_array(x) else dask_dataframe.to_array(x)
-    check_plain(borrowed_dask.meta_of(x), may_drop_unit=not is_implicit)
-    if has_masked_chunks(x):
-        from dask.array import ma
-
-        data = from_dask(ma.getdata(x), is_implicit=is_implicit, backs_up=backs_up)
-        mask = from_dask(ma.getmaskarray(x), is_implicit=is_implicit, backs_up=backs_up)
-        return promise(
-            Masked(data, mask, LazyFillValue(x) if fill_value is None else fill_value), x.chunks, x.dtype
-        )
-    client = _scheduling_client() if backs_up else None
-    if x.size > 0 and default_client() is not None and layers.needs_futures(x):
-        graph = x.persist().dask
-        futures = [graph[key] for key in dask_graphs.keys_of(x)]
-        if (held := from_futures(futures, x.chunks, x.dtype)) is not None:
-            return held if client is None else _with_backup(held, client, futures)
-        array = promise(_Blocks(x, x.chunks, x.dtype, "Dask"), x.chunks, x.dtype)
-    else:
-        array = from_graph(x, x.chunks, x.dtype, "Dask", is_implicit=is_implicit)
-    if client is not None and isinstance(blocks := unresolved_of(array), _Blocks):
-        import distributed
-
-        blocks.backup = backups.back_up(client, distributed.futures_of(x))
-    return array
-
-
-def _with_backup(held: Array, client: Client, futures: Sequence[Future]) -> Array:
-    """Return an array that reads the same futures, or a copy of their values once their client has closed."""
-    backup = backups.back_up(client, futures, held.nbytes)
-
-    @functools.cache
-    def join_blocks() -> NDArray:
-        blocks = np.fromiter((backup.values()[one.key] for one in futures), object).reshape(held.numblocks)
-        return calls.joined(blocks, held.dtype, "a future")[0]
-
-    def read(_block: Block, region: Region, _inputs: object) -> NDArray:
-        return np.array(join_blocks()[tuple(slice(*span) for span in region)])
-
-    call: Any = last_operation(calls.node(held))
-    function = backups.WithBackup(call.function, backup, calls.wrap(read, "a future", [], held.dtype))
-    return from_node(call._replace(function=function).build([]), held.chunks, held.dtype)
-
-
-def reads_dask_array(array: Array) -> bool:
-    """Whether computing an array computes the chunks of a Dask array."""
-    functions = functions_in(operations_of(*map(calls.node, resolved_inputs(array))))
-    return any(isinstance(one, dask_graphs.Chunks) and is_dask_array(one.collection) for one in functions)
-
-
-def uses_client(array: Array) -> bool:
-    """Whether Dask's default client computes an input of an array."""
-    operations = operations_of(*map(calls.node, resolved_inputs(array)))
-    return dask_graphs.client_of(operations) is not None or any(
-        isinstance(one, _Blocks) for one in steps_of(array)
-    )
-
-
 def has_masked_chunks(thing: Any) -> bool:
     """Whether an object is a Dask array whose chunks are NumPy's masked arrays."""
     return is_dask_array(thing) and isinstance(borrowed_dask.meta_of(thing), np.ma.MaskedArray)
@@ -248,139 +117,25 @@ def may_have_mask(thing: Any) -> bool:
     return is_dask_array(thing) and type(borrowed_dask.meta_of(thing)) in (np.ndarray, np.ma.MaskedArray)
 
 
-def _admit_masked(x: Any) -> Array:
-    """Convert a masked Dask array. Many functions refuse any mask, so drop one that hides nothing, as netCDF4's often do."""
-    if x.dtype.names:  # each field has its own mask
-        return from_dask(x, is_implicit=True)
-    from dask.array import ma
-
-    # Only the chunks know their fill value. The first one often has masked elements, too.
-    first = (x.blocks[(0,) * x.ndim] if x.ndim else x).compute()
-    mask = ma.getmaskarray(x)
-    if np.ma.is_masked(first) or (x.npartitions > 1 and mask.any().compute()):
-        return from_dask(x, is_implicit=True, fill_value=fill_value_of(first))
-    plain = x.map_blocks(_still_unmasked, meta=np.empty((0,) * x.ndim, x.dtype))
-    return from_dask(plain, is_implicit=True)
+def has_dask_input(array: Array) -> bool:
+    """Whether computing an array needs one of Dask's objects."""
+    if not adapters.DaskInput.instances:
+        return False
+    has_step = any(isinstance(step, adapters.DaskInput) for step in steps_of(array))
+    return has_step or bool(adapters_for(list(map(calls.node, resolved_inputs(array)))))
 
 
-def _still_unmasked(block: NDArray) -> NDArray:
-    if np.ma.is_masked(block):
-        raise TypeError(
-            "a Dask array has masked elements now, but had none when it was passed; pass da.from_dask(x)"
-        )
-    return np.asarray(block)
+def adapters_for(nodes: Sequence[ArrayNode]) -> list[adapters.Adapter]:
+    """Return the adapters that expressions need: none, unless they have an input from Dask."""
+    functions = functions_in(operations_of(*nodes)) if adapters.DaskInput.instances else []
+    return [adapters.dask()] if any(map(adapters.is_needed_by, functions)) else []
 
 
-def from_graph(
-    collection: Any, chunks: Chunks, dtype: DType, name: str, *, is_implicit: bool = False
-) -> Array:
-    """Return an array whose chunks are the results of a Dask array or a delayed object. Errors mention `name`."""
-    shape = list(map(sum, chunks))
-    if any(map(math.isnan, shape)) or dtype.hasobject or calls.is_open(dtype):
-        unresolved = _Blocks(collection, chunks, dtype, name)
-        unresolved.counts_on_demand = is_implicit
-        return promise(unresolved, chunks, dtype)
-    # The engine computes an array of one block before everything else, and keeps it in memory. So make it the first of
-    # two blocks along an extra axis. It is then computed on demand, in parallel with others, and dropped afterwards.
-    is_single = all(len(parts) == 1 for parts in chunks)
-    blocks = (*chunks, (1, 1)) if is_single else chunks
-    function = dask_graphs.Chunks(collection, functools.partial(_as_block, blocks, dtype, name))
-    function.client = _scheduling_client() if is_implicit else None
-    cuts = [chunking.cuts(parts) for parts in blocks]
-    node = ArrayNode.call(function, name, [], [cut[-1] for cut in cuts], dtype.str, cuts, False, False)
-    if is_single:
-        node = node.view(shape, [*((axis, 0, 1) for axis in range(len(shape))), 0])
-    return from_node(node, chunks, dtype)
+def reads_dask_array(array: Array) -> bool:
+    """Whether computing an array computes the chunks of a Dask array."""
+    return has_dask_input(array) and adapters.dask().reads_array(array)
 
 
-def _scheduling_client() -> Client | None:
-    """Return the client through which Dask would compute an array now, if there is one."""
-    client = default_client()
-    # A task that waits for others may occupy the only thread that could run them.
-    if client is None or client.asynchronous or is_dask_worker():
-        return None
-    import dask.base
-
-    return client if dask.base.get_scheduler() == client.get else None
-
-
-def _as_block(chunks: Chunks, dtype: DType, name: str, value: object, block: Block) -> NDArray:
-    shape = tuple(parts[index] for parts, index in zip(chunks, block, strict=True))
-    return _checked(dtype, name, value, shape)
-
-
-def _checked(dtype: DType, name: str, value: object, shape: tuple[int, ...]) -> NDArray:
-    with _checking_declaration([value]):
-        return np.asarray(declared(fitting(value, shape, name), dtype, name))
-
-
-@contextlib.contextmanager
-def _checking_declaration(blocks: Iterable[object]) -> Iterator[None]:
-    """Turn the refusal of chunks into the error that `replay` handles."""
-    try:
-        yield
-    except (TypeError, ValueError) as cause:
-        error = MisdeclaredError(*cause.args)
-        error.is_masked = any(map(np.ma.is_masked, blocks))
-        raise error from None
-
-
-def from_futures(futures: Sequence[Future], chunks: Sequence[Shape], dtype: DType) -> Array | None:
-    """Return an array whose chunks are the values of futures, and stay on their cluster; None if that is not possible."""
-    if not all(map(is_future, futures)):
-        return None
-    is_known = all(length > 0 for parts in chunks for length in parts) and not calls.is_open(dtype)
-    if not is_known or dtype.hasobject or futures[0].client.asynchronous:
-        return None
-    from coterie.array._core.cluster import running as cluster  # it loads the pool
-
-    grid = [chunking.cuts(parts) for parts in chunks]
-    check = functools.partial(_checked, dtype, "a future")
-    return from_node(cluster.of_futures(futures, grid, dtype, check), tuple(chunks), dtype)
-
-
-class _Blocks(Unresolved):
-    """Chunks of unknown size in bytes. Dask's scheduler computes those of all such inputs together."""
-
-    backup: backups.Backup | None = None
-
-    def __init__(self, collection: Any, chunks: Chunks, dtype: DType, name: str) -> None:
-        super().__init__()
-        self.collection = collection
-        self._counts = tuple(map(len, chunks))
-        self._dtype = dtype
-        self._name = name
-
-    def step(self, resolver: Resolver) -> Array:
-        computed = _computed.setdefault(resolver, {})
-        if self not in computed:
-            steps = {self, *(one for one in resolver.waiting() if isinstance(one, _Blocks))} - computed.keys()
-            inputs = [one.collection for one in steps]
-            keys = [dask_graphs.keys_of(one) for one in inputs]
-            get = _scheduler_for(resolver.context)
-            graph = dask_graphs.merged(inputs, [key for own in keys for key in own])
-            if needed := [one.backup for one in steps if one.backup and one.backup.is_needed]:
-                import dask
-
-                graph = backups.restore_futures(graph, needed)
-                get = dask.get  # a forked child has neither the client nor Dask's threads
-            results = get(graph, keys)
-            computed.update(zip(steps, results, strict=True))
-        blocks = np.fromiter(computed.pop(self), object).reshape(self._counts)
-        with _checking_declaration(blocks.flat):
-            elements, chunks = calls.joined(blocks, self._dtype, self._name)
-        return resolver.keep_result(elements, chunks)
-
-
-def _scheduler_for(context: ComputeContext) -> Any:
-    """Return Dask's default scheduler. Unless that is a client, it keeps to the request's threads."""
-    import dask.base
-
-    settings = {} if _scheduling_client() else context.settings_for_dask
-    get: Any = dask.base.get_scheduler(scheduler=settings.pop("scheduler", None))
-    get = get or layers.threaded_scheduler(None)
-    return functools.partial(get, **settings)
-
-
-# For each running computation, the chunks that Dask has computed for steps that are still to come.
-_computed: weakref.WeakKeyDictionary[Resolver, dict[_Blocks, Sequence[object]]] = weakref.WeakKeyDictionary()
+def uses_client(array: Array) -> bool:
+    """Whether Dask's default client computes an input of an array."""
+    return has_dask_input(array) and adapters.dask().uses_client(array)

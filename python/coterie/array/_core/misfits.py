@@ -23,8 +23,8 @@ from coterie.array._core.expressions import (
     inputs_of,
     with_replaced,
 )
-from coterie.array._core.sources import ShapeError
 from coterie.array._core.types import NDArray
+from coterie.array._core.validation import ShapeError
 
 _Run = Callable[[list[ArrayNode]], Sequence[Any]]
 

@@ -19,17 +19,7 @@ from coterie._coterie import ArrayBlock, ArrayNode, array_compute
 from coterie._engine import choice
 from coterie._pool import progress as bars
 from coterie._pool.progress import Watcher
-from coterie.array._core import (
-    calls,
-    containers,
-    dask_graphs,
-    dask_settings,
-    foreign,
-    homes,
-    misfits,
-    sharing,
-    spilling,
-)
+from coterie.array._core import adapters, calls, containers, foreign, homes, misfits, sharing, spilling
 from coterie.array._core.base import (
     Array,
     arrays_in,
@@ -45,11 +35,11 @@ from coterie.array._core.expressions import functions_in, operations_of
 from coterie.array._core.masks import Masked, parts_of
 from coterie.array._core.memory import from_numpy
 from coterie.array._core.nested import nested_in
-from coterie.array._core.remote_reads import narrow_reads
 from coterie.array._core.resolver import Resolver, Unresolved
 from coterie.array._core.threads import inside, refuse_in_trace, this_thread
 from coterie.array._core.types import NDArray
 from coterie.array._core.unresolved import AwaitsBlocks, promise, resolved_inputs
+from coterie.array._sources.selected_reads import narrow_reads
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
@@ -218,7 +208,7 @@ def request(arrays: Sequence[object], **settings: Any) -> Iterator[ComputeContex
     if context.remote_threads and not context.is_pinned:  # no setting has asked for this machine
         choice.warn_of_unused_client(lambda: any(map(foreign.uses_client, arrays_in(list(arrays)))))
     progress = settings.get("progress")
-    with contextlib.nullcontext(progress) if progress else dask_settings.progress_bars() as setting:
+    with contextlib.nullcontext(progress) if progress else adapters.progress_bars() as setting:
         if (bar := bars.bar(setting or False, 100, "array")) is None:
             yield context
             return
@@ -343,7 +333,7 @@ def run(context: ComputeContext, args: Sequence[object]) -> tuple[Any, ...]:
 
 def _run_expressions(context: ComputeContext, arrays: list[Array]) -> list[NDArray]:
     """Compute resolved arrays in one run."""
-    nodes = _prepared(arrays, context.engine)
+    nodes = prepare(arrays, context.engine)
     dtypes = [one.dtype for one in arrays]
     if context.engine is not None:
         from coterie.array._core.cluster import running as cluster  # only clusters need it
@@ -356,9 +346,12 @@ def _run_expressions(context: ComputeContext, arrays: list[Array]) -> list[NDArr
     return list(map(calls.as_numpy, blocks, dtypes))
 
 
-def _prepared(arrays: list[Array], engine: Engine | None) -> list[ArrayNode]:
+def prepare(arrays: list[Array], engine: Engine | None) -> list[ArrayNode]:
     """Return the expressions of resolved arrays, with their inputs arranged for one run."""
-    return dask_graphs.connected(narrow_reads(list(map(node, arrays))), engine)
+    nodes = narrow_reads(list(map(node, arrays)))
+    for adapter in foreign.adapters_for(nodes):
+        nodes = adapter.prepare(nodes, engine)
+    return nodes
 
 
 def _run_here(context: ComputeContext, nodes: list[ArrayNode]) -> Sequence[ArrayBlock]:
@@ -479,7 +472,7 @@ def _persist_remotely(context: ComputeContext, arrays: list[Array], engine: Engi
         resolver = _resolver_for(context, unmasked)
         resolved = unmasked if resolver is None else resolver.results(unmasked)
         plain = [one if isinstance(one, Array) else from_numpy(one, -1) for one in resolved]
-        expressions = _prepared([one for one in plain if not is_unresolved(one)], engine)
+        expressions = prepare([one for one in plain if not is_unresolved(one)], engine)
         nodes = iter(cluster.persist(expressions, engine, context.cluster_progress))
     parts = (one if is_unresolved(one) else from_node(next(nodes), one.chunks, one.dtype) for one in plain)
 

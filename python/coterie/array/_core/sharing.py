@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable, Collection, Hashable, Sequence
 
 from coterie._coterie import ArrayNode
-from coterie.array._core import dask_graphs
+from coterie.array._core import adapters
 from coterie.array._core.base import Array, from_node, is_unresolved, state_of
 from coterie.array._core.calls import node
 from coterie.array._core.expressions import Call, Opaque, Operation, flattened, inputs_of, shape_of
@@ -121,4 +121,5 @@ def _origins(slot: int, operation: Operation) -> list[Hashable]:
     """Return names for the work of an operation that must not be repeated."""
     if not isinstance(operation, Call) or not isinstance(operation.function, Opaque):
         return []
-    return [slot, *dask_graphs.layers_of(operation.function)]
+    function = operation.function
+    return [slot, *adapters.dask().layers_of(function)] if adapters.is_needed_by(function) else [slot]

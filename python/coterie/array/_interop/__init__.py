@@ -1,1 +1,1 @@
-"""Arrays in other libraries: NumPy's protocols, Dask, xarray and notebooks."""
+"""Arrays in other libraries: NumPy's protocols, xarray and notebooks."""

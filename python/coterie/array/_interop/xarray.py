@@ -183,6 +183,6 @@ class ChunkManager(ChunkManagerEntrypoint[Any]):
         written = da.store(sources, targets, **settings)
         if settings.get("compute", True):
             return written
-        from coterie.array._interop import lazy_writes  # it imports Dask, which only a lazy write needs
+        from coterie.array._dask import lazy_writes  # it imports Dask, which only a lazy write needs
 
         return lazy_writes.delayed(written, targets)

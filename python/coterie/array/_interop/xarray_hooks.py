@@ -19,9 +19,9 @@ from typing import Any
 import numpy as np
 
 from coterie._base.borrowed import flox as borrowed_flox, xarray as borrowed_xarray
-from coterie.array._core import dask_settings, foreign
+from coterie.array._core import adapters, foreign
 from coterie.array._core.base import Array
-from coterie.array._interop import dask
+from coterie.array._dask import collection as dask
 from coterie.array._io import locations
 
 # The arguments of xarray's own groupby reductions. Any other argument is meant for flox.
@@ -185,7 +185,7 @@ def _write(write: _Function, /, *args: object, **settings: object) -> object:
 def _scheduler(find: _Function, /, *args: object, **settings: object) -> object:
     """Keep a write to netCDF from importing `distributed` to look for a client, which can take longer than the write."""
     may_have_client = sys.modules.get("distributed") is not None
-    if args or settings or not _is_own_write.get() or may_have_client or dask_settings.get("scheduler"):
+    if args or settings or not _is_own_write.get() or may_have_client or adapters.setting("scheduler"):
         return find(*args, **settings)
     return "threaded"
 
@@ -211,7 +211,7 @@ def _with_engine(write: _Function, /, *args: object, **settings: object) -> obje
     """Let the `compute` of a lazy write take `engine=`."""
     result = write(*args, **settings)
     if hasattr(result, "__dask_graph__"):
-        from coterie.array._interop.lazy_writes import with_engine
+        from coterie.array._dask.lazy_writes import with_engine
 
         return with_engine(result)
     return result

@@ -13,14 +13,14 @@ from pathlib import Path, PurePath, PurePosixPath
 from typing import Any, NamedTuple
 
 from coterie._base.borrowed import dask as borrowed_dask, xarray as borrowed_xarray
-from coterie.array._core import dask_graphs
 from coterie.array._core.base import Array
 from coterie.array._core.calls import node
 from coterie.array._core.expressions import functions_in, operations_of
 from coterie.array._core.homes import Persisted
 from coterie.array._core.running import homes_of
-from coterie.array._core.stored import inner_store, is_from, unwrapped
 from coterie.array._core.unresolved import resolved_inputs
+from coterie.array._dask import graphs as dask_graphs
+from coterie.array._sources.stored import inner_store, is_from, unwrapped
 
 _LOCAL = "LocalFileSystem"
 

@@ -17,7 +17,7 @@ import numpy as np
 
 from coterie._base.borrowed import xarray as borrowed_xarray
 from coterie._base.system import files, paths
-from coterie.array._core import chunking, dask_graphs, foreign, running
+from coterie.array._core import chunking, foreign, running
 from coterie.array._core.base import Array, try_counting
 from coterie.array._core.calls import node
 from coterie.array._core.expressions import (
@@ -32,15 +32,16 @@ from coterie.array._core.expressions import (
 )
 from coterie.array._core.homes import Home
 from coterie.array._core.masks import is_masked, refuse_mask
-from coterie.array._core.portable import Portable
-from coterie.array._core.sources import holding
-from coterie.array._core.stored import is_shared_store, lock_of
 from coterie.array._core.types import DType, NDArray
 from coterie.array._core.unresolved import AwaitsElements, Part, promise, resolved_inputs
-from coterie.array._core.zarr_arrays import ZarrAccess, is_zarr_array
+from coterie.array._dask import graphs as dask_graphs
 from coterie.array._io import locations
 from coterie.array._routines import creation, shapes
 from coterie.array._routines.blocks import call_blocks
+from coterie.array._sources.portable import Portable
+from coterie.array._sources.readers import holding
+from coterie.array._sources.stored import is_shared_store, lock_of
+from coterie.array._sources.zarr_arrays import ZarrAccess, is_zarr_array
 
 __all__ = ["from_npy_stack", "store", "to_npy_stack"]
 

@@ -23,19 +23,19 @@ from coterie.array._core.base import (
     state_of,
 )
 from coterie.array._core.calls import node
-from coterie.array._core.dask_graphs import Argument
 from coterie.array._core.expressions import Block, BlockFunction, BlockSpan, Opaque, Region
 from coterie.array._core.homes import Home
 from coterie.array._core.masks import MASKED, has_mask, is_masked, with_mask
 from coterie.array._core.selection import selection_of
-from coterie.array._core.sources import declared, exact, fitting, takes
-from coterie.array._core.stored import is_from
 from coterie.array._core.threads import inside
 from coterie.array._core.types import ArrayLike, Chunks, DType, DTypeLike, NDArray, Shape
 from coterie.array._core.unresolved import AwaitsBlocks, promise
+from coterie.array._core.validation import declared, exact, fitting, takes
+from coterie.array._dask.graphs import Argument
 from coterie.array._routines import elementwise, shapes
 from coterie.array._routines.arguments import axis_of, of_block, template_of
 from coterie.array._routines.masking import data_of, make, mask_of
+from coterie.array._sources.stored import is_from
 
 __all__ = ["apply_along_axis", "apply_over_axes", "blockwise", "map_blocks"]
 

@@ -14,10 +14,11 @@ from coterie.array._core import calls, chunking, earlier, foreign
 from coterie.array._core.base import Array, arrays_in, from_node, known_shape, with_chunks
 from coterie.array._core.dispatch import like
 from coterie.array._core.memory import from_numpy
-from coterie.array._core.sources import check_plain, decode_table
 from coterie.array._core.types import ArrayLike, ChunksLike, DType, DTypeLike, NDArray, ShapeLike
+from coterie.array._core.validation import check_plain, decode_table
 from coterie.array._routines import elementwise, shapes
 from coterie.array._routines.arguments import as_shape
+from coterie.array._sources.reading import from_source, is_source
 
 __all__ = [
     "arange", "array", "asanyarray", "asarray", "empty", "empty_like", "eye", "from_array", "fromfunction",
@@ -539,12 +540,12 @@ def from_array(
         raise TypeError(
             f"meta= must be a NumPy array, not {type(meta).__name__}: chunks can only be NumPy arrays"
         )
-    x = x if foreign.is_source(x) else _elements(x)
+    x = x if is_source(x) else _elements(x)
     # With `lock` or `getitem`, even a NumPy array has to be read like a file.
     if isinstance(x, np.ndarray) and not lock and getitem is None:
         return from_numpy(x, chunks, copy)
     dtype = None if meta is None or isinstance(x, np.ndarray) else np.dtype(meta.dtype)
-    return foreign.from_source(x, chunks, dtype, lock, getitem, asarray)
+    return from_source(x, chunks, dtype, lock, getitem, asarray)
 
 
 def _elements(x: Any) -> NDArray:
@@ -573,7 +574,7 @@ def asarray(
     """
     check("asarray", Named, layout)
     # A source is left to `from_array`, which reads it in the chunks that the caller asks for.
-    if foreign.is_lazy(a) or not foreign.is_source(a):
+    if foreign.is_lazy(a) or not is_source(a):
         a = foreign.admit_all(a)
     if isinstance(a, (list, tuple)) and arrays_in(a):
         a = shapes.stack(a)  # np.asarray() would compute the lazy arrays in the list

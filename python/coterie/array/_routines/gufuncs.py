@@ -13,8 +13,8 @@ import numpy as np
 
 from coterie.array._core import calls, chunking
 from coterie.array._core.base import Array, known_shape
-from coterie.array._core.sources import fitting
 from coterie.array._core.types import ArrayLike, DType, NDArray, Shape
+from coterie.array._core.validation import fitting
 from coterie.array._routines import elementwise, shapes
 from coterie.array._routines.arguments import as_shape
 from coterie.array._routines.blocks import aligned, lengths_of, name_of

@@ -18,8 +18,8 @@ import numpy as np
 from coterie.array._core import calls
 from coterie.array._core.base import Array
 from coterie.array._core.expressions import Block
-from coterie.array._core.sources import exact
 from coterie.array._core.types import DType, NDArray, Shape
+from coterie.array._core.validation import exact
 from coterie.array._routines.arguments import of_block
 from coterie.array._routines.blocks import Letters, Pairs, call_blocks
 

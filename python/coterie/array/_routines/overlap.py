@@ -10,8 +10,8 @@ import numpy as np
 
 from coterie.array._core import chunking, foreign
 from coterie.array._core.base import Array, known_shape
-from coterie.array._core.sources import REMEDY, fitting
 from coterie.array._core.types import NDArray, Shape
+from coterie.array._core.validation import REMEDY, fitting
 from coterie.array._routines import elementwise, padding
 from coterie.array._routines.arguments import axis_of, of_block
 from coterie.array._routines.blocks import Blocks, Plan, aligned, lengths_of

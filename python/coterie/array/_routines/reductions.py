@@ -22,9 +22,9 @@ from coterie.array._core.expressions import Region
 from coterie.array._core.interface import Options, Out, SplitEvery
 from coterie.array._core.masks import is_masked, unmasked
 from coterie.array._core.selection import apply_mask, selection_of
-from coterie.array._core.sources import takes
 from coterie.array._core.types import ArrayLike, Axes, Chunks, DType, DTypeLike, NDArray
 from coterie.array._core.unresolved import AwaitsElements, promise
+from coterie.array._core.validation import takes
 from coterie.array._routines import arguments, blocks, creation, elementwise, masking, scans, shapes
 from coterie.array._routines.arguments import axes_of, check_split, key_along, write
 from coterie.array._routines.elementwise import asarray, astype

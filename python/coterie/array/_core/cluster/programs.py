@@ -13,10 +13,10 @@ import numpy as np
 from coterie._coterie import ArrayBlock, ArrayNode, array_compute
 from coterie._engine.cancellation import checkpoint
 from coterie._engine.tasks import Parcel, opened
-from coterie.array._core import portable, stored
 from coterie.array._core.cluster.indices import Selection, take
 from coterie.array._core.expressions import Block, BlockFunction, Call, Operation, Region
 from coterie.array._core.types import NDArray, Span
+from coterie.array._sources import portable, stored
 
 #: Turns the results of a program into the value of its task.
 Finish = Callable[[list[NDArray]], object]

@@ -35,8 +35,8 @@ from coterie.array._core.expressions import (
     operations_of,
 )
 from coterie.array._core.homes import Persisted
-from coterie.array._core.portable import Portable
 from coterie.array._core.types import Chunks, DType, NDArray
+from coterie.array._sources.portable import Portable
 
 if TYPE_CHECKING:
     from distributed import Future
@@ -134,7 +134,7 @@ def _as_piece(value: object, check: _Check, shape: tuple[int, ...], kind: str) -
 def dask_sources(
     inputs: Mapping[int, Any], tasks: Mapping[Hashable, Any], engine: Engine
 ) -> dict[int, Operation]:
-    """Replace calls of `dask_graphs.Chunks` by reads from the engine's tasks, so that each of Dask's tasks runs once."""
+    """Replace calls of `_dask.graphs.Chunks` by reads from the engine's tasks, so that each of Dask's tasks runs once."""
     made: dict[Hashable, Task] = {}
     for group in groups(
         tasks, (key for call in inputs.values() for key in keys_of(call.function.collection))

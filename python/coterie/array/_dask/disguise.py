@@ -15,7 +15,7 @@ from typing import cast
 
 from coterie._base.borrowed import dask as borrowed_dask, dask_dataframe
 from coterie.array._core.base import Array
-from coterie.array._interop.dask import meta_of
+from coterie.array._dask.collection import meta_of
 
 
 def apparent_class(x: Array) -> type:

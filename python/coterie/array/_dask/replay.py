@@ -11,29 +11,20 @@ from __future__ import annotations
 
 import functools
 import graphlib
-import inspect
-import sys
 import warnings
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, TypeVar, cast
+from typing import Any
 
 import numpy as np
 
 from coterie.array._core import foreign
-from coterie.array._core.base import SCALARS, Array, arrays_in, is_called_by_program, map_arrays, state_of
-from coterie.array._core.sources import MisdeclaredError
+from coterie.array._core.base import Array, arrays_in, map_arrays, state_of
 from coterie.array._core.types import Function
-
-_F = TypeVar("_F", bound=Function)
+from coterie.array._core.validation import MisdeclaredError
 
 # A record holds a copy of each NumPy argument. A call with more bytes in one is not recorded.
 _ARGUMENT_MAX = 16 << 20
-# These write, so they must not run twice, or take Dask's declaration as it is.
-_NOT_REPEATED = frozenset({
-    "compute_chunk_sizes", "from_dask", "from_delayed", "set_fill_value", "store", "to_dask_array", "to_hdf5",
-    "to_npy_stack", "to_zarr", "__init__", "__reduce__", "__setitem__",
-})  # fmt: skip
 # These return elements, so their results need no record.
 _COMPUTING = frozenset({"compute", "item", "persist", "tolist", "__format__", "__round__"})
 
@@ -60,72 +51,30 @@ class Origin:
         return array
 
 
-def record_functions(namespace: dict[str, Any]) -> None:
-    """Make the public functions of a module record their calls."""
-    for name in namespace["__all__"]:
-        function = namespace[name]
-        is_ours = inspect.isfunction(function) and function is not vars(np).get(name)
-        if is_ours and name not in _NOT_REPEATED:
-            namespace[name] = wrapper = _record_once(function)
-            wrapper.__module__ = namespace["__name__"]  # pickle finds a function by its module and name
-            wrapper.__qualname__ = function.__name__ if function.__name__ in namespace["__all__"] else name
-
-
-def record_methods(kind: type, properties: Iterable[str]) -> None:
-    """Make the methods and some properties of the array class record their calls."""
-    for name, method in list(vars(kind).items()):
-        is_public = not name.startswith("_") or (name.endswith("__") and not name.startswith("__dask"))
-        if inspect.isfunction(method) and is_public and name not in _NOT_REPEATED:
-            wrapper = record_method(method, name)
-            wrapper.__module__ = kind.__module__
-            wrapper.__qualname__ = f"{kind.__name__}.{name}"
-            setattr(kind, name, wrapper)
-    for name in properties:
-        setattr(kind, name, property(record_method(vars(kind)[name].fget)))
-
-
-def record_method(method: _F, name: str | None = None) -> _F:
-    """Make a method record its calls. They are repeated by name, because a ufunc leaves masked arrays to Dask."""
-    return record(method, functools.partial(_call_method, name or method.__name__))
-
-
-def record(function: _F, again: Callable[..., Any] | None = None) -> _F:
-    """Make a function record its calls, which `again` or the function itself repeats."""
-
-    @functools.wraps(function)
-    def wrapper(*args: Any, **kwargs: Any) -> Any:
-        if "dask.array" not in sys.modules or not is_called_by_program():
-            return function(*args, **kwargs)
-        call = _describe_call(again or function, args, kwargs)
-        if call is None:
-            return function(*args, **kwargs)
-        try:
-            result = function(*args, **kwargs)
-        except MisdeclaredError as error:
-            if not error.is_masked and kwargs.get("memory_limit") is not None:
-                raise
-            return _repeat(call, loads=not error.is_masked)
-        if function.__name__ not in _COMPUTING:
-            given = set(map(id, arrays_in((args, kwargs))))
-            for position, array in enumerate(_find(result, _is_array)):
-                if isinstance(array, Array) and id(array) not in given:
-                    state_of(array).origin = Origin(call, position)
-        return result
-
-    return cast("_F", wrapper)
-
-
-@functools.cache
-def _record_once(function: Function) -> Any:
-    """Return the same wrapper for all names of a function."""
-    return record(function)
+def record_call(function: Function, again: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
+    """Call a function that has a Dask input, and record in its results how `again` repeats the call."""
+    call = _describe_call(again, args, kwargs)
+    if call is None:
+        return function(*args, **kwargs)
+    try:
+        result = function(*args, **kwargs)
+    except MisdeclaredError as error:
+        if not error.is_masked and kwargs.get("memory_limit") is not None:
+            raise
+        return _repeat(call, loads=not error.is_masked)
+    if function.__name__ not in _COMPUTING:
+        given = set(map(id, arrays_in((args, kwargs))))
+        for position, array in enumerate(_find(result, _is_array)):
+            if isinstance(array, Array) and id(array) not in given:
+                state_of(array).origin = Origin(call, position)
+    return result
 
 
 def _describe_call(
     function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]
 ) -> _Call | None:
-    """Return the record of a call; None if it has no input from Dask, or cannot be repeated."""
-    if not _has_dask_input((*args, *kwargs.values())) or kwargs.get("out") is not None:
+    """Return the record of a call; None if it cannot be repeated."""
+    if kwargs.get("out") is not None:
         return None
     arrays = _find((args, kwargs), _is_array)
     if any(isinstance(one, np.ndarray) and one.nbytes > _ARGUMENT_MAX for one in arrays):
@@ -177,7 +126,7 @@ def _sort_calls(last: _Call) -> list[_Call]:
 def _load_inputs(calls: list[_Call]) -> dict[str, Any]:
     """Compute the Dask inputs of calls together, and return Dask arrays of their elements by name."""
     message = "a Dask array has another dtype or shape than it declares, so it is loaded; correct its dtype= or chunks="
-    warnings.warn(message, RuntimeWarning, stacklevel=4)
+    warnings.warn(message, RuntimeWarning, stacklevel=5)
     import dask.array
 
     inputs = {x.name: x for call in calls for x in _find(call.arguments, foreign.is_dask_array)}
@@ -194,7 +143,7 @@ def _declare_mask(x: Any) -> Any:
     return x.map_blocks(np.ma.asarray, meta=np.ma.empty((0,) * x.ndim, x.dtype))
 
 
-def _call_method(name: str, array: Any, /, *args: Any, **kwargs: Any) -> Any:
+def repeat_method(name: str, array: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Call a method, or read a property, of one of our arrays or of Dask's."""
     if name in _COMPUTING or not hasattr(type(array), name):
         array = foreign.admit(array)
@@ -219,14 +168,3 @@ def _is_array(thing: object) -> bool:
 
 def _is_origin(thing: object) -> bool:
     return type(thing) is Origin
-
-
-def _has_dask_input(thing: Any) -> bool:
-    """Search arguments for a Dask array or a recorded result. Every call does so, and `_find` would be slower."""
-    if isinstance(thing, Array):
-        return state_of(thing).origin is not None
-    if type(thing) is dict:
-        return any(map(_has_dask_input, thing.values()))
-    if isinstance(thing, (list, tuple)):
-        return not SCALARS.issuperset(map(type, thing)) and any(map(_has_dask_input, thing))
-    return foreign.is_dask_array(thing)

@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 
 from coterie._base.borrowed import xarray as borrowed_xarray
-from coterie.array._core import stored
 from coterie.array._core.types import NDArray
-from coterie.array._core.zarr_arrays import ZarrAccess, is_zarr_array
+from coterie.array._sources import stored
+from coterie.array._sources.zarr_arrays import ZarrAccess, is_zarr_array
 
 
 class ZarrSource:

@@ -19,8 +19,8 @@ import numpy as np
 from coterie._base.borrowed import zarr as borrowed_zarr
 from coterie._base.remote import is_temporary, with_retries
 from coterie.array._core.types import NDArray, Shape
-from coterie.array._core.zarr_codecs import ChunkCodec, TruncatedChunkError, codec_of
-from coterie.array._core.zarr_stores import DirectoryChunks, FsspecChunks, chunks_in
+from coterie.array._sources.zarr_codecs import ChunkCodec, TruncatedChunkError, codec_of
+from coterie.array._sources.zarr_stores import DirectoryChunks, FsspecChunks, chunks_in
 
 # The start and the end along each axis.
 _Box = Sequence[tuple[int, int]]

@@ -15,15 +15,16 @@ from typing import Any
 import numpy as np
 
 from coterie._base.borrowed import dask as borrowed_dask, distributed as borrowed_distributed
+from coterie._base.former import keep_pickled_paths
 from coterie._engine import layers
 from coterie._engine.scope import is_future
-from coterie.array._core import foreign, running
+from coterie.array._core import running
 from coterie.array._core.base import Array
 from coterie.array._core.expressions import Block
 from coterie.array._core.masks import is_masked
 from coterie.array._core.types import DTypeLike, NDArray
-from coterie.array._interop import dask_requests, dask_tasks
-from coterie.array._interop.dask_tasks import token
+from coterie.array._dask import inputs, requests as dask_requests, tasks as dask_tasks
+from coterie.array._dask.tasks import token
 from coterie.array._routines import creation
 from coterie.array._routines.blocks import blockwise, call_blocks, promised
 from coterie.exceptions import ConfigError
@@ -70,7 +71,7 @@ def from_dask(x: Any) -> Array:
     np.float64(16.0)
     """
     # Our arrays also pass for Dask arrays.
-    return x.copy() if isinstance(x, Array) else foreign.from_dask(x, backs_up=False)
+    return x.copy() if isinstance(x, Array) else inputs.from_dask(x, backs_up=False)
 
 
 def from_delayed(
@@ -102,8 +103,8 @@ def from_delayed(
 
             return from_dask(dask.array.from_delayed(value, tuple(shape), kind, meta))
     elif is_graph:
-        return foreign.from_graph(value, chunks, kind, "from_delayed")
-    elif (held := foreign.from_futures([value], chunks, kind)) is not None:
+        return inputs.from_graph(value, chunks, kind, "from_delayed")
+    elif (held := inputs.from_futures([value], chunks, kind)) is not None:
         return held
 
     def call(_block: Block, _blocks: list[NDArray], /) -> object:
@@ -241,7 +242,7 @@ def _rebuilt(
     value: object
     if is_future(first):
         futures = [results[name, *block] for block in np.ndindex(x.numblocks)]
-        if not is_masked(x) and (held := foreign.from_futures(futures, x.chunks, x.dtype)) is not None:
+        if not is_masked(x) and (held := inputs.from_futures(futures, x.chunks, x.dtype)) is not None:
             return held
         value = types.SimpleNamespace(result=lambda: _joined(each(lambda key: _fetched(results[key]))))
     elif rename:
@@ -250,3 +251,6 @@ def _rebuilt(
         return x.copy()
     whole = from_delayed(value, x.shape, x.dtype, np.ma.empty(0) if is_masked(x) else None)
     return whole if math.isnan(x.size) else whole.rechunk(x.chunks)
+
+
+keep_pickled_paths(__name__)

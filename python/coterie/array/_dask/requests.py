@@ -12,13 +12,12 @@ from typing import TYPE_CHECKING
 
 from coterie._engine import layers
 from coterie._engine.dask_requests import Needs
-from coterie.array._core import dask_graphs
 from coterie.array._core.calls import node
 from coterie.array._core.expressions import BlockFunction, Opaque, functions_in, operations_of
 from coterie.array._core.nested import nested_in
 from coterie.array._core.unresolved import AwaitsBlocks, resolved_inputs, steps_of
-from coterie.array._interop import dask_tasks
-from coterie.array._interop.dask_tasks import ArrayLayer, WholeTask
+from coterie.array._dask import graphs as dask_graphs, tasks as dask_tasks
+from coterie.array._dask.tasks import ArrayLayer, WholeTask
 
 if TYPE_CHECKING:
     from coterie._engine.graph import Task

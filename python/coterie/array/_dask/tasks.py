@@ -18,7 +18,7 @@ import numpy as np
 
 from coterie._engine.dask_requests import Join, JoinableLayer
 from coterie._engine.scope import default_client, has_default_client, is_future, is_instance
-from coterie.array._core import calls, chunking, dask_graphs, running
+from coterie.array._core import calls, chunking, running
 from coterie.array._core.base import Array, is_same, is_unresolved, state_of
 from coterie.array._core.expressions import (
     Block,
@@ -35,11 +35,11 @@ from coterie.array._core.expressions import (
 from coterie.array._core.homes import Persisted
 from coterie.array._core.masks import parts_of
 from coterie.array._core.resolver import boxed
-from coterie.array._core.sources import REMEDY, MisdeclaredError
 from coterie.array._core.types import NDArray
 from coterie.array._core.unresolved import resolved_inputs
-from coterie.array._interop import dask_schedulers
-from coterie.array._interop.dask_schedulers import context_of_task
+from coterie.array._core.validation import REMEDY, MisdeclaredError
+from coterie.array._dask import graphs as dask_graphs, schedulers as dask_schedulers
+from coterie.array._dask.schedulers import context_of_task
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:

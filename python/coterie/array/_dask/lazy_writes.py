@@ -13,7 +13,7 @@ from dask.delayed import Delayed
 from coterie._base.borrowed import xarray as borrowed_xarray
 from coterie.array._core import running
 from coterie.array._core.base import Array
-from coterie.array._interop import dask_requests, dask_schedulers, dask_tasks
+from coterie.array._dask import requests as dask_requests, schedulers as dask_schedulers, tasks as dask_tasks
 
 if TYPE_CHECKING:
     from coterie._engine.graph import Task

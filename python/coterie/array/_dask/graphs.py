@@ -7,7 +7,6 @@ import functools
 import itertools
 import math
 import threading
-import weakref
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -17,7 +16,8 @@ from coterie._base.borrowed import dask as borrowed_dask
 from coterie._base.system import at_fork
 from coterie._base.warning import warn_caller
 from coterie._coterie import ArrayNode
-from coterie._engine.dask_graphs import in_order, keys_of as keys_of  # noqa: PLC0414 - `foreign` uses it too
+from coterie._engine.dask_graphs import in_order, keys_of as keys_of  # noqa: PLC0414 - `inputs` uses it too
+from coterie.array._core.adapters import DaskInput
 from coterie.array._core.base import state_of
 from coterie.array._core.expressions import (
     Block,
@@ -32,21 +32,19 @@ from coterie.array._core.expressions import (
     operations_of,
     with_replaced,
 )
-from coterie.array._core.portable import Portable
 from coterie.array._core.threads import inside
 from coterie.array._core.types import NDArray
 from coterie.array._core.unresolved import resolved_inputs
+from coterie.array._sources.portable import Portable
 
 #: The warning for a function that runs once for each of several arrays.
 REPEATED = (
     "Dask computes several arrays separately that come from one function, so they do not belong together if its "
     "results vary. Call persist() on the function's result first"
 )
-# Programs without any inputs from Dask need not search their expressions.
-_alive: weakref.WeakSet[object] = weakref.WeakSet()
 
 
-class Chunks(Opaque):
+class Chunks(Opaque, DaskInput):
     """Gives the engine the chunks of a Dask array, or the value of a delayed object as a single chunk."""
 
     def __init__(self, collection: Any, convert: Callable[[object, Block], NDArray]) -> None:
@@ -56,7 +54,6 @@ class Chunks(Opaque):
         self.run: _Run | None = None
         #: The `distributed.Client` that computes the chunks for a computation in this process, while it is open.
         self.client: Any = None
-        _alive.add(self)
 
     def __reduce__(self) -> tuple[object, ...]:
         return Chunks, (Portable(self.collection), self.convert)
@@ -84,7 +81,7 @@ class Chunks(Opaque):
 
 
 def _forget_clients() -> None:
-    for function in _alive:
+    for function in DaskInput.instances:
         if isinstance(function, Chunks):
             function.client = None
 
@@ -93,12 +90,11 @@ def _forget_clients() -> None:
 at_fork(after_in_child=_forget_clients)
 
 
-class Argument:
+class Argument(DaskInput):
     """A delayed object among the arguments of a user's function."""
 
     def __init__(self, collection: Any) -> None:
         self.collection = collection
-        _alive.add(self)
 
     def __getstate__(self) -> dict[str, object]:
         return {"collection": None, "value": self.value}
@@ -290,9 +286,9 @@ def _warn_of_repeated_functions(functions: Sequence[BlockFunction]) -> None:
         warn_caller(REPEATED)
 
 
-def connected(nodes: Sequence[ArrayNode], engine: Any = None) -> list[ArrayNode]:
+def prepare(nodes: Sequence[ArrayNode], engine: Any = None) -> list[ArrayNode]:
     """Return expressions whose inputs from Dask belong to one new computation, which runs on `engine` or here."""
-    operations, results = flattened(nodes) if _alive else ([], [])
+    operations, results = flattened(nodes)
     if (graph := graph_of(operations, results)) is None:
         return list(nodes)
     _warn_of_repeated_functions(functions_in(operations))

@@ -1,0 +1,131 @@
+"""The one door from this directory to `_dask`, which registers its adapter here.
+
+The adapter is called only for one of Dask's objects: an array, a data frame, a delayed object, a future or an active
+progress bar. Dask's configuration applies to every request, so it is read here.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import sys
+import weakref
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from numbers import Integral
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol, Self
+
+from coterie._base.borrowed import dask as borrowed_dask
+
+if TYPE_CHECKING:
+    from coterie._coterie import ArrayNode
+    from coterie._engine.graph import Engine
+    from coterie.array._core.base import Array
+    from coterie.array._core.context import ComputeContext
+    from coterie.array._core.expressions import BlockFunction
+    from coterie.array._core.types import Function
+
+_Report = Callable[[int, int | None], None]
+
+
+class Adapter(Protocol):
+    """What arrays need in order to work with Dask's objects."""
+
+    def admit(self, x: Any, *, backs_up: bool) -> Array:
+        """Convert an array or a data frame."""
+
+    def admit_argument(self, thing: Any) -> object:
+        """Convert an argument for a user's function."""
+
+    def drop_mask(self, x: Any) -> object:
+        """Return an array without its mask."""
+
+    def fill_mask(self, x: Any) -> object:
+        """Return an array with nan in place of its masked floats."""
+
+    def record_call(
+        self, function: Function, again: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any]
+    ) -> Any:
+        """Call a function, so that `again` can repeat the call if an input was misdeclared."""
+
+    def repeat_method(self, name: str, array: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Repeat the recorded call of a method."""
+
+    def prepare(self, nodes: Sequence[ArrayNode], engine: Engine | None) -> list[ArrayNode]:
+        """Return expressions whose inputs belong to one new computation."""
+
+    def layers_of(self, function: BlockFunction) -> list[Hashable]:
+        """Return names for the tasks that a function needs."""
+
+    def reads_array(self, array: Array) -> bool:
+        """Whether an array needs the chunks of a Dask array."""
+
+    def uses_client(self, array: Array) -> bool:
+        """Whether the default client computes an input of an array."""
+
+    def compute(self, context: ComputeContext, group: list[Any]) -> Sequence[object]:
+        """Compute collections together."""
+
+    def progress_bars(self) -> contextlib.AbstractContextManager[_Report]:
+        """Run the active progress bars."""
+
+
+class DaskInput:
+    """A part of an expression that holds one of Dask's objects."""
+
+    #: Programs without any instance need not search their expressions.
+    instances: ClassVar[weakref.WeakSet[DaskInput]] = weakref.WeakSet()
+
+    def __new__(cls, *_: object) -> Self:  # unlike `__init__`, this also runs for copies and pickles
+        instance = super().__new__(cls)
+        cls.instances.add(instance)
+        return instance
+
+
+_dask: Adapter
+
+
+def register(adapter: Adapter) -> None:
+    """Set the adapter for Dask."""
+    global _dask  # noqa: PLW0603 - set once, when the package is imported
+    _dask = adapter
+
+
+def dask() -> Adapter:
+    """Return the adapter for Dask."""
+    return _dask
+
+
+def is_needed_by(function: BlockFunction) -> bool:
+    """Whether a function reads Dask's chunks, or has a delayed argument."""
+    return isinstance(function, DaskInput) or bool(function.delayed)
+
+
+def progress_bars() -> contextlib.AbstractContextManager[_Report | None]:
+    """Run Dask's active progress bars. Provide a function that takes the percentage done, or None if there is no bar."""
+    return _dask.progress_bars() if borrowed_dask.progress_bars() else contextlib.nullcontext()
+
+
+def setting(name: str) -> Any:
+    """Return a setting of Dask; None if it is not set, or if Dask is not installed."""
+    _import_if_configured()
+    config = sys.modules.get("dask.config")
+    # The module may lack `get` while another thread is still importing it.
+    return config.get(name, None) if config is not None and hasattr(config, "get") else None
+
+
+def num_workers() -> int | None:
+    """Return Dask's number of threads, if it is set."""
+    count = setting("num_workers") or None
+    if count is not None and (not isinstance(count, Integral) or count < 1):
+        raise ValueError(f"Dask's setting num_workers must be a whole number, at least 1, not {count!r}")
+    return None if count is None else int(count)
+
+
+@functools.cache
+def _import_if_configured() -> None:
+    """Import Dask if environment variables or configuration files may hold its settings. The import is slow."""
+    directories = "/etc/dask", f"{sys.prefix}/etc/dask", os.path.expanduser("~/.config/dask")  # noqa: PTH111 - unlike `Path.expanduser`, this never raises
+    if any(name.startswith("DASK_") for name in os.environ) or any(map(os.path.isdir, directories)):
+        with contextlib.suppress(ImportError):
+            import dask  # noqa: F401 - the import reads the settings

@@ -1,0 +1,45 @@
+"""The adapter through which `_core` works with Dask's objects."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from coterie.array._core import foreign
+from coterie.array._core.context import ComputeContext
+from coterie.array._dask import graphs, inputs, progress, replay
+
+
+class DaskAdapter:
+    """Implements `adapters.Adapter`, which describes the methods."""
+
+    admit = staticmethod(inputs.admit)
+    admit_argument = staticmethod(inputs.admit_argument)
+    reads_array = staticmethod(inputs.reads_dask_array)
+    uses_client = staticmethod(inputs.uses_client)
+    record_call = staticmethod(replay.record_call)
+    repeat_method = staticmethod(replay.repeat_method)
+    prepare = staticmethod(graphs.prepare)
+    layers_of = staticmethod(graphs.layers_of)
+    progress_bars = staticmethod(progress.progress_bars)
+
+    def drop_mask(self, x: Any) -> object:
+        from dask.array import ma
+
+        return ma.getdata(x)
+
+    def fill_mask(self, x: Any) -> object:
+        from dask.array import ma
+
+        return ma.filled(x, np.nan) if x.dtype.kind == "f" else x
+
+    def compute(self, context: ComputeContext, group: list[Any]) -> Sequence[object]:
+        import dask
+
+        # Dask returns results in the wrong order if collections of several kinds alternate.
+        ordered = sorted(group, key=foreign.is_delayed)
+        results = dask.compute(*ordered, **context.settings_for_dask)
+        values = dict(zip(map(id, ordered), results, strict=True))
+        return [values[id(one)] for one in group]
