@@ -30,7 +30,8 @@ class ChunkManager(_Manager):
                 vars(module)["ChunkManagerEntrypoint"].register(ChunkManager)
 
     def is_chunked_array(self, data: object) -> bool:
-        return isinstance(data, getattr(sys.modules.get("coterie.array"), "Array", ()))
+        is_ours = isinstance(data, getattr(sys.modules.get("coterie.array"), "Array", ()))
+        return is_ours and not _yields_to_dask()
 
     def __getattr__(self, name: str) -> object:
         if name.startswith("_"):
@@ -52,3 +53,11 @@ def _real_manager() -> object:
     from coterie.array._interop import xarray
 
     return xarray.ChunkManager()
+
+
+@functools.cache
+def _yields_to_dask() -> bool:
+    """Whether Dask's manager, which also claims our arrays, gets them because xarray's choice cannot be wrapped."""
+    from coterie._base.borrowed import is_missing, xarray
+
+    return is_missing(xarray.MANAGER_CHOICE) and find_spec("dask") is not None

@@ -1,4 +1,4 @@
-"""Bags read remote files with few requests, and retry temporary failures. One loopback server plays a web server and S3."""
+"""Remote files are read in one version, with few requests and with retries. One loopback server plays a web server and S3."""
 
 from __future__ import annotations
 
@@ -8,21 +8,28 @@ import re
 import socket
 import struct
 import threading
+import time
 import zlib
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
+import dask
+import fsspec
+import numpy as np
 import pyarrow as pa
 import pytest
+import zarr
 from bag.file_table import FORMATS, ROWS, SYNC, files
 from ports import free_ports
 from pyarrow import parquet
 
 import coterie
+import coterie.array as da
 from coterie import bag
 from coterie._base import remote
 
+aiohttp = pytest.importorskip("aiohttp")
 pytest.importorskip("s3fs")
 
 NUMBERS = list(range(100_000))
@@ -42,7 +49,9 @@ class Handler(BaseHTTPRequestHandler):
             self.rfile.close()
             self.connection.close()
             return
-        status, headers, body = (fault, {}, b"") if type(fault) is int else self.answer()
+        status, headers, body = (
+            (fault, self.server.fault_headers, b"") if type(fault) is int else self.answer()
+        )
         self.send_response(status)
         for name, value in (headers | {"Content-Length": len(body), "Connection": "close"}).items():
             self.send_header(name, str(value))
@@ -56,8 +65,9 @@ class Handler(BaseHTTPRequestHandler):
 
     def answer(self) -> tuple[int, dict[str, str], bytes]:
         name = self.path.removeprefix("/data/")
-        if not name:
-            links = "".join(f'<a href="{name}">' for name in self.server.files)
+        directory = f"{name.rstrip('/')}/" if name else ""
+        if below := [one.removeprefix(directory) for one in self.server.files if one.startswith(directory)]:
+            links = "".join(f'<a href="{"".join(one.partition("/")[:2])}">' for one in below)
             return 200, {"Content-Type": "text/html"}, links.encode()
         if name not in self.server.files:
             return 404, {}, b""
@@ -65,7 +75,8 @@ class Handler(BaseHTTPRequestHandler):
         headers = {"ETag": f'"{zlib.crc32(content)}"'}
         if not (self.headers["Range"] and self.server.has_ranges):
             return 200, headers, content
-        start, last = map(int, re.findall(r"\d+", self.headers["Range"]))
+        numbers = list(map(int, re.findall(r"\d+", self.headers["Range"])))
+        start, last = numbers if len(numbers) == 2 else (len(content) - numbers[0], len(content) - 1)
         if start >= len(content) or (last >= len(content) and self.server.is_strict):
             return 416, {}, b""
         body = content[start : last + 1][: self.server.longest_range]
@@ -86,6 +97,7 @@ class Server(ThreadingHTTPServer):
         self.requests: list[str] = []
         #: What happens to the next requests: a status, "reset", "cut", None, or a function that returns one of these.
         self.faults: list[Any] = []
+        self.fault_headers: dict[str, str] = {}
         self.address = f"http://127.0.0.1:{self.server_port}"
 
     def place(self, scheme: str, name: str = "a") -> dict[str, Any]:
@@ -122,7 +134,9 @@ def test_a_small_file_or_a_block_takes_one_request(server: Server, scheme: str) 
             assert server.requests == planning
             server.requests.clear()
             assert rows.compute(**SYNC) == ROWS
-            assert server.requests == ["GET"] * rows.npartitions
+            assert server.requests == ["GET"] * (
+                rows.npartitions + (rows.npartitions > 1)
+            )  # one for the version
 
 
 @pytest.mark.ci
@@ -248,3 +262,93 @@ def test_a_parquet_file_may_be_replaced_by_one_of_another_size(server: Server, s
 def test_a_server_may_refuse_a_range_that_ends_after_the_file(server: Server, blocksize: Any) -> None:
     server.is_strict = True
     assert bag.read_json(**server.place("http"), blocksize=blocksize).compute(**SYNC) == NUMBERS
+
+
+WAYS = {
+    "compute": lambda rows: rows.compute(**SYNC),
+    "processes": lambda rows: rows.compute(processes=1),
+    "skip_errors": lambda rows: rows.map(str).skip_errors().compute(**SYNC),
+    "Dask": lambda rows: dask.compute(rows, **SYNC),
+    "delayed": lambda rows: dask.compute(*rows.to_delayed(), **SYNC),
+}
+
+
+@both_schemes
+@pytest.mark.parametrize("way", WAYS.values(), ids=WAYS)
+@pytest.mark.parametrize("kind", ["text", "csv", "parquet"])
+def test_the_blocks_of_a_computation_come_from_one_version(
+    server: Server, scheme: str, way: Any, kind: str
+) -> None:
+    def put(number: int) -> None:
+        parquet.write_table(pa.table({"n": [number] * 9}), file := io.BytesIO(), row_group_size=3)
+        server.files["a"] = file.getvalue() if kind == "parquet" else b"n\n" + b"%d\n" % number * 20
+
+    put(1)
+    rows = getattr(bag, f"read_{kind}")(**server.place(scheme), blocksize=16)
+    server.faults = [None, None, lambda: put(2)]
+    with pytest.raises(OSError, match="has changed while"):
+        way(rows)
+    assert set(re.findall(r"\d", str(way(rows)))) == {"2"}
+
+
+def test_a_whole_file_that_takes_several_requests_comes_from_one_version(server: Server) -> None:
+    lines = bag.read_text(**server.place("http"))
+    server.faults = [None, None, lambda: server.files.update(a=LINES[::-1])]
+    with pytest.raises(OSError, match="has changed while"):
+        bag.compute(lines.count(), lines.max(), **SYNC)
+    server.longest_range = 150_000
+    server.faults = [None, lambda: server.files.update(a=LINES)]
+    with pytest.raises(OSError, match="has changed while"):
+        lines.compute(**SYNC)
+
+
+def test_versions_are_checked_on_other_file_systems() -> None:
+    system = fsspec.filesystem("memory")
+    system.pipe("versions", b"1\n" * 9)
+    lines = bag.read_text("memory://versions", blocksize=6)
+    assert lines.count().compute(**SYNC) == 9
+    with pytest.raises(OSError, match="has changed while"):
+        lines.map(lambda _: system.pipe("versions", b"2\n" * 10)).compute(**SYNC)
+    system.rm("versions")
+
+
+@both_schemes
+def test_the_index_and_the_chunks_of_a_shard_come_from_one_version(server: Server, scheme: str) -> None:
+    def put(number: int) -> None:
+        zarr.create_array(objects := {}, data=np.full(8, number), chunks=(2,), shards=(8,))
+        server.files = {f"a/{key}": value.to_bytes() for key, value in objects.items()}
+
+    put(1)
+    place = server.place(scheme)
+    x = da.from_zarr(place.pop("urlpath"), **place, zarr_format=3)
+    server.requests.clear()
+    assert x[3].compute() == 1
+    server.faults = [*[None] * (len(server.requests) - 1), lambda: put(2)]
+    with pytest.raises(OSError, match="has changed while"):
+        x[3].compute()
+    server.faults = [503, 503, None, None, "cut"]
+    assert x[3].compute() == 2
+
+
+@pytest.mark.parametrize("pattern", ["", "**/*.txt", "*/*/*.txt", "*"])
+@pytest.mark.parametrize("successes", range(1, 5))
+def test_a_failed_listing_is_retried_or_raises_at_any_depth(
+    server: Server, pattern: str, successes: int
+) -> None:
+    server.files = {"a/b/1.txt": b"1", "c/d/2.txt": b"2"}
+    server.faults = [*[None] * successes, "reset", "reset"]
+    assert bag.read_json(**server.place("http", pattern)).compute(**SYNC) == [1, 2]
+    server.faults = [*[None] * successes, *["reset"] * 99]
+    with pytest.raises((OSError, aiohttp.ClientError), match="failed 6 times"):
+        bag.read_json(**server.place("http", pattern))
+
+
+@both_schemes
+def test_a_retry_waits_as_long_as_the_server_asks(server: Server, scheme: str, monkeypatch) -> None:
+    monkeypatch.setattr(remote, "PAUSES", (0, 2))
+    lines = bag.read_text(**server.place(scheme))
+    server.fault_headers = {"Retry-After": "1"}
+    server.faults = [429]
+    start = time.monotonic()
+    assert lines.count().compute(**SYNC) == len(NUMBERS)
+    assert time.monotonic() - start >= 1

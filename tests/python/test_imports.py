@@ -116,3 +116,12 @@ def test_no_call_imports_a_constant_name() -> None:
 def test_the_guard_sees_constant_names() -> None:
     source = "NAME = 'a'; import_module(NAME); importlib.import_module('b'); import_module(argument)"
     assert list(hidden_imports(ast.parse(source))) == ["import_module(NAME)", "importlib.import_module('b')"]
+
+
+@pytest.mark.parametrize("package", ["_core", "_sources"])
+def test_the_core_of_arrays_never_imports_the_adapters_for_dask(package: str) -> None:
+    for path in (SOURCES / "array" / package).rglob("*.py"):
+        nodes = ast.walk(ast.parse(path.read_text("utf-8")))
+        statements = [node for node in nodes if isinstance(node, (ast.Import, ast.ImportFrom))]
+        entries = {entry_of(name, "coterie.array") for node in statements for name in imported(node)}
+        assert entries.isdisjoint({"_dask", "_interop"}), path

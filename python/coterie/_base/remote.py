@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import logging
 import random
+import re
 import time
-from collections.abc import Callable, Iterator, Sequence
-from typing import TypeVar
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, TypeVar
 
 _T = TypeVar("_T")
 _log = logging.getLogger("coterie.remote")
 
-#: The longest pause before each retry, in seconds. A read thus fails for good after at most 7.75 s of pauses.
+#: The longest pause before each retry, in seconds, unless the server asks for more. Their sum, 7.75 s, limits the
+#: pauses of a read in either case.
 PAUSES = (0.25, 0.5, 1.0, 2.0, 4.0)
 # The retries if no connection is made. They are few, because the usual cause is a wrong address.
 _CONNECT_RETRIES = 2
@@ -39,12 +42,16 @@ _RETRIED = "_coterie_retried"
 _jitter = random.SystemRandom()
 
 
-def with_retries(read: Callable[[], _T], name: str, first_error: Exception | None = None) -> _T:
+def with_retries(
+    read: Callable[[], _T], name: str, first_error: Exception | None = None, waited: float = 0
+) -> _T:
     """Call `read`, and call it again after a temporary failure.
 
-    `name` says what it reads, for the log and the error. `first_error` is that of an attempt which the caller has made.
+    `name` says what it reads, for the log and the error. `first_error` is that of an attempt which the caller has made,
+    `waited` seconds ago.
     """
     failures = 0
+    paused = 0.0
     while True:
         try:
             if first_error is not None and not failures:
@@ -58,12 +65,52 @@ def with_retries(read: Callable[[], _T], name: str, first_error: Exception | Non
                     setattr(error, _RETRIED, True)
                 raise
             _log.info("reading %s again after %r", name, error)
-        time.sleep(PAUSES[failures - 1] * _jitter.uniform(0.5, 1))
+            pause = _choose_pause(error, failures, paused)
+        time.sleep(max(pause - waited, 0))
+        paused += pause
+        waited = 0
+
+
+def _choose_pause(error: BaseException, failures: int, paused: float) -> float:
+    """Return the seconds until the next attempt: what the server has asked for, as far as the limit allows."""
+    backoff = PAUSES[failures - 1] * _jitter.uniform(0.5, 1)
+    # Leave a short pause for each later retry.
+    reserve = (len(PAUSES) - failures) * PAUSES[0] / 2
+    return min(max(backoff, _retry_after(error)), sum(PAUSES) - paused - reserve)
+
+
+def _retry_after(error: BaseException) -> float:
+    """Return the seconds that the Retry-After header behind an error asks for; 0 if there is no valid one."""
+    from email.utils import mktime_tz, parsedate_tz  # it loads slowly
+
+    for cause in _causes(error):
+        headers = _metadata_of(cause).get("HTTPHeaders", getattr(cause, "headers", None))
+        value = str(headers.get("retry-after", "")) if isinstance(headers, Mapping) else ""
+        if re.fullmatch(r"\d+(\.\d*)?", value):
+            return float(value)
+        with contextlib.suppress(ValueError, OverflowError):
+            if (date := parsedate_tz(value)) is not None:
+                return max(mktime_tz(date) - time.time(), 0)
+    return 0
+
+
+async def read_s3_body(body: Any, name: str) -> bytes:
+    """Read and close the body of a response from S3. An interruption counts as a temporary failure."""
+    import botocore.exceptions
+
+    try:
+        with contextlib.closing(body):
+            data: bytes = await body.read()
+    except botocore.exceptions.HTTPClientError as error:
+        # s3fs has retried the request if it raises this class, but nothing has retried the body.
+        raise ConnectionError(f"the download of {name} was interrupted: {error}") from None
+    return data
 
 
 def is_temporary(error: BaseException) -> bool:
     """Whether to retry a read that raised this error: it may succeed later, and S3's client has not retried it already."""
-    if any(map(_was_retried, _causes(error))):
+    # The retries of that client ignore Retry-After.
+    if any(map(_was_retried, _causes(error))) and not _retry_after(error):
         return False
     if (status := status_of(error)) is not None:
         return status in _TEMPORARY_STATUSES
@@ -95,13 +142,13 @@ def _was_retried(error: BaseException) -> bool:
 
 
 def _causes(error: BaseException | None) -> Iterator[BaseException]:
-    """Yield an error and those that it was raised from. fsspec wraps the errors of its clients."""
+    """Yield an error and those that it was raised from. fsspec wraps the errors of its clients, and zarr groups them."""
     seen = set()
     # `raise error from error` makes a cycle.
     while error is not None and id(error) not in seen:
         seen.add(id(error))
         yield error
-        error = error.__cause__
+        error = error.exceptions[0] if isinstance(error, BaseExceptionGroup) else error.__cause__
 
 
 def _is_among(error: BaseException, classes: frozenset[str]) -> bool:

@@ -52,7 +52,7 @@ class Needs:
         return {key for graph, keys in self._graphs for key in graph.cull(set(keys))}
 
 
-def _gather_request(original: Callable[..., object], *args: object, **settings: object) -> object:
+def _gather_request(original: Callable[..., object], /, *args: object, **settings: object) -> object:
     expression = original(*args, **settings)
     _join_all(borrowed_dask.expressions_in(expression))
     return expression
@@ -66,6 +66,9 @@ def _gather_container(original: Callable[..., object], task: object, expressions
 
 def _join_all(expressions: Sequence[object]) -> None:
     """Join the layers that share work in the graphs of several collections."""
+    mappings = (one for expression in expressions for one in borrowed_dask.mappings_in(expression))
+    if not any(isinstance(mapping, Layer) for mapping in mappings):
+        return
     graphs = list(map(borrowed_dask.graph_in, expressions))
     kinds: dict[Join, dict[str, JoinableLayer]] = collections.defaultdict(dict)
     # For each layer that an earlier call has replaced, the name of its successor. A container joins such layers again.
@@ -76,8 +79,6 @@ def _join_all(expressions: Sequence[object]) -> None:
                 successors |= dict.fromkeys(mapping.replaces, name)
                 for own, member in (mapping.replaces or {name: mapping}).items():
                     kinds[member.joiner()][own] = member
-    if not kinds:
-        return
     needs = Needs(graphs)
     joints: dict[str, tuple[str, object]] = {}
     for join, members in kinds.items():

@@ -10,13 +10,13 @@ import contextlib
 import functools
 import io
 import os
-import re
 import zlib
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Mapping
 from http import HTTPStatus
 from typing import IO, Any, NamedTuple
 
-from coterie._base.remote import status_of, with_retries
+from coterie._base.remote import read_s3_body, status_of, with_retries
+from coterie._base.versions import Version, size_in, version_of
 from coterie.bag._compression import decompressed, stream_of
 
 #: The bytes to request first from a file that is read from start to end.
@@ -30,6 +30,12 @@ class _Part(NamedTuple):
 
     data: bytes
     file_size: int
+    #: The headers of the response.
+    fields: Mapping[str, Any] = {}
+
+    @property
+    def version(self) -> Version:
+        return version_of(self.fields, self.file_size)
 
 
 def open_object(system: Any, path: str, first: range) -> IO[bytes]:
@@ -58,6 +64,12 @@ def open_url(system: Any, url: str, first: range, stack: contextlib.ExitStack) -
     return decompressed(stream_of(file.chunks()), file.encoding, url)
 
 
+def version_of_download(file: IO[bytes]) -> Version:
+    """Return the version of a file from `open_object` or `open_url`. It is unknown if the server sends no ranges."""
+    raw = getattr(file, "raw", None)
+    return raw.version if isinstance(raw, _Ranges) else Version()
+
+
 def _seekable(
     request: Callable[[range], _Part], name: str, first: range, part: _Part, step: int
 ) -> IO[bytes]:
@@ -78,6 +90,7 @@ class _Ranges(io.RawIOBase):
         self._request = request
         self._name = name
         self._read_ahead = read_ahead
+        self.version = part.version
         self._size = part.file_size
         self._start = start
         self._data = part.data
@@ -110,7 +123,9 @@ class _Ranges(io.RawIOBase):
         wanted = range(self._position, min(self._position + count, self._size))
         self._data = b""  # so that only one range is in memory
         self._start = wanted.start
-        self._data = with_retries(functools.partial(self._request, wanted), self._name).data
+        part = with_retries(functools.partial(self._request, wanted), self._name)
+        self.version.check(part.version, self._name)
+        self._data = part.data
         if not self._data:
             raise OSError(
                 f"{self._name} has {self._size} bytes, but its server sends none from byte {wanted.start} on"
@@ -136,7 +151,9 @@ class _S3Object:
             if status_of(error) == HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE:
                 return _Part(b"", self._system.size(self._path) if wanted.start else 0)
             raise
-        data = self._body(response["Body"])
+        import fsspec.asyn
+
+        data = fsspec.asyn.sync(self._system.loop, read_s3_body, response["Body"], self._path)
         self._etag = self._etag or response.get("ETag")
         if response.get("ETag") != self._etag:
             import s3fs.utils
@@ -144,24 +161,9 @@ class _S3Object:
             raise s3fs.utils.FileExpired(self._path, self._etag)
         if self._system.version_aware and response.get("VersionId"):
             self._arguments["VersionId"] = response["VersionId"]
-        if (size := _size_in(response.get("ContentRange", ""))) is None:
-            return _Part(data[wanted.start :], len(data))
-        return _Part(data, size)
-
-    def _body(self, body: Any) -> bytes:
-        import botocore.exceptions
-        import fsspec.asyn
-
-        async def read() -> bytes:
-            with contextlib.closing(body):
-                data: bytes = await body.read()
-                return data
-
-        try:
-            return fsspec.asyn.sync(self._system.loop, read)  # type: ignore[no-any-return]
-        except botocore.exceptions.HTTPClientError as error:
-            # s3fs has retried the request if it raises this class, but nothing has retried the body.
-            raise ConnectionError(f"the download of {self._path} was interrupted: {error}") from None
+        if (size := size_in(response.get("ContentRange", ""))) is None:
+            return _Part(data[wanted.start :], len(data), response)
+        return _Part(data, size, response)
 
 
 class _WebFile:
@@ -193,7 +195,7 @@ class _WebFile:
         if wanted.start or length == len(wanted) or response.status == HTTPStatus.PARTIAL_CONTENT:
             self._get(None)
         elif length is not None and length < len(wanted) and not _is_encoded(response):
-            return _Part(self._body.read(), length)
+            return _Part(self._body.read(), length, response.headers)
         return None
 
     def part(self, wanted: range) -> _Part:
@@ -229,8 +231,8 @@ class _WebFile:
         if not is_range or _is_encoded(response):
             return None
         data = self._body.read()
-        size = _size_in(content_range) or self._system.size(self._url)
-        return None if size is None else _Part(data, size)
+        size = size_in(content_range) or self._system.size(self._url)
+        return None if size is None else _Part(data, size, response.headers)
 
     def _get(self, wanted: range | None, *, decompresses: bool = False) -> None:
         """Send a request, and keep its response open."""
@@ -274,9 +276,3 @@ def _is_encoded(response: Any) -> bool:
 
 def _header_of(wanted: range) -> str:
     return f"bytes={wanted.start}-{wanted.stop - 1}"
-
-
-def _size_in(content_range: str) -> int | None:
-    """Return the size of the file that a Content-Range header gives."""
-    match = re.search(r"/(\d+)$", content_range)
-    return int(match[1]) if match else None

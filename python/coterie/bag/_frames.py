@@ -8,7 +8,7 @@ import itertools
 from collections.abc import Callable, Sequence
 from typing import Any, cast
 
-from coterie._engine.scope import is_instance
+from coterie._base.warning import warn_caller
 from coterie.bag import _elements as each
 from coterie.bag._delayed import computed
 from coterie.bag._lazy import Item, Lazy, delayed_items, expressions_of
@@ -19,6 +19,8 @@ from coterie.bag._tasks import Call, Part, call
 _SAMPLE = 100
 # Dask would take an object with one of these attributes for its own, and `dask.compute` would give another index.
 _RESERVED = frozenset({"dask", "expr", "key"})
+# The attributes that a `LazyFrame` itself stores.
+_FIELDS = frozenset({"_expressions", "_frame", "_name"})
 
 
 class LazyFrame(Item):
@@ -36,6 +38,9 @@ class LazyFrame(Item):
 
     # Without this, Python would iterate by calling `__getitem__` with numbers.
     __iter__ = None
+    # Without these, the operators of pandas and NumPy would take the frame for a scalar.
+    __pandas_priority__ = 5000
+    __array_ufunc__ = None
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_") or name in _RESERVED:
@@ -50,12 +55,27 @@ class LazyFrame(Item):
         return functools.wraps(attribute)(functools.partial(self._call, name))
 
     def __setattr__(self, name: str, value: object) -> None:
-        if name == "columns" or (
-            not name.startswith("_") and is_instance(value, "dask.base.DaskMethodsMixin")
-        ):
-            self._call("__setattr__", name, value)
-        else:
+        if name in _FIELDS or name.startswith("__"):
             super().__setattr__(name, value)
+        elif name in ("columns", "index", "divisions"):
+            self._call("__setattr__", name, value)
+        elif name in self._column_names():
+            self[name] = value
+        else:
+            message = f"the frame has no column {name!r}: to add one, use frame[{name!r}] = ..."
+            if hasattr(type(value), "__dask_graph__") and not name.startswith("_"):
+                raise AttributeError(message)
+            if not name.startswith("_"):
+                warn_caller(f"this sets only an attribute, because {message}")
+            super().__setattr__(name, value)
+
+    def __eq__(self, other: object) -> Any:
+        return self._compare("__eq__", other)
+
+    def __ne__(self, other: object) -> Any:
+        return self._compare("__ne__", other)
+
+    __hash__ = Item.__hash__
 
     def __getitem__(self, key: object) -> Any:
         return self._call("__getitem__", key)
@@ -91,6 +111,19 @@ class LazyFrame(Item):
             vars(self).pop("_name", None)
         return result
 
+    def _compare(self, method: str, other: object) -> Any:
+        """Compare the elements. Bags, other items and None are compared by identity, as in a search of a list."""
+        if other is None or (isinstance(other, Lazy) and not isinstance(other, LazyFrame)):
+            return NotImplemented
+        return self._call(method, other)
+
+    def _column_names(self) -> Any:
+        """Return the names of the columns, even without Dask."""
+        expression = cast("Call", self._expressions[0])
+        if expression.function is each.frame and "_frame" not in vars(self):
+            return _empty_frame(*expression.args).columns
+        return self._dask_frame(TypeError).columns
+
     def _dask_frame(self, error_class: type[Exception]) -> Any:
         """Return the Dask data frame. Without Dask, raise the class that Python expects for a missing operation."""
         expression = cast("Call", self._expressions[0])
@@ -118,17 +151,23 @@ def _for_dask(value: object) -> object:
     return value.copy() if isinstance(value, LazyFrame) else value
 
 
+def _empty_frame(elements: Call, meta: object, columns: Sequence[str] | None) -> Any:
+    """Return a pandas DataFrame without rows, with the columns of `meta` or else of the first elements."""
+    if meta is not None:
+        return each.frame([], meta, None)
+    sample = Item(call(each.frame, call(itertools.islice, elements, _SAMPLE), None, columns))
+    return sample.compute(scheduler=None if home(elements.args) else "sync").iloc[:0].copy()
+
+
 def _partitioned(elements: Call, meta: object, columns: Sequence[str] | None) -> Any:
     """Return a Dask data frame with a partition for each argument of the call that joins the elements."""
     import dask
 
     parts = elements.args
+    empty = _empty_frame(elements, meta, columns)
     if meta is None:
-        sample = Item(call(each.frame, call(itertools.islice, elements, _SAMPLE), None, columns))
-        empty = sample.compute(scheduler=None if home(parts) else "sync").iloc[:0].copy()
         frames = [call(_frame_like, part, empty, columns) for part in parts]
     else:
-        empty = each.frame([], meta, None)
         frames = [call(each.frame, part, meta, None) for part in parts]
     partitions = delayed_items(list(map(Item, frames)))
     # Dask would turn all objects into strings, also lists and dicts.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import functools
 import itertools
@@ -20,6 +21,7 @@ from coterie.bag import _elements as each, _tasks
 from coterie.bag._bundles import ChangedError
 from coterie.bag._delayed import computed as _computed  # pickles of earlier releases expect this name
 from coterie.bag._explained import explained
+from coterie.bag._pinning import remote_files
 from coterie.bag._running import WORKER_SETTINGS, Settings, handles, home, running
 from coterie.bag._sharing import Planner, connected, in_order
 from coterie.bag._tasks import (
@@ -279,15 +281,33 @@ def delayed_parts(parts: Sequence[Expression], settings: Settings) -> list[Any]:
         settings = {**settings, "scheduler": "sync"}
     delayed = _delayed()
     items = [Item(call(as_returned, part)) for part in parts]
-    if any(type(node) is not Call or node.function is _computed for node in in_order(parts)[0]):
-        prepared = delayed(functools.partial(_prepare, items, settings, os.urandom(16).hex()))()
-        compute_part = delayed(functools.partial(_Prepared.compute, **settings))
-        results = [compute_part(prepared, index) for index in range(len(parts))]
-    else:
-        results = [delayed(functools.partial(item.compute, **settings))() for item in items]
+    shared: dict[int, Any] = {}
+    compute_part = delayed(functools.partial(_Prepared.compute, **settings))
+    for indices in _group_by_shared_work(parts):
+        group = [items[index] for index in indices]
+        prepared = delayed(functools.partial(_prepare, group, settings, os.urandom(16).hex()))()
+        shared |= {index: compute_part(prepared, position) for position, index in enumerate(indices)}
+    results = [
+        shared[index] if index in shared else delayed(functools.partial(item.compute, **settings))()
+        for index, item in enumerate(items)
+    ]
     if not has_settings:
         _DELAYED.update({result.key: item for result, item in zip(results, items, strict=True)})
     return results
+
+
+def _group_by_shared_work(parts: Sequence[Expression]) -> list[Sequence[int]]:
+    """Return the indices of each group of partitions that need the same tasks, or the version of the same remote file."""
+    nodes, _ = in_order(parts)
+    if any(type(node) is not Call or node.function is _computed for node in nodes):
+        return [range(len(parts))]
+    readers = collections.defaultdict(list)
+    for index, part in enumerate(parts if any(map(remote_files, nodes)) else ()):
+        for file in {file for node in in_order([part])[0] for file in remote_files(node)}:
+            readers[file].append(index)
+    groups: list[Sequence[int]] = [indices for indices in readers.values() if len(indices) > 1]
+    are_disjoint = sum(map(len, groups)) == len(set().union(*groups))
+    return groups if are_disjoint else [range(len(parts))]
 
 
 def delayed_items(items: Sequence[Item]) -> list[Any]:

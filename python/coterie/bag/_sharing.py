@@ -12,6 +12,7 @@ from typing import Any
 from coterie.bag import _delayed as delayed, _joins as joins
 from coterie.bag._elements import filtered, flattened, frame, mapped, only
 from coterie.bag._known import Lines
+from coterie.bag._pinning import Pins, remote_files
 from coterie.bag._tasks import (
     Call,
     Expression,
@@ -86,6 +87,8 @@ class Planner:
                 continue
             is_lazy = node.function is delayed.computed
             rebuilt = self._delayed[id(node.args[0])] if is_lazy else node.changed(new)
+            if remote_files(node):
+                rebuilt = self._pins.pin(node)
             depth += 1
             if node.is_partition and (depth > _DEPTH or (uses[id(node)] > 1 and not _is_known(rebuilt))):
                 # A stored partition is a leaf, so the depth of the call chain resets to 0.
@@ -97,6 +100,13 @@ class Planner:
             made[id(node)] = rebuilt
             depths[id(node)] = depth
         return list(map(new, expressions))
+
+    @functools.cached_property
+    def _pins(self) -> Pins:
+        nodes, uses = in_order(self._expressions)
+        # These partitions are not stored, so each use reads their files.
+        read_again = [node for node in nodes if uses[id(node)] > 1 and _is_known(node)]
+        return Pins([*nodes, *in_order(read_again)[0]])
 
     @functools.cached_property
     def _delayed(self) -> dict[int, Expression]:

@@ -20,18 +20,19 @@ from typing import IO, TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import unquote
 
 from coterie._base.contexts import contextmanager
-from coterie._base.remote import is_temporary, with_retries
+from coterie._base.remote import with_retries
 from coterie._base.system import files as local_files, paths as local_paths
+from coterie._base.versions import Version, version_of
+from coterie.bag import _listings
 from coterie.bag._compression import without_ending
-from coterie.bag._downloads import FROM_START, open_object, open_url
+from coterie.bag._downloads import FROM_START, open_object, open_url, version_of_download
+from coterie.bag._listings import Info
 from coterie.bag._tasks import here
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
     from fsspec import AbstractFileSystem
 
-# The description of a file in fsspec's form, with its "type" and "size".
-Info = dict[str, Any]
 Paths = str | os.PathLike[str] | Iterable[str | os.PathLike[str]]
 Options = Mapping[str, Any] | None
 
@@ -163,6 +164,32 @@ def locate(path: str, options: Options) -> Location:
     return Location(system, inner, before, mark + archive)
 
 
+class PinnedOptions(dict[str, Any]):
+    """The options of a file system, with the version that a computation has chosen for a file."""
+
+    def __init__(self, options: Options, versions: Iterable[Version]) -> None:
+        super().__init__(options or {})
+        #: The result of a task that has called `look_up_version`.
+        self.versions = versions
+
+
+def is_remote(path: str) -> bool:
+    """Whether a file is read straight from a server, and not from a disk, an archive or a cache."""
+    is_direct = OBJECT_STORE.match(path) or (
+        re.match(r"\w+://", path) and "::" not in path.rpartition("]")[2]
+    )
+    return bool(is_direct) and not path.startswith(("file://", "zip://", "tar://"))
+
+
+def look_up_version(path: str, options: Options) -> list[Version]:
+    """Return the present version of a remote file, as a stream of one element."""
+    system, inner, *_ = with_retries(functools.partial(locate, path, options), path)
+    with contextlib.ExitStack() as stack:
+        # Ask as the readers will. A signed URL may allow only GET.
+        file = _open_download(system, inner, path, range(1), stack)
+        return [_describe(system, inner) if file is None else version_of_download(file)]
+
+
 @contextmanager
 def opened(path: str, options: Options, first: range = FROM_START) -> Iterator[IO[bytes]]:
     """Open a file for reading bytes. It is not seekable if it is on a web server without range requests.
@@ -170,18 +197,47 @@ def opened(path: str, options: Options, first: range = FROM_START) -> Iterator[I
     `first` has the offsets of the bytes that are needed first, which a server then sends in one response.
     """
     system, inner, *_ = with_retries(functools.partial(locate, path, options), path)
+    (expected,) = options.versions if isinstance(options, PinnedOptions) else [None]
     with contextlib.ExitStack() as stack:
         # Register the file, so that a failing task can close it even if a suspended generator still holds it.
         if here.files is not None:
             here.files.append(stack)
-        if "http" in system.protocol:
-            file = open_url(system, inner, first, stack)
-        elif path.startswith(("s3://", "s3a://")) and hasattr(system, "call_s3"):
-            file = open_object(system, inner, first)
-        else:
-            block_size = len(FROM_START) if first == FROM_START else _SMALL_BLOCK
-            file = with_retries(functools.partial(system.open, inner, "rb", block_size=block_size), path)
-        yield stack.enter_context(file)
+        if (download := _open_download(system, inner, path, first, stack)) is not None:
+            if expected is not None:
+                expected.check(version_of_download(download), path)
+            yield download
+            return
+        block_size = len(FROM_START) if first == FROM_START else _SMALL_BLOCK
+        file = with_retries(functools.partial(system.open, inner, "rb", block_size=block_size), path)
+        stack.enter_context(file)
+        # fsspec's files do not show their responses, so look the file up again if it takes several.
+        if (
+            expected is None
+            and is_remote(path)
+            and hasattr(type(file), "details")
+            and (file.size or 0) > block_size
+        ):
+            expected = _describe(system, inner)
+        yield file
+        if expected is not None:
+            expected.check(_describe(system, inner), path)
+
+
+def _open_download(
+    system: AbstractFileSystem, inner: str, url: str, first: range, stack: contextlib.ExitStack
+) -> IO[bytes] | None:
+    """Open a file on a web server or in S3, until `stack` closes. Return None for any other file."""
+    if "http" in system.protocol:
+        return stack.enter_context(open_url(system, inner, first, stack))
+    if url.startswith(("s3://", "s3a://")) and hasattr(system, "call_s3"):
+        return stack.enter_context(open_object(system, inner, first))
+    return None
+
+
+def _describe(system: AbstractFileSystem, path: str) -> Version:
+    system.invalidate_cache()
+    info = with_retries(functools.partial(system.info, path), path)
+    return version_of(info, info.get("size"))
 
 
 def find(paths: Paths, options: Options = None, hidden: tuple[str, ...] = (".", "_temporary/")) -> list[File]:
@@ -215,10 +271,10 @@ def _files(name: str, options: Options, hidden: tuple[str, ...]) -> Iterator[Fil
     # `?` starts the query string and is not a wildcard.
     is_web = "http" in system.protocol
     is_pattern = "*" in own.partition("?")[0] if is_web else glob.has_magic(own)
-    matches = _matches(system, glob.escape(base) + own, inner) if is_pattern else None
+    fixed = base + posixpath.dirname(re.split(r"[*?[]", own)[0])
+    hidden = tuple(start for start in hidden if f"/{start}" not in f"/{own}"[len(fixed) - len(base) :])
+    matches = _matches(system, glob.escape(base) + own, inner, hidden) if is_pattern else None
     if matches is not None:
-        fixed = base + posixpath.dirname(re.split(r"[*?[]", own)[0])
-        hidden = tuple(start for start in hidden if f"/{start}" not in f"/{own}"[len(fixed) - len(base) :])
         matches = _visible(matches, fixed, hidden)
         directories = {each for each, info in matches.items() if _is_directory(system, each, info)}
         entries = {each: info for each, info in matches.items() if each not in directories}
@@ -246,23 +302,19 @@ def _files(name: str, options: Options, hidden: tuple[str, ...]) -> Iterator[Fil
             yield File(url, url.removeprefix(base), info["size"])
 
 
-def _matches(system: AbstractFileSystem, pattern: str, path: str) -> dict[str, Info] | None:
+def _matches(
+    system: AbstractFileSystem, pattern: str, path: str, hidden: tuple[str, ...]
+) -> dict[str, Info] | None:
     """Return what a pattern matches, or None if its path, such as `[1].txt`, is the name of a real file or directory."""
+    search = functools.partial(_listings.glob, system, pattern, functools.partial(_is_hidden, hidden=hidden))
     if "http" in system.protocol:
-        # By default, fsspec takes a web page for empty if the connection breaks.
-        return dict(system.glob(pattern, detail=True, on_error=_raise_if_temporary))
+        return search()
     # Without brackets, a pattern matches its own name, so the listing saves the requests of `exists`.
     if "s3" in system.protocol and "[" not in pattern and "?versionId=" not in pattern:
         with contextlib.suppress(PermissionError):  # reading an object may be allowed even if listing is not
-            # An empty result decides nothing, because fsspec also gives it if the listing fails.
-            if matches := dict(system.glob(pattern, detail=True)):
-                return None if path in matches else matches
-    return None if system.exists(path) else dict(system.glob(pattern, detail=True))
-
-
-def _raise_if_temporary(error: OSError) -> None:
-    if is_temporary(error):
-        raise error
+            matches = search()
+            return None if path in matches else matches
+    return None if system.exists(path) else search()
 
 
 def _is_directory(system: AbstractFileSystem, path: str, info: Info) -> bool:
@@ -275,7 +327,9 @@ def _is_directory(system: AbstractFileSystem, path: str, info: Info) -> bool:
 
 def _below(system: AbstractFileSystem, directory: str) -> dict[str, Info]:
     """Return the files in a directory and below, without markers such as Spark's `_SUCCESS`."""
-    entries = _visible(system.find(directory, detail=True), directory, (".", "_"))
+    hidden = ".", "_"
+    entries = _listings.find(system, directory, functools.partial(_is_hidden, hidden=hidden))
+    entries = _visible(entries, directory, hidden)
     parents = set(map(posixpath.dirname, entries))
     entries = {path: info for path, info in entries.items() if info["size"] or path not in parents}
     # Look for duplicates, because rewriting a directory with a different compression leaves the old part

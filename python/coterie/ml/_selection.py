@@ -9,6 +9,7 @@ from sklearn import metrics, model_selection  # type: ignore[import-untyped]
 from sklearn.utils.multiclass import unique_labels  # type: ignore[import-untyped]
 
 from coterie.array import Array, union1d
+from coterie.array._core import running
 from coterie.array._core.types import NDArray
 from coterie.ml._estimator import check_weight, checked_weights, is_chunked
 from coterie.ml._inputs import admitted
@@ -50,8 +51,11 @@ def train_test_split(
     ((80, 2), (20, 2))
     """
     stratify, *inputs = admitted(stratify, *arrays)
+    if is_chunked(stratify):
+        stratify, *inputs = with_known_rows(stratify, *inputs)
+        stratify, inputs = running.compute_before(stratify, inputs)
     settings = {"test_size": test_size, "train_size": train_size, "random_state": random_state}
-    settings |= {"shuffle": shuffle, "stratify": np.asarray(stratify) if is_chunked(stratify) else stratify}
+    settings |= {"shuffle": shuffle, "stratify": stratify}
     inputs = with_known_rows(*inputs)
     if not is_chunked(*inputs):
         return list(model_selection.train_test_split(*inputs, **settings))

@@ -147,3 +147,24 @@ def test_a_raster_is_written_chunk_by_chunk(compute: bool, tmp_path: Path) -> No
     ):
         assert type(read.data) is da.Array
         np.testing.assert_array_equal(read, files[2].elements)
+
+
+@pytest.mark.slow
+def test_icechunk_writes_appends_and_replaces_a_region(tmp_path) -> None:
+    icechunk = pytest.importorskip("icechunk")
+    to_icechunk = pytest.importorskip("icechunk.xarray").to_icechunk
+    plain = xr.Dataset(
+        {"rain": (("time", "x"), np.arange(32.0).reshape(8, 4)), "sun": ("time", np.arange(8))}
+    )
+    lazy = plain.chunk(time=2, chunked_array_type="coterie")
+    repository = icechunk.Repository.create(icechunk.local_filesystem_storage(str(tmp_path)))
+    for data, settings in [
+        (lazy.head(time=4) * 0, {}),
+        (lazy.tail(time=4), {"append_dim": "time"}),
+        (lazy.head(time=4), {"region": {"time": slice(4)}}),
+    ]:
+        session = repository.writable_session("main")
+        to_icechunk(data, session, **settings)
+        session.commit("write")
+    store = repository.readonly_session("main").store
+    xr.testing.assert_equal(xr.open_zarr(store, consolidated=False, chunked_array_type="coterie"), plain)

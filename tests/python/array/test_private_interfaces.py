@@ -59,9 +59,9 @@ def test_a_release_that_was_not_tested_gets_a_warning(name, library, use, versio
         use()
 
 
-def test_an_xarray_that_was_not_tested_may_lack_the_wrapped_functions(monkeypatch) -> None:
+def test_an_xarray_that_was_not_tested_gets_a_warning(monkeypatch) -> None:
     monkeypatch.setattr(xr, "__version__", "2099.1.0.dev3")
-    monkeypatch.setattr(borrowed, "wrap", lambda path, _: getattr(xr, path))
+    monkeypatch.setattr(borrowed, "wrap", lambda *_: None)
     with pytest.warns(UserWarning, match=r"not tested with xarray 2099\.1"):
         borrowed_xarray.wrap_functions(dict.fromkeys(borrowed_xarray.wrapped_functions().values(), print))
 

@@ -127,3 +127,28 @@ def test_a_frame_becomes_an_array_or_a_bag_of_dask() -> None:
 def test_a_persisted_frame_still_goes_on() -> None:
     (frame,) = dask.persist(bag.range(9, npartitions=3).map(lambda n: {"a": n}).to_dataframe())
     assert frame.a.sum().compute() == frame.compute(scheduler="sync").a.sum() == 36
+
+
+@pytest.mark.parametrize("name", ["email", "_id", "key", "size"])
+def test_an_assignment_to_an_attribute_changes_its_column(name: str) -> None:
+    frame = bag.from_sequence([{name: 1}, {name: 2}]).to_dataframe()
+    setattr(frame, name, 0)
+    assert frame.compute(**SYNC)[name].tolist() == [0, 0]
+
+
+def test_an_assignment_that_changes_no_column_is_not_silent() -> None:
+    frame = bag.from_sequence(PEOPLE, npartitions=2).to_dataframe()
+    with pytest.raises(AttributeError, match="no column 'older'"):
+        frame.older = frame.age + 1
+    with pytest.warns(RuntimeWarning, match="no column 'note'"):
+        frame.note = "draft"
+    assert frame.note == "draft"
+
+
+def test_an_operator_is_applied_or_refused() -> None:
+    frame = bag.from_sequence([{"a": 1}, {"a": 2}]).to_dataframe()
+    assert (frame == 1).compute().a.tolist() == [True, False]
+    assert (frame != 1).compute().a.tolist() == [False, True]
+    assert frame in {frame}  # noqa: FURB171 - it must stay hashable
+    with pytest.raises(TypeError):
+        frame += 1

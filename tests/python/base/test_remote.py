@@ -5,6 +5,8 @@ from __future__ import annotations
 import errno
 import socket
 import ssl
+import time
+from types import SimpleNamespace
 
 import pytest
 
@@ -81,3 +83,22 @@ def test_an_error_that_is_its_own_cause_is_permanent() -> None:
     error = ValueError()
     error.__cause__ = error
     assert not remote.is_temporary(error)
+
+
+@pytest.mark.parametrize(
+    ("header", "least"), [("2", 2), ("3600", 7), ("Fri, 01 Jan 2100 00:00:00 GMT", 7), ("soon", 0)]
+)
+def test_retry_after_is_respected_within_the_limit(header: str, least: int, monkeypatch) -> None:
+    monkeypatch.undo()
+    pauses = []
+    monkeypatch.setattr(remote, "time", SimpleNamespace(sleep=pauses.append, time=time.time))
+    error = from_s3(503, 0)
+    error.__cause__.response["ResponseMetadata"]["HTTPHeaders"] = {"retry-after": header}
+
+    def read() -> None:
+        raise error
+
+    with pytest.raises(OSError, match="failed 6 times"):
+        remote.with_retries(read, "a file")
+    assert pauses[0] >= least
+    assert sum(pauses) < 8

@@ -11,7 +11,7 @@ import functools
 import re
 import sys
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from types import ModuleType
 from typing import Any
 
@@ -36,10 +36,33 @@ def check_release(library: str, version: str, tested: tuple[Release, Release], r
     )
 
 
+def is_missing(path: str) -> bool:
+    """Whether the installed library lacks the object at ``module:name``."""
+    import pkgutil  # it would slow down the start of each pool
+
+    try:
+        pkgutil.resolve_name(path)
+    except (ImportError, AttributeError):
+        return True
+    return False
+
+
+def check_targets(library: str, paths: Iterable[str], risk: str) -> bool:
+    """Return whether a library has all the objects that a wrapper needs, and warn of a risk if not."""
+    missing = ", ".join(filter(is_missing, paths))
+    if missing:
+        warnings.warn(
+            f"This release of {library} lacks {missing}, so Coterie works without it. {risk}. "
+            f"Upgrade Coterie, or install a tested {library}",
+            stacklevel=1,
+        )
+    return not missing
+
+
 @functools.cache
 def wrap(path: str, wrapper: Callable[..., Any], *, is_imported_elsewhere: bool = True) -> None:
     """Replace the function or method at ``module:name`` by a wrapper, which gets the original as its first argument."""
-    import pkgutil  # it would slow down the start of each pool
+    import pkgutil  # as above
 
     owner_path, name = re.split(r"[:.](?=\w+$)", path)
     owners = [pkgutil.resolve_name(owner_path)]

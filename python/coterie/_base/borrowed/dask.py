@@ -55,15 +55,28 @@ def mapping_of(layer: object) -> object:
     return getattr(layer, "mapping", None)
 
 
+@functools.cache
 def wrap_gathering(of_request: Callable[..., Any], of_container: Callable[..., Any]) -> None:
     """Wrap the functions that gather the graphs of all collections in a request, and in a container that is delayed."""
-    borrowed.wrap("dask.base:collections_to_expr", of_request)
-    borrowed.wrap("dask.delayed:_finalize_args_collections", of_container, is_imported_elsewhere=False)
+    risk = "A function that several results of one call to Dask share may run once for each"
+    request = "dask.base:collections_to_expr"
+    container = "dask.delayed:_finalize_args_collections"
+    classes = [f"dask._expr:{name}" for name in ("_ExprSequence", "HLGExpr", "HLGFinalizeCompute")]
+    if not borrowed.check_targets("Dask", [request, *classes], risk):
+        return
+    borrowed.wrap(request, of_request)
+    if borrowed.check_targets("Dask", [container], risk):
+        borrowed.wrap(container, of_container, is_imported_elsewhere=False)
 
 
+@functools.cache
 def wrap_scheduling(wrapper: Callable[..., Any]) -> None:
     """Wrap the function that runs the tasks of all local schedulers."""
-    borrowed.wrap("dask.local:get_async", wrapper)
+    risk = "The num_workers and memory_limit of a call to Dask do not apply to Coterie's arrays"
+    target = "dask.local:get_async"
+    helpers = "dask.local:SynchronousExecutor", "dask.threaded:default_pool", "dask.threaded:pools"
+    if borrowed.check_targets("Dask", [target, *helpers], risk):
+        borrowed.wrap(target, wrapper)
 
 
 def is_synchronous(executor: object) -> bool:
@@ -91,6 +104,12 @@ def expressions_in(expression: Any) -> list[Any]:
     if type(expression) is module.HLGFinalizeCompute:
         return expressions_in(expression.operand("dsk"))
     return [expression] if type(expression) is module.HLGExpr else []
+
+
+def mappings_in(expression: Any) -> list[object]:
+    """Return what `mapping_of` gives for each layer of a collection's expression."""
+    layers = getattr(getattr(expression, "hlg", None), "layers", {})
+    return list(map(mapping_of, layers.values()))
 
 
 def graph_in(expression: Any) -> tuple[Any, list[Hashable]]:

@@ -23,4 +23,6 @@ def wrap_reduction(wrapper: Callable[..., Any]) -> None:
 
     risk = "Reductions of xarray's groups may fail or differ"
     borrowed.check_release("flox", flox.__version__, TESTED, risk)
-    borrowed.wrap("flox.xarray:groupby_reduce", wrapper, is_imported_elsewhere=False)
+    target = "flox.xarray:groupby_reduce"
+    if borrowed.check_targets("flox", [target], "Dask reduces xarray's groups, outside of any memory limit"):
+        borrowed.wrap(target, wrapper, is_imported_elsewhere=False)

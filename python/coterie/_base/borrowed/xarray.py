@@ -6,7 +6,9 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import os
 import posixpath
+import re
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
@@ -16,6 +18,8 @@ from coterie._base import borrowed
 #: The first and the last tested release, as year and month.
 TESTED = (2025, 6), (2026, 12)
 
+#: The function that chooses a chunk manager. It raises an error if two managers claim an array.
+MANAGER_CHOICE = "xarray.namedarray.parallelcompat:get_chunked_array_type"
 #: The module of the layers that xarray adds to a file's array for each step of indexing and decoding.
 LAYERS = "xarray.core.indexing"
 _LOCKS = "xarray.backends.locks"
@@ -40,7 +44,7 @@ def wrapped_functions() -> dict[str, str]:
     xarray = sys.modules["xarray"]
     release = borrowed.release_of(xarray.__version__)
     functions = {
-        "xarray.namedarray.parallelcompat:get_chunked_array_type": "chunk manager",
+        MANAGER_CHOICE: "chunk manager",
         "xarray.compat.array_api_compat:get_array_namespace": "namespace",
         "xarray.ufuncs:_walk_array_namespaces": "namespaces",
         "xarray.core.indexing:as_indexable": "indexable",
@@ -68,16 +72,23 @@ def wrapped_functions() -> dict[str, str]:
 
 
 def wrap_functions(wrappers: Mapping[str, Callable[..., Any]]) -> None:
-    """Wrap xarray's functions. A release that was not tested gets a warning, and may lack some of them."""
-    version = sys.modules["xarray"].__version__
-    is_tested = TESTED[0] <= borrowed.release_of(version) <= TESTED[1]
-    tolerated = () if is_tested else (ImportError, AttributeError)
-    for path, key in wrapped_functions().items():
-        with contextlib.suppress(*tolerated):
+    """Wrap xarray's functions. Warn of those that are missing, and of a release that was not tested."""
+    functions = wrapped_functions()
+    for path, key in functions.items():
+        if not borrowed.is_missing(path):
             borrowed.wrap(path, wrappers[key])
-    # The warning comes last, because the program may have turned warnings into errors.
+    # The warnings come last, because the program may have turned warnings into errors.
     risk = "Selections may differ, operations may load whole variables, and writing over a source file may not be refused"
-    borrowed.check_release("xarray", version, TESTED, risk)
+    borrowed.check_release("xarray", sys.modules["xarray"].__version__, TESTED, risk)
+    borrowed.check_targets("xarray", functions, risk)
+
+
+def normalize_path(target: object) -> object:
+    """Return the path to which xarray writes, if it is given this target."""
+    name = os.fspath(target) if isinstance(target, os.PathLike) else target
+    if not isinstance(name, str) or re.match(r"[a-zA-Z][a-zA-Z0-9]*(://|::)", name):
+        return name
+    return os.path.abspath(os.path.expanduser(name))  # noqa: PTH100, PTH111 - pathlib treats `..` and `~` differently
 
 
 def data_of(thing: object) -> Any:

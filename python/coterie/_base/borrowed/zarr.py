@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
 from collections.abc import Coroutine
 from typing import Any, TypeVar
@@ -37,6 +38,25 @@ def needs_repair(array: Any) -> bool:
 def blosc_of(codec: Any) -> Any:
     """Return the codec of numcodecs behind a `BloscCodec`. Its arguments depend on the release of numcodecs."""
     return codec._blosc_codec
+
+
+def copy_array(array: Any, *, shape: tuple[int, ...] | None = None, store: Any = None) -> Any:
+    """Return a handle of an array with another shape or store. Nothing is read or written."""
+    import zarr.storage
+
+    metadata = array.metadata if shape is None else array.metadata.update_shape(shape)
+    path = array.store_path if store is None else zarr.storage.StorePath(store, array.path)
+    return zarr.Array(zarr.AsyncArray(metadata, path, config_of(array)))
+
+
+def resolve_store(name: object) -> object:
+    """Return the existing store that zarr opens for a local path or a ``file:`` URL, and anything else unchanged."""
+    if isinstance(name, str) and ("://" not in name or name.lower().startswith("file:")):
+        with contextlib.suppress(ImportError, OSError):
+            from zarr.storage._common import make_store_path
+
+            return run(make_store_path(name, mode="r"))
+    return name
 
 
 def run(coroutine: Coroutine[Any, Any, _T]) -> _T:

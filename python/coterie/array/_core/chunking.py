@@ -221,10 +221,21 @@ def joined(chunks: Chunks, size: int) -> Chunks:
     return tuple(result)
 
 
-def stored_chunks(thing: object) -> Shape | None:
-    """Return the shard shape that a source or target declares, or else its chunk shape; None if it has neither."""
-    stored = getattr(thing, "shards", None) or getattr(thing, "chunks", None)
+def stored_chunks(thing: Any) -> tuple[Any, ...] | None:
+    """Return the shards that a source or target declares, or else its chunks; None if it has neither.
+
+    Each axis has one length or, in an uneven grid, the lengths of all its chunks.
+    """
+    try:
+        stored = getattr(thing, "shards", None) or getattr(thing, "chunks", None)
+    except NotImplementedError:  # Zarr's answer for an uneven grid
+        return tuple(tuple(lengths) or (0,) for lengths in thing.write_chunk_sizes)
     return stored if isinstance(stored, tuple) else None
+
+
+def stored_cuts(array: Any) -> list[list[int]]:
+    """Return the bounds of a Zarr array's shards, or else of its chunks, along each axis."""
+    return list(map(cuts, normalize(stored_chunks(array), array.shape)))
 
 
 def of_source(source: object, chunks: object, shape: tuple[int, ...], dtype: DType) -> Chunks:

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, TypeVar
 
 from coterie._base.system import at_fork
+from coterie._base.versions import Version
 from coterie._engine import choice
 from coterie._pool import cpus
 from coterie._pool.progress import Bar, Watcher
@@ -73,6 +74,8 @@ class ComputeContext:
     task_options: Mapping[str, object] = field(default_factory=dict)
     #: The elements that the request has computed for each `nested.Nested` function.
     nested: dict[object, NDArray] = field(default_factory=dict)
+    #: For each source with remote shards, the version of each shard from which the request has read a range.
+    versions: dict[object, dict[str, Version]] = field(default_factory=dict)
 
     @property
     def room(self) -> float:

@@ -26,6 +26,7 @@ from coterie.array._core.base import (
     assign,
     from_node,
     is_unresolved,
+    map_arrays,
     state_of,
     with_chunks,
 )
@@ -446,6 +447,22 @@ def keep(context: ComputeContext, arrays: list[Array]) -> list[Array]:
     # A local pool gets its inputs from this process's memory.
     room = min(spilling.ROOM, context.room / 8) if context.engine is None else math.inf
     return spilling.keep(arrays, room, functools.partial(run, context))
+
+
+def compute_before(first: object, later: object) -> tuple[Any, Any]:
+    """Compute the arrays in `first`. Return them, and `later` with arrays that see the same blocks of users' functions."""
+    early = arrays_in(first)
+    if not early:
+        return first, later
+    arrays = [*early, *arrays_in(later)]
+    with request(arrays) as context:
+        if any(map(sharing.may_vary, early)):
+            arrays = resolve_all(context, arrays)
+            runs = arrays[: len(early)], arrays[len(early) :]
+            kept = {id(old): new for old, new in sharing.replacements(runs, functools.partial(keep, context))}
+            arrays = [kept.get(id(array), array) for array in arrays]
+        results = iter([*run(context, arrays[: len(early)]), *arrays[len(early) :]])
+    return map_arrays(lambda _: next(results), (first, later))
 
 
 def load(arrays: list[Array], reason: str, **settings: Any) -> list[Array]:

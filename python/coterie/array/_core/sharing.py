@@ -14,7 +14,17 @@ from coterie._coterie import ArrayNode
 from coterie.array._core import adapters
 from coterie.array._core.base import Array, from_node, is_unresolved, state_of
 from coterie.array._core.calls import node
-from coterie.array._core.expressions import Call, Opaque, Operation, flattened, inputs_of, shape_of
+from coterie.array._core.expressions import (
+    Call,
+    Opaque,
+    Operation,
+    flattened,
+    functions_in,
+    inputs_of,
+    operations_of,
+    shape_of,
+)
+from coterie.array._core.unresolved import AwaitsBlocks, resolved_inputs, steps_of
 
 # Computes arrays together, and returns arrays that read the results.
 _Keep = Callable[[list[Array]], list[Array]]
@@ -40,6 +50,14 @@ def replacements(runs: Sequence[Sequence[Array]], keep: _Keep) -> list[tuple[Arr
         state_of(replacement).is_mapped = state_of(array).is_mapped
         pairs.append((array, replacement))
     return pairs
+
+
+def may_vary(array: Array) -> bool:
+    """Whether an array depends on a user's function or on Dask's tasks, which may give other elements each time."""
+    if any(isinstance(step, (AwaitsBlocks, adapters.DaskInput)) for step in steps_of(array)):
+        return True
+    functions = functions_in(operations_of(*map(node, resolved_inputs(array))))
+    return any(isinstance(function, Opaque) for function in functions)
 
 
 class _Graph:

@@ -23,8 +23,8 @@ class _Settings(NamedTuple):
 
     #: The number of threads: 0 for the calling thread alone, and None for the default.
     threads: int | None
-    #: The memory limit in bytes.
-    limit: int | None
+    #: The argument `memory_limit`. Dask ignores it, so it may be anything.
+    limit: object
     #: Set when the scheduler has returned or raised, as after Ctrl-C.
     ended: threading.Event
 
@@ -50,7 +50,17 @@ def context_of_task(arrays: Sequence[Array], *, is_part: bool = False) -> Comput
     if threads and not is_alone:
         context = replace(context, threads=threads, remote_threads=0)
     # Dask does not know `memory_limit`, so programs may rely on its having no effect.
-    return replace(context.for_step(), limit=limit, may_exceed_limit=True, progress=Progress(_Stopper(ended)))
+    return replace(
+        context.for_step(),
+        limit=_parse_limit(limit),
+        may_exceed_limit=True,
+        progress=Progress(_Stopper(ended)),
+    )
+
+
+def _parse_limit(limit: Any) -> int | None:
+    """Return a memory limit in bytes; None for no limit, and for the "auto" of Dask's clusters."""
+    return None if limit is None or limit == "auto" else parse_bytes(limit)
 
 
 class _Stopper(Bar):
@@ -65,7 +75,7 @@ class _Stopper(Bar):
 
 
 def _schedule(
-    original: Callable[..., object], submit: Any, num_workers: int, *args: object, **settings: Any
+    original: Callable[..., object], /, submit: Any, num_workers: int, *args: object, **settings: Any
 ) -> object:
     """Run a local scheduler, whose tasks can see its settings."""
     executor = getattr(submit, "__self__", None)
@@ -77,8 +87,7 @@ def _schedule(
         )
     else:
         return original(submit, num_workers, *args, **settings)
-    limit = settings.get("memory_limit")
-    chosen = _Settings(threads, None if limit is None else parse_bytes(limit), threading.Event())
+    chosen = _Settings(threads, settings.get("memory_limit"), threading.Event())
 
     def submit_with_settings(function: Callable[..., object], /, *args: object, **kwargs: object) -> object:
         return submit(_call_with, chosen, function, *args, **kwargs)

@@ -11,7 +11,7 @@ import importlib.util
 import warnings
 from collections.abc import Callable
 from types import ModuleType
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 from xarray.namedarray.parallelcompat import ChunkManagerEntrypoint
@@ -20,12 +20,16 @@ import coterie.array as da
 from coterie._base.borrowed import xarray as borrowed_xarray
 from coterie.array import core
 from coterie.array._core import calls, chunking, foreign, memory
+from coterie.array._core.threads import inside
 from coterie.array._core.types import AxisLike, Chunks, ChunksLike, DTypeLike, NDArray
 from coterie.array._core.unresolved import AwaitsLengths, promise
 from coterie.array._interop import xarray_hooks
+from coterie.array._io import storing
 from coterie.array._routines import scans
 from coterie.array._routines.products import one_thread
 from coterie.array.reductions import cumreduction
+
+_T = TypeVar("_T")
 
 
 class _Functions(ModuleType):
@@ -55,18 +59,32 @@ class _Functions(ModuleType):
         return da.isnan(x).astype(dtype)
 
 
+def _for_xarray(build: Callable[..., _T]) -> Callable[..., _T]:
+    """Return a function whose arrays do not warn if a block is converted to the declared dtype without loss."""
+
+    def call(*args: object, **settings: object) -> _T:
+        with inside(serves_xarray=True):
+            return build(*args, **settings)
+
+    return call
+
+
+def _map_blocks(*args: object, **settings: object) -> da.Array:
+    return _for_xarray(da.map_blocks)(*args, **settings)
+
+
 def _date_field(access: Callable[..., object], dates: da.Array, name: str, **settings: Any) -> da.Array:
     """Return a field of xarray's `.dt`. xarray declares integers, but the values are floats if a date is missing."""
     if name == "isocalendar":
         settings["chunks"] = (3,), *dates.chunks  # xarray assumes that every chunk is as long as the longest
-    promised = da.map_blocks(access, dates, name, **settings)
+    promised = _map_blocks(access, dates, name, **settings)
     if promised.dtype.kind != "i":
         return promised
 
     def field(values: list[NDArray]) -> da.Array:
         known = da.from_array(np.asarray(values[0]), dates.chunks)
         dtype = float if np.isnat(known).any() else promised.dtype
-        return da.map_blocks(access, known, name, **{**settings, "dtype": dtype})
+        return _map_blocks(access, known, name, **{**settings, "dtype": dtype})
 
     return promise(AwaitsLengths(field, [], {}, values=[dates]), promised.chunks, promised.dtype)
 
@@ -98,6 +116,19 @@ def _warn_without_dask() -> None:
         )
 
 
+def _store_with_dask(
+    sources: list[da.Array], targets: list[object], regions: object = None, **settings: Any
+) -> object:
+    """Return Dask arrays whose chunks are the written targets. Icechunk collects its changes from those."""
+    import dask.array
+
+    each_region = regions if isinstance(regions, list) else [regions] * len(sources)
+    aligned = map(storing.align_with_target, sources, targets, each_region)
+    return dask.array.store(
+        [one.to_dask_array() for one in aligned], targets, regions=each_region, **settings
+    )
+
+
 def _converting(function: Callable[..., object]) -> Callable[..., Any]:
     """Return a method that calls `function` after converting the Dask arrays among its positional arguments."""
     return lambda _self, *args, **settings: function(*foreign.admit_lazy(args), **settings)
@@ -109,7 +140,7 @@ class ChunkManager(ChunkManagerEntrypoint[Any]):
     compute = _converting(da.compute)
     persist = _converting(da.persist)
     apply_gufunc = _converting(da.apply_gufunc)
-    blockwise = _converting(da.blockwise)
+    blockwise = _converting(_for_xarray(da.blockwise))
     unify_chunks = _converting(core.unify_chunks)
 
     def __init__(self) -> None:
@@ -140,7 +171,7 @@ class ChunkManager(ChunkManagerEntrypoint[Any]):
     def map_blocks(self, func: Callable[..., object], *args: Any, **settings: Any) -> da.Array:
         if getattr(func, "__name__", None) == borrowed_xarray.DATE_FIELD:
             return _date_field(func, *args, **settings)
-        return da.map_blocks(func, *args, **settings)
+        return _map_blocks(func, *args, **settings)
 
     def shuffle(self, x: da.Array, indexer: list[list[int]], axis: int, chunks: Any) -> da.Array:
         return da.shuffle(x, indexer, axis, chunks or "auto")
@@ -180,6 +211,8 @@ class ChunkManager(ChunkManagerEntrypoint[Any]):
             [sources] if (is_single := isinstance(sources, da.Array)) else foreign.admit_lazy(list(sources))
         )
         targets = [targets] if is_single else targets
+        if settings.get("return_stored") and settings.get("load_stored") is False:
+            return _store_with_dask(sources, targets, **settings)
         written = da.store(sources, targets, **settings)
         if settings.get("compute", True):
             return written

@@ -172,10 +172,14 @@ def _write(write: _Function, /, *args: object, **settings: object) -> object:
     data, target, *_ = given.values()
     if given.get("mode") == "w":
         # Writing a netCDF file truncates the whole file, so the group matters only for Zarr.
-        group = given.get("group") if write.__name__ == "to_zarr" else None
+        is_zarr = write.__name__ == "to_zarr"
+        group = given.get("group") if is_zarr else None
         options = given.get("kwargs", given).get("storage_options")
+        target = borrowed_xarray.normalize_path(target)
         for variable in _variables(data):
-            locations.refuse_to_replace(borrowed_xarray.data_of(variable), target, group, options)
+            locations.refuse_to_replace(
+                borrowed_xarray.data_of(variable), target, group, options, is_zarr=is_zarr
+            )
     lazy = [borrowed_xarray.data_of(one) for one in _variables(data) if one.chunks is not None]
     context = contextvars.copy_context()
     context.run(_is_own_write.set, all(isinstance(one, Array) for one in lazy))

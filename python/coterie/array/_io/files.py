@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie._base.remote import with_retries
-from coterie.array._core import foreign
+from coterie.array._core import chunking, foreign
 from coterie.array._core.base import Array, known_shape
 from coterie.array._core.types import ArrayLike, ChunksLike
 from coterie.array._io import locations, storing
@@ -70,7 +70,7 @@ def from_zarr(
     elif kwargs or component is not None:
         raise ValueError(f"{min(kwargs, default='component')}= is for opening an array, but this one is open")
     array: Any = url
-    stored = getattr(array, "shards", None) or array.chunks
+    stored: Any = chunking.stored_chunks(array)
     return creation.from_array(array, stored if chunks is None else chunks)
 
 
@@ -140,7 +140,7 @@ def to_zarr(
         chunks = tuple(max(length, 1) for length in arr.chunksize)
         kwargs = {"dtype": arr.dtype, "chunks": chunks, "overwrite": mode == "w", **kwargs}
         if kwargs["overwrite"]:
-            locations.refuse_to_replace(arr, url, component, storage_options)
+            locations.refuse_to_replace(arr, _store_name(url), component, storage_options)
         url = zarr.create_array(
             _store_name(url), name=component, shape=shape, storage_options=storage_options, **kwargs
         )

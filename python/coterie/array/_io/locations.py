@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path, PurePath, PurePosixPath
 from typing import Any, NamedTuple
 
-from coterie._base.borrowed import dask as borrowed_dask, xarray as borrowed_xarray
+from coterie._base.borrowed import dask as borrowed_dask, xarray as borrowed_xarray, zarr as borrowed_zarr
 from coterie.array._core.base import Array
 from coterie.array._core.calls import node
 from coterie.array._core.expressions import functions_in, operations_of
@@ -30,15 +30,17 @@ class _Location(NamedTuple):
     path: str
 
     def joined(self, inner: str | None) -> _Location:
-        return _Location(self.space, posixpath.join(self.path, (inner or "").strip("/")))
+        return _Location(self.space, posixpath.join(self.path, (inner or "").replace("\\", "/").strip("/")))
 
     def identity(self) -> Hashable:
         if self.space != _LOCAL:
             return self.space, posixpath.normpath("/" + self.path.lstrip("/"))
+        # Resolve first: a writer creates the missing directory in `new/../a`.
+        path = os.path.realpath(self.path)
         with suppress(OSError):
-            status = Path(self.path).stat()
+            status = Path(path).stat()
             return status.st_dev, status.st_ino
-        return os.path.realpath(self.path)
+        return path
 
     def is_within(self, outer: _Location) -> bool:
         """Whether deleting `outer` makes this location unreadable, even if `outer` only contains a link to it."""
@@ -59,11 +61,17 @@ def identity(thing: object) -> Hashable:
 
 
 def refuse_to_replace(
-    x: object, store: object, inner: str | None, storage_options: Mapping[str, object] | None = None
+    x: object,
+    store: object,
+    inner: str | None,
+    storage_options: Mapping[str, object] | None = None,
+    *,
+    is_zarr: bool = True,
 ) -> None:
     """Raise an error if `x` reads from a file or a Zarr store that is about to be deleted.
 
-    If only a part of a Zarr store is deleted, `inner` is its path within the store.
+    `store` is what the writer passes to its library. If only a part of a Zarr store is deleted, `inner` is its
+    path within the store.
     """
     # `client.persist` returns at once, so the workers may still be reading the source of a persisted input.
     for home in homes_of(_own_arrays(x)):
@@ -74,8 +82,11 @@ def refuse_to_replace(
     if store is None:
         return
     read = [location for source in _sources(x) if (location := _located(unwrapped(source))[0])]
-    outer = _of_store(store, storage_options).joined(inner) if read else None
-    if outer is not None and any(location.is_within(outer) for location in read):
+    if not read:
+        return
+    opened = borrowed_zarr.resolve_store(store) if is_zarr else store
+    outer = _of_store(opened, storage_options).joined(inner)
+    if any(location.is_within(outer) for location in read):
         raise ValueError(
             f"{str(store)!r} cannot be replaced, because the array to write is read from it; nothing was changed. "
             "Write to another place, or load the array first: by persist(), or in xarray by load()"
@@ -155,7 +166,7 @@ def _of_object(store: Any) -> _Location:
 
 def _of_name(name: str, storage_options: Mapping[str, object] | None) -> _Location:
     if "://" not in name and "::" not in name:
-        return _Location(_LOCAL, os.path.expanduser(name))  # noqa: PTH111 - unlike `Path.expanduser`, this never raises
+        return _Location(_LOCAL, name)
     import fsspec  # zarr needs it, too, for a URL
 
     return _of_file_system(*fsspec.url_to_fs(name, **(storage_options or {})))

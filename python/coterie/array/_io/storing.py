@@ -40,7 +40,7 @@ from coterie.array._routines import creation, shapes
 from coterie.array._routines.blocks import call_blocks
 from coterie.array._sources.portable import Portable
 from coterie.array._sources.readers import holding
-from coterie.array._sources.stored import is_shared_store, lock_of
+from coterie.array._sources.stored import has_uneven_grid, is_shared_store, lock_of
 from coterie.array._sources.zarr_arrays import ZarrAccess, is_zarr_array
 
 __all__ = ["from_npy_stack", "store", "to_npy_stack"]
@@ -296,13 +296,21 @@ def _indices(part: Any, length: int) -> int | range | NDArray:
     return range(length)[part] if isinstance(part, Integral) else np.arange(length)[part]
 
 
+def align_with_target(source: Array, target: object, region: object) -> Array:
+    """Rechunk an array as `store` would before writing it to a region of a target."""
+    return _by_stored_chunks(source, target, _region(source, target, region))
+
+
 def _by_stored_chunks(source: Array, target: object, region: _Region) -> Array:
     """Rechunk an array so that each stored chunk of the target has a single writer.
 
     Two writers could overwrite each other's elements.
     """
     stored = chunking.stored_chunks(target)
-    if stored is None or not all(isinstance(size, Integral) and int(size) > 0 for size in stored):
+    if stored is None:
+        return source
+    is_uneven = has_uneven_grid(target)
+    if not is_uneven and not all(isinstance(size, Integral) and int(size) > 0 for size in stored):
         return source
     written = [(one, size) for one, size in zip(region, stored, strict=True) if not isinstance(one, int)]
     chunks = []
@@ -311,6 +319,9 @@ def _by_stored_chunks(source: Array, target: object, region: _Region) -> Array:
         if not isinstance(indices, range) or indices.step != 1:
             # Non-contiguous indices may touch any stored chunk, so a single writer handles the whole axis.
             cuts = [0, len(indices)]
+        elif is_uneven:
+            inner = (cut - indices.start for cut in chunking.cuts(size) if cut in indices)
+            cuts = sorted({0, *inner, len(indices)})
         elif any((indices.start + cut) % size for cut in cuts[1:-1]):
             # The new chunks are about as long as the old ones, and begin where stored chunks do.
             length = max(max(parts) // size, 1) * int(size)
@@ -376,6 +387,11 @@ def _cuts_a_chunk(target: Any, region: _Region) -> bool:
     if not type(target).__module__.startswith("zarr") or stored is None:
         return False
     ranges = [range(one, one + 1) if isinstance(one, int) else one for one in region]
+    if has_uneven_grid(target):
+        return not all(
+            isinstance(one, range) and one.step == 1 and {one.start, one.stop} <= set(cuts)
+            for one, cuts in zip(ranges, chunking.stored_cuts(target), strict=True)
+        )
     return any(
         not isinstance(one, range)
         or one.step != 1

@@ -27,7 +27,7 @@ from coterie.array._core.expressions import Block, BlockFunction, BlockSpan, Opa
 from coterie.array._core.homes import Home
 from coterie.array._core.masks import MASKED, has_mask, is_masked, with_mask
 from coterie.array._core.selection import selection_of
-from coterie.array._core.threads import inside
+from coterie.array._core.threads import inside, this_thread
 from coterie.array._core.types import ArrayLike, Chunks, DType, DTypeLike, NDArray, Shape
 from coterie.array._core.unresolved import AwaitsBlocks, promise
 from coterie.array._core.validation import declared, exact, fitting, takes
@@ -249,19 +249,24 @@ def call_blocks(
     traced: object = None,
     stays_here: bool = False,
     home: Home | None = None,
+    is_xarrays: bool = False,
 ) -> Array:
     """Return an array that a function computes block by block: ``function(block, blocks, **kwargs)``.
 
     The arguments without letters and the `kwargs` are passed unchanged to each call. Arrays in them are passed whole,
     as NumPy arrays. If `function` only calls a user's function, pass that as `traced`: it may become a loop of the
-    engine. For `is_users`, `stays_here` and `home`, see `BlockFunction`.
+    engine. For `is_users`, `stays_here` and `home`, see `BlockFunction`. In a call that xarray has made, a lossless
+    conversion to `dtype` does not warn.
     """
+    is_xarrays = is_xarrays or this_thread.serves_xarray
     chunked = [(array, letters) for array, letters in pairs if letters is not None]
     # Compute the spans first, so that the block counts are also checked for masked and unresolved inputs.
     spans = [_spans(array, letters, out_ind, chunks) for array, letters in chunked]
     # Inputs that the engine cannot represent are converted below, and then passed to this function again.
     again = functools.partial(call_blocks, name=name, out_ind=out_ind, chunks=chunks, as_lists=as_lists)
     again = functools.partial(again, dtype=dtype, is_users=is_users, stays_here=stays_here, home=home)
+    # Earlier releases do not know this argument, and `again` may be pickled.
+    again = functools.partial(again, is_xarrays=True) if is_xarrays else again
     # The engine does not support masks. Input masks are passed as separate arrays, and the output mask is returned as a
     # field of a structured array, so that the function still runs only once for each block.
     if dtype.names == MASKED or _any_has_mask([array for array, _ in chunked]):
@@ -311,11 +316,7 @@ def call_blocks(
         plain = [from_node(one, array.chunks, array.dtype) for one, array in zip(nodes, arrays, strict=True)]
         return _collected(call, name, plain, spans, chunks, dtype, stays_here)
 
-    def checked(block: Block, region: Region, blocks: list[NDArray]) -> NDArray:
-        shape = tuple(end - start for start, end in region)
-        return (declared if is_users else exact)(fitting(call(block, blocks), shape, name), dtype, name)
-
-    adapted: BlockFunction = Opaque(calls.wrap(checked, name, dtypes, dtype).call)
+    adapted: BlockFunction = _with_checks(call, name, dtypes, dtype, is_users=is_users, is_xarrays=is_xarrays)
     others = [*(arg for arg, letters in pairs if letters is None), *(kwargs or {}).values()]
     # A trace is reused for all similar blocks, so it is valid only if the other arguments are immutable.
     is_traced = tracing.is_traceable(traced) and all(map(tracing.is_plain, others))
@@ -335,6 +336,23 @@ def call_blocks(
     result = from_node(expression, list(chunks), dtype)
     state_of(result).is_mapped = is_users
     return result
+
+
+def _with_checks(
+    call: _Function, name: str, inputs: list[DType], dtype: DType, *, is_users: bool, is_xarrays: bool
+) -> Opaque:
+    """Return a function that gives the results of `call` their declared shape and dtype."""
+
+    def checked(block: Block, region: Region, blocks: list[NDArray]) -> NDArray:
+        shape = tuple(end - start for start, end in region)
+        result = fitting(call(block, blocks), shape, name)
+        if is_xarrays and result.dtype != dtype and {result.dtype.kind, dtype.kind} <= set("biufc"):
+            converted = exact(result, dtype, name)
+            if np.array_equal(converted, result, equal_nan=True):
+                return converted
+        return (declared if is_users else exact)(result, dtype, name)
+
+    return Opaque(calls.wrap(checked, name, inputs, dtype).call)
 
 
 def _after_inputs(

@@ -146,8 +146,10 @@ def histogram(
     is_eager = covers_all and foreign.reads_dask_array(a)
     if is_eager:
         a, weights = _computed_once(a, weights)
+    elif covers_all or isinstance(bins, str):
+        a, weights = _countable(a, weights)
     # Use the same bin edges for all pieces, so that their counts can be added.
-    a, edges, limits = _edges(a, bins, range, weights)
+    edges, limits = _edges(a, bins, range, weights)
     size = len(edges) - 1
     counted = _block_counter(a.dtype, bins, edges, limits, covers_all)
     kind = np.dtype(np.int64) if weights is None else weights.dtype
@@ -216,18 +218,16 @@ def _shape(thing: ArrayLike) -> Shape:
     return (len(thing),) if isinstance(thing, (list, tuple)) else np.shape(thing)
 
 
-def _edges(a: Array, bins: Any, limits: Any, weights: Array | None) -> tuple[Array, NDArray, Any]:
-    """Return `a`, the edges of the bins, and their range. An `a` of unknown length may be computed first."""
+def _edges(a: Array, bins: Any, limits: Any, weights: Array | None) -> tuple[NDArray, Any]:
+    """Return the edges of the bins, and their range."""
     if isinstance(bins, str):
         # A binning rule such as "auto" needs all elements to choose the number of bins.
-        a = _countable(a)
         edges = np.histogram_bin_edges(a.compute(), bins, limits, weights)
-        return a, edges, (edges[0], edges[-1])
+        return edges, (edges[0], edges[-1])
     if np.ndim(bins) == 0 and limits is None:
-        a = _countable(a)
         (limits,) = _limits([a])
     # With the limits known, NumPy needs only the dtype to give the same edges as for the whole array.
-    return a, np.histogram_bin_edges(np.empty(0, a.dtype), bins, limits).copy(), deepcopy(limits)
+    return np.histogram_bin_edges(np.empty(0, a.dtype), bins, limits).copy(), deepcopy(limits)
 
 
 def _histogram_between(
@@ -252,9 +252,10 @@ def _histogram_between(
     return counts, promise(Part(call, 1), [(size + 1,)], edge if edge.kind == "f" else float)
 
 
-def _countable(a: Array) -> Array:
-    """Return an array of known length, computed if necessary."""
-    return from_numpy(a.compute()) if math.isnan(a.size) else a
+def _countable(*inputs: object) -> tuple[Any, ...]:
+    """Return the inputs with arrays of known length. Those of unknown length are computed together."""
+    is_unknown = any(math.isnan(array.size) for array in arrays_in(inputs))
+    return _computed_once(*inputs) if is_unknown else inputs
 
 
 def _limits(arrays: Sequence[Array]) -> list[tuple[float, float]]:
@@ -329,7 +330,9 @@ def histogramdd(
     arrays = [asarray(one).ravel() for one in sample] if is_listed else [_as_rows(asarray(sample))]
     count = len(arrays) if is_listed else arrays[0].shape[1]
     weights = None if weights is None else asarray(weights).ravel()
-    bins, range = replaced(lambda lazy: compute(*lazy), (bins, range))  # both may contain lazy arrays
+    (bins, range), (arrays, weights) = running.compute_before(
+        foreign.admit_all((bins, range)), (arrays, weights)
+    )
     each_bins: Any = [bins] * count if np.isscalar(bins) else list(bins)
     corners = np.zeros((1, count), np.result_type(*(one.dtype for one in arrays)))
     # The axes whose limits come from the elements. NumPy checks the lengths of the arguments below.
@@ -339,7 +342,7 @@ def histogramdd(
     if is_eager:
         arrays, weights = _computed_once(arrays, weights)
     if open_axes:
-        arrays = [_countable(one) for one in arrays]
+        arrays, weights = _countable(arrays, weights)
         limits = _limits(arrays if is_listed else [arrays[0][:, column] for column in builtins.range(count)])
         corners = np.array(limits).T if arrays[0].size else corners[:0]
     # Let NumPy find the edges. It needs only `corners`, which has the least and the greatest coordinates.

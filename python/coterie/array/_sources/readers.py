@@ -101,7 +101,13 @@ class Reader:
 
     def _read(self, region: tuple[tuple[int, int], ...]) -> NDArray:
         zarr = self._zarr if self._zarr is not None and self._zarr.is_current() else None
-        block = zarr.read(region) if zarr and self.is_direct else self._index(zarr, region)
+        try:
+            block = zarr.read(region) if zarr and self.is_direct else self._index(zarr, region)
+        except ExceptionGroup as group:
+            # zarr groups the errors of the requests for a shard's ranges.
+            if zarr and type(first := group.exceptions[0]) is OSError:
+                raise first from first.__cause__
+            raise
         shape = tuple([end - start for start, end in region])
         if block.shape != shape:
             raise ValueError(

@@ -17,7 +17,7 @@ from coterie.array._core.types import Chunks, ChunksLike, DType, NDArray
 from coterie.array._core.unresolved import AwaitsElements, promise
 from coterie.array._sources import stored
 from coterie.array._sources.readers import Reader, dtype_of
-from coterie.array._sources.selected_reads import RemoteRead
+from coterie.array._sources.selected_reads import RemoteRead, ZarrRead
 
 
 def is_source(thing: Any) -> bool:
@@ -35,7 +35,7 @@ def is_source(thing: Any) -> bool:
     except (AttributeError, TypeError):
         return False
     # A pandas object is already in memory, and is indexed by label, not by position.
-    return hasattr(thing, "chunks") or not hasattr(thing, "to_numpy")
+    return not hasattr(thing, "to_numpy") or hasattr(thing, "chunks")
 
 
 def from_source(
@@ -71,9 +71,9 @@ def reading(reader: Reader, chunks: Chunks) -> ArrayNode:
     dtype = reader.dtype
     # A direct read needs none of the wrappers, which would hold the GIL for longer than the read does.
     function = BlockFunction(read_directly) if reader.is_direct else wrap(read, name, [], dtype)
-    if stored.is_remote(reader.source):
-        function = RemoteRead(function.call)
-        function.narrow_cuts = stored.narrow_cuts(reader.source, chunks, dtype.itemsize)
+    if stored.is_from(stored.unwrapped(reader.source), "zarr"):
+        kind = RemoteRead if stored.is_remote(reader.source) else ZarrRead
+        function = kind(function.call)
     function.reader = reader
     function.stays_here = stored.is_in_this_process(reader.source)
     shape = list(map(sum, chunks))

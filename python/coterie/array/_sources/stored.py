@@ -147,6 +147,13 @@ def protocols_of(store: Any) -> set[str]:
     return {protocols} if isinstance(protocols, str) else set(protocols)
 
 
+def has_uneven_grid(array: object) -> bool:
+    """Whether an object is a Zarr array that lists the length of each chunk or shard."""
+    return is_from(array, "zarr") and any(
+        isinstance(one, tuple) for one in chunking.stored_chunks(array) or ()
+    )
+
+
 def _stored_chunk(source: object, shape: tuple[int, ...]) -> tuple[int, ...] | None:
     """Return the shape of the parts that a source has to read whole, or None if that is not known."""
     with lock_of(source):
@@ -156,6 +163,8 @@ def _stored_chunk(source: object, shape: tuple[int, ...]) -> tuple[int, ...] | N
         if is_from(variable, borrowed_xarray.SCIPY_BACKEND, "numpy"):
             return (1,) * len(shape)
         if not is_from(variable, "zarr", *_HDF5_MODULES) or tuple(variable.shape) != shape:
+            return None
+        if has_uneven_grid(variable):
             return None
         stored = variable.chunking() if hasattr(variable, "chunking") else getattr(variable, "chunks", None)
         stored = getattr(variable, "chunkshape", stored)  # PyTables
@@ -168,6 +177,8 @@ def read_cuts(source: object, chunks: Chunks, itemsize: int) -> list[list[int]]:
     """Return the bounds of a source's reads along each axis: near the user's chunks, and never inside a stored chunk."""
     shape = tuple(map(sum, chunks))
     itemsize = max(itemsize, 1)
+    if has_uneven_grid(array := unwrapped(source)) and array.shape == shape:
+        chunks = chunking.normalize(chunking.stored_chunks(array), shape)
     stored = _stored_chunk(source, shape) if math.prod(shape) > 1 else None
     is_one_chunk = all(len(parts) == 1 for parts in chunks)
     if stored is None and is_one_chunk and math.prod(shape) * itemsize > chunking.TARGET:
@@ -182,19 +193,22 @@ def read_cuts(source: object, chunks: Chunks, itemsize: int) -> list[list[int]]:
     return [chunking.cuts(one) for one in chunking.joined(tuple(parts), _SHORT_READ // itemsize)]
 
 
-def narrow_cuts(source: object, chunks: Chunks, itemsize: int) -> list[list[int]] | None:
-    """Return the bounds of reads that fetch no stored object needlessly; None if the objects are unknown or large.
+def stored_objects(source: object, shape: tuple[int, ...], itemsize: int) -> Chunks | None:
+    """Return the lengths of a Zarr source's chunks or shards; None if they are unknown, or are read in parts."""
+    array = unwrapped(source)
+    if not is_from(array, "zarr") or array.shape != shape or math.prod(shape) <= 1:
+        return None
+    objects = chunking.stored_chunks(array)
+    parts = chunking.normalize(objects, shape)
+    has_shards = _stored_chunk(source, shape) not in (None, objects)
+    return None if has_shards and math.prod(map(max, parts)) * itemsize > _LONG_READ else parts
+
+
+def narrow_cuts(objects: Chunks, itemsize: int) -> list[list[int]]:
+    """Return the bounds of reads that fetch no stored object needlessly.
 
     The engine reads the bounding box of the elements that it needs. Of three objects, that box could include one
     without such an element, but not of two. So small objects are fetched in pairs, and the others alone.
     """
-    shape = tuple(map(sum, chunks))
-    itemsize = max(itemsize, 1)
-    if math.prod(shape) <= 1 or (stored := _stored_chunk(source, shape)) is None:
-        return None
-    objects = chunking.stored_chunks(unwrapped(source)) or stored
-    if objects != stored and math.prod(objects) * itemsize > _LONG_READ:
-        return None  # a large shard is read in parts, like a local file
-    parts = tuple(map(chunking.uniform, shape, objects))
-    size = min(2 * math.prod(map(max, parts)), _SHORT_READ // itemsize)
-    return [chunking.cuts(one) for one in chunking.joined(parts, size)]
+    size = min(2 * math.prod(map(max, objects)), _SHORT_READ // max(itemsize, 1))
+    return [chunking.cuts(one) for one in chunking.joined(objects, size)]

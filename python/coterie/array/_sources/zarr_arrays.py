@@ -6,10 +6,14 @@ each chunk that cannot be decoded here. So a damaged chunk raises zarr-python's 
 
 from __future__ import annotations
 
+import bisect
+import contextlib
 import functools
 import gzip
 import itertools
+import operator
 import sys
+import threading
 import zlib
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -18,7 +22,11 @@ import numpy as np
 
 from coterie._base.borrowed import zarr as borrowed_zarr
 from coterie._base.remote import is_temporary, with_retries
+from coterie._base.system import at_fork
+from coterie.array._core import chunking
+from coterie.array._core.threads import this_thread
 from coterie.array._core.types import NDArray, Shape
+from coterie.array._sources import stored, zarr_shards
 from coterie.array._sources.zarr_codecs import ChunkCodec, TruncatedChunkError, codec_of
 from coterie.array._sources.zarr_stores import DirectoryChunks, FsspecChunks, chunks_in
 
@@ -28,6 +36,16 @@ _Box = Sequence[tuple[int, int]]
 _DECODING_ERRORS = (ValueError, RuntimeError, EOFError, zlib.error, gzip.BadGzipFile)
 # The number of elements that are compared with the fill value before a whole chunk is.
 _SAMPLE = 64
+# A write of a part of a chunk holds one of these. Handles with different shapes may write the same chunk.
+_chunk_locks: list[threading.Lock] = []
+
+
+def _create_locks() -> None:
+    _chunk_locks[:] = [threading.Lock() for _ in range(256)]
+
+
+_create_locks()
+at_fork(after_in_child=_create_locks)
 
 
 class _Overlap(NamedTuple):
@@ -66,27 +84,81 @@ class ZarrAccess:
         self._dtype = array.dtype
         self._prefix = f"{array.path}/" if array.path else ""
         self._layout = _layout_of(array)
+        self._stored = chunking.stored_chunks(array) or ()
+        self._is_uneven = stored.has_uneven_grid(array)
+        self._has_remote_shards = zarr_shards.has_remote_shards(array)
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._array, name)
+        return getattr(self._for_reading() if name in ("oindex", "vindex") else self._array, name)
 
     def __getitem__(self, selection: Any) -> Any:
         if (box := self._box_of(selection)) is None:
-            return self._array[selection]
+            return self._for_reading()[selection]
         block = np.require(self.read(box), requirements="W")
         return block[tuple(slice(None) if type(one) is slice else 0 for one in selection)]
 
     def __setitem__(self, selection: Any, block: NDArray) -> None:
         layout = self._layout
         box = self._box_of(selection)
-        is_refused = self._array.read_only or borrowed_zarr.needs_repair(self._array)
-        if box is None or layout is None or not isinstance(layout.store, DirectoryChunks) or is_refused:
+        if box is None or self._array.read_only or borrowed_zarr.needs_repair(self._array):
             self._array[selection] = block
             return
-        block = block.astype(self._dtype, copy=False).reshape([end - start for start, end in box])
-        for overlap in _overlaps(box, layout.chunk_shape):
-            part = block[overlap.in_box] if block.ndim else block
-            self._write_chunk(layout, layout.store, overlap, part)
+        block = block.reshape([end - start for start, end in box])
+        with contextlib.ExitStack() as stack:
+            locks = self._locks_for(box)
+            for lock in locks:
+                stack.enter_context(lock)
+            if layout is not None and isinstance(layout.store, DirectoryChunks):
+                block = block.astype(self._dtype, copy=False)
+                for overlap in _overlaps(box, layout.chunk_shape):
+                    part = block[overlap.in_box] if block.ndim else block
+                    self._write_chunk(layout, layout.store, overlap, part)
+            elif locks:
+                self._write_parts_with_zarr(box, block)
+            else:
+                self._array[_slices(box)] = block
+
+    def _locks_for(self, box: _Box) -> list[threading.Lock]:
+        """Return the locks of the chunks or shards that a box may cover only in part, in the order for acquiring them."""
+        if self._is_uneven:
+            partial = [coordinates for coordinates, _ in self._divide(box)]
+        elif any(start % size or end % size for (start, end), size in zip(box, self._stored, strict=True)):
+            partial = [
+                at
+                for at, part in self._divide(box)
+                if tuple(end - start for start, end in part) != self._stored
+            ]
+        else:
+            return []
+        numbers = {hash((self._prefix, coordinates)) % len(_chunk_locks) for coordinates in partial}
+        return [_chunk_locks[number] for number in sorted(numbers)]
+
+    def _write_parts_with_zarr(self, box: _Box, block: NDArray) -> None:
+        """Write a box, and keep the rest of its chunks, even beyond the shape that this handle knows."""
+        # zarr replaces the last chunk without reading it if a write reaches the end of the array.
+        try:
+            steps = self._array.chunks  # an uneven grid of shards grows only by whole chunks
+        except NotImplementedError:
+            steps = (1,) * self.ndim
+        longer = borrowed_zarr.copy_array(self._array, shape=tuple(map(operator.add, self.shape, steps)))
+        try:
+            longer[_slices(box)] = block
+        except _DECODING_ERRORS:  # a write may replace a damaged chunk
+            self._array[_slices(box)] = block
+
+    def _divide(self, box: _Box) -> list[tuple[Shape, _Box]]:
+        """Return the coordinates of each chunk or shard that a box touches, and the part of the box that it holds."""
+        if not self._is_uneven:
+            return [
+                (one.coordinates, _box_in_array(one, self._stored)) for one in _overlaps(box, self._stored)
+            ]
+        indices = []
+        spans = []
+        for (start, end), cuts in zip(box, chunking.stored_cuts(self._array), strict=True):
+            touched = range(bisect.bisect_right(cuts, start) - 1, bisect.bisect_left(cuts, end))
+            indices.append(touched)
+            spans.append([(max(start, cuts[index]), min(end, cuts[index + 1])) for index in touched])
+        return list(zip(itertools.product(*indices), itertools.product(*spans), strict=True))
 
     def read(self, box: _Box) -> NDArray:
         """Return the elements of a box, which may be read-only. If the array has shrunk, the result may be smaller."""
@@ -151,8 +223,14 @@ class ZarrAccess:
         key = self._key(overlap.coordinates)
         chunk = part
         if part.shape != layout.chunk_shape:
-            data = None if self._covers_chunk(layout, overlap) else store.read(key)
-            old = layout.empty_chunk if data is None else self._decode(layout, key, data)
+            # Read even the last chunk of an axis, because another handle may have appended to it.
+            data = store.read(key)
+            try:
+                old = layout.empty_chunk if data is None else self._decode(layout, key, data)
+            except TruncatedChunkError:
+                if not self._covers_chunk(layout, overlap):
+                    raise
+                old = layout.empty_chunk
             if old is None:
                 self._write_with_zarr(layout, overlap, part)
                 return
@@ -179,7 +257,7 @@ class ZarrAccess:
 
     def _read_with_zarr(self, box: _Box) -> NDArray:
         try:
-            return np.asarray(self._array[_slices(box) or ...])
+            return np.asarray(self._for_reading()[_slices(box) or ...])
         except _DECODING_ERRORS as error:
             if (coordinates := self._find_damaged_chunk(box)) is not None:
                 self._name_chunk(error, self._key(coordinates))
@@ -187,28 +265,38 @@ class ZarrAccess:
         except Exception as error:
             if not is_temporary(error):
                 raise
-        return self._read_each_object(box)
+            return self._read_each_object(box, error)
 
-    def _read_each_object(self, box: _Box) -> NDArray:
+    def _read_each_object(self, box: _Box, first_error: Exception | None) -> NDArray:
         """Read a box after a temporary failure, with separate retries for each chunk or shard."""
-        stored_shape = self._array.shards or self._array.chunks
-        result = np.empty([end - start for start, end in box], self._dtype, self._array.order)
-        for overlap in _overlaps(box, stored_shape):
-            read = functools.partial(self._array.__getitem__, _slices(_box_in_array(overlap, stored_shape)))
-            result[overlap.in_box] = with_retries(read, f"the chunk {self._key(overlap.coordinates)!r}")
+        array = self._for_reading()
+        result = np.empty([end - start for start, end in box], self._dtype, array.order)
+        for coordinates, part in self._divide(box):
+            read = functools.partial(array.__getitem__, _slices(part))
+            in_box = [
+                (start - origin, end - origin) for (start, end), (origin, _) in zip(part, box, strict=True)
+            ]
+            result[_slices(in_box)] = with_retries(read, f"the chunk {self._key(coordinates)!r}", first_error)
+            first_error = None
         return result
+
+    def _for_reading(self) -> Any:
+        """Return the array. If it has remote shards, all ranges that a request reads from one come from one version."""
+        if not self._has_remote_shards:
+            return self._array
+        versions = getattr(this_thread.context, "versions", {})
+        return zarr_shards.with_version_checks(self._array, versions.setdefault(self, {}))
 
     def _find_damaged_chunk(self, box: _Box) -> Shape | None:
         """Return the coordinates of the first chunk or shard that makes the read of a box fail."""
-        stored_shape = self._array.shards or self._array.chunks
-        overlaps = _overlaps(box, stored_shape)
-        if len(overlaps) == 1:
-            return overlaps[0].coordinates
-        for overlap in overlaps:
+        parts = self._divide(box)
+        if len(parts) == 1:
+            return parts[0][0]
+        for coordinates, part in parts:
             try:
-                self._array[_slices(_box_in_array(overlap, stored_shape))]
+                self._array[_slices(part)]
             except _DECODING_ERRORS:
-                return overlap.coordinates
+                return coordinates
         return None
 
     def _name_chunk(self, error: Exception, key: str) -> None:

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -90,18 +91,22 @@ class FsspecChunks:
         step = self._concurrency or len(keys) or 1
         for start in range(0, len(keys), step):
             some = keys[start : start + step]
-            for key, result in zip(some, borrowed_zarr.run(self._fetch_all(some)), strict=True):
+            results = borrowed_zarr.run(self._fetch_all(some))
+            fetched_at = time.monotonic()
+            for key, result in zip(some, results, strict=True):
                 # Retry each key on its own. Among many requests, one fails in nearly every round.
                 if isinstance(result, Exception):
-                    yield self.read(key, result)
+                    yield self.read(key, result, time.monotonic() - fetched_at)
                 elif isinstance(result, BaseException):  # a cancellation
                     raise result
                 else:
                     yield result
 
-    def read(self, key: str, first_error: Exception | None = None) -> bytes | None:
+    def read(self, key: str, first_error: Exception | None = None, waited: float = 0) -> bytes | None:
         """Return the bytes of a key, or None if it is missing."""
-        return with_retries(lambda: borrowed_zarr.run(self._fetch(key)), f"the chunk {key!r}", first_error)
+        return with_retries(
+            lambda: borrowed_zarr.run(self._fetch(key)), f"the chunk {key!r}", first_error, waited
+        )
 
     async def _fetch_all(self, keys: Sequence[str]) -> list[bytes | BaseException | None]:
         import asyncio  # it loads slowly

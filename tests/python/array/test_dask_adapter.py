@@ -1,0 +1,74 @@
+"""Dask's adapters run only for Dask's objects, and the patches of other libraries are optional."""
+
+from __future__ import annotations
+
+import sys
+import warnings
+
+import dask.array
+import numpy as np
+import pytest
+import xarray as xr
+from programs import output_of, read_program
+from xarray.namedarray.parallelcompat import guess_chunkmanager
+
+import coterie.array as da
+
+
+def adapters_called_by(program) -> set[str]:
+    modules = set()
+    sys.setprofile(lambda frame, *_: modules.add(frame.f_globals.get("__name__", "")))
+    try:
+        program()
+    finally:
+        sys.setprofile(None)
+    # `isinstance` itself reads the attribute `__class__`.
+    return {name for name in modules if ".array._dask." in name and not name.endswith("disguise")}
+
+
+def test_no_adapter_runs_without_a_dask_object() -> None:
+    def program(x):
+        y = x.map_blocks(np.sort, dtype=float)
+        return da.compute(y[y > 0], da.histogram(y)[0], da.nanmax(da.sin(x)), scheduler="sync")
+
+    theirs = da.asarray(dask.array.ones(4, chunks=2))
+    assert adapters_called_by(lambda: program(theirs))
+    assert not adapters_called_by(lambda: program(da.ones(4, chunks=2)))
+
+
+@pytest.mark.parametrize("scheduler", ["sync", "threads"])
+@pytest.mark.parametrize("name", ["memory_limit", "threads", "original"])
+def test_a_pure_dask_call_still_ignores_unknown_arguments(scheduler, name) -> None:
+    assert dask.compute(da.ones(2).sum(), memory_limit="auto") == (2,)
+    for value in ("auto", -1, object()):
+        assert dask.array.ones(4, chunks=2).sum().compute(scheduler=scheduler, **{name: value}) == 4
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "path",
+    [
+        "dask.base:collections_to_expr",
+        "dask.delayed:_finalize_args_collections",
+        "dask.local:get_async",
+        "flox.xarray:groupby_reduce",
+        "xarray.core.variable:_broadcast_compat_data",
+        "xarray.namedarray.parallelcompat:get_chunked_array_type",
+    ],
+)
+def test_a_missing_target_of_a_patch_gives_a_warning_and_the_result(path) -> None:
+    assert f"lacks {path}" in output_of("-c", read_program(__file__, "hide_private_function.py"), path)
+
+
+def test_inside_xarray_only_a_lossy_conversion_warns() -> None:
+    def apply(function, dtype):
+        manager = guess_chunkmanager("coterie")
+        return manager.map_blocks(function, days.dt.day.data, dtype=dtype).compute().tolist()
+
+    days = xr.DataArray(da.from_array(np.array(["2020-01-01", "2020-01-02"], "M8[ns]"), 1))
+    with warnings.catch_warnings(action="error"):
+        assert days.dt.year.values.tolist() == [2020, 2020]
+        assert days.dt.isocalendar().week.values.tolist() == [1, 1]
+        assert apply(np.float32, float) == apply(np.float64, np.float32) == [1, 2]
+    with pytest.warns(RuntimeWarning, match="float32 was declared"):
+        apply(lambda block: block / 3, np.float32)
