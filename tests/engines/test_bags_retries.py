@@ -23,6 +23,7 @@ import zarr
 from bag.file_table import FORMATS, ROWS, SYNC, files
 from ports import free_ports
 from pyarrow import parquet
+from waiting import eventually
 
 import coterie
 import coterie.array as da
@@ -352,3 +353,14 @@ def test_a_retry_waits_as_long_as_the_server_asks(server: Server, scheme: str, m
     start = time.monotonic()
     assert lines.count().compute(**SYNC) == len(NUMBERS)
     assert time.monotonic() - start >= 1
+
+
+def test_dasks_client_reads_the_version_of_each_computation(server: Server) -> None:
+    distributed = pytest.importorskip("distributed")
+    server.files["a"] = b"1\n" * 4
+    parts = bag.read_json(**server.place("http"), blocksize=4).to_delayed()
+    with distributed.Client(n_workers=1, host="127.0.0.1", dashboard_address=None) as client:
+        assert dask.compute(*parts) == ([1, 1], [1, 1])
+        eventually(lambda: not client.who_has())
+        server.files["a"] = b"2\n" * 4
+        assert dask.compute(*parts) == ([2, 2], [2, 2])

@@ -21,7 +21,7 @@ from coterie.bag import _elements as each, _tasks
 from coterie.bag._bundles import ChangedError
 from coterie.bag._delayed import computed as _computed  # pickles of earlier releases expect this name
 from coterie.bag._explained import explained
-from coterie.bag._pinning import remote_files
+from coterie.bag._pinning import is_lookup, remote_files
 from coterie.bag._running import WORKER_SETTINGS, Settings, handles, home, running
 from coterie.bag._sharing import Planner, connected, in_order
 from coterie.bag._tasks import (
@@ -348,7 +348,11 @@ class _Prepared:
 def _prepare(items: list[Item], settings: Settings, name: str) -> _Prepared:
     parts = [expressions_of(item)[0] for item in items]
     with running(parts, **settings) as (run, plan):
-        prepared = run.prepared(plan(parts))
+        planned = plan(parts)
+        prepared = run.prepared(planned)
+    # A file may well have another version than in the last computation.
+    if {is_lookup(node) for node in in_order(planned)[0] if type(node) is _tasks.Task} == {True}:
+        return _Prepared(prepared)
     # Fail if the result differs from that of an earlier run. If a worker dies, Dask reruns this task but
     # keeps the partitions that it computed from the earlier result, so the two results would be mixed.
     stored = dict.fromkeys(leaf for leaf in leaves(prepared) if type(leaf) is Stored)

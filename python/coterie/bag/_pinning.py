@@ -31,6 +31,11 @@ def remote_files(node: Call | Task) -> list[FileKey]:
     return [_key_of(path, options) for path, options in files if is_remote(path)]
 
 
+def is_lookup(task: Task) -> bool:
+    """Whether a task only looks up the version of a file."""
+    return any(type(one) is Call and one.function is look_up_version for one in task.expression.args)
+
+
 class Pins:
     """The tasks that look up the versions of the files that some calls read more than once."""
 

@@ -53,7 +53,7 @@ def test_a_pure_dask_call_still_ignores_unknown_arguments(scheduler, name) -> No
         "dask.local:get_async",
         "flox.xarray:groupby_reduce",
         "xarray.core.variable:_broadcast_compat_data",
-        "xarray.namedarray.parallelcompat:get_chunked_array_type",
+        "xarray.namedarray.parallelcompat:renamed",
     ],
 )
 def test_a_missing_target_of_a_patch_gives_a_warning_and_the_result(path) -> None:

@@ -71,11 +71,13 @@ def reading(reader: Reader, chunks: Chunks) -> ArrayNode:
     dtype = reader.dtype
     # A direct read needs none of the wrappers, which would hold the GIL for longer than the read does.
     function = BlockFunction(read_directly) if reader.is_direct else wrap(read, name, [], dtype)
-    if stored.is_from(stored.unwrapped(reader.source), "zarr"):
-        kind = RemoteRead if stored.is_remote(reader.source) else ZarrRead
-        function = kind(function.call)
-    function.reader = reader
-    function.stays_here = stored.is_in_this_process(reader.source)
     shape = list(map(sum, chunks))
     cuts = stored.read_cuts(reader.source, chunks, dtype.itemsize)
+    objects = stored.stored_objects(reader.source, tuple(shape), dtype.itemsize)
+    if stored.is_remote(reader.source):
+        function = RemoteRead(function.call)
+    elif objects is not None and stored.narrow_cuts(objects, dtype.itemsize) != cuts:
+        function = ZarrRead(function.call)
+    function.reader = reader
+    function.stays_here = stored.is_in_this_process(reader.source)
     return ArrayNode.call(function, name, [], shape, dtype.str, cuts, elastic=True, borrows=True)

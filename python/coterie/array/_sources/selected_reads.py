@@ -37,7 +37,7 @@ _CELLS_MAX = 1 << 22
 
 
 class ZarrRead(TrackedFunction):
-    """Reads a Zarr array."""
+    """Reads a Zarr array, perhaps several chunks at a time."""
 
     alive: ClassVar[weakref.WeakSet[BlockFunction]] = weakref.WeakSet()
 
@@ -76,6 +76,8 @@ def _find_sparse_reads(operations: Sequence[Operation]) -> set[int]:
     selected = 0
     sparse = 0
     for source, own in views.items():
+        if any(_is_whole(view, shapes[source]) for view in own):
+            continue
         used = _used_cells(own, shapes[source], _objects_below(operations, source, shapes, reads))
         if used is None or not used.all():
             # There may also be a gap between the selections from two operations.
@@ -107,50 +109,59 @@ def _objects_below(
 
 def _used_cells(views: list[View], shape: list[int], objects: Chunks | None) -> NDArray | None:
     """Divide the source of some views into a grid, and return which cells they use; None if that is not known."""
-    grid = []
+    counts = []
+    cells = []
     for axis, length in enumerate(shape):
         indices = [_indices_of(view, view.axes[axis]) for view in views]
+        if indices.count(range(length)) == len(views):
+            continue
+        cuts: Sequence[int] = range(length + 1)
         if objects is not None:
-            cuts = np.array(chunking.cuts(objects[axis]))
+            cuts = chunking.cuts(objects[axis])
         elif all(isinstance(one, range) and one.step == 1 for one in indices):
-            cuts = np.unique([0, length, *(one[0] for one in indices), *(one[-1] + 1 for one in indices)])
-        elif length <= _CELLS_MAX:
-            cuts = np.arange(length + 1)
-        else:
+            cuts = sorted({0, length, *(one[0] for one in indices), *(one[-1] + 1 for one in indices)})
+        counts.append(len(cuts) - 1)
+        if math.prod(counts) > _CELLS_MAX:
             return None
-        grid.append(cuts)
-    counts = [len(cuts) - 1 for cuts in grid]
-    if math.prod(counts) > _CELLS_MAX or any(map(_is_diagonal, views)):
+        bounds = np.arange(length + 1) if isinstance(cuts, range) else np.array(cuts)
+        cells.append([_cells_of(one, bounds) for one in indices])
+    if any(map(_is_diagonal, views)):
         return None
-    used = np.zeros(counts, bool)
-    for view in views:
-        axes = zip(view.axes, grid, strict=True)
-        used[np.ix_(*(_cells_of(_indices_of(view, axis), cuts) for axis, cuts in axes))] = True
+    used = np.full(counts, not counts)
+    for own in zip(*cells, strict=True):
+        used[own if len(own) == 1 else np.ix_(*map(np.unique, own))] = True
     return used
 
 
-def _indices_of(view: View, axis: ListedAxis) -> range | list[int] | NDArray:
+def _indices_of(view: View, axis: ListedAxis) -> Sequence[int]:
     """Return the indices that a view reads along an axis of its source. A range ascends."""
     if isinstance(axis, int):
         return range(axis, axis + 1)
     if len(axis) == 2:
-        return axis[1]
+        return list(axis[1])
     result_axis, start, step = axis
     last = start + step * (view.shape[result_axis] - 1)
     return range(min(start, last), max(start, last) + 1, abs(step) or 1)
 
 
-def _cells_of(indices: range | list[int] | NDArray, cuts: NDArray) -> NDArray:
+def _cells_of(indices: Sequence[int], cuts: NDArray) -> NDArray:
     """Return the cells that contain any of the indices."""
     if not isinstance(indices, range):
-        return np.unique(cuts.searchsorted(indices, "right") - 1)
-    first, last = cuts.searchsorted([indices[0], indices[-1]], "right") - 1
-    cells = np.arange(first, last + 1)
+        return cuts.searchsorted(indices, "right") - 1
+    cells = np.arange(cuts.searchsorted(indices[0], "right") - 1, cuts.searchsorted(indices[-1], "right"))
     if indices.step == 1:
         return cells
     # The distance from the start of each cell to the next index.
     distances = (indices.start - cuts[cells]) % indices.step
     return cells[cuts[cells] + distances < cuts[cells + 1]]
+
+
+def _is_whole(view: View, shape: list[int]) -> bool:
+    """Whether a view only transposes or broadcasts its source, which has this shape."""
+    for axis, length in zip(view.axes, shape, strict=True):
+        if length > 1 and (isinstance(axis, int) or len(axis) == 2 or view.shape[axis[0]] != length):
+            return False
+    return not _is_diagonal(view)
 
 
 def _is_diagonal(view: View) -> bool:

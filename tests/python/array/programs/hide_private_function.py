@@ -10,9 +10,14 @@ import flox.xarray  # noqa: F401 - it must import the functions before they are 
 import numpy as np
 import xarray as xr
 
+from coterie._base.borrowed import xarray as borrowed_xarray
+
 for path in sys.argv[1:]:
     module, name = path.split(":")
-    setattr(builtins, name, vars(importlib.import_module(module)).pop(name))
+    if name == "renamed":  # xarray imports this function too late for it to be hidden
+        borrowed_xarray.MANAGER_CHOICE = path
+    else:
+        setattr(builtins, name, vars(importlib.import_module(module)).pop(name))
 
 plain = xr.DataArray(np.arange(6.0), {"time": [0, 1] * 3}, "time")
 with warnings.catch_warnings(record=True, action="always") as caught:
