@@ -212,10 +212,10 @@ def postcompute(_: Array) -> tuple[Callable[..., Any], tuple[()]]:
 
 
 def _joined(chunks: Any) -> Any:
-    first = chunks
-    while isinstance(first, list) and len(first) == 1:
+    first = chunks  # older releases of Dask nest tuples instead of lists
+    while isinstance(first, (list, tuple)) and len(first) == 1:
         first = first[0]
-    if isinstance(first, list):
+    if isinstance(first, (list, tuple)):
         return borrowed_dask.joined(chunks)
     return first if first.ndim else first[()]
 
