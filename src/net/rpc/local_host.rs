@@ -26,6 +26,8 @@ const SOCKET: &str = "local.socket";
 const SOCKET_REQUEST: &str = "local.socket-request";
 /// How often the host looks for a request, and a client for the socket.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The free bytes that a host may need to start: its reserve, and two files of the write-ahead log.
+const ROOM_TO_START: u64 = 12 << 20;
 
 /// What the host says about itself.
 #[derive(Serialize, Deserialize)]
@@ -60,9 +62,8 @@ pub(crate) fn describe_silent_host(directory: &Path) -> String {
     let shown = directory.display();
     let Some(host) = HostRecord::read(directory) else {
         return format!(
-            "no process that serves the store in {shown} has answered: keep a program connected that is not a job's \
-             process, and check that it is not suspended and logs no error; a process of Coterie 0.7.0 serves no other \
-             container"
+            "no process has answered for the store in {shown}: {}",
+            advice_without_host(directory)
         );
     };
     let container = if host.is_in_other_container() { " of another container" } else { "" };
@@ -71,6 +72,17 @@ pub(crate) fn describe_silent_host(directory: &Path) -> String {
          continue or end it; if it or the disk is busy, raise the timeout",
         host.pid
     )
+}
+
+fn advice_without_host(directory: &Path) -> String {
+    if let Some(free) = files::free_bytes(directory).filter(|free| *free < ROOM_TO_START) {
+        return format!(
+            "its disk is full, with {} KiB left; free some space, and the store resumes",
+            free >> 10
+        );
+    }
+    "if a process has failed to serve it, the logger coterie.node says why; a job's process never serves it, and one of \
+     Coterie 0.7.0 does not while it is suspended or in another container".to_owned()
 }
 
 impl HostRecord {

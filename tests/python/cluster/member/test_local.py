@@ -561,3 +561,13 @@ def test_tasks_warn_if_a_chdir_has_changed_their_directory(tmp_path, monkeypatch
     with pytest.warns(Warning, match="working directory has changed"):
         early._store.client.close()
     Tasks("late")._store.client.close()
+
+
+@pytest.mark.slow
+def test_errors_name_a_full_disk(container, start, directory) -> None:
+    directory.mkdir()
+    mount = 'mount -t tmpfs -o size=16m none "$0" && exec "$@"'
+    host = start(inside=[*container, "unshare", "--mount", "sh", "-c", mount, str(directory)])
+    host.run("import pytest; put = lambda: client.kv.put('page', bytes(1 << 20), timeout=1)")
+    fill = "print(pytest.raises(coterie.CoterieError, lambda: [put() for _ in range(99)]).value, end='')"
+    eventually(lambda: f"{directory}: its disk is full" in host.run(fill))
