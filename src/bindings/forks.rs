@@ -5,6 +5,8 @@
 //! 2. *The fork waits until Coterie's threads have left the interpreter*, in a process that has asked for that. Nothing
 //!    resets the GIL in such a child, so it would hang if another thread held the GIL or was waiting for it.
 
+#![expect(clippy::disallowed_methods, reason = "real threads wait for a real fork here")]
+
 use std::cell::Cell;
 use std::ffi::{c_int, c_void};
 use std::sync::OnceLock;
@@ -122,7 +124,6 @@ extern "C" fn before_fork() {
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "only a real fork waits here")]
 fn await_idle_threads() {
     let deadline = Instant::now() + TIMEOUT;
     while BUSY.get() > 0 && Instant::now() < deadline {
