@@ -21,6 +21,11 @@ impl Store {
         self.alarm
     }
 
+    /// Changes [`StoreLimits::history_bytes`](super::StoreLimits::history_bytes).
+    pub const fn bound_history(&mut self, bytes: u64) {
+        self.limits.history_bytes = bytes;
+    }
+
     /// Checks that `bytes` more bytes fit within the quota. If they do not, sets the alarm and returns a refusal.
     pub(super) fn reserve_quota(&mut self, bytes: u64) -> Refusable<()> {
         let limit = self.limits.quota;

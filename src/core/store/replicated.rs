@@ -11,6 +11,15 @@ use crate::base::wire::{Decode, Encode, Malformed};
 use crate::raft::Index;
 use crate::replica::{RequestToken, StateMachine};
 
+impl StoreQuery {
+    /// Decodes a query, which may follow a header that names its caller.
+    pub fn of_request(query: &Bytes) -> Result<Self, Malformed> {
+        let query =
+            CallerHeader::split(query).map_or_else(|| query.clone(), |(_, rest)| query.slice_ref(rest));
+        Self::from_bytes(query, super::VERSION)
+    }
+}
+
 impl StateMachine for Store {
     fn apply(&mut self, index: Index, command: &Bytes) -> Deferrable {
         self.execute(index, command)
@@ -82,10 +91,7 @@ impl StateMachine for Store {
     }
 
     fn reads_overdue_key(&self, query: &Bytes, now: Milliseconds) -> bool {
-        let query =
-            CallerHeader::split(query).map_or_else(|| query.clone(), |(_, rest)| query.slice_ref(rest));
-        StoreQuery::from_bytes(query, super::VERSION)
-            .is_ok_and(|query| Self::reads_overdue_key(self, &query, now))
+        StoreQuery::of_request(query).is_ok_and(|query| Self::reads_overdue_key(self, &query, now))
     }
 
     fn upgrade(&mut self, semantics: u16) -> bool {

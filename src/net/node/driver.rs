@@ -567,6 +567,7 @@ impl Driver {
     /// frees memory.
     fn change_store(&mut self, change: impl FnOnce(&mut Machine<Store>) -> Vec<ReplicaRequest>) {
         let (asked, bytes, quota, is_full, has_roles, has_lines) = self.with_machine(|machine| {
+            machine.state_mut().bound_history(self.history_bound());
             let asked = change(machine);
             let store = machine.state();
             self.network.identity.set(store.identity());

@@ -7,17 +7,20 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bytes::Bytes;
 use coterie_core::base::id::NodeId;
 use coterie_core::base::time::Instant;
 use coterie_core::raft::RaftRole;
 use coterie_core::replica::{ReplicaRequest, StateMachine};
-use coterie_core::store::LOGGED_QUOTA_FROM;
+use coterie_core::store::{KeyRange, LOGGED_QUOTA_FROM, RangeQuery, ReadAt, StoreQuery};
 
 use super::Driver;
 use crate::node::log::LogLevel;
 
 /// The time between two warnings that the store is full.
 const FULL_WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a reader may take to ask for its next page, before `history_bytes` applies again.
+const NEXT_PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A member's view of the quota.
 #[derive(Default)]
@@ -28,6 +31,8 @@ pub(super) struct QuotaState {
     has_warned: bool,
     /// When the member has last logged that the store is full.
     full_warning_at: Option<Instant>,
+    /// Until when `history_bytes` is suspended for a read of several pages.
+    long_read_until: Instant,
     /// The initial quota of each peer: the one in force at the start of its log.
     pub(super) initial: BTreeMap<NodeId, u64>,
 }
@@ -77,6 +82,23 @@ impl Driver {
             );
             self.log(LogLevel::Warning, text);
         }
+    }
+
+    /// Suspends `history_bytes` if a query reads a range at a fixed revision, as each page of a backup does.
+    pub(super) fn note_long_read(&mut self, query: &Bytes) {
+        if self.config.history_bytes.is_some()
+            && let Ok(StoreQuery::Range(RangeQuery { keys, past: ReadAt::At(_), .. })) =
+                StoreQuery::of_request(query)
+            && !matches!(keys, KeyRange::One(_))
+        {
+            self.work.quota.long_read_until = self.work.now + NEXT_PAGE_TIMEOUT;
+        }
+    }
+
+    /// Returns the bound on the history that applies now, besides that of the quota.
+    pub(super) fn history_bound(&self) -> u64 {
+        let applies = self.work.quota.long_read_until <= self.work.now;
+        self.config.history_bytes.filter(|_| applies).unwrap_or(u64::MAX)
     }
 
     /// Logs that the store refuses writes, unless that was logged recently or is only replayed from the log.

@@ -19,6 +19,17 @@ def test_a_member_keeps_its_bound_after_loading_a_snapshot(tmp_path):
             assert_history_is_bounded(member)
 
 
+@pytest.mark.slow
+def test_the_bound_waits_for_a_read_of_several_pages(tmp_path):
+    (tmp_path / "local.history").write_text("50 kB")
+    with coterie.connect(f"local:{tmp_path}", timeout=TIMEOUT) as client:
+        revision = client.kv.put("page", "first")
+        for _ in range(30):
+            assert client.kv.range("p", revision=revision)[0].value == b"first"
+            client.kv["page"] = bytes(10_000)
+        eventually(lambda: client.kv.put("page", "") and client.status().bytes < 70_000)
+
+
 def test_a_member_that_never_compacts_refuses_a_bound(tmp_path):
     with pytest.raises(coterie.ConfigError, match="history_bytes"):
         coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path, history=None, history_bytes=1)
