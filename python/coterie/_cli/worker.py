@@ -12,7 +12,9 @@ from pathlib import Path
 from coterie._base.system import signals
 from coterie._cli._shared import DEFAULT_URL, TRUST_OPTIONS, Parser, log_to_stderr, positive, whole_number
 from coterie._cli.keys import client_options
+from coterie._cluster.client.connections import connection_of
 from coterie._cluster.connect.directories import LocalDirectory
+from coterie._cluster.connect.environment import variable
 from coterie._cluster.connect.following import connect_following, shared_client
 from coterie.exceptions import ConfigError
 from coterie.tasks import _logs, _modules, _worker
@@ -57,8 +59,7 @@ def declare_worker(command: Parser) -> None:
 
 def run_worker(args: argparse.Namespace) -> None:
     """Run jobs until a signal arrives."""
-    with open_stores(args) as stores:
-        _host_local_caches()
+    with open_stores(args, runs_jobs=True) as stores:
         _logs.set_up(log_to_stderr)  # after the import, so that the module's own configuration wins
         plans = {store: plan_for(store, loader, fork=args.fork) for store, loader in stores.items()}
         options = Options(
@@ -86,16 +87,23 @@ def add_module(command: Parser) -> None:
 
 
 @contextlib.contextmanager
-def open_stores(args: argparse.Namespace) -> Iterator[_Loaders]:
+def open_stores(args: argparse.Namespace, *, runs_jobs: bool = False) -> Iterator[_Loaders]:
     """Provide the stores that a command names, each with a function that imports it."""
     # The module may have an address of its own. Then nothing must dial the default one.
     is_lazy = args.url == DEFAULT_URL
-    client = connect_following(args.url, is_lazy=is_lazy, **client_options(args))
+    # A worker's caches connect first, so that a new store gets their bound on its history.
+    is_deferred = runs_jobs and LocalDirectory.of(args.url) is not None
+    client = connect_following(args.url, is_lazy=is_lazy or is_deferred, **client_options(args))
     with contextlib.ExitStack() as stack:
-        if not is_lazy:
+        if not (is_lazy or is_deferred):
             stack.enter_context(client)
         worker_client[:] = [client]  # set before the import, because the module may use the client
         stores = _load(args.module, args.queue)
+        if runs_jobs:
+            _host_local_caches()
+        if is_deferred:
+            connection_of(client).opened()
+            stack.enter_context(client)
         default = args.commands[args.command].get_default
         for store in stores:
             if store.client is client:
@@ -112,8 +120,11 @@ def _host_local_caches() -> None:
     settings = getattr(sys.modules.get("django.conf"), "settings", None)
     if settings is not None and settings.configured:
         for cache in settings.CACHES.values():
-            if LocalDirectory.of(location := cache.get("LOCATION", "")):
-                shared_client(location)
+            default = variable("URL") if cache.get("BACKEND") == "coterie.django.Cache" else None
+            if LocalDirectory.of(location := cache.get("LOCATION") or default or ""):
+                from coterie.django._cache import history_bytes_for
+
+                shared_client(location, history_bytes=history_bytes_for(cache))
 
 
 def _load(target: str, queues: list[str]) -> _Loaders:

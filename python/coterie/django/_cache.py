@@ -195,3 +195,9 @@ class Cache(BaseCache):  # type: ignore[misc]
 
     def __repr__(self) -> str:
         return f"<Cache {self._name!r} with the key prefix {self.key_prefix!r}>"
+
+
+def history_bytes_for(params: dict[str, Any]) -> int:
+    """Return the bound on the history of a store that is created for an entry of ``CACHES``."""
+    options = _DEFAULT_OPTIONS | params.get("OPTIONS", {})
+    return Space("", options["budget"]).history_bytes

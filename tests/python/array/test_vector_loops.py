@@ -100,7 +100,9 @@ def test_chunks_do_not_decide_whether_an_exponent_is_a_scalar(dtype):
 def test_hypotenuses_overflow_only_if_they_must(dtype):
     limits = np.finfo(dtype)
     sides = np.array([*SPECIAL, limits.max, limits.max / 2, limits.tiny, *samples(dtype, 40)], dtype)
-    np.testing.assert_allclose(da.hypot(da.asarray(sides)[:, None], sides), np.hypot(sides[:, None], sides), limits.eps)
+    np.testing.assert_allclose(
+        da.hypot(da.asarray(sides)[:, None], sides), np.hypot(sides[:, None], sides), limits.eps
+    )
 
 
 def test_floating_point_errors_stay_silent():
@@ -108,7 +110,9 @@ def test_floating_point_errors_stay_silent():
     with np.errstate(all="raise"), warnings.catch_warnings(action="error"):
         sines, powers, quotients = da.compute(da.arcsin(x), x**2.2, da.arange(3) // 0)
         assert np.add(1.0, 1.0) == 2  # NumPy does not take the errors for its own
-    np.testing.assert_array_equal([sines, powers, quotients], [[np.nan, 0, np.nan], [np.nan, 0, np.inf], [0, 0, 0]])
+    np.testing.assert_array_equal(
+        [sines, powers, quotients], [[np.nan, 0, np.nan], [np.nan, 0, np.inf], [0, 0, 0]]
+    )
 
 
 def test_a_negative_power_of_integers_raises():
@@ -135,4 +139,6 @@ def test_all_of_this_holds_without_numpys_widest_vectors():
     features = np.show_config("dicts")["SIMD Extensions"].get("found", [])
     widest = [name for name in features if "512" in name or name == "X86_V4"] or features
     environment = {**os.environ, "NPY_DISABLE_CPU_FEATURES": " ".join(widest)}
-    subprocess.run([sys.executable, "-m", "pytest", "-q", "-m", "not slow", __file__], env=environment, check=True)
+    subprocess.run(
+        [sys.executable, "-m", "pytest", "-q", "-m", "not slow", __file__], env=environment, check=True
+    )

@@ -131,3 +131,16 @@ def test_only_a_store_that_the_cache_creates_gets_a_bound(tmp_path, budget, boun
         else:
             assert int((tmp_path / "local.history").read_text()) == bound
             eventually(lambda: client.status().bytes < bound + 600_000)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("url", ["local:store", None])
+def test_a_worker_creates_the_store_with_the_bound_of_the_cache(tmp_path, monkeypatch, url):
+    pytest.importorskip("django.tasks")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("COTERIE_URL", "" if url else "local:store")
+    tasks = {"default": {"BACKEND": "coterie.tasks.DjangoBackend", "OPTIONS": {"url": url}}}
+    caches = {"default": {"BACKEND": "coterie.django.Cache", "LOCATION": url}}
+    (tmp_path / "site_settings.py").write_text(f"TASKS = {tasks}\nCACHES = {caches}")
+    output_of("-m", "coterie", "worker", "site_settings", "--burst", "--concurrency", "1")
+    assert int((tmp_path / "store/local.history").read_text()) == 8 << 20
