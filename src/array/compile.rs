@@ -11,13 +11,13 @@ use std::{mem, slice};
 use super::boxes::{BoxIndex, Cuts, Region, box_count, region, whole};
 use super::dtype::DType;
 use super::expression::{Expression, FinishedResults, Op, memory_of};
-use super::kernel::{self, Fusible};
+use super::kernel::Fusible;
 use super::memory::strides;
 use super::program::{
-    CallSite, ChunkedArray, ChunkedArrays, Leaf, LeafSource, Program, ProgramPiece, SiteInputs, Step,
+    CallSite, ChunkedArray, ChunkedArrays, Leaf, LeafSource, Program, ProgramPiece, RowOperation, SiteInputs,
+    Step,
 };
-use super::rows;
-use super::ufunc::ElementLoop;
+use super::shifts;
 use super::view::{Address, Axis, compose, identity, read_part, read_region};
 
 /// The result of a compilation.
@@ -48,8 +48,8 @@ impl ProgramPiece {
         };
         let compile = |compiler: &mut Compiler<'_>, within: Region| {
             let mut program = compiler.program(within, expressions, &identity(shape.len()))?;
-            // `rows::join` must run before `finish`, because `rows::join` cannot handle fused steps.
-            rows::join(&mut program);
+            // `shifts::join` must run before `finish`, because `shifts::join` cannot handle fused steps.
+            shifts::join(&mut program);
             Ok(program.finish())
         };
         let program = compile(&mut compiler, whole(shape))?;
@@ -85,7 +85,9 @@ fn parts_of(shape: &[usize], program: &Program) -> Option<Vec<Region>> {
     // Each part is compiled separately, which pays off only if there are few parts with many elements each.
     let count = box_count(&cuts);
     let most = PARTS.min(shape.iter().product::<usize>() / PART);
-    (2..=most).contains(&count).then(|| (0..count).map(|part| region(&cuts, part)).collect())
+    let divides_rows = program.whole_row.is_some() && cuts[cuts.len() - 1].len() > 2;
+    ((2..=most).contains(&count) && !divides_rows)
+        .then(|| (0..count).map(|part| region(&cuts, part)).collect())
 }
 
 /// Fills in [`CallSite::finished`]. `program` runs after all of the functions have been called.
@@ -182,6 +184,11 @@ impl Compiler<'_> {
                     self.program.steps.push(Step::Apply { kernel: *kernel, known, inputs, outputs, more: 0 });
                     value
                 }
+                Op::RowFold(fold) => {
+                    let loops = fold.loops(node.inputs[0].dtype).expect("the reduction had loops");
+                    self.rows(RowOperation::Reduce(loops), node, axes)?
+                }
+                Op::RowScan(fold) => self.rows(RowOperation::Scan(*fold, node.dtype), node, axes)?,
                 Op::View(inner) => self.value(&node.inputs[0], &compose(inner, axes, self.shape))?,
                 Op::Assemble(boxes) => self.parts(node, boxes, axes)?,
                 Op::Call(call) if !call.is_whole() => {
@@ -193,6 +200,15 @@ impl Compiler<'_> {
             }
         };
         self.known.insert(key, (value, axes.to_vec()));
+        Ok(value)
+    }
+
+    fn rows(&mut self, operation: RowOperation, node: &Expression, axes: &[Axis]) -> Compiled<usize> {
+        assert!(node.shape == self.shape && axes == identity(axes.len()), "rows are read through a view");
+        let of = self.value(&node.inputs[0], axes)?;
+        let value = self.numbered(node.dtype.size());
+        self.program.steps.push(Step::Rows { operation, of, value });
+        self.program.whole_row = node.shape.last().copied();
         Ok(value)
     }
 
@@ -274,122 +290,5 @@ impl Compiler<'_> {
             self.arrays.insert(address, Arc::new(ChunkedArray { node: Arc::clone(node), inputs }));
         }
         Ok(Arc::clone(&self.arrays[&address]))
-    }
-}
-
-impl Program {
-    /// Fuses steps that can be computed together, and assigns a buffer to each value.
-    fn finish(mut self) -> Self {
-        self.join_sines();
-        self.join_sums();
-        // Maps each value to the owner of its buffer. A `Shift` result shares the buffer of the value that it shifts.
-        let mut owners: Vec<usize> = (0..self.sizes.len()).collect();
-        let mut last = vec![0; self.sizes.len()];
-        for (at, step) in self.steps.iter().enumerate() {
-            match step {
-                Step::Apply { inputs, .. } => inputs.iter().for_each(|value| last[owners[*value]] = at),
-                Step::Shift { of, value, .. } => owners[*value] = owners[*of],
-                Step::Load { .. } => {}
-            }
-        }
-        for value in &self.results {
-            // Results are read after the last step, so their buffers are never reused.
-            last[owners[*value]] = usize::MAX;
-        }
-        self.buffers = vec![usize::MAX; self.sizes.len()];
-        let mut free: Vec<usize> = Vec::new();
-        for (at, step) in self.steps.iter().enumerate() {
-            if let Step::Shift { of, value, .. } = step {
-                self.buffers[*value] = self.buffers[*of];
-                continue;
-            }
-            for value in step.outputs() {
-                let size = self.sizes[*value];
-                let slot = free.iter().position(|buffer| self.widths[*buffer] == size);
-                self.buffers[*value] = slot.map_or(self.widths.len(), |slot| free.swap_remove(slot));
-                if slot.is_none() {
-                    self.widths.push(size);
-                }
-            }
-            // Operands are freed after the outputs have their buffers, because a kernel's outputs and
-            // operands must not overlap.
-            for value in step.inputs().iter().chain(step.outputs()) {
-                let owner = owners[*value];
-                let buffer = self.buffers[owner];
-                if last[owner] <= at && !free.contains(&buffer) {
-                    free.push(buffer);
-                }
-            }
-        }
-        self
-    }
-
-    /// Fuses the sine and the cosine of the same value, which together cost little more than one of them.
-    fn join_sines(&mut self) {
-        let steps = &mut self.steps;
-        for at in 0..steps.len() {
-            // Use `get`, because each fusion shortens the list, so `at` may be out of range.
-            let wanted = match steps.get(at).and_then(Step::fusible) {
-                Some((Fusible::Sine, inputs)) => (Fusible::Cosine, inputs),
-                Some((Fusible::Cosine, inputs)) => (Fusible::Sine, inputs),
-                _ => continue,
-            };
-            if let Some(other) = (at + 1..steps.len()).find(|other| steps[*other].fusible() == Some(wanted))
-                && let Step::Apply { outputs: others, more: longer, .. } = steps.remove(other)
-                && let Step::Apply { kernel, known, outputs, more, .. } = &mut steps[at]
-            {
-                *kernel = ElementLoop::Own(kernel::sin_cos());
-                *more = longer.max(*more);
-                outputs.extend(others);
-                // The fused loop writes the sine first.
-                if known.take() == Some(Fusible::Cosine) {
-                    outputs.reverse();
-                }
-            }
-        }
-    }
-
-    /// Fuses a product, sum or difference into its only user, if that user is a sum or difference. The
-    /// intermediate result then stays in a register.
-    fn join_sums(&mut self) {
-        let mut uses = vec![0; self.sizes.len()];
-        for value in self.steps.iter().flat_map(Step::inputs).chain(&self.results) {
-            uses[*value] += 1;
-        }
-        let mut at = 0;
-        while at < self.steps.len() {
-            if let Some((earlier, fused)) = self.fused_sum(at, &uses) {
-                // Put the fused step at the later step's position, where all three operands are already computed.
-                self.steps[at] = fused;
-                self.steps.remove(earlier);
-            } else {
-                at += 1;
-            }
-        }
-    }
-
-    /// Returns the index of an earlier step that can be fused into the step `at`, and the step that does both.
-    fn fused_sum(&self, at: usize, uses: &[usize]) -> Option<(usize, Step)> {
-        let Self { leaves, steps, .. } = self;
-        let Step::Apply { known: Some(sum), inputs, outputs, more, .. } = &steps[at] else { return None };
-        // Fused loops compute `first ± other`, where `first` is the earlier step. Only a sum can try both orders.
-        let sides: &[(usize, usize)] = match sum {
-            Fusible::Sum => &[(inputs[0], inputs[1]), (inputs[1], inputs[0])],
-            Fusible::Difference => &[(inputs[0], inputs[1])],
-            _ => return None,
-        };
-        // Search backward, because an operand is usually computed just before its use.
-        let writer = |value: usize| steps[..at].iter().rposition(|step| step.outputs() == [value]);
-        let is_number = |step: &Step| matches!(step, Step::Load { leaf, .. } if leaves[*leaf].is_constant());
-        sides.iter().find_map(|&(first, other)| {
-            let earlier = writer(first).filter(|_| uses[first] == 1)?;
-            let (known, &[a, b]) = steps[earlier].fusible()? else { return None };
-            let kernel = ElementLoop::Own(kernel::with_sum(known, *sum == Fusible::Sum)?);
-            // The fused loop is vectorized only if its first operand is an array, so a constant goes second.
-            let swaps = writer(a).is_some_and(|at| is_number(&steps[at]));
-            let inputs = if swaps { vec![b, a, other] } else { vec![a, b, other] };
-            let fused = Step::Apply { kernel, known: None, inputs, outputs: outputs.clone(), more: *more };
-            (!swaps || known != Fusible::Difference).then_some((earlier, fused))
-        })
     }
 }

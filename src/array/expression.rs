@@ -60,6 +60,10 @@ pub enum Op {
     Fold(Fold, Vec<bool>),
     /// Cumulative sums or products along the given axis.
     Scan(Fold, usize),
+    /// For each element, the reduction of its row. Only the planner creates this operation and the next.
+    RowFold(Fold),
+    /// Cumulative sums or products along the last axis, which need no pass of their own.
+    RowScan(Fold),
     /// The result of calling a [`BlockFunction`] for each block.
     Call(Call),
 }
@@ -355,6 +359,11 @@ impl ExpressionNode {
         let is_known = is_wide && matches!(fold, Fold::Sum | Fold::Product);
         let inputs = vec![Arc::clone(input)];
         is_known.then(|| Self::make(input.shape.clone(), input.dtype, Op::Scan(fold, axis), inputs))
+    }
+
+    /// Returns an [`Op::RowFold`] or an [`Op::RowScan`].
+    pub(super) fn of_rows(op: Op, input: &Expression, dtype: DType) -> Expression {
+        Self::make(input.shape.clone(), dtype, op, vec![Arc::clone(input)])
     }
 
     /// Returns an expression that calls a [`BlockFunction`] for each block.

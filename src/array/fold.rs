@@ -4,13 +4,23 @@
 //! accurately as double precision. The assignment of elements to cells does not depend on threads, so every
 //! run gives bit-identical results.
 
+use std::convert::identity;
+use std::mem::MaybeUninit;
 use std::num::Wrapping;
 use std::ops::{Add, Mul};
+use std::slice;
 
+use super::accumulate::{
+    BLOCK, finish_sum, merge_deviations, merge_index, merge_sum, rows, rows_deviations, rows_index, run,
+    run_deviations, run_index, run_sum, take_plane,
+};
 use super::dtype::DType::{self, F64, I64, U64};
-#[cfg(target_arch = "x86_64")]
-use super::kernel::is_modern;
-use super::kernel::{Kernel, LoopCall, Operand, prefetch, zero_sized};
+use super::extremes::{
+    Float, greatest_number, integer_extreme, is_new_maximum, is_new_minimum, is_same, least_number, maximum,
+    minimum, position, position_in_groups, with_nan, without_nan,
+};
+use super::kernel::Kernel;
+use super::{columns, lanes};
 
 /// A reduction of many elements to one value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -44,13 +54,30 @@ pub(super) struct ReductionLoops {
     pub(super) planes: usize,
     /// The initial value of a cell.
     pub(super) initial: [u64; 3],
-    /// Accumulates many elements in one cell.
+    /// Accumulates consecutive runs of `count` elements in consecutive cells. The operands are the elements, the
+    /// [`Indices`](super::accumulate::Indices) of a run, and the number of runs.
     pub(super) run: Kernel,
     /// Accumulates each element in its own cell, which has the same index as the element.
     pub(super) rows: Kernel,
     /// Merges two arrays of cells, combining the cells that have the same index.
     pub(super) merge: Kernel,
-    pub(super) result: fn([u64; 3]) -> u64,
+    /// Puts the result of each cell into the first plane. It has no operands.
+    pub(super) finish: Kernel,
+    /// One of [`super::columns`], if there is one.
+    pub(super) columns: Option<Kernel>,
+}
+
+impl ReductionLoops {
+    /// Gives cells their initial value.
+    ///
+    /// # Safety
+    /// Each plane must have room for `count` words.
+    pub(super) unsafe fn clear(&self, planes: [*mut u8; 3], count: usize) {
+        for (start, word) in planes.into_iter().zip(self.initial).take(self.planes) {
+            // SAFETY: as the caller promises.
+            unsafe { slice::from_raw_parts_mut(start.cast(), count) }.fill(MaybeUninit::new(word));
+        }
+    }
 }
 
 impl Fold {
@@ -83,6 +110,11 @@ impl Fold {
         matches!(self, Self::WhereMinimum | Self::WhereMaximum)
     }
 
+    /// Whether the order of the elements cannot change the result.
+    pub(super) const fn is_exact(self) -> bool {
+        !matches!(self, Self::Sum | Self::Product | Self::Deviations | Self::SkipDeviations)
+    }
+
     /// Returns the type of the results.
     pub fn dtype(self, input: DType) -> DType {
         match input {
@@ -99,99 +131,170 @@ impl Fold {
         const UNSIGNED: [u64; 2] = [0, u64::MAX];
         match input {
             DType::Opaque(_) => None,
-            DType::F32 => Some(self.of_floats(|x: f32| f64::from(x))),
-            F64 => Some(self.of_floats(|x: f64| x)),
-            DType::Bool => self.of_integers(SIGNED, |x: u8| i64::from(x != 0)),
-            DType::I8 => self.of_integers(SIGNED, |x: i8| i64::from(x)),
-            DType::I16 => self.of_integers(SIGNED, |x: i16| i64::from(x)),
-            DType::I32 => self.of_integers(SIGNED, |x: i32| i64::from(x)),
-            I64 => self.of_integers(SIGNED, |x: i64| x),
-            DType::U8 => self.of_integers(UNSIGNED, |x: u8| u64::from(x)),
-            DType::U16 => self.of_integers(UNSIGNED, |x: u16| u64::from(x)),
-            DType::U32 => self.of_integers(UNSIGNED, |x: u32| u64::from(x)),
-            U64 => self.of_integers(UNSIGNED, |x: u64| x),
+            DType::F32 => Some(self.of_floats::<f32>()),
+            F64 => Some(self.of_floats::<f64>()),
+            DType::Bool => self.of_integers::<u8, u16, i64>(SIGNED, |x| u8::from(x != 0)),
+            DType::I8 => self.of_integers::<i8, i32, i64>(SIGNED, |x| x),
+            DType::I16 => self.of_integers::<i16, i32, i64>(SIGNED, |x| x),
+            DType::I32 => self.of_integers::<i32, i64, i64>(SIGNED, |x| x),
+            I64 => self.of_integers::<i64, i64, i64>(SIGNED, |x| x),
+            DType::U8 => self.of_integers::<u8, u32, u64>(UNSIGNED, |x| x),
+            DType::U16 => self.of_integers::<u16, u32, u64>(UNSIGNED, |x| x),
+            DType::U32 => self.of_integers::<u32, u64, u64>(UNSIGNED, |x| x),
+            U64 => self.of_integers::<u64, u64, u64>(UNSIGNED, |x| x),
         }
     }
 
-    #[expect(clippy::neg_cmp_op_on_partial_ord, reason = "nan beats all numbers")]
-    fn of_floats<T: Copy>(self, widen: impl Fn(T) -> f64 + Copy) -> ReductionLoops {
-        const LOW: u64 = f64::NEG_INFINITY.to_bits();
-        const HIGH: u64 = f64::INFINITY.to_bits();
-        const NAN: u64 = f64::NAN.to_bits();
-        // nan propagates, as in NumPy. Rust's `max` and `min` would skip it.
-        let greater = |a: f64, b: f64| if a >= b || a.is_nan() { a } else { b };
-        let less = |a: f64, b: f64| if a <= b || a.is_nan() { a } else { b };
+    fn of_floats<T: Float>(self) -> ReductionLoops {
+        const LOW: f32 = f32::NEG_INFINITY;
+        const HIGH: f32 = f32::INFINITY;
+        let bits = |initial: f32| f64::from(initial).to_bits();
+        let widen = T::into;
+        macro_rules! extreme {
+            ($initial:expr, $join:ident, $find:ident, $limit:expr, $beats:tt) => {{
+                let find = identity(#[inline(always)] |run: &[T]| $find(run, $limit, |a, b| a $beats b).into());
+                let columns = Some(columns::reduce(identity::<T>, $join, widen));
+                ReductionLoops { columns, ..plain(bits($initial), widen, $join, find) }
+            }};
+        }
+        macro_rules! index {
+            ($join:ident, $is_new:ident, $limit:expr, $beats:tt) => {{
+                let find = identity(#[inline(always)] |run: &[T]| with_nan(run, $limit, |a, b| a $beats b));
+                // SAFETY: the loop passes its own `is_modern`.
+                let locate = identity(#[inline(always)] |run: &[T], x, is_modern| unsafe { position(run, x, is_modern) });
+                let columns = Some(columns::index($is_new::<T>));
+                ReductionLoops { columns, ..extreme_index(bits($limit), widen, $join, $is_new, find, locate) }
+            }};
+        }
         match self {
             Self::Sum => sum(widen),
-            Self::Product => plain(1f64.to_bits(), widen, |a, b| a * b),
-            Self::Minimum => plain(HIGH, widen, less),
-            Self::Maximum => plain(LOW, widen, greater),
+            Self::Product => plain(
+                bits(1.0),
+                widen,
+                f64::mul,
+                #[inline(always)]
+                |run| lanes::reduce(run, T::into, f64::mul),
+            ),
+            Self::Minimum => extreme!(HIGH, minimum, with_nan, HIGH, <),
+            Self::Maximum => extreme!(LOW, maximum, with_nan, LOW, >),
             // The initial value is nan, which remains if all elements are nan.
-            Self::SkipMinimum => plain(NAN, widen, |a, b| if a <= b || b.is_nan() { a } else { b }),
-            Self::SkipMaximum => plain(NAN, widen, |a, b| if a >= b || b.is_nan() { a } else { b }),
+            Self::SkipMinimum => extreme!(f32::NAN, least_number, without_nan, HIGH, <),
+            Self::SkipMaximum => extreme!(f32::NAN, greatest_number, without_nan, LOW, >),
             Self::Deviations => deviations(widen, |_| false),
             Self::SkipDeviations => deviations(widen, f64::is_nan),
-            Self::WhereMinimum => extreme_index(HIGH, widen, less, |a, b| !(a >= b) & !b.is_nan()),
-            Self::WhereMaximum => extreme_index(LOW, widen, greater, |a, b| !(a <= b) & !b.is_nan()),
+            Self::WhereMinimum => index!(minimum, is_new_minimum, HIGH, <),
+            Self::WhereMaximum => index!(maximum, is_new_maximum, LOW, >),
         }
     }
 
-    /// Returns the loops for integers. `low` and `high` are the bits of the least and the greatest `W`.
-    fn of_integers<T: Copy, W>(
+    /// Returns the loops for integers, which `read` takes from memory. The sum of a block fits `Sum`, and cells hold a
+    /// `W`. `low` and `high` are the bits of the least and the greatest `W`.
+    fn of_integers<T: Copy + Ord, Sum: Copy + Default + From<T>, W: Copy + Ord + Default + From<Sum>>(
         self,
         [low, high]: [u64; 2],
-        widen: impl Fn(T) -> W + Copy,
+        read: impl Fn(T) -> T + Copy,
     ) -> Option<ReductionLoops>
     where
-        W: Copy + Ord,
+        Wrapping<Sum>: Add<Output = Wrapping<Sum>>,
         Wrapping<W>: Add<Output = Wrapping<W>> + Mul<Output = Wrapping<W>>,
     {
+        let widen = move |x| W::from(Sum::from(read(x)));
+        let add = |a: W, b: W| (Wrapping(a) + Wrapping(b)).0;
+        let multiply = |a: W, b: W| (Wrapping(a) * Wrapping(b)).0;
+        // The order of integers does not change their result, so the compiler vectorizes plain loops.
+        macro_rules! extreme {
+            ($initial:expr, $join:ident) => {
+                plain(
+                    $initial,
+                    widen,
+                    W::$join,
+                    #[inline(always)]
+                    move |run| widen(integer_extreme(run, |x| x, T::$join)),
+                )
+            };
+        }
+        macro_rules! index {
+            ($initial:expr, $join:ident, $beats:expr) => {
+                extreme_index(
+                    $initial,
+                    widen,
+                    W::$join,
+                    $beats,
+                    #[inline(always)]
+                    move |run| integer_extreme(run, read, T::$join),
+                    #[inline(always)]
+                    move |run: &[T], extreme, _| position_in_groups(run, |x| read(x) == extreme),
+                )
+            };
+        }
         Some(match self {
-            Self::Sum => plain(0, widen, |a: W, b: W| (Wrapping(a) + Wrapping(b)).0),
-            Self::Product => plain(1, widen, |a: W, b: W| (Wrapping(a) * Wrapping(b)).0),
-            Self::Minimum | Self::SkipMinimum => plain(high, widen, W::min),
-            Self::Maximum | Self::SkipMaximum => plain(low, widen, W::max),
-            Self::WhereMinimum => extreme_index(high, widen, W::min, |a: W, b: W| a < b),
-            Self::WhereMaximum => extreme_index(low, widen, W::max, |a: W, b: W| a > b),
+            Self::Sum => plain(
+                0,
+                widen,
+                add,
+                #[inline(always)]
+                move |run: &[T]| {
+                    let mut total = W::default();
+                    for block in run.chunks(BLOCK) {
+                        let mut sum = Wrapping(Sum::default());
+                        for element in block {
+                            sum = sum + Wrapping(Sum::from(read(*element)));
+                        }
+                        total = add(total, W::from(sum.0));
+                    }
+                    total
+                },
+            ),
+            Self::Product => plain(1, widen, multiply, move |run: &[T]| {
+                run[1..].iter().fold(widen(run[0]), |product, x| multiply(product, widen(*x)))
+            }),
+            Self::Minimum | Self::SkipMinimum => extreme!(high, min),
+            Self::Maximum | Self::SkipMaximum => extreme!(low, max),
+            Self::WhereMinimum => index!(high, min, |a: W, b: W| a < b),
+            Self::WhereMaximum => index!(low, max, |a: W, b: W| a > b),
             Self::Deviations | Self::SkipDeviations => return None,
         })
     }
 }
 
-/// Returns the loops for a reduction whose cells hold a single word each.
+/// Returns the loops for a reduction whose cells hold a single word each. `reduce` gets a run of elements.
 fn plain<T: Copy, W: Copy>(
     initial: u64,
     widen: impl Fn(T) -> W + Copy,
     join: impl Fn(W, W) -> W + Copy,
+    reduce: impl Fn(&[T]) -> W + Copy,
 ) -> ReductionLoops {
     ReductionLoops {
         planes: 1,
         initial: [initial, 0, 0],
-        run: run(widen, join),
+        run: run(reduce, join),
         rows: rows(widen, join),
-        merge: rows(|word: W| word, join),
-        result: |cell| cell[0],
+        merge: rows(identity::<W>, join),
+        finish: |_, _, _| {},
+        columns: None,
     }
 }
 
 /// Returns the loops of a reduction whose cells hold a minimum or maximum and its index. `beats(a, b)` says whether `a`
-/// is strictly less (for a minimum) or greater (for a maximum) than `b`.
+/// is strictly less (for a minimum) or greater (for a maximum) than `b`. `extreme` reduces a run, and `position` finds
+/// the result in it.
 fn extreme_index<T: Copy, W: Copy + PartialEq>(
     initial: u64,
     widen: impl Fn(T) -> W + Copy,
     join: impl Fn(W, W) -> W + Copy,
     beats: impl Fn(W, W) -> bool + Copy,
+    extreme: impl Fn(&[T]) -> T + Copy,
+    position: impl Fn(&[T], T, bool) -> Option<usize> + Copy,
 ) -> ReductionLoops {
-    #[expect(clippy::eq_op, reason = "only nan differs from itself")]
-    let same = |a: W, b: W| a == b || a != a && b != b;
     ReductionLoops {
         planes: 2,
         // The initial index exceeds every real index, so the first element wins a tie with the initial value.
         initial: [initial, i64::MAX as u64, 0],
-        run: run_index(widen, join, same),
+        run: run_index(widen, beats, extreme, position),
         rows: rows_index(widen, join, beats),
-        merge: merge_index(join, same),
-        result: |cell| cell[1],
+        merge: merge_index(join, is_same::<W>),
+        finish: take_plane::<1>,
+        columns: None,
     }
 }
 
@@ -204,13 +307,8 @@ fn sum<T: Copy>(widen: impl Fn(T) -> f64 + Copy) -> ReductionLoops {
         // The `rows` kernel uses plain addition. Compensated summation starts only when the tasks' cells are merged.
         rows: rows(widen, |a: f64, b: f64| a + b),
         merge: merge_sum(),
-        result: |[high, low, _]| {
-            let high = f64::from_bits(high);
-            let low = f64::from_bits(low);
-            // Skip the error term `low` if it is 0, because adding 0 would lose the sign of −0. Also skip it for an
-            // infinite sum, whose error term is nan.
-            if low == 0.0 || !high.is_finite() { high } else { high + low }.to_bits()
-        },
+        finish: finish_sum(),
+        columns: Some(columns::reduce(widen, f64::add, |sum| sum)),
     }
 }
 
@@ -225,257 +323,7 @@ fn deviations<T: Copy>(
         run: run_deviations(widen, skips),
         rows: rows_deviations(widen, skips),
         merge: merge_deviations(),
-        result: |cell| cell[2],
-    }
-}
-
-compiled_twice!(run, run_loop, <T, W>, (Widen: Fn(T) -> W, Join: Fn(W, W) -> W));
-compiled_twice!(rows, rows_loop, <T, W>, (Widen: Fn(T) -> W, Join: Fn(W, W) -> W));
-compiled_twice!(run_index, run_index_loop, <T, W>, (Widen: Fn(T) -> W, Join: Fn(W, W) -> W, Same: Fn(W, W) -> bool));
-compiled_twice!(rows_index, rows_index_loop, <T, W>, (Widen: Fn(T) -> W, Join: Fn(W, W) -> W, Beats: Fn(W, W) -> bool));
-compiled_twice!(merge_index, merge_index_loop, <W>, (Join: Fn(W, W) -> W, Same: Fn(W, W) -> bool));
-compiled_twice!(run_sum, run_sum_loop, <T>, (Widen: Fn(T) -> f64));
-compiled_twice!(merge_sum, merge_sum_loop, <>, ());
-compiled_twice!(run_deviations, run_deviations_loop, <T>, (Widen: Fn(T) -> f64, Skips: Fn(f64) -> bool));
-compiled_twice!(rows_deviations, rows_deviations_loop, <T>, (Widen: Fn(T) -> f64, Skips: Fn(f64) -> bool));
-compiled_twice!(merge_deviations, merge_deviations_loop, <>, ());
-
-/// The number of partial sums that are computed side by side. This is faster because a CPU can start several additions
-/// before the first one has finished.
-const LANES: usize = 32;
-/// Sums are computed in blocks of this many elements. Each block is summed without error compensation, and
-/// its sum is added to a compensated total. This keeps the rounding errors of long sums small.
-const BLOCK: usize = 32 * LANES;
-
-/// Widens the elements and reduces them with `join`. Returns `None` if there are no elements.
-#[inline(always)]
-fn joined<T: Copy, W: Copy>(elements: &[T], widen: impl Fn(T) -> W, join: impl Fn(W, W) -> W) -> Option<W> {
-    let (groups, rest) = elements.as_chunks::<LANES>();
-    let mut result = None;
-    if let [first, groups @ ..] = groups {
-        // Initialize the lanes from the first elements, so that `join` needs no identity element.
-        let mut lanes = [widen(first[0]); LANES];
-        for lane in 1..LANES {
-            lanes[lane] = widen(first[lane]);
-        }
-        for group in groups {
-            for lane in 0..LANES {
-                lanes[lane] = join(lanes[lane], widen(group[lane]));
-            }
-        }
-        // Without `black_box`, the compiler vectorizes the loop above with short vectors, or not at all.
-        let mut lanes = std::hint::black_box(lanes);
-        for half in [LANES / 2, LANES / 4, LANES / 8, LANES / 16, LANES / 32] {
-            for lane in 0..half {
-                lanes[lane] = join(lanes[lane], lanes[lane + half]);
-            }
-        }
-        result = Some(lanes[0]);
-    }
-    result.into_iter().chain(rest.iter().map(|element| widen(*element))).reduce(join)
-}
-
-#[inline(always)]
-unsafe fn run_loop<T: Copy, W: Copy>(
-    call: LoopCall<'_>,
-    widen: impl Fn(T) -> W,
-    join: impl Fn(W, W) -> W + Copy,
-) {
-    // SAFETY: as the caller promises.
-    let (elements, cell) = unsafe { (call.elements::<T>(0), call.cell::<W>(0)) };
-    if let Some(word) = joined(elements, widen, join) {
-        *cell = join(*cell, word);
-    }
-}
-
-#[inline(always)]
-unsafe fn rows_loop<T: Copy, W: Copy>(call: LoopCall<'_>, widen: impl Fn(T) -> W, join: impl Fn(W, W) -> W) {
-    // SAFETY: as the caller promises.
-    let (elements, cells) = unsafe { (call.elements::<T>(0), call.output::<W>(0)) };
-    for (cell, element) in cells.iter_mut().zip(elements) {
-        *cell = join(*cell, widen(*element));
-    }
-}
-
-/// Updates one cell's minimum or maximum and its index. The second operand holds two integers: the index of the first
-/// element, and the step between the indices of consecutive elements.
-#[inline(always)]
-unsafe fn run_index_loop<T: Copy, W: Copy>(
-    call: LoopCall<'_>,
-    widen: impl Fn(T) -> W + Copy,
-    join: impl Fn(W, W) -> W + Copy,
-    same: impl Fn(W, W) -> bool,
-) {
-    // SAFETY: as the caller promises.
-    let (elements, at, best, index) =
-        unsafe { (call.elements::<T>(0), call.first::<[i64; 2]>(1), call.cell::<W>(0), call.cell::<i64>(1)) };
-    // First find only the minimum or maximum, because that loop vectorizes. Search for its index only if it can replace
-    // the cell's current value.
-    let Some(extreme) = joined(elements, widen, join) else { return };
-    // Stop if the cell already holds a better value. A tie is decided below, in favor of the smaller index.
-    if !same(join(*best, extreme), extreme) {
-        return;
-    }
-    let Some(first) = elements.iter().position(|element| same(widen(*element), extreme)) else { return };
-    let extreme_at = at[0] + first as i64 * at[1];
-    if !same(*best, extreme) || extreme_at < *index {
-        *best = extreme;
-        *index = extreme_at;
-    }
-}
-
-#[inline(always)]
-unsafe fn rows_index_loop<T: Copy, W: Copy>(
-    call: LoopCall<'_>,
-    widen: impl Fn(T) -> W,
-    join: impl Fn(W, W) -> W,
-    beats: impl Fn(W, W) -> bool,
-) {
-    // SAFETY: as the caller promises.
-    let (elements, at, bests, indices) =
-        unsafe { (call.elements::<T>(0), call.first::<i64>(1), call.output::<W>(0), call.output::<i64>(1)) };
-    const GROUP: usize = 64;
-    for start in (0..call.count).step_by(GROUP) {
-        let end = call.count.min(start + GROUP);
-        let elements = &elements[start..end];
-        let bests = &mut bests[start..end];
-        let indices = &mut indices[start..end];
-        // Prefetch explicitly, because the loop has too many instructions for the CPU to issue its loads far enough
-        // ahead.
-        prefetch(elements.as_ptr().wrapping_add(4 * GROUP).cast(), GROUP * size_of::<T>());
-        for k in 0..end - start {
-            let value = widen(elements[k]);
-            let before = bests[k];
-            let index = &mut indices[k];
-            // Use two `if` expressions with one comparison each. A single `if` with a combined condition
-            // takes three times as long.
-            let unless_better = if beats(before, value) { *index } else { at.min(*index) };
-            *index = if beats(value, before) { at } else { unless_better };
-            bests[k] = join(before, value);
-        }
-    }
-}
-
-#[inline(always)]
-unsafe fn merge_index_loop<W: Copy>(
-    call: LoopCall<'_>,
-    join: impl Fn(W, W) -> W,
-    same: impl Fn(W, W) -> bool,
-) {
-    // SAFETY: as the caller promises.
-    let (value, at, bests, indices) = unsafe {
-        (call.elements::<W>(0), call.elements::<i64>(1), call.output::<W>(0), call.output::<i64>(1))
-    };
-    for (((best, index), &value), at) in bests.iter_mut().zip(indices).zip(value).zip(at) {
-        if same(join(*best, value), value) && (!same(*best, value) || at < index) {
-            *best = value;
-            *index = *at;
-        }
-    }
-}
-
-/// Returns the rounded sum and its rounding error (Knuth's two-sum).
-#[inline(always)]
-fn two_sum(a: f64, b: f64) -> (f64, f64) {
-    let sum = a + b;
-    let part = sum - a;
-    (sum, (a - (sum - part)) + (b - part))
-}
-
-#[inline(always)]
-unsafe fn run_sum_loop<T: Copy>(call: LoopCall<'_>, widen: impl Fn(T) -> f64 + Copy) {
-    // SAFETY: as the caller promises.
-    let (elements, high, low) = unsafe { (call.elements::<T>(0), call.cell::<f64>(0), call.cell::<f64>(1)) };
-    for block in elements.chunks(BLOCK) {
-        let (next, error) = two_sum(*high, total(block, widen));
-        *high = next;
-        *low += error;
-    }
-}
-
-#[inline(always)]
-unsafe fn merge_sum_loop(call: LoopCall<'_>) {
-    // SAFETY: as the caller promises.
-    let (from, [highs, lows]) = unsafe {
-        ([0, 1].map(|plane| call.elements::<f64>(plane)), [0, 1].map(|plane| call.output::<f64>(plane)))
-    };
-    for cell_number in 0..call.count {
-        let (high, error) = two_sum(highs[cell_number], from[0][cell_number]);
-        (highs[cell_number], lows[cell_number]) = (high, lows[cell_number] + from[1][cell_number] + error);
-    }
-}
-
-/// Combines two groups, each given by its count, its mean and the sum of squared deviations from the mean
-/// (Chan, Golub and Le Veque 1979).
-#[inline(always)]
-fn combine_moments(a: [f64; 3], b: [f64; 3]) -> [f64; 3] {
-    let count = a[0] + b[0];
-    if count == 0.0 {
-        return a;
-    }
-    let difference = b[1] - a[1];
-    let share = b[0] / count;
-    // The factors are multiplied in this order so that nothing overflows when one of the groups is empty.
-    [count, a[1] + difference * share, a[2] + b[2] + difference * (a[0] * share) * difference]
-}
-
-#[inline(always)]
-unsafe fn run_deviations_loop<T: Copy>(
-    call: LoopCall<'_>,
-    widen: impl Fn(T) -> f64,
-    skips: impl Fn(f64) -> bool,
-) {
-    // SAFETY: as the caller promises.
-    let (elements, planes) =
-        unsafe { (call.elements::<T>(0), [0, 1, 2].map(|plane| call.cell::<f64>(plane))) };
-    let term = |x: T, value: f64| if skips(widen(x)) { 0.0 } else { value };
-    let count = if skips(f64::NAN) { total(elements, |x| term(x, 1.0)) } else { call.count as f64 };
-    if count == 0.0 {
-        return;
-    }
-    // Read the tile twice (it stays in the cache): first for its mean, and then for the squared deviations from that
-    // mean. This avoids the cancellation in a difference of two large sums.
-    let mean = total(elements, |x| term(x, widen(x))) / count;
-    let squares = total(elements, |x| term(x, (widen(x) - mean) * (widen(x) - mean)));
-    [*planes[0], *planes[1], *planes[2]] =
-        combine_moments([*planes[0], *planes[1], *planes[2]], [count, mean, squares]);
-}
-
-/// Returns the sum of `term` over all elements.
-#[inline(always)]
-fn total<T: Copy>(elements: &[T], term: impl Fn(T) -> f64) -> f64 {
-    joined(elements, term, |a, b| a + b).unwrap_or(0.0)
-}
-
-#[inline(always)]
-unsafe fn rows_deviations_loop<T: Copy>(
-    call: LoopCall<'_>,
-    widen: impl Fn(T) -> f64,
-    skips: impl Fn(f64) -> bool,
-) {
-    // SAFETY: as the caller promises.
-    let (elements, [counts, means, squares]) =
-        unsafe { (call.elements::<T>(0), [0, 1, 2].map(|plane| call.output::<f64>(plane))) };
-    // Update the count, the mean and the squared deviations with each element (Welford 1962).
-    for (((count, mean), squares), element) in counts.iter_mut().zip(means).zip(squares).zip(elements) {
-        // A skipped element is replaced by the mean and gets the weight 0, so that the loop needs no branch.
-        let is_skipped = skips(widen(*element));
-        let x = if is_skipped { *mean } else { widen(*element) };
-        *count += if is_skipped { 0.0 } else { 1.0 };
-        let difference = x - *mean;
-        *mean += difference / if skips(f64::NAN) { count.max(1.0) } else { *count };
-        *squares += difference * (x - *mean);
-    }
-}
-
-#[inline(always)]
-unsafe fn merge_deviations_loop(call: LoopCall<'_>) {
-    // SAFETY: as the caller promises.
-    let from = [0, 1, 2].map(|plane| unsafe { call.elements::<f64>(plane) });
-    // SAFETY: as the caller promises.
-    let [counts, means, squares] = [0, 1, 2].map(|plane| unsafe { call.output::<f64>(plane) });
-    for at in 0..call.count {
-        [counts[at], means[at], squares[at]] =
-            combine_moments([counts[at], means[at], squares[at]], [from[0][at], from[1][at], from[2][at]]);
+        finish: take_plane::<2>,
+        columns: Some(columns::deviations(widen, skips)),
     }
 }

@@ -9,9 +9,11 @@ use smallvec::{SmallVec, smallvec};
 
 use super::boxes::Bounds;
 use super::kernel::{Operand, prefetch};
-use super::memory::{Buffer, strides};
-use super::program::{BUFFER, Leaf, LeafSource, Program, SiteResults, Step, TILE};
-use super::strided::{copy, copy_row};
+use super::lookahead::Lookahead;
+use super::memory::{Buffer, dense_steps};
+use super::program::{Leaf, LeafSource, MORE, Program, RowOperation, SiteResults, Step};
+use super::strided::{copy, copy_row, repeat_along_rows};
+use super::table::Table;
 use super::view::Address;
 
 /// A tile: the box of elements that a program computes at a time.
@@ -41,7 +43,9 @@ impl Tile {
         let axes = self.start.iter().zip(origin).zip(steps);
         let offset = axes.map(|((at, origin), step)| (at - origin) as isize * step).sum();
         // SAFETY: as the caller promises.
-        unsafe { copy(from, &strides(&self.lengths, size), to.offset(offset), steps, &self.lengths, size) }
+        unsafe {
+            copy(from, &dense_steps(&self.lengths, size), to.offset(offset), steps, &self.lengths, size)
+        }
     }
 }
 
@@ -83,12 +87,21 @@ pub(super) fn each_index(region: &Bounds, mut body: impl FnMut(&[usize])) {
 /// A program, together with the buffers that one thread uses to run it.
 pub(super) struct TileProgram<'a> {
     program: &'a Program,
+    /// The steps that each tile needs: all but the loads of constants.
+    steps: Vec<&'a Step>,
+    /// The greatest number of elements in a tile.
+    capacity: usize,
     buffers: Vec<Buffer>,
     values: Vec<Operand>,
     /// For each input that is an assembled array, one program per part, created when a tile first overlaps the part.
     parts: Vec<BTreeMap<usize, Self>>,
     /// For each result that is a scalar, a buffer filled with copies of the scalar.
     spread: Vec<Option<Buffer>>,
+    /// For each input that repeats its rows, the offset and the shape of the tile that was loaded last.
+    loaded: Vec<Option<(isize, Vec<usize>)>>,
+    /// The first column of the current tile, if the program needs whole rows.
+    column: Tile,
+    lookahead: Lookahead,
 }
 
 /// The maximum number of parts of an assembled array whose buffers a thread caches for neighbouring tiles.
@@ -97,12 +110,37 @@ const PARTS_KEPT: usize = 64;
 impl<'a> TileProgram<'a> {
     /// Allocates the buffers. Returns `None` if there is not enough memory.
     pub(super) fn new(program: &'a Program) -> Option<Self> {
-        let buffers =
-            program.widths.iter().map(|width| Buffer::new(width * BUFFER)).collect::<Option<_>>()?;
+        Self::with_capacity(program, program.tile_capacity())
+    }
+
+    fn with_capacity(program: &'a Program, capacity: usize) -> Option<Self> {
+        let buffers = program
+            .widths
+            .iter()
+            .map(|width| Buffer::new(width * (capacity + MORE)))
+            .collect::<Option<_>>()?;
+        let mut values = vec![Operand::array(std::ptr::null()); program.sizes.len()];
+        let mut steps = Vec::new();
+        for step in &program.steps {
+            if let Step::Load { leaf, value } = step
+                && let leaf @ Leaf { source: LeafSource::Memory(memory), address } = &program.leaves[*leaf]
+                && leaf.is_constant()
+            {
+                values[*value] =
+                    Operand { start: memory.start.wrapping_offset(address.base), is_scalar: true };
+            } else {
+                steps.push(step);
+            }
+        }
         Some(Self {
             program,
+            steps,
+            capacity,
             buffers,
-            values: vec![Operand { start: std::ptr::null(), is_scalar: false }; program.sizes.len()],
+            values,
+            loaded: program.leaves.iter().map(|leaf| leaf.repeats_rows().then(Default::default)).collect(),
+            lookahead: Lookahead::new(program.leaves.len()),
+            column: Tile { start: Vec::new(), lengths: Vec::new() },
             parts: program.leaves.iter().map(|_| BTreeMap::new()).collect(),
             spread: program.results.iter().map(|_| None).collect(),
         })
@@ -113,11 +151,25 @@ impl<'a> TileProgram<'a> {
     pub(super) fn run(&mut self, tile: &Tile, direct: Option<*mut u8>, sites: &SiteResults) {
         let count = tile.count();
         let program = self.program;
-        for step in &program.steps {
-            match step {
+        self.lookahead.begin_tile();
+        let mut rows = 0;
+        if program.whole_row.is_some() {
+            self.column.start.clone_from(&tile.start);
+            self.column.lengths.clone_from(&tile.lengths);
+            self.column.lengths[tile.lengths.len() - 1] = 1;
+            rows = self.column.count();
+        }
+        for at in 0..self.steps.len() {
+            match self.steps[at] {
                 Step::Load { leaf, value } => {
-                    let target = self.target(*value, direct);
-                    self.values[*value] = self.load(*leaf, program.sizes[*value], tile, target, sites);
+                    self.values[*value] = self.load(*leaf, *value, tile, direct, sites)
+                }
+                Step::Rows { operation, of, value } => {
+                    let length = tile.lengths[tile.lengths.len() - 1];
+                    let table =
+                        Table { start: self.values[*of].start, size: program.sizes[*of], rows, length };
+                    self.values[*value] = self.on_rows(operation, *of, table, *value, direct);
+                    self.lookahead.advance();
                 }
                 Step::Shift { of, by, value } => {
                     let Operand { start, is_scalar } = self.values[*of];
@@ -141,13 +193,49 @@ impl<'a> TileProgram<'a> {
                         *target = if is_own { self.own(*value) } else { self.target(*value, direct) };
                         self.values[*value] = Operand { start: *target, is_scalar };
                     }
-                    let count = if is_scalar { 1 } else { count + more };
+                    let count = if program.is_column[outputs[0]] { rows } else { count + more };
+                    let count = if is_scalar { 1 } else { count };
                     // SAFETY: each buffer has room for a tile, no output overlaps an operand, and earlier steps
                     // have written the operands.
-                    unsafe { kernel.run(operands, &targets[..outputs.len()], count) }
+                    unsafe { kernel.run(operands, &targets[..outputs.len()], count) };
+                    self.lookahead.advance();
                 }
             }
         }
+    }
+
+    /// Computes `value` from the rows of the value `of`, which `table` describes.
+    fn on_rows(
+        &self,
+        operation: &RowOperation,
+        of: usize,
+        table: Table,
+        value: usize,
+        direct: Option<*mut u8>,
+    ) -> Operand {
+        let Table { start, size, rows, length } = table;
+        let is_scalar = self.values[of].is_scalar;
+        let whole = || Table {
+            start: if is_scalar { spread(start, self.own(of), size, rows * length) } else { start },
+            ..table
+        };
+        let target = self.target(value, direct);
+        // SAFETY: the target has room for a tile, and is not the buffer of the operand.
+        unsafe {
+            match operation {
+                // The scalar is copied, because a later step may reuse its buffer.
+                RowOperation::Repeat if is_scalar => {
+                    return Operand { start: spread(start, self.own(value), size, 1), is_scalar };
+                }
+                RowOperation::Repeat => repeat_along_rows(start, size as isize, target, [rows, length], size),
+                RowOperation::Scan(fold, dtype) => whole().scan_rows(*fold, *dtype, target),
+                RowOperation::Reduce(loops) => {
+                    whole().write_results(loops, target);
+                    return Operand { start: target, is_scalar: rows == 1 };
+                }
+            }
+        }
+        Operand::array(target)
     }
 
     fn own(&self, value: usize) -> *mut u8 {
@@ -174,19 +262,45 @@ impl<'a> TileProgram<'a> {
         {
             return buffer.start();
         }
-        let Some(buffer) = self.spread[result].take().or_else(|| Buffer::new(size * TILE)) else {
+        let Some(buffer) = self.spread[result].take().or_else(|| Buffer::new(size * self.capacity)) else {
             // There is no memory for another buffer, so use the value's own buffer, which no later step needs.
             return spread(operand.start, self.own(value), size, count);
         };
         // The whole buffer is filled, because a later tile may be longer than this one.
-        spread(operand.start, self.spread[result].insert(buffer).start(), size, TILE)
+        spread(operand.start, self.spread[result].insert(buffer).start(), size, self.capacity)
     }
 
-    /// Returns one tile of the program input `leaf`. Elements that cannot be used in place are written to `to`.
-    fn load(&mut self, leaf: usize, size: usize, tile: &Tile, to: *mut u8, sites: &SiteResults) -> Operand {
+    /// Returns one tile of the program input `leaf`, which becomes `value`. Elements are used in place if possible.
+    fn load(
+        &mut self,
+        leaf: usize,
+        value: usize,
+        tile: &Tile,
+        direct: Option<*mut u8>,
+        sites: &SiteResults,
+    ) -> Operand {
         let Leaf { source, address } = &self.program.leaves[leaf];
+        let size = self.program.sizes[value];
+        let mut to = self.target(value, direct);
         match source {
-            LeafSource::Memory(memory) => return read(memory.start, address, size, tile, to),
+            LeafSource::Memory(memory) => {
+                if let Some((last_offset, last_lengths)) = &mut self.loaded[leaf] {
+                    let offset =
+                        tile.start.iter().zip(&address.steps).map(|(at, step)| *at as isize * step).sum();
+                    if *last_offset == offset && *last_lengths == tile.lengths {
+                        return self.values[value];
+                    }
+                    *last_offset = offset;
+                    last_lengths.clone_from(&tile.lengths);
+                    to = self.own(value);
+                }
+                let tile = if self.program.is_column[value] { &self.column } else { tile };
+                let operand = read(memory.start, address, size, tile, to);
+                if !operand.is_scalar && operand.start != to {
+                    self.lookahead.note_read(leaf, operand.start, tile.count() * size);
+                }
+                return operand;
+            }
             LeafSource::Site(site) => {
                 // `sites` has no result for the function if this tile reads none of the function's output.
                 if let Some(result) = sites.get(site) {
@@ -221,11 +335,14 @@ impl<'a> TileProgram<'a> {
                     if !frames.contains_key(&number) && frames.len() >= PARTS_KEPT {
                         frames.clear();
                     }
-                    let new = || Self::new(&parts[number]).expect("no memory for the buffers of a tile");
+                    let new = || {
+                        Self::with_capacity(&parts[number], self.capacity)
+                            .expect("no memory for the buffers of a tile")
+                    };
                     let frame = frames.entry(number).or_insert_with(new);
                     frame.run(&inner, None, sites);
                     let elements = frame.result(0, inner.count());
-                    let outer = strides(&tile.lengths, size);
+                    let outer = dense_steps(&tile.lengths, size);
                     // SAFETY: the box lies in the tile, whose buffer has room for it.
                     unsafe { inner.copy(elements, to, tile.start.iter().copied(), &outer, size) }
                 }
@@ -236,9 +353,12 @@ impl<'a> TileProgram<'a> {
 }
 
 fn spread(element: *const u8, target: *mut u8, size: usize, count: usize) -> *const u8 {
-    for k in 0..count {
-        // SAFETY: the target has room for `count` elements; `element` may be the first of them.
-        unsafe { std::ptr::copy(element, target.add(k * size), size) };
+    // SAFETY: the target has room for `count` elements; `element` may be the first of them.
+    unsafe {
+        std::ptr::copy(element, target, size);
+        if count > 1 {
+            repeat_along_rows(target, 0, target.add(size), [1, count - 1], size);
+        }
     }
     target
 }
@@ -333,7 +453,7 @@ fn read(start: *const u8, address: &Address, size: usize, tile: &Tile, target: *
     let start = start.wrapping_offset(first);
     if is_dense || is_scalar {
         // A one-element tile is both contiguous and scalar. Kernels may read past the end of the tile (see
-        // `rows::join`), so treat it as a scalar only if the whole row repeats that element.
+        // `shifts::join`), so treat it as a scalar only if the whole row repeats that element.
         return Operand { start, is_scalar: !is_dense || is_scalar && address.steps.last() == Some(&0) };
     }
     // SAFETY: `program::Compiler` has bounds-checked the reads, and the buffer has room for a tile.
@@ -365,7 +485,7 @@ unsafe fn copy_tile(from: *const u8, steps: &[isize], to: *mut u8, lengths: &[us
         }
     } else {
         // SAFETY: as the caller promises.
-        unsafe { copy(from, steps, to, &strides(lengths, size), lengths, size) }
+        unsafe { copy(from, steps, to, &dense_steps(lengths, size), lengths, size) }
     }
 }
 

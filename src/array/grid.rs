@@ -34,7 +34,7 @@ impl Grids {
         let grid = match &node.op {
             Op::Call(call) if call.has_chunks() => Some(sorted(call.cuts.clone())),
             Op::Call(call) if call.is_whole() => None,
-            Op::Call(_) | Op::Map(..) => self.of(&node.inputs, done),
+            Op::Call(_) | Op::Map(..) | Op::RowFold(_) | Op::RowScan(_) => self.of(&node.inputs, done),
             Op::View(axes) => self.one(&node.inputs[0], done).map(|cuts| viewed(&cuts, axes, &node.shape)),
             Op::Assemble(boxes) => {
                 let mut all = None;

@@ -1,7 +1,6 @@
 //! Inner loops: each applies one operation to the elements of a tile. On x86-64 each loop is compiled twice,
 //! for all CPUs and for those with AVX2 and FMA; the version is chosen at run time.
 
-use std::f64::consts::{LOG2_E, LOG10_E};
 use std::{mem, slice};
 
 use super::dtype::DType::{self, Bool, F32, F64};
@@ -14,6 +13,16 @@ pub struct Operand {
     pub start: *const u8,
     /// Whether there is only one element, which is used for all results.
     pub is_scalar: bool,
+}
+
+impl Operand {
+    pub(super) fn array(start: *const u8) -> Self {
+        Self { start, is_scalar: false }
+    }
+
+    pub(super) fn scalar<T>(value: &T) -> Self {
+        Self { start: std::ptr::from_ref(value).cast(), is_scalar: true }
+    }
 }
 
 /// A loop with the arguments `(operands, outputs, count)`. It writes `count` results to each output.
@@ -55,13 +64,6 @@ impl<'a> LoopCall<'a> {
         // SAFETY: as the caller promises.
         unsafe { slice::from_raw_parts_mut(self.outputs[output].cast::<T>(), self.count) }
     }
-
-    /// Returns an output with a single slot, into which all elements are reduced.
-    #[inline(always)]
-    pub(super) unsafe fn cell<T>(self, output: usize) -> &'a mut T {
-        // SAFETY: as the caller promises.
-        unsafe { &mut *self.outputs[output].cast::<T>() }
-    }
 }
 
 /// Whether the CPU has 256-bit vectors (AVX2), fused multiply-add (FMA) and BMI2.
@@ -70,20 +72,27 @@ pub(super) fn is_modern() -> bool {
     is_x86_feature_detected!("avx2") && is_x86_feature_detected!("fma") && is_x86_feature_detected!("bmi2")
 }
 
-/// Asks the CPU to load some bytes into its second-level cache. Stable Rust can do so only on x86-64.
+pub(super) const CACHE_LINE: usize = 64;
+
+/// Asks the CPU to load some bytes into its second-level cache.
 #[inline(always)]
 pub(super) fn prefetch(start: *const u8, bytes: usize) {
-    const CACHE_LINE: usize = 64;
     for offset in (0..start.addr() % CACHE_LINE + bytes).step_by(CACHE_LINE) {
-        #[cfg(target_arch = "x86_64")]
-        // SAFETY: a prefetch is only a hint, which is ignored for an address that cannot be read.
-        unsafe {
-            use std::arch::x86_64::{_MM_HINT_T1, _mm_prefetch};
-            _mm_prefetch::<_MM_HINT_T1>(start.wrapping_add(offset).cast());
-        }
-        #[cfg(not(target_arch = "x86_64"))]
-        let _ = offset;
+        prefetch_line(start.wrapping_add(offset));
     }
+}
+
+/// Stable Rust can prefetch only on x86-64.
+#[inline(always)]
+pub(super) fn prefetch_line(address: *const u8) {
+    #[cfg(target_arch = "x86_64")]
+    // SAFETY: a prefetch is only a hint, which is ignored for an address that cannot be read.
+    unsafe {
+        use std::arch::x86_64::{_MM_HINT_T1, _mm_prefetch};
+        _mm_prefetch::<_MM_HINT_T1>(address.cast());
+    }
+    #[cfg(not(target_arch = "x86_64"))]
+    let _ = address;
 }
 
 /// Creates a closure from its type alone. A closure without captures holds no data. A loop that is generic
@@ -266,7 +275,7 @@ pub fn prefers_numpy(name: &str) -> bool {
     if is_modern() && !is_x86_feature_detected!("avx512f") {
         return false;
     }
-    matches!(name, "tanh" | "log1p" | "log2" | "log10")
+    matches!(name, "tanh" | "log1p" | "log10")
 }
 
 /// Returns the loop for the operation that NumPy calls `name` on operands of this type, and the type of its
@@ -331,9 +340,7 @@ fn function(name: &str, operand: DType) -> Option<Kernel> {
         ("complex_absolute", DType::Opaque(16)) => {
             of_some!(|z: Complex| math::fits_hypot(z.0, z.1), math::hypot(z.0, z.1), z.0.hypot(z.1))
         }
-        // Double precision makes the results exact for powers of the base.
-        ("log2", F32) => of_all!(|x: f32| (math::ln_of_any(x.into()) * LOG2_E) as f32, x.log2()),
-        ("log10", F32) => of_all!(|x: f32| (math::ln_of_any(x.into()) * LOG10_E) as f32, x.log10()),
+        ("log10", F32) => of_all!(|x: f32| single::log10(x), x.log10()),
         ("hypot", F32) => binary(single::hypot),
         (_, F32) => of_both_types!(f32, single),
         (_, F64) => of_both_types!(f64, math),
@@ -342,21 +349,7 @@ fn function(name: &str, operand: DType) -> Option<Kernel> {
 }
 
 fn predicate(name: &str, operand: DType) -> Option<Kernel> {
-    macro_rules! compare {
-        ($sign:tt) => {
-            match operand {
-                Bool => Some(binary(|a: u8, b: u8| (a != 0) $sign (b != 0))),
-                _ => numbers!(operand, T, binary(|a: T, b: T| a $sign b)),
-            }
-        };
-    }
     match name {
-        "equal" => compare!(==),
-        "not_equal" => compare!(!=),
-        "less" => compare!(<),
-        "less_equal" => compare!(<=),
-        "greater" => compare!(>),
-        "greater_equal" => compare!(>=),
         "isnan" => floats!(operand, T, unary(T::is_nan)),
         "isfinite" => floats!(operand, T, unary(T::is_finite)),
         "isinf" => floats!(operand, T, unary(T::is_infinite)),

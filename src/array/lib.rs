@@ -40,10 +40,12 @@
 //!   plan         which expressions get memory, and in what order
 //!   need         the box of each expression that the results depend on
 //!   split        turns operations that are too large for memory into block functions
+//!   rows         moves reductions along rows into the pass that reads them
 //!   solve        divides a plan into passes, and runs them
 //!   compile      turns a pass into a `program`, a list of loops
 //!   view         the indices and addresses that a view reads
-//!   rows         shares work between values that differ by an offset along a row
+//!   optimize     fuses the steps of a program, and assigns buffers
+//!   shifts       shares work between values that differ by an offset along a row
 //!   site         the functions that a pass calls
 //!   grid  boxes  the chunk boundaries of an expression, which tasks follow
 //!   chunks       which chunks of a source, or blocks of a function, a box needs
@@ -53,6 +55,9 @@
 //!   sink  budget where the results of tiles go, and how much memory they may take
 //!   merge        combines the cells of a reduction's tasks, in task order
 //!   kernel fold  the loops: one operation over a tile, compiled for old and for modern CPUs
+//!   table        reduces the rows or columns of a tile; short rows go through `transpose` to `columns`
+//!   accumulate   the loops that update cells, with `lanes` for sums and `extremes` for minima and maxima
+//!   lookahead    prefetches the next tile
 //!   cast  math   the loops that convert types; sines, logarithms and the like without branches
 //!   ufunc        NumPy's own loops, for all other elementwise operations
 //!   workers      the threads for functions, which cannot be interrupted
@@ -80,6 +85,7 @@
 #[macro_use]
 mod typed;
 
+mod accumulate;
 pub mod bag;
 mod bins;
 mod boxes;
@@ -87,19 +93,24 @@ mod budget;
 mod cache;
 mod cast;
 mod chunks;
+mod columns;
 mod compile;
 mod dtype;
 mod error;
 mod expression;
+mod extremes;
 mod fold;
 mod frame;
 mod grid;
 pub mod kernel;
+mod lanes;
+mod lookahead;
 mod loops;
 mod math;
 mod memory;
 mod merge;
 mod need;
+mod optimize;
 mod plan;
 mod program;
 mod random;
@@ -108,6 +119,7 @@ mod rows;
 mod run;
 mod schedule;
 mod settings;
+mod shifts;
 mod sink;
 mod site;
 mod solve;
@@ -116,6 +128,8 @@ mod spill;
 mod split;
 mod strided;
 mod system;
+mod table;
+mod transpose;
 mod ufunc;
 mod view;
 mod workers;

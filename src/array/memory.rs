@@ -7,6 +7,8 @@ use std::ops::{Range, RangeInclusive};
 use std::ptr::NonNull;
 use std::sync::Arc;
 
+use smallvec::{SmallVec, smallvec};
+
 use super::boxes::{Bounds, common, count, lengths, offset, whole};
 use super::dtype::DType;
 use super::error::{ComputeError, Result};
@@ -110,7 +112,12 @@ fn reach(start: *const u8, strides: &[isize], shape: &[usize], size: usize) -> R
 
 /// Returns the strides of an array in C order, for elements of `size` bytes.
 pub fn strides(shape: &[usize], size: usize) -> Vec<isize> {
-    let mut strides = vec![0; shape.len()];
+    dense_steps(shape, size).into_vec()
+}
+
+/// Like [`strides`], usually without an allocation.
+pub(super) fn dense_steps(shape: &[usize], size: usize) -> SmallVec<[isize; 6]> {
+    let mut strides: SmallVec<_> = smallvec![0; shape.len()];
     let mut next = size as isize;
     for (stride, length) in strides.iter_mut().zip(shape).rev() {
         *stride = next;

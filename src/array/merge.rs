@@ -8,9 +8,7 @@
 //! only along the reduced axes, and so have the same cells. [`Unmerged`] limits how many cells wait.
 
 use std::collections::BTreeMap;
-use std::mem::MaybeUninit;
 use std::ops::Range;
-use std::slice;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
@@ -155,24 +153,20 @@ impl Merger {
     /// `merged` must point to as many words as `cells` has, and no other thread may use this range of them. The tasks
     /// before `position` must have been merged.
     unsafe fn merge(&self, merged: *mut u64, range: &Range<usize>, position: usize, cells: &[u64]) {
-        let ReductionLoops { planes, initial, merge, result, .. } = self.loops;
+        let ReductionLoops { planes, merge, finish, .. } = self.loops;
         let plane = cells.len() / planes;
         // If a cell has fewer than three words, its last plane is repeated. The kernels ignore the repetitions.
         let starts = [0, 1, 2].map(|at| at.min(planes - 1) * plane + range.start);
-        let into = starts.map(|start| merged.wrapping_add(start));
+        let into = starts.map(|start| merged.wrapping_add(start).cast());
         let from = starts.map(|start| Operand { start: cells[start..].as_ptr().cast(), is_scalar: false });
         // SAFETY: `into` and `from` each point to `range.len()` words in each plane, and this thread owns `into`.
         unsafe {
             if position == 0 {
-                for (start, word) in into.iter().zip(initial).take(planes) {
-                    slice::from_raw_parts_mut(start.cast(), range.len()).fill(MaybeUninit::new(word));
-                }
+                self.loops.clear(into, range.len());
             }
-            merge(&from, &into.map(<*mut u64>::cast), range.len());
+            merge(&from, &into, range.len());
             if position + 1 == self.group_size {
-                for cell in 0..range.len() {
-                    into[0].add(cell).write(result(into.map(|start| start.add(cell).read())));
-                }
+                finish(&[], &into, range.len());
             }
         }
     }

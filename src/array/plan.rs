@@ -86,42 +86,15 @@ impl Plan {
     /// `room` bytes. With `evaluate`, a result computed from chunks may be cached block by block instead.
     pub(super) fn new(roots: &[Expression], room: usize, evaluate: Option<Evaluator>) -> Self {
         let order = rewrite::order(roots);
-        let numbers: BTreeMap<_, _> = order.iter().map(Arc::as_ptr).zip(0..).collect();
-        let number = |node: &Expression| -> usize { numbers[&Arc::as_ptr(node)] };
-        let root_numbers: BTreeSet<usize> = roots.iter().map(number).collect();
-        let mut nodes: Vec<Node> = Vec::new();
-        for expression in &order {
-            let inputs: Vec<usize> = expression.inputs.iter().map(number).collect();
-            let is_reshape = matches!(expression.op, Op::Reshape);
-            // The input of a reshape must be stored in memory, in C order. The input of a function must be
-            // stored if every call of the function reads that entire input.
-            for (operand, input) in inputs.iter().enumerate() {
-                let is_read_whole = matches!(&expression.op, Op::Call(call) if call.reads_whole(operand));
-                nodes[*input].is_kept |= is_reshape || is_read_whole && !nodes[*input].is_memory();
-            }
-            nodes.push(Node {
-                expression: Arc::clone(expression),
-                inputs,
-                is_kept: ends_a_pass(&expression.op),
-                level: 0,
-                is_shared: false,
-                cost: 0,
-                joined_axes: 0,
-                reads_chunks: false,
-                wants_blocks: false,
-                nesting: 0,
-            });
-        }
-        // `set_levels` runs twice. It runs here because `find_shared` uses the levels to tell passes apart.
-        // It runs again below because storing a shared node in memory adds a pass, which changes the levels.
-        set_levels(&mut nodes);
-        find_shared(&mut nodes, &root_numbers);
+        let (mut nodes, root_numbers) = analyze(roots, &order);
         keep_repeated_nodes(&mut nodes, room, evaluate.is_some());
         if let Some(evaluate) = evaluate
             && nodes.iter().any(|node| node.wants_blocks)
         {
+            let wanted = nodes.iter().filter(|node| node.wants_blocks);
+            let wanted: BTreeSet<_> = wanted.map(|node| Arc::as_ptr(&node.expression)).collect();
             let change =
-                |old: &_, new: &_| nodes[number(old)].wants_blocks.then(|| in_blocks(new, evaluate))?;
+                |old: &_, new: &_| wanted.contains(&Arc::as_ptr(old)).then(|| in_blocks(new, evaluate))?;
             return Self::new(&rewrite::rewritten(roots, &order, change), room, None);
         }
         let has_calls = order.iter().any(|node| matches!(&node.op, Op::Call(call) if !call.is_whole()));
@@ -137,6 +110,50 @@ impl Plan {
         }
         Self { roots: roots.to_vec(), needs: has_calls.then(|| needs(roots)), levels, last_read }
     }
+}
+
+/// Returns a node for each expression in `order`, and the indices of the roots among them.
+fn analyze(roots: &[Expression], order: &[Expression]) -> (Vec<Node>, BTreeSet<usize>) {
+    let numbers: BTreeMap<_, _> = order.iter().map(Arc::as_ptr).zip(0..).collect();
+    let number = |node: &Expression| -> usize { numbers[&Arc::as_ptr(node)] };
+    let root_numbers: BTreeSet<usize> = roots.iter().map(number).collect();
+    let mut nodes: Vec<Node> = Vec::new();
+    for expression in order {
+        let inputs: Vec<usize> = expression.inputs.iter().map(number).collect();
+        let is_reshape = matches!(expression.op, Op::Reshape);
+        // The input of a reshape must be stored in memory, in C order. The input of a function must be
+        // stored if every call of the function reads that entire input.
+        for (operand, input) in inputs.iter().enumerate() {
+            let is_read_whole = matches!(&expression.op, Op::Call(call) if call.reads_whole(operand));
+            nodes[*input].is_kept |= is_reshape || is_read_whole && !nodes[*input].is_memory();
+        }
+        nodes.push(Node {
+            expression: Arc::clone(expression),
+            inputs,
+            is_kept: ends_a_pass(&expression.op),
+            level: 0,
+            is_shared: false,
+            cost: 0,
+            joined_axes: 0,
+            reads_chunks: false,
+            wants_blocks: false,
+            nesting: 0,
+        });
+    }
+    // `set_levels` runs twice. It runs here because `find_shared` uses the levels to tell passes apart.
+    // It runs again in `Plan::new`, because storing a shared node in memory adds a pass, which changes the levels.
+    set_levels(&mut nodes);
+    find_shared(&mut nodes, &root_numbers);
+    (nodes, root_numbers)
+}
+
+/// Returns the size of the results that a plan without a memory limit would store only to avoid repeating work.
+pub(super) fn repeated_bytes(roots: &[Expression]) -> usize {
+    let (mut nodes, _) = analyze(roots, &rewrite::order(roots));
+    keep_repeated_nodes(&mut nodes, usize::MAX, false);
+    let stored =
+        nodes.iter().filter(|node| node.is_kept && node.is_shared && !ends_a_pass(&node.expression.op));
+    stored.map(|node| node.expression.bytes()).fold(0, usize::saturating_add)
 }
 
 /// Whether the operation always ends a pass.
@@ -269,10 +286,11 @@ fn joined_axes(node: &Expression, inner: u64) -> u64 {
 pub(super) fn weight(op: &Op) -> usize {
     match op {
         Op::Memory(_) => 0,
-        Op::Random(..) | Op::Call(_) => 8,
+        Op::Random(..) | Op::Call(_) | Op::RowScan(_) => 8,
+        Op::RowFold(_) => 4,
         Op::Map(_, ElementLoop::NumPy(ufunc)) if matches!(ufunc.result.kind(), 'f' | 'V') => 4,
         Op::Map(name, _) => match &**name {
-            "sin" | "cos" | "exp" | "log" | "log1p" | "log2" | "log10" | "tanh" => 4,
+            "sin" | "cos" | "exp" | "log" | "log1p" | "log10" | "tanh" => 4,
             _ => 1,
         },
         _ => 1,
@@ -302,9 +320,10 @@ fn costs_more_than(nodes: &[Node], root: usize, limit: usize) -> bool {
     false
 }
 
-/// Whether each element of the result depends only on the input elements at the same index.
-fn is_elementwise(op: &Op) -> bool {
-    matches!(op, Op::Map(..)) || matches!(op, Op::Call(call) if call.is_elementwise())
+/// Whether each tile of the result depends only on the same tile of the inputs.
+pub(super) fn is_elementwise(op: &Op) -> bool {
+    matches!(op, Op::Map(..) | Op::RowFold(_) | Op::RowScan(_))
+        || matches!(op, Op::Call(call) if call.is_elementwise())
 }
 
 /// Maps each expression to the last level that reads it.

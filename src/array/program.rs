@@ -9,9 +9,11 @@ use std::sync::Arc;
 use coterie_core::base::random::Random;
 
 use super::boxes::{Bounds, BoxIndex, Region, lengths, offset};
+use super::dtype::DType;
 use super::expression::Expression;
+use super::fold::{Fold, ReductionLoops};
 use super::kernel::Fusible;
-use super::memory::{Block, ElementMemory};
+use super::memory::{Block, ElementMemory, dense_steps};
 use super::random::Distribution;
 use super::ufunc::ElementLoop;
 use super::view::{Address, Axis, identity};
@@ -43,6 +45,16 @@ impl Leaf {
     pub(super) fn is_constant(&self) -> bool {
         self.strided_memory().is_some() && self.address.steps.iter().all(|step| *step == 0)
     }
+
+    /// Whether the leaf is in memory, and has a single element for each row.
+    pub(super) fn is_column(&self) -> bool {
+        self.strided_memory().is_some() && self.address.steps.last() == Some(&0)
+    }
+
+    /// Whether the leaf is in memory, and repeats its rows. Consecutive tiles are then often equal.
+    pub(super) fn repeats_rows(&self) -> bool {
+        self.strided_memory().is_some() && !self.is_column() && self.address.steps.contains(&0)
+    }
 }
 
 /// One step of a program. Values are numbered, and each is written by a single step.
@@ -59,6 +71,17 @@ pub(super) enum Step {
     },
     /// The elements of the value `of`, starting at the offset `by`.
     Shift { of: usize, by: usize, value: usize },
+    /// Works on each row of the value `of`.
+    Rows { operation: RowOperation, of: usize, value: usize },
+}
+
+pub(super) enum RowOperation {
+    /// Reduces each row to one element.
+    Reduce(ReductionLoops),
+    /// Repeats one element along each row.
+    Repeat,
+    /// Computes running sums or products.
+    Scan(Fold, DType),
 }
 
 impl Step {
@@ -67,14 +90,16 @@ impl Step {
         match self {
             Self::Load { .. } => &[],
             Self::Apply { inputs, .. } => inputs,
-            Self::Shift { of, .. } => slice::from_ref(of),
+            Self::Shift { of, .. } | Self::Rows { of, .. } => slice::from_ref(of),
         }
     }
 
     /// Returns the values that the step writes.
     pub(super) fn outputs(&self) -> &[usize] {
         match self {
-            Self::Load { value, .. } | Self::Shift { value, .. } => slice::from_ref(value),
+            Self::Load { value, .. } | Self::Shift { value, .. } | Self::Rows { value, .. } => {
+                slice::from_ref(value)
+            }
             Self::Apply { outputs, .. } => outputs,
         }
     }
@@ -100,9 +125,18 @@ pub(super) struct Program {
     /// For each buffer, the size of an element in bytes.
     pub(super) widths: Vec<usize>,
     pub(super) results: Vec<usize>,
+    /// The length of a row, if the program has [`Step::Rows`]. Its tiles must then consist of whole rows.
+    pub(super) whole_row: Option<usize>,
+    /// For each value, whether it has only one element for each row of a tile.
+    pub(super) is_column: Vec<bool>,
 }
 
 impl Program {
+    /// Returns the greatest number of elements in a tile.
+    pub(super) fn tile_capacity(&self) -> usize {
+        self.whole_row.map_or(TILE, |length| length.max(TILE))
+    }
+
     /// Returns the shape of the tiles for a box: long rows, or squares if an input is transposed.
     pub(super) fn tile(&self, within: &Bounds) -> Vec<usize> {
         let shape = lengths(within);
@@ -113,7 +147,8 @@ impl Program {
             *row = TILE; // a shift needs tiles of a single row
             return tile;
         }
-        let mut left = TILE;
+        assert!(self.whole_row.is_none_or(|length| shape.last() == Some(&length)), "a box divides its rows");
+        let mut left = self.tile_capacity();
         let mut in_memory = self.leaves.iter().filter(|leaf| matches!(leaf.source, LeafSource::Memory(_)));
         let across = in_memory.find_map(|leaf| {
             let steps = &leaf.address.steps;
@@ -122,6 +157,7 @@ impl Program {
             let is_last = next + 1 == shape.len() || steps[next].abs() >= steps[shape.len() - 1].abs();
             (!is_last).then_some(next)
         });
+        let across = across.filter(|_| self.whole_row.is_none());
         if let Some(dim) = across {
             // A tile of 32 × 32 elements has `TILE` elements, and uses full cache lines in both directions.
             let side = 32.min(shape[dim]);
@@ -135,6 +171,14 @@ impl Program {
             }
         }
         tile
+    }
+
+    /// Whether the program only reads an array, in which tiles of this shape are contiguous. They need no buffer.
+    pub(super) fn reads_in_place(&self, tile: &[usize]) -> bool {
+        let [Step::Load { leaf, value }] = self.steps[..] else { return false };
+        let leaf = &self.leaves[leaf];
+        let mut axes = dense_steps(tile, self.sizes[value]).into_iter().zip(&leaf.address.steps).zip(tile);
+        leaf.strided_memory().is_some() && axes.all(|((dense, step), length)| *length == 1 || dense == *step)
     }
 
     /// Returns the indices of the call sites whose results the program reads.
@@ -157,6 +201,17 @@ pub(super) struct ProgramPiece {
     pub(super) sites: Vec<CallSite>,
     /// A lookup structure that finds call sites by the boxes that they cover.
     pub(super) site_index: BoxIndex,
+}
+
+impl ProgramPiece {
+    /// Whether tasks must not divide the last axis.
+    pub(super) fn needs_whole_rows(&self) -> bool {
+        let of_sites = self.sites.iter().flat_map(|site| match &site.inputs {
+            SiteInputs::Elementwise(programs) => &programs[..],
+            SiteInputs::Chunks(_) => &[],
+        });
+        self.programs.iter().chain(of_sites).any(|program| program.whole_row.is_some())
+    }
 }
 
 /// A function whose result a program reads.
@@ -227,10 +282,7 @@ pub(super) type ChunkedArrays = BTreeMap<usize, Arc<ChunkedArray>>;
 /// fit in the L1 cache.
 pub(super) const TILE: usize = 1024;
 
-/// The maximum offset between values that [`super::rows`] computes together, in elements.
+/// The maximum offset between values that [`super::shifts`] computes together, in elements.
 pub(super) const NEAR: isize = 16;
 /// The maximum number of extra elements that are computed past the end of a tile.
-const MORE: usize = 2 * NEAR as usize;
-
-/// The number of elements in a buffer: a tile, plus the extra elements that [`Step::Shift`] may read.
-pub(super) const BUFFER: usize = TILE + MORE;
+pub(super) const MORE: usize = 2 * NEAR as usize;

@@ -1,168 +1,214 @@
-//! Avoids recomputing values that are shifted copies of each other along a row, such as the column sums of a
-//! 3 × 3 filter. One value is computed with a few extra elements, and the others become slices of it.
+//! Moves reductions and running sums along the last axis into the pass that reads their results.
+//!
+//! | expression | becomes |
+//! |---|---|
+//! | a reduction of very short rows, as in a distance between points | elementwise operations on the columns |
+//! | a reduction that is broadcast back to its rows, as in a softmax | [`Op::RowFold`] |
+//! | running sums along rows | [`Op::RowScan`] |
+//!
+//! The last two need tiles of whole rows, so they are used only where no reader asks for a part of a row. All three add
+//! the elements in the same order as a pass of their own would.
 
 #![forbid(unsafe_code)]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use super::memory::ElementMemory;
-use super::program::{Leaf, NEAR, Program, Step, TILE};
+use super::compile::{ValueKey, value_key};
+use super::expression::{AxisSpan, Expression, ExpressionNode, FinishedResults, Op};
+use super::fold::Fold;
+use super::grid::Grids;
+use super::need::needs;
+use super::plan::{ends_a_pass, is_elementwise, repeated_bytes};
+use super::rewrite;
+use super::view::{Axis, compose, identity};
 
-/// Programs with more operations than this are not searched for shared work, because the search takes quadratic time.
-const OPERATIONS: usize = 256;
+/// The longest rows that are reduced column by column.
+const COLUMNS: usize = 4;
+/// The fewest rows that justify a step for each column.
+const MANY_ROWS: usize = 1 << 10;
+/// The longest row in a tile. A few of them fit the CPU's cache.
+const LONGEST: usize = 1 << 16;
+/// The longest row in a tile of a transposed array. Enough of them fit a tile to use whole cache lines.
+const LONGEST_TRANSPOSED: usize = 128;
+/// Fewer running sums than this are divided among tasks, to keep all threads busy.
+pub(super) const MANY_SCANS: usize = 64;
 
-/// A computation shared by values that begin at different offsets in a row.
-struct Shared {
-    /// The step that computes the first of these values.
-    step: usize,
-    /// If the step applies a kernel, the [`Position`] of each operand.
-    inputs: Vec<Position>,
-    /// Whether all elements of a row are equal.
-    is_constant: bool,
-    /// The least and the greatest offset at which the computation is used, or `None` if it is unused.
-    reach: Option<(isize, isize)>,
-}
+type Nodes = BTreeSet<*const ExpressionNode>;
 
-/// Locates a value: the index of its [`Shared`] computation, and its offset from that computation's start.
-type Position = (usize, isize);
-
-impl Shared {
-    fn extend(&mut self, start: isize, end: isize) {
-        let (first, last) = self.reach.unwrap_or((start, end));
-        self.reach = Some((first.min(start), last.max(end)));
-    }
-}
-
-/// Merges values that differ only by a row offset. The program must not have fused steps yet.
-pub(super) fn join(program: &mut Program) {
-    let tile = program.tile(&program.within);
-    let count = program.steps.iter().filter(|step| matches!(step, Step::Apply { .. })).count();
-    // Skip tiles with short rows. They occur if an input is transposed, or if the array's own rows are short.
-    let has_rows = tile.last().is_some_and(|length| *length >= TILE / 4);
-    if !has_rows || count > OPERATIONS {
-        return;
-    }
-    let (mut shared, positions) = find_shared(program, tile.len() - 1);
-    // If no two operations share a computation, rewriting the program would save nothing.
-    if shared.iter().filter(|known| !known.inputs.is_empty()).count() == count {
-        return;
-    }
-    for value in &program.results {
-        let (number, start) = positions[*value];
-        shared[number].extend(start, start);
-    }
-    // Iterate in reverse, because a value's `reach` is complete only after all of its readers have extended it.
-    for number in (0..shared.len()).rev() {
-        let Some((start, end)) = shared[number].reach else { continue };
-        for (input, at) in shared[number].inputs.clone() {
-            let (first, last) = if shared[input].is_constant { (0, 0) } else { (start + at, end + at) };
-            shared[input].extend(first, last);
+/// Returns equal expressions that need fewer passes.
+pub(super) fn fuse_rows(mut roots: Vec<Expression>) -> Vec<Expression> {
+    for fuse in [reduce_by_columns, reduce_in_tiles] {
+        let order = rewrite::order(&roots);
+        if !order.iter().any(|node| rows_of(node).is_some()) {
+            break;
+        }
+        let fused = fuse(&roots, &order);
+        let is_changed = fused.iter().zip(&roots).any(|(new, old)| !Arc::ptr_eq(new, old));
+        // If many passes read a result, storing it is better than computing it in each of them.
+        if is_changed && repeated_bytes(&fused) <= repeated_bytes(&roots) {
+            roots = fused;
         }
     }
-    rebuild(program, &shared, &positions);
+    roots
 }
 
-/// Returns a program's shared computations, and the position of each value in one of them.
-fn find_shared(program: &Program, row: usize) -> (Vec<Shared>, Vec<Position>) {
-    let mut shared: Vec<Shared> = Vec::new();
-    let mut positions = vec![(0, 0); program.sizes.len()];
-    for (step, one) in program.steps.iter().enumerate() {
-        let new = |inputs, is_constant| Shared { step, inputs, is_constant, reach: None };
-        let (value, start, known, new) = match one {
-            Step::Load { leaf, value } => {
-                let loaded = &program.leaves[*leaf];
-                let size = program.sizes[*value];
-                let is_constant = loaded.strided_memory().is_some() && loaded.address.steps[row] == 0;
-                let distance = |known: &Shared| match &program.steps[known.step] {
-                    Step::Load { leaf, value: other } if program.sizes[*other] == size => {
-                        distance(&program.leaves[*leaf], loaded, size)
-                    }
-                    _ => None,
-                };
-                let known =
-                    shared.iter().enumerate().find_map(|(number, known)| Some((number, distance(known)?)));
-                (*value, 0, known, new(Vec::new(), is_constant))
-            }
-            Step::Apply { kernel, inputs, outputs, .. } => {
-                let inputs = || inputs.iter().map(|input| positions[*input]);
-                let first = inputs().filter(|(input, _)| !shared[*input].is_constant).map(|(_, at)| at).min();
-                // Measure the operands' offsets from the leftmost operand. Two operations that differ only by a shift
-                // along the row then have equal inputs.
-                let start = first.unwrap_or(0);
-                let inputs = inputs()
-                    .map(|(input, at)| (input, if shared[input].is_constant { 0 } else { at - start }));
-                let inputs: Vec<Position> = inputs.collect();
-                let is_same = |known: &Shared| {
-                    let Step::Apply { kernel: other, .. } = program.steps[known.step] else { return false };
-                    kernel.is_same(&other) && known.inputs == inputs
-                };
-                let known = shared.iter().position(is_same).map(|known| (known, start));
-                (outputs[0], start, known, new(inputs, first.is_none()))
-            }
-            Step::Shift { .. } => continue,
-        };
-        positions[value] = known.unwrap_or((shared.len(), start));
-        if known.is_none() {
-            shared.push(new);
-        }
-    }
-    (shared, positions)
-}
-
-/// Returns the offset from leaf `one` to leaf `other` along a row, in elements. Returns `None` unless both
-/// leaves read rows of the same memory in the same way.
-fn distance(one: &Leaf, other: &Leaf, size: usize) -> Option<isize> {
-    let memory = one.strided_memory()?;
-    let others = other.strided_memory()?;
-    // The merged load also reads the elements between the two leaves, so both must lie in the same memory.
-    let is_alike = one.address.steps == other.address.steps && memory.reach == others.reach;
-    let start = |memory: &ElementMemory, leaf: &Leaf| memory.start.addr() as isize + leaf.address.base;
-    let bytes = start(others, other) - start(memory, one);
-    let distance = bytes / size.max(1) as isize;
-    let is_near = one.address.steps.last() == Some(&(size as isize))
-        && distance.abs() <= NEAR
-        && distance * size as isize == bytes;
-    (is_alike && (bytes == 0 || is_near)).then_some(distance)
-}
-
-/// Rewrites a program's steps so that each shared computation runs once.
-fn rebuild(program: &mut Program, shared: &[Shared], positions: &[Position]) {
-    let old = std::mem::take(&mut program.steps);
-    let value = |known: &Shared| old[known.step].outputs()[0];
-    let mut shifted = BTreeMap::new();
-    let mut value_at = |program: &mut Program, (number, start): Position| {
-        let known = &shared[number];
-        let by = start - known.reach.map_or(0, |(first, _)| first);
-        if by == 0 || known.is_constant {
-            return value(known);
-        }
-        *shifted.entry((number, by)).or_insert_with(|| {
-            let of = value(known);
-            let value = program.sizes.len();
-            program.sizes.push(program.sizes[of]);
-            program.steps.push(Step::Shift { of, by: by as usize, value });
-            value
-        })
+/// Returns the input of a reduction or of running sums, if they go along the last of several axes.
+fn rows_of(node: &Expression) -> Option<&Expression> {
+    let input = node.inputs.first()?;
+    let [_, .., length] = input.shape[..] else { return None };
+    let last = input.shape.len() - 1;
+    let is_along_rows = match &node.op {
+        Op::Fold(_, reduced) => reduced.iter().position(|is_reduced| *is_reduced) == Some(last),
+        Op::Scan(_, axis) => *axis == last && input.size() / MANY_SCANS >= length,
+        _ => false,
     };
-    for known in shared {
-        let Some((start, end)) = known.reach else { continue };
-        match &old[known.step] {
-            Step::Load { leaf, value } => {
-                // Start the load at the leftmost offset. The load reads contiguous memory in place, so the
-                // elements beyond the end of the tile are available too.
-                program.leaves[*leaf].address.base += start * program.sizes[*value] as isize;
-                program.steps.push(Step::Load { leaf: *leaf, value: *value });
+    (is_along_rows && (2..=LONGEST).contains(&length) && input.size() > 0).then_some(input)
+}
+
+/// Returns the nodes that some pass reads through a view, or in blocks that divide their rows.
+fn read_in_parts(order: &[Expression]) -> Nodes {
+    let mut nodes = Nodes::new();
+    for node in order.iter().rev() {
+        for (operand, input) in node.inputs.iter().enumerate() {
+            let is_in_parts = match &node.op {
+                op if ends_a_pass(op) => false,
+                op if is_elementwise(op) => nodes.contains(&Arc::as_ptr(node)),
+                Op::Call(call) => match call.spans[operand].last() {
+                    Some(AxisSpan::Same(dim)) => call.cuts[*dim] != [0, input.shape[input.shape.len() - 1]],
+                    Some(AxisSpan::Ranges(..)) => true,
+                    Some(AxisSpan::All) | None => false,
+                },
+                _ => true,
+            };
+            if is_in_parts {
+                nodes.insert(Arc::as_ptr(input));
             }
-            Step::Apply { kernel, known: operation, outputs, .. } => {
-                let inputs =
-                    known.inputs.iter().map(|(input, at)| value_at(program, (*input, start + at))).collect();
-                let outputs = outputs.clone();
-                let more = (end - start) as usize;
-                program.steps.push(Step::Apply { kernel: *kernel, known: *operation, inputs, outputs, more });
-            }
-            Step::Shift { .. } => {}
         }
     }
-    let results = std::mem::take(&mut program.results);
-    program.results = results.into_iter().map(|value| value_at(program, positions[value])).collect();
+    nodes
+}
+
+fn reduce_by_columns(roots: &[Expression], order: &[Expression]) -> Vec<Expression> {
+    let in_parts = read_in_parts(order);
+    // Functions and random numbers produce consecutive elements much faster than columns.
+    let mut consecutive = Nodes::new();
+    rewrite::rewritten(roots, order, |old, node| {
+        let reads_consecutive = old.inputs.iter().any(|input| consecutive.contains(&Arc::as_ptr(input)));
+        if reads_consecutive || matches!(old.op, Op::Call(_) | Op::Random(..)) {
+            consecutive.insert(Arc::as_ptr(old));
+            return None;
+        }
+        (node.size() >= MANY_ROWS && !in_parts.contains(&Arc::as_ptr(old))).then(|| combine_columns(node))?
+    })
+}
+
+/// Returns a reduction of short rows as elementwise operations.
+fn combine_columns(node: &Expression) -> Option<Expression> {
+    let input = rows_of(node)?;
+    let (name, dtype) = match node.op {
+        Op::Fold(Fold::Sum, _) => ("add", node.dtype),
+        Op::Fold(Fold::Product, _) => ("multiply", node.dtype),
+        Op::Fold(Fold::Minimum, _) => ("minimum", input.dtype),
+        Op::Fold(Fold::Maximum, _) => ("maximum", input.dtype),
+        Op::Fold(Fold::SkipMinimum, _) => ("fmin", input.dtype),
+        Op::Fold(Fold::SkipMaximum, _) => ("fmax", input.dtype),
+        _ => return None,
+    };
+    let length = input.shape.last().filter(|length| **length <= COLUMNS)?;
+    let column = |at| {
+        let mut axes = identity(node.shape.len());
+        axes.push(Axis::Fixed(at));
+        ExpressionNode::cast(&ExpressionNode::view(input, node.shape.clone(), axes), dtype)
+    };
+    let combine = |result, at| ExpressionNode::map(name, &[result, column(at)?], &node.shape);
+    ExpressionNode::cast(&(1..*length).try_fold(column(0)?, combine)?, node.dtype)
+}
+
+fn reduce_in_tiles(roots: &[Expression], order: &[Expression]) -> Vec<Expression> {
+    let in_parts = read_in_parts(order);
+    let shapes = shapes_with_whole_rows(roots, order);
+    let mut broadcasts = Broadcasts::default();
+    rewrite::rewritten(roots, order, |old, node| match &node.op {
+        _ if !shapes.contains(&node.shape[..]) || in_parts.contains(&Arc::as_ptr(old)) => None,
+        Op::Scan(fold, _) => Some(ExpressionNode::of_rows(Op::RowScan(*fold), rows_of(node)?, node.dtype)),
+        Op::View(axes) => broadcasts.fuse(&node.inputs[0], axes, &node.shape),
+        _ => None,
+    })
+}
+
+/// Returns the shapes whose passes can use tiles of whole rows. Expressions of one shape may share a pass, so each of
+/// them has to allow it.
+fn shapes_with_whole_rows<'a>(roots: &[Expression], order: &'a [Expression]) -> BTreeSet<&'a [usize]> {
+    let mut shapes: BTreeSet<_> = order.iter().filter_map(rows_of).map(|input| &input.shape[..]).collect();
+    let needs = order.iter().any(|node| matches!(node.op, Op::Call(_))).then(|| needs(roots));
+    let mut grids = Grids::default();
+    for node in order {
+        if !shapes.contains(&node.shape[..]) {
+            continue;
+        }
+        let last = node.shape.len() - 1;
+        let length = node.shape[last];
+        let is_divided = needs.as_ref().is_some_and(|needs| {
+            let grid = grids.of(std::slice::from_ref(node), &FinishedResults::new());
+            grid.is_some_and(|grid| grid[last].len() > 2)
+                || needs.get(&Arc::as_ptr(node)).is_some_and(|region| region[last].len() < length)
+        });
+        if is_divided || length > LONGEST_TRANSPOSED && is_transposed(node) {
+            shapes.remove(&node.shape[..]);
+        }
+    }
+    shapes
+}
+
+/// Whether the neighbors in a row are farther apart in memory than those along another axis.
+fn is_transposed(node: &Expression) -> bool {
+    let last = node.shape.len() - 1;
+    match &node.op {
+        Op::Memory(memory) => {
+            let closer = 1..memory.strides[last].abs();
+            (0..last).any(|dim| node.shape[dim] > 1 && closer.contains(&memory.strides[dim].abs()))
+        }
+        Op::View(axes) => axes.iter().filter_map(Axis::dim).rev().skip(1).any(|dim| dim == last),
+        _ => false,
+    }
+}
+
+/// The results of [`Broadcasts::fuse`] for a node, a view and a shape. Each entry keeps its node alive.
+#[derive(Default)]
+struct Broadcasts(BTreeMap<(ValueKey, Vec<usize>), (Expression, Option<Expression>)>);
+
+impl Broadcasts {
+    /// Returns a view of `node` that computes the reductions of its own rows, or `None` if it reads none.
+    fn fuse(&mut self, node: &Expression, axes: &[Axis], shape: &[usize]) -> Option<Expression> {
+        let last = shape.len() - 1;
+        if axes.iter().any(|axis| axis.dim() == Some(last) || matches!(axis, Axis::Table { .. })) {
+            return None;
+        }
+        let key = (value_key(node, axes), shape.to_vec());
+        if let Some((_, known)) = self.0.get(&key) {
+            return known.clone();
+        }
+        let fused = match &node.op {
+            Op::View(inner) => self.fuse(&node.inputs[0], &compose(inner, axes, shape), shape),
+            Op::Map(..) => {
+                let fused: Vec<_> = node.inputs.iter().map(|input| self.fuse(input, axes, shape)).collect();
+                let view = |input| ExpressionNode::view(input, shape.to_vec(), axes.to_vec());
+                let inputs = fused
+                    .iter()
+                    .zip(&node.inputs)
+                    .map(|(fused, input)| fused.clone().unwrap_or_else(|| view(input)));
+                fused.iter().any(Option::is_some).then(|| node.with_inputs(shape, inputs.collect()))
+            }
+            Op::Fold(fold, _) => {
+                let is_aligned =
+                    |dim: usize| shape[dim] == 1 || axes[dim] == Axis::Along { dim, start: 0, step: 1 };
+                let input = rows_of(node).filter(|input| input.shape == shape && (0..last).all(is_aligned));
+                input.map(|input| ExpressionNode::of_rows(Op::RowFold(*fold), input, node.dtype))
+            }
+            _ => None,
+        };
+        self.0.insert(key, (Arc::clone(node), fused.clone()));
+        fused
+    }
 }

@@ -13,14 +13,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 use std::{iter, thread};
 
-use super::boxes::{Cuts, box_count, common, region};
+use super::boxes::{Bounds, Cuts, box_count, common, region};
 use super::budget::{ComputeBudget, Reserved};
 use super::cache::ChunkCache;
 use super::error::{ComputeError, Result};
 use super::frame::{TileProgram, each_tile};
 use super::grid::{ends, largest, refined};
 use super::merge::Unmerged;
-use super::program::{ChunkedArrays, Program, ProgramPiece, SiteResults, TILE};
+use super::program::{ChunkedArrays, Program, ProgramPiece, SiteResults};
 use super::schedule::{BatchOrder, Pass};
 use super::settings::{ComputeObserver, SolveSettings};
 use super::sink::{Sink, SinkState, dense_address};
@@ -72,6 +72,9 @@ pub(super) fn cuts(piece: &ProgramPiece, reduced: &[bool], whole: Option<usize>,
                 continue;
             }
             let is_last = dim + 1 == shape.len();
+            if is_last && piece.needs_whole_rows() {
+                continue;
+            }
             let unit = if is_last { 1 } else { tile[dim] };
             let units = length.div_ceil(unit);
             let pieces = left.min(if is_last { length.div_ceil(row) } else { units });
@@ -275,23 +278,36 @@ impl Batch {
             // return their pages to the OS. Faulting the pages back in takes as long as calling a simple function.
             buffers.results = piece.call_sites(&region, self.cache.reader())?;
         }
+        let tile_of = |program: &Program, region: &Bounds| {
+            let tile = program.tile(region);
+            let [sink] = &sinks[..] else { return tile };
+            sink.larger_tile(&tile, region, &piece.shape)
+                .filter(|larger| program.reads_in_place(larger))
+                .unwrap_or(tile)
+        };
+        let tile = match &piece.programs[..] {
+            [program] if !region.iter().any(Range::is_empty) => Some(tile_of(program, &region)),
+            _ => None,
+        };
         // Each task has its own accumulators, so the result does not depend on which thread runs the task.
-        let mut states: Vec<_> =
-            sinks.iter().map(|sink| SinkState::new(sink, task, &region, &piece.shape)).collect();
+        let mut states: Vec<_> = sinks
+            .iter()
+            .map(|sink| SinkState::new(sink, task, &region, &piece.shape, tile.as_deref()))
+            .collect();
         for (number, program) in piece.programs.iter().enumerate() {
             let region = common(&region, &program.within);
             if region.iter().any(Range::is_empty) {
                 continue;
             }
             if buffers.frame.as_ref().is_none_or(|(last, _)| *last != [pass, number]) {
-                let bytes = program.widths.iter().sum::<usize>() * TILE;
+                let bytes = program.widths.iter().sum::<usize>() * program.tile_capacity();
                 let frame =
                     TileProgram::new(program).ok_or_else(|| ComputeError::no_memory(bytes, "tiles"))?;
                 buffers.frame = Some(([pass, number], frame));
             }
             let Some((_, frame)) = &mut buffers.frame else { continue };
             let size = |result: usize| program.sizes[program.results[result]];
-            each_tile(&region, &program.tile(&region), |tile| {
+            each_tile(&region, &tile_of(program, &region), |tile| {
                 pause()?;
                 // If the tile is contiguous in the output, the program's last step writes directly to the
                 // output, which saves a copy.

@@ -6,14 +6,20 @@ use std::{iter, slice};
 
 use smallvec::{SmallVec, smallvec};
 
+use super::accumulate::{BLOCK, Indices};
 use super::boxes::{Bounds, Cuts, Region, box_count, coordinates, lengths, region, whole};
 use super::budget::Reserved;
 use super::dtype::DType;
 use super::fold::{Fold, ReductionLoops};
 use super::frame::{Tile, each_index};
 use super::kernel::Operand;
+use super::lanes::LANES;
 use super::memory::{Block, Buffer, ElementMemory, copy_box, strides};
 use super::merge::{Merger, Unmerged};
+use super::table::{Planes, Table};
+
+/// Columns of fewer elements are added row by row, as NumPy does, and so get its bits.
+const LONG_COLUMN: usize = 1 << 10;
 
 /// The destination of one of the program's results.
 pub(super) enum Sink {
@@ -70,10 +76,22 @@ pub(super) struct SinkState<'a> {
     /// For each reduced axis, its stride in the flat index that `argmin` and `argmax` return; 0 for other axes.
     index_steps: Vec<isize>,
     start: Vec<usize>,
+    /// The number of elements that are reduced to each result, by all tasks together.
+    per_result: usize,
+    /// Whether each tile completes consecutive results, which then need no cells.
+    is_direct: bool,
 }
 
 impl<'a> SinkState<'a> {
-    pub(super) fn new(sink: &Sink, task: usize, region: &Bounds, shape: &'a [usize]) -> Self {
+    /// `tile` is the shape of the task's tiles, if it has only one.
+    pub(super) fn new(
+        sink: &Sink,
+        task: usize,
+        region: &Bounds,
+        shape: &'a [usize],
+        tile: Option<&[usize]>,
+    ) -> Self {
+        let is_direct = matches!((sink, tile), (Sink::Fold(folding), Some(tile)) if folding.completes(tile, region, shape));
         let is_reduced = |dim: usize| match sink {
             Sink::Write(_) => false,
             Sink::Fold(folding) => folding.reduced[dim],
@@ -82,6 +100,7 @@ impl<'a> SinkState<'a> {
         let plane = (0..region.len()).filter(|dim| !is_reduced(*dim)).map(|dim| region[dim].len()).product();
         let cells = match sink {
             Sink::Write(_) => return Self { shape, ..Self::default() },
+            Sink::Fold(_) if is_direct => Vec::new(),
             Sink::Fold(folding) => folding.empty_cells(plane),
             Sink::Scan { start, carries, .. } => {
                 carries.get(task).cloned().unwrap_or_else(|| vec![*start; plane])
@@ -101,11 +120,26 @@ impl<'a> SinkState<'a> {
             }
         }
         let start = region.iter().map(|range| range.start).collect();
-        Self { shape, cells, plane, steps, index_steps, start }
+        Self { shape, cells, plane, steps, index_steps, start, per_result: index_step as usize, is_direct }
     }
 }
 
 impl Sink {
+    /// Returns a larger tile for which this sink gives the same bits, if there is one.
+    pub(super) fn larger_tile(&self, tile: &[usize], region: &Bounds, shape: &[usize]) -> Option<Vec<usize>> {
+        const FACTOR: usize = 16;
+        let Self::Fold(folding) = self else { return None };
+        let last = tile.len().checked_sub(1).filter(|last| folding.reduced[*last])?;
+        // Each loop divides a long run into blocks of a tile's length, except that of products.
+        let is_long_row = tile[last] == BLOCK && region[last].len() > BLOCK && folding.fold != Fold::Product;
+        let dim = if is_long_row { last } else { (0..last).rfind(|dim| tile[*dim] < region[*dim].len())? };
+        let mut larger = tile.to_vec();
+        larger[dim] = (FACTOR * tile[dim]).min(region[dim].len());
+        // Shorter rows are copied to a buffer.
+        let has_whole_rows = tile[last] >= LANES && folding.completes(tile, region, shape);
+        (is_long_row || has_whole_rows).then_some(larger)
+    }
+
     pub(super) fn take(&self, elements: *const u8, tile: &Tile, size: usize, state: &mut SinkState<'_>) {
         let shape = state.shape;
         match self {
@@ -119,19 +153,9 @@ impl Sink {
             }
             Self::Fold(folding) => folding.take(elements, tile, size, state),
             Self::Scan { fold, dtype, axis, output, .. } => {
-                let axis = *axis;
-                let from = elements;
-                let to = output.start();
                 // SAFETY: each element of the result belongs to one task, and all elements have eight bytes.
                 unsafe {
-                    // Each operation has its own loop, because a branch per element would cost more than the addition.
-                    match (dtype, fold) {
-                        (DType::F64, Fold::Sum) => scan(axis, from, to, tile, state, |a: f64, b| a + b),
-                        (DType::F64, _) => scan(axis, from, to, tile, state, |a: f64, b| a * b),
-                        // In two's complement, signed and unsigned integers have the same sums and products.
-                        (_, Fold::Sum) => scan(axis, from, to, tile, state, u64::wrapping_add),
-                        _ => scan(axis, from, to, tile, state, u64::wrapping_mul),
-                    }
+                    scanning!(fold, dtype, join, scan(*axis, elements, output.start(), tile, state, join))
                 }
             }
         }
@@ -167,19 +191,42 @@ impl Folding {
     /// Returns the address of a cell's word in each plane, where a plane has `length` words. If the reduction has
     /// fewer than three planes, the last address is repeated, and the kernel ignores the repetitions.
     #[inline(always)]
-    fn planes(&self, cells: &mut [u64], length: usize, cell: usize) -> [*mut u8; 3] {
+    fn planes(&self, cells: &mut [u64], length: usize, cell: usize) -> Planes {
         let start = cells.as_mut_ptr();
         [0, 1, 2].map(|plane| start.wrapping_add(plane.min(self.loops.planes - 1) * length + cell).cast())
     }
 
+    /// Whether tiles of this shape in `region` hold all elements of consecutive results, one result after the other.
+    fn completes(&self, tile: &[usize], region: &Bounds, shape: &[usize]) -> bool {
+        let kept = self.reduced.iter().take_while(|is_reduced| !**is_reduced).count();
+        let partial = tile.iter().take_while(|length| **length == 1).count() + 1;
+        self.output.is_some()
+            && self.merger.is_none()
+            && !self.reduced[kept..].contains(&false)
+            && (kept.min(partial)..shape.len()).all(|dim| tile[dim].min(region[dim].len()) == shape[dim])
+    }
+
     fn take(&self, elements: *const u8, tile: &Tile, size: usize, state: &mut SinkState<'_>) {
+        if state.is_direct
+            && let Some(output) = &self.output
+        {
+            let mut first = 0;
+            let mut rows = 1;
+            for dim in (0..state.shape.len()).take_while(|dim| !self.reduced[*dim]) {
+                first = first * state.shape[dim] + tile.start[dim];
+                rows *= tile.lengths[dim];
+            }
+            let table = Table { start: elements, size, rows, length: state.per_result };
+            // SAFETY: the tile is this table, and no other task writes its results.
+            return unsafe { table.write_results(&self.loops, output.start().add(first * 8)) };
+        }
         // Fast path: with a single cell, one call of the kernel reduces the whole tile. The general code below
         // gives the same result, but makes a sum about 50% slower.
         if state.plane == 1 && !self.fold.is_index() {
             let planes = self.planes(&mut state.cells, 1, 0);
-            let inputs = [Operand { start: elements, is_scalar: false }];
+            let table = Table { start: elements, size, rows: 1, length: tile.count() };
             // SAFETY: the tile has `tile.count()` elements, and the cell has a word in each plane.
-            return unsafe { (self.loops.run)(&inputs, &planes, tile.count()) };
+            return unsafe { table.reduce_rows(&self.loops, planes, Indices::ALL) };
         }
         let mut groups: SmallVec<[AxisGroup; 4]> = SmallVec::new();
         let mut cell = 0;
@@ -213,20 +260,25 @@ impl Folding {
         let is_row = groups.last().is_some_and(|last| last.is_reduced || last.cell_step == 1);
         let inner = if is_row { groups.pop() } else { None };
         let inner = inner.unwrap_or(AxisGroup { length: 1, is_reduced: true, cell_step: 0, index_step: 1 });
-        let kernel = if inner.is_reduced { self.loops.run } else { self.loops.rows };
+        // One call also covers the next axis, if that makes a table with a cell for each row or for each column.
+        let is_table = groups.last().is_some_and(|last| last.cell_step == isize::from(inner.is_reduced));
+        let outer = if is_table { groups.pop() } else { None };
+        let rows = outer.map_or(1, |outer| outer.length);
+        let step = (inner.index_step + outer.map_or(0, |outer| outer.index_step)) as i64;
+        let reduce = match inner.is_reduced {
+            true if inner.length == state.per_result && self.merger.is_none() => Table::reduce_whole_rows,
+            true if self.fold.is_exact() => Table::reduce_short_rows,
+            true => Table::reduce_rows,
+            false if state.per_result > LONG_COLUMN || self.fold.is_exact() => Table::reduce_long_columns,
+            false => Table::reduce_columns,
+        };
+        let mut table = Table { start: elements, size, rows, length: inner.length };
         let mut at: SmallVec<[usize; 4]> = smallvec![0; groups.len()];
-        let mut element = elements;
         'rows: loop {
-            let index_words = [index as i64, inner.index_step as i64];
-            let inputs = [
-                Operand { start: element, is_scalar: false },
-                Operand { start: index_words.as_ptr().cast(), is_scalar: false },
-            ];
             let planes = self.planes(&mut state.cells, state.plane, cell as usize);
-            // SAFETY: the tile has `inner.length` elements starting at `element`. The task has a cell for
-            // each index along the non-reduced axes.
-            unsafe { kernel(&inputs, &planes, inner.length) }
-            element = element.wrapping_add(inner.length * size);
+            // SAFETY: the table lies in the tile. The task has a cell for each index along the non-reduced axes.
+            unsafe { reduce(table, &self.loops, planes, Indices { first: index as i64, step }) }
+            table.start = table.start.wrapping_add(rows * inner.length * size);
             for (axis, group) in groups.iter().enumerate().rev() {
                 at[axis] += 1;
                 cell += group.cell_step;
@@ -243,10 +295,12 @@ impl Folding {
     }
 
     /// Returns the result of each cell as one word.
-    fn words(&self, cells: &[u64]) -> Vec<u64> {
-        let plane = cells.len() / self.loops.planes;
-        let word = |cell: usize, at: usize| if at < self.loops.planes { cells[at * plane + cell] } else { 0 };
-        (0..plane).map(|cell| (self.loops.result)([word(cell, 0), word(cell, 1), word(cell, 2)])).collect()
+    fn words(&self, mut cells: Vec<u64>) -> Vec<u64> {
+        let count = cells.len() / self.loops.planes;
+        // SAFETY: each plane has `count` words.
+        unsafe { (self.loops.finish)(&[], &self.planes(&mut cells, count, 0), count) };
+        cells.truncate(count);
+        cells
     }
 
     /// Whether several tasks contribute to the same cells, because `cuts` divide a reduced axis.
@@ -263,6 +317,9 @@ impl Folding {
 
     /// Collects the cells of a finished task, and writes the results that are now complete.
     pub(super) fn end_task(&self, cuts: &Cuts, task: usize, state: SinkState<'_>, backlog: &Arc<Unmerged>) {
+        if state.is_direct {
+            return;
+        }
         let Some(output) = &self.output else {
             self.of_tasks.lock().unwrap_or_else(PoisonError::into_inner).insert(task, state.cells);
             return;
@@ -272,7 +329,7 @@ impl Folding {
         } else {
             let part = self.cell_box(region(cuts, task));
             let shape = lengths(&part);
-            let memory = ElementMemory::of_words(self.words(&state.cells), &shape);
+            let memory = ElementMemory::of_words(self.words(state.cells), &shape);
             Some((part, Block { memory, shape, dtype: DType::U64 }))
         };
         if let Some((part, results)) = finished {
@@ -292,7 +349,7 @@ impl Folding {
         let fold = self.fold;
         let start = self.loops.initial[0];
         let cells = self.of_tasks.lock().unwrap_or_else(PoisonError::into_inner);
-        let totals: Vec<Vec<u64>> = cells.values().map(|cells| self.words(cells)).collect();
+        let totals: Vec<Vec<u64>> = cells.values().map(|cells| self.words(cells.clone())).collect();
         let mut carries: Vec<Vec<u64>> = Vec::new();
         for task in 0..totals.len() {
             carries.push(if coordinates(cuts, task)[axis] == 0 {

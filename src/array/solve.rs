@@ -25,8 +25,9 @@ use super::memory::{Block, Buffer, ElementMemory, new_block, strides};
 use super::merge::Merger;
 use super::need::{clipped, read_of_input};
 use super::plan::{Plan, ends_a_pass};
-use super::program::{ChunkedArray, ChunkedArrays, LeafSource, ProgramPiece, Step};
+use super::program::{ChunkedArray, ChunkedArrays, LeafSource, ProgramPiece, RowOperation, Step};
 use super::rewrite::deduplicated;
+use super::rows::{MANY_SCANS, fuse_rows};
 use super::run::{ROW, Runner, cuts, cuts_on_grid};
 use super::schedule::{Pass, Schedule, counted};
 use super::settings::SolveSettings;
@@ -84,7 +85,7 @@ fn with_plan<T: Send>(
     with_deep_stack(depth, settings.watch, |watch| {
         // Limit optional intermediate results to `room` bytes, so that the required results still fit in memory.
         let room = (settings.limit.unwrap_or(usize::MAX) / 2).min(machine_memory() / 8);
-        let roots = split(&deduplicated(&roots), room, compute_block);
+        let roots = fuse_rows(split(&deduplicated(&roots), room, compute_block));
         body(&Plan::new(&roots, room, Some(compute_block)), SolveSettings { watch, ..settings })
     })
 }
@@ -465,7 +466,7 @@ impl<'a> Solver<'a> {
 
         // If there are too few independent running sums to keep all threads busy, split `axis` into segments. A
         // first pass totals each segment. A second pass starts each segment from the total of the earlier ones.
-        let is_cut = node.size() / node.shape[axis].max(1) < 64;
+        let is_cut = node.size() / node.shape[axis].max(1) < MANY_SCANS;
         let cuts = if is_cut {
             cuts(&piece, &(0..node.shape.len()).map(|dim| dim != axis).collect::<Vec<_>>(), None, ROW)
         } else {
@@ -512,7 +513,13 @@ impl<'a> Solver<'a> {
                 sources.push(source);
             }
         }
-        let is_loop = |step: &&Step| matches!(step, Step::Apply { .. });
+        let is_loop = |step: &&Step| {
+            matches!(
+                step,
+                Step::Apply { .. }
+                    | Step::Rows { operation: RowOperation::Reduce(_) | RowOperation::Scan(..), .. }
+            )
+        };
         let loops = programs.iter().map(|program| program.steps.iter().filter(is_loop).count());
         let by_numpy = programs.iter().flat_map(|program| &program.steps).filter_map(|step| match step {
             Step::Apply { kernel: ElementLoop::NumPy(ufunc), .. } => Some(ufunc.name),

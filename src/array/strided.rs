@@ -2,6 +2,23 @@
 
 use smallvec::{SmallVec, smallvec};
 
+#[cfg(target_arch = "x86_64")]
+use super::kernel::is_modern;
+use super::kernel::{Kernel, LoopCall, Operand};
+
+/// Returns the loop `$kernel` for elements of `$size` bytes, if an integer has that size.
+macro_rules! by_size {
+    ($size:expr, $kernel:ident) => {
+        match $size {
+            1 => Some($kernel::<u8>()),
+            2 => Some($kernel::<u16>()),
+            4 => Some($kernel::<u32>()),
+            8 => Some($kernel::<u64>()),
+            _ => None,
+        }
+    };
+}
+
 /// Copies a box. `from_steps` and `to_steps` are its strides in bytes at the source and at the target.
 ///
 /// # Safety
@@ -30,22 +47,22 @@ pub(super) unsafe fn copy(
             _ => axes.push((*length, *from, *to)),
         }
     }
-    // The axis with the smallest strides becomes the innermost loop.
-    axes.sort_by_key(|(_, from, to)| std::cmp::Reverse(from.unsigned_abs() + to.unsigned_abs()));
+    // The axis with the smallest strides becomes the innermost loop. A broadcast keeps the order of its target.
+    if axes.iter().all(|(_, from, _)| *from != 0) {
+        axes.sort_by_key(|(_, from, to)| std::cmp::Reverse(from.unsigned_abs() + to.unsigned_abs()));
+    }
     let Some(inner) = axes.pop() else {
         // SAFETY: as the caller promises.
         return unsafe { std::ptr::copy_nonoverlapping(from, to, size) };
     };
     // The next axis gets a plain loop, because advancing `at` takes as long as copying a short row.
-    let (rows, from_step, to_step) = axes.pop().unwrap_or((1, 0, 0));
+    let outer = axes.pop().unwrap_or((1, 0, 0));
     let mut at: SmallVec<[usize; 4]> = smallvec![0; axes.len()];
     let mut source = from;
     let mut target = to;
     'rows: loop {
-        for row in 0..rows as isize {
-            // SAFETY: as the caller promises.
-            unsafe { copy_row(source.offset(row * from_step), target.offset(row * to_step), inner, size) };
-        }
+        // SAFETY: as the caller promises.
+        unsafe { copy_rows(source, target, outer, inner, size) };
         for axis in (0..axes.len()).rev() {
             let (length, from, to) = axes[axis];
             at[axis] += 1;
@@ -66,6 +83,129 @@ pub(super) unsafe fn copy(
 /// One axis of a copy: its length, and its strides in bytes at the source and at the target.
 pub(super) type StridedRow = (usize, isize, isize);
 
+/// Copies a box with two axes.
+///
+/// # Safety
+/// As for [`copy`].
+unsafe fn copy_rows(from: *const u8, to: *mut u8, outer: StridedRow, inner: StridedRow, size: usize) {
+    let (rows, from_step, to_step) = outer;
+    let row_bytes = inner.0 * size;
+    let is_dense = inner.2 == size as isize && (rows == 1 || to_step == row_bytes as isize);
+    // SAFETY: as the caller promises.
+    unsafe {
+        if is_dense && inner.1 == 0 {
+            return repeat_along_rows(from, from_step, to, [rows, inner.0], size);
+        }
+        if is_dense && from_step == 0 {
+            // All rows are equal, so each copy doubles them.
+            copy_row(from, to, inner, size);
+            let mut done = 1;
+            while done < rows {
+                to.add(done * row_bytes).copy_from_nonoverlapping(to, done.min(rows - done) * row_bytes);
+                done *= 2;
+            }
+            return;
+        }
+        // Very short rows are copied column by column, if they stay in the cache meanwhile.
+        let is_narrow =
+            inner.0 < 8 && (16..=512).contains(&rows) && from_step.abs().max(to_step.abs()) <= 256;
+        let ((lines, from_step, to_step), line) = if is_narrow { (inner, outer) } else { (outer, inner) };
+        for at in 0..lines as isize {
+            copy_row(from.offset(at * from_step), to.offset(at * to_step), line, size);
+        }
+    }
+}
+
+/// Fills consecutive rows at `to`, each with one element. These elements are `from_step` bytes apart.
+///
+/// # Safety
+/// As for [`copy`].
+pub(super) unsafe fn repeat_along_rows(
+    from: *const u8,
+    from_step: isize,
+    to: *mut u8,
+    [rows, length]: [usize; 2],
+    size: usize,
+) {
+    // SAFETY: as the caller promises.
+    unsafe {
+        if let Some(kernel) = by_size!(size, repeat) {
+            return kernel(
+                &[Operand::array(from), Operand::scalar(&from_step), Operand::scalar(&length)],
+                &[to],
+                rows,
+            );
+        }
+        for row in 0..rows {
+            copy_row(
+                from.offset(row as isize * from_step),
+                to.add(row * length * size),
+                (length, 0, size as isize),
+                size,
+            );
+        }
+    }
+}
+
+compiled_twice!(repeat, repeat_loop, <T>, ());
+compiled_twice!(every_nth, every_nth_loop, <T>, ());
+
+#[inline(always)]
+unsafe fn repeat_loop<T: Copy>(call: LoopCall<'_>) {
+    const GROUP: usize = 8;
+    // SAFETY: as the caller promises.
+    unsafe {
+        let from = call.inputs[0].start;
+        let step = call.first::<isize>(1);
+        let length = call.first::<usize>(2);
+        let start = call.outputs[0].cast::<T>();
+        for row in 0..call.count {
+            let element = from.offset(row as isize * step).cast::<T>().read_unaligned();
+            let to = start.add(row * length);
+            let fill = |at: usize| to.add(at).cast::<[T; GROUP]>().write_unaligned([element; GROUP]);
+            if length > 2 * GROUP {
+                (0..length / GROUP).for_each(|group| fill(group * GROUP));
+                fill(length - GROUP);
+            } else if (call.count - row) * length >= GROUP {
+                // A group may reach into the next rows, which are written later.
+                fill(0);
+                fill(length.saturating_sub(GROUP));
+            } else {
+                (0..length).for_each(|at| to.add(at).write_unaligned(element));
+            }
+        }
+    }
+}
+
+/// Copies every second, third or fourth element, such as one color of an image. A constant step lets the compiler use
+/// vector instructions.
+#[inline(always)]
+unsafe fn every_nth_loop<T: Copy>(call: LoopCall<'_>) {
+    let from = call.inputs[0].start;
+    let to = call.outputs[0];
+    let size = size_of::<T>() as isize;
+    // SAFETY: as the caller promises.
+    unsafe {
+        match call.first::<isize>(1) / size {
+            2 => one_by_one::<T>(from, to, call.count, 2 * size, size),
+            3 => one_by_one::<T>(from, to, call.count, 3 * size, size),
+            _ => one_by_one::<T>(from, to, call.count, 4 * size, size),
+        }
+    }
+}
+
+#[inline(always)]
+unsafe fn one_by_one<T>(from: *const u8, to: *mut u8, count: usize, from_step: isize, to_step: isize) {
+    for k in 0..count as isize {
+        // SAFETY: as the caller promises.
+        unsafe {
+            // Borrowed memory and the fields of records need not be aligned.
+            let element = from.offset(k * from_step).cast::<T>().read_unaligned();
+            to.offset(k * to_step).cast::<T>().write_unaligned(element);
+        }
+    }
+}
+
 /// # Safety
 /// As for [`copy`].
 pub(super) unsafe fn copy_row(
@@ -75,20 +215,16 @@ pub(super) unsafe fn copy_row(
     size: usize,
 ) {
     // SAFETY: as the caller promises.
-    unsafe fn one_by_one<T>(from: *const u8, to: *mut u8, count: usize, from_step: isize, to_step: isize) {
-        for k in 0..count as isize {
-            // SAFETY: as the caller promises.
-            unsafe {
-                // Borrowed memory and the fields of records need not be aligned.
-                let element = from.offset(k * from_step).cast::<T>().read_unaligned();
-                to.offset(k * to_step).cast::<T>().write_unaligned(element);
-            }
-        }
-    }
-    // SAFETY: as the caller promises.
     unsafe {
         if from_step == size as isize && to_step == size as isize {
             return std::ptr::copy_nonoverlapping(from, to, size * count);
+        }
+        if count >= 32
+            && to_step == size as isize
+            && [2 * to_step, 3 * to_step, 4 * to_step].contains(&from_step)
+            && let Some(kernel) = by_size!(size, every_nth)
+        {
+            return kernel(&[Operand::array(from), Operand::scalar(&from_step)], &[to], count);
         }
         match size {
             1 => one_by_one::<u8>(from, to, count, from_step, to_step),

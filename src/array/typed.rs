@@ -52,8 +52,29 @@ macro_rules! integers {
         typed!($d, $T, [I8 i8, I16 i16, I32 i32, I64 i64, U8 u8, U16 u16, U32 u32, U64 u64], $k)
     };
 }
-macro_rules! numbers {
-    ($d:expr, $T:ident, $k:expr) => {
-        floats!($d, $T, $k).or_else(|| integers!($d, $T, $k))
+
+/// Evaluates `$body` with `$join` defined as the operation of running sums or products of 64-bit numbers. Each
+/// operation gets its own loop, because a branch per element would cost more than the addition.
+macro_rules! scanning {
+    ($fold:expr, $dtype:expr, $join:ident, $body:expr) => {
+        match ($dtype, $fold) {
+            (DType::F64, Fold::Sum) => {
+                let $join = |a: f64, b: f64| a + b;
+                $body
+            }
+            (DType::F64, _) => {
+                let $join = |a: f64, b: f64| a * b;
+                $body
+            }
+            // In two's complement, signed and unsigned integers have the same sums and products.
+            (_, Fold::Sum) => {
+                let $join = u64::wrapping_add;
+                $body
+            }
+            _ => {
+                let $join = u64::wrapping_mul;
+                $body
+            }
+        }
     };
 }

@@ -1,7 +1,7 @@
 //! NumPy's inner loops as steps of a program. They use the CPU's widest vectors, and need no interpreter.
 //!
 //! Such a loop may choose its algorithm by its strides, which would make the last bits depend on the shape of a tile.
-//! So it always gets floats as contiguous arrays.
+//! So a loop that computes floats always gets contiguous arrays.
 
 use std::ffi::c_void;
 use std::mem::MaybeUninit;
@@ -50,8 +50,8 @@ impl Ufunc {
     /// As for [`Kernel`].
     unsafe fn call(&self, inputs: &[Operand], output: *mut u8, count: usize) {
         let size = self.operand.size();
-        // Integer results are exact, and NumPy divides much faster by a scalar.
-        let takes_scalars = matches!(self.operand.kind(), 'b' | 'i' | 'u');
+        // Integers and booleans are exact, and NumPy divides much faster by a scalar.
+        let takes_scalars = matches!(self.result.kind(), 'b' | 'i' | 'u');
         let is_staged = |input: &Operand| {
             input.is_scalar && !takes_scalars
                 || !input.start.addr().is_multiple_of(size.min(align_of::<Widest>()))

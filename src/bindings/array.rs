@@ -565,6 +565,9 @@ fn step<'py>(py: Python<'py>, node: &Expression, inputs: Vec<usize>) -> PyResult
         }
         Op::Fold(fold, reduced) => ("fold", (inputs[0], fold.name(), reduced).into_pyobject(py)?),
         Op::Scan(fold, axis) => ("scan", (inputs[0], fold.name(), *axis).into_pyobject(py)?),
+        Op::RowFold(_) | Op::RowScan(_) => {
+            return Err(errors::internal("an expression has a step of a plan"));
+        }
         Op::Call(call) => {
             let function = (&*call.function as &dyn Any).downcast_ref::<PyFunction>();
             let function = function.map(|function| function.0.bind(py));

@@ -2,7 +2,7 @@
 //!
 //! The polynomials are least-squares fits of the relative error at Chebyshev nodes.
 
-use std::f32::consts::{FRAC_2_PI, FRAC_PI_2, LN_2, LOG2_E};
+use std::f32::consts::{FRAC_2_PI, FRAC_PI_2, LN_2, LOG2_E, LOG10_2, LOG10_E};
 
 /// If this constant is added to a small `x`, the lowest bits of the sum hold `x` rounded to the nearest integer.
 const ROUND: f32 = 12_582_912.0; // 1.5 · 2^23
@@ -105,14 +105,23 @@ pub(crate) fn fits_ln(x: f32) -> bool {
 /// Returns the natural logarithm.
 #[inline(always)]
 pub(crate) fn ln(x: f32) -> f32 {
-    scaled_ln(x, 0, -0.0)
+    natural(split_ln(x), -0.0)
 }
 
 /// Like [`ln`], for every x.
 #[inline(always)]
 pub(crate) fn ln_of_any(x: f32) -> f32 {
-    let (factor, exponent) = if x < f32::MIN_POSITIVE { (power_of_two(24), -24) } else { (1.0, 0) };
-    with_special_logarithms(x, scaled_ln(x * factor, exponent, -0.0))
+    with_special_logarithms(x, natural(split_ln_of_any(x), -0.0))
+}
+
+/// Returns the decimal logarithm, for every x.
+#[inline(always)]
+pub(crate) fn log10(x: f32) -> f32 {
+    let [k, f, series] = split_ln_of_any(x);
+    // These terms make up for the rounding of `LOG10_2` and `LOG10_E`.
+    let low = f.mul_add(-1.010_305_2e-8, k * -1.432_098_9e-8);
+    let small = (f * f * series).mul_add(LOG10_E, low);
+    with_special_logarithms(x, k.mul_add(LOG10_2, f.mul_add(LOG10_E, small)))
 }
 
 /// Returns ln(1 + x), for every x.
@@ -120,7 +129,7 @@ pub(crate) fn ln_of_any(x: f32) -> f32 {
 pub(crate) fn ln_1p(x: f32) -> f32 {
     let sum = 1.0 + x;
     let lost = x - (sum - 1.0);
-    with_special_logarithms(sum, scaled_ln(sum, 0, lost / sum).copysign(x))
+    with_special_logarithms(sum, natural(split_ln(sum), lost / sum).copysign(x))
 }
 
 /// Returns `logarithm` if `x` is positive and finite, and otherwise the logarithm of `x`.
@@ -131,20 +140,33 @@ fn with_special_logarithms(x: f32, logarithm: f32) -> f32 {
     if x == 0.0 { f32::NEG_INFINITY } else { result }
 }
 
-/// Returns `ln(x · 2^exponent) + correction`.
+/// Returns the natural logarithm from its parts, plus `correction`.
 #[inline(always)]
-fn scaled_ln(x: f32, exponent: i32, correction: f32) -> f32 {
+fn natural([k, f, series]: [f32; 3], correction: f32) -> f32 {
+    k.mul_add(LN_2, (f * f).mul_add(series, k.mul_add(LN_2_LOW, correction)) + f)
+}
+
+/// Like [`split_ln`], also for a subnormal x.
+#[inline(always)]
+fn split_ln_of_any(x: f32) -> [f32; 3] {
+    let (factor, exponent) = if x < f32::MIN_POSITIVE { (power_of_two(24), 24.0) } else { (1.0, 0.0) };
+    let [k, f, series] = split_ln(x * factor);
+    [k - exponent, f, series]
+}
+
+/// Returns `[k, f, s]`, such that ln x is k · ln 2 + f + f² · s.
+#[inline(always)]
+fn split_ln(x: f32) -> [f32; 3] {
     const ROOT: u32 = 0x3f35_04f3; // √½
     const FRACTION: u32 = (1 << 23) - 1;
     // x is 2ᵏ (1 + f), with 1 + f between √½ and √2.
     let bits = x.to_bits().wrapping_sub(ROOT);
-    let k = ((bits as i32 >> 23) + exponent) as f32;
+    let k = (bits as i32 >> 23) as f32;
     let f = f32::from_bits((bits & FRACTION) + ROOT) - 1.0;
     let z = f * f;
     let even = polynomial(z, [0.333_333_25, 0.200_020_13, 0.141_808_11, 0.129_115_52]);
     let odd = polynomial(z, [-0.250_016, -0.166_087_69, -0.132_442_09, -0.076_281_734]);
-    let series = polynomial(f, [-0.499_999_88, even, odd]);
-    k.mul_add(LN_2, z.mul_add(series, k.mul_add(LN_2_LOW, correction)) + f)
+    [k, f, polynomial(f, [-0.499_999_88, even, odd])]
 }
 
 /// Returns the length of the vector `(x, y)`, for all arguments.

@@ -20,7 +20,7 @@ UFUNCS = sorted(
     }
 )
 # For these, Coterie has loops of its own that may round differently.
-APPROXIMATED = ["sin", "cos", "exp", "log", "log1p", "log2", "log10", "tanh"]
+APPROXIMATED = ["sin", "cos", "exp", "log", "log1p", "log10", "tanh"]
 SPECIAL = [0.0, -0.0, 1.0, -1.0, np.inf, -np.inf, np.nan]
 
 

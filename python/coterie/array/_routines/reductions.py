@@ -237,14 +237,7 @@ def _fold(x: Array, name: str, axes: _Axes, keepdims: bool, dtype: DTypeLike, fu
     chunks = reduced_chunks(x, axes, keepdims)
     dtype = np.dtype(dtype)
     is_native = x.dtype.isnative and x.dtype.kind in "biuf"
-    order = list(range(x.ndim))
-    transposed = node(x)
-    if x.ndim > 1 and {x.ndim - 1} == set(axes) & set(order[-2:]) and 1 < x.shape[-1] <= 8 < x.shape[-2] // 4:
-        # The last axis is so short that a loop over it would be mostly overhead. Swap the last two axes, so that the
-        # engine loops over the longer one.
-        order[-2:] = order[-1], order[-2]
-        transposed = transposed.view([x.shape[one] for one in order], [(one, 0, 1) for one in order])
-    expression = transposed.fold(name, [one in axes for one in order]) if is_native else None
+    expression = node(x).fold(name, [one in axes for one in range(x.ndim)]) if is_native else None
     if expression is None:
         # Reduce each chunk, and then reduce those results. This is correct only for sums, products, minima
         # and maxima. Other reductions never get here, because they pass only dtypes that the engine supports.
@@ -263,6 +256,10 @@ def _fold(x: Array, name: str, axes: _Axes, keepdims: bool, dtype: DTypeLike, fu
 def _filled(x: Array, where: Array | None, value: object) -> Array:
     """Replace the elements that a mask excludes by a value that does not change the result."""
     return x if where is None else elementwise.where(where, x, np.asarray(value, x.dtype))
+
+
+def _is_number(x: Array) -> Array:
+    return elementwise.apply(np.equal, x, x)  # only nan and NaT differ from themselves
 
 
 def _started(ufunc: np.ufunc, reduced: Array, initial: object) -> Array:
@@ -293,6 +290,7 @@ def sum_dtype(dtype: DType, wanted: DTypeLike | None = None) -> DType:
     return dtype
 
 
+_NATIVE_FLOATS = (np.dtype(np.float32), np.dtype(np.float64))
 # The types in which float16 and complex64 are summed.
 _WIDER = {"e": np.float64, "F": np.complex128}
 
@@ -310,7 +308,9 @@ def _total(
     kind = sum_dtype(x.dtype, dtype)
     x = _filled(x, where, ufunc.identity)
     # As in NumPy, convert to `dtype` before reducing. An integer dtype therefore truncates each float.
-    x = x if dtype is None else astype(x, kind)
+    # The engine itself accumulates float32 in float64.
+    if dtype is not None and (x.dtype, kind) != _NATIVE_FLOATS:
+        x = astype(x, kind)
     if ufunc is np.add and (wide := _WIDER.get(x.dtype.char)):
         # Sum in a wider type, because NumPy adds the rows of a block one by one without widening them. In float16,
         # for example, 2048 + 1 rounds to 2048.
@@ -334,9 +334,6 @@ def _mean(
     x = astype(x, wide) if x.dtype.kind in "biu" or x.dtype.itemsize == 2 else x
     count = count_along(x, axes) if where is None else _sum(where, axes, keepdims)
     return astype(_sum(x, axes, keepdims, wide, where=where) / count, kind)
-
-
-_NATIVE_FLOATS = (np.dtype(np.float32), np.dtype(np.float64))
 
 
 def squared_magnitude(x: Array) -> Array:
@@ -644,7 +641,7 @@ def _index_of_extreme(
     function: _Function, x: Array, axes: _Axes, keepdims: bool = False, skips_nan: bool = False
 ) -> Array:
     if skips_nan and x.dtype.kind in "fc":
-        numbers = ~elementwise.apply(np.isnan, x)
+        numbers = _is_number(x)
         # Replace each nan by an infinity, so that any finite number is chosen over it.
         filled = _filled(x, numbers, math.inf if function is np.argmin else -math.inf)
         index = _index_of_extreme(function, filled, axes, keepdims)
@@ -774,7 +771,7 @@ def _without_nan(core: _Core) -> _Core:
     @functools.wraps(core)
     def reduce(x: Array, *args: object, where: Array | None = None, **settings: object) -> Array:
         if x.dtype.kind in _WITH_NAN:
-            numbers = ~elementwise.apply(np.isnan, x)
+            numbers = _is_number(x)
             where = numbers if where is None else where & numbers
         return core(x, *args, where=where, **settings)
 
@@ -785,7 +782,7 @@ def _without_nan(core: _Core) -> _Core:
 def _nanvar(x: Array, axes: _Axes, keepdims: bool = False, *, ddof: float = 0, **settings: Any) -> Array:
     if x.dtype in _NATIVE_FLOATS and builtins.all(value is None for value in settings.values()):
         squares = _fold(x, "skip_deviations", axes, keepdims, float, np.sum)  # in one pass
-        degrees = _sum(~elementwise.apply(np.isnan, x), axes, keepdims) - ddof
+        degrees = _sum(_is_number(x), axes, keepdims) - ddof
         return astype(elementwise.where(degrees > 0, squares / degrees, np.nan), x.dtype)
     variance = _without_nan(_var)(x, axes, keepdims, ddof=ddof, **settings)
     if x.dtype.kind not in "fc" or ddof < 2:
@@ -949,7 +946,7 @@ def _scanned(x: Array, axis: int | None, dtype: DTypeLike | None, function: _Fun
     name = "sum" if function in (np.cumsum, np.nancumsum) else "product"
     neutral = 0 if name == "sum" else 1
     if function in (np.nancumsum, np.nancumprod) and x.dtype.kind in _WITH_NAN:
-        x = _filled(x, ~elementwise.apply(np.isnan, x), neutral)
+        x = _filled(x, _is_number(x), neutral)
     kind = sum_dtype(x.dtype, dtype)
     wide = {"f": np.dtype(float), "i": np.dtype(np.int64), "u": np.dtype(np.uint64)}.get(kind.kind, kind)
     # The engine scans only 64-bit numbers. Integers wrap around as in NumPy when they are cast back to their dtype.
