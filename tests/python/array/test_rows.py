@@ -12,7 +12,7 @@ REDUCTIONS = "sum prod mean var min max argmin argmax nansum nanmean nanvar nanm
 SHAPES = [(1100, 3), (70, 10), (70, 33)]
 SLOW_SHAPES = [
     *((1500, length) for length in (2, 4, 5, 8, 15, 16, 31, 32)),
-    *[(200, 1000), (70, 1024), (66, 2500), (3, 20_000), (9, 130, 6), (1, 70, 40), (40, 3, 100), (50_000, 3)],
+    *[(200, 1000), (70, 1024), (66, 2500), (3, 20_000), (9, 130, 6), (70, 1, 40), (40, 3, 100), (50_000, 3)],
 ]
 each_shape = pytest.mark.parametrize(
     "shape", [*SHAPES, *(pytest.param(shape, marks=pytest.mark.slow) for shape in SLOW_SHAPES)], ids=str
@@ -41,7 +41,7 @@ def numbers(shape, dtype="f8"):
 @pytest.mark.parametrize("dtype", ["f4", "f8", "i1", "u4", "?"])
 def test_reductions_of_rows_and_columns_equal_numpys(shape, dtype):
     random = np.random.default_rng(0)
-    a = random.integers(-9, 9, shape).astype(dtype)
+    a = random.integers(0 if dtype == "u4" else -9, 9, shape).astype(dtype)
     if a.dtype.kind == "f":
         rows = a.reshape(-1, shape[-1])
         for special in (np.nan, np.inf, -np.inf):
@@ -54,7 +54,9 @@ def test_reductions_of_rows_and_columns_equal_numpys(shape, dtype):
             with warnings.catch_warnings(action="ignore"):
                 wanted = function(values, axis)
             actual = function(da.asarray(values), axis).compute()
-            np.testing.assert_allclose(actual, wanted, 1e-3 if dtype == "f4" else 1e-10, err_msg=name, strict=True)
+            np.testing.assert_allclose(
+                actual, wanted, 1e-3 if dtype == "f4" else 1e-10, err_msg=name, strict=True
+            )
 
 
 @each_shape
@@ -101,7 +103,8 @@ READERS = {
 
 
 @pytest.mark.parametrize(
-    "shape", [(70, 5), *(pytest.param(one, marks=pytest.mark.slow) for one in [(9, 30_000), (5000, 3), (70, 1500)])]
+    "shape",
+    [(70, 5), *(pytest.param(one, marks=pytest.mark.slow) for one in [(9, 30_000), (5000, 3), (70, 1500)])],
 )
 @pytest.mark.parametrize("reader", READERS)
 def test_any_step_may_read_a_normalized_array(shape, reader):

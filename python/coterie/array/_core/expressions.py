@@ -54,7 +54,7 @@ class BlockFunction:
     reader: Reader | None = None
     #: Whether the blocks come straight from a user's function, which may not keep to the declared shapes.
     is_users = False
-    #: The delayed objects among the function's arguments, as `dask_graphs.Argument`.
+    #: The delayed objects among the function's arguments, as `_dask.graphs.Argument`.
     delayed: Sequence[Any] = ()
     #: The default cluster for computing the function's result.
     home: Home | None = None

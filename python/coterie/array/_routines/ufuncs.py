@@ -10,7 +10,7 @@ import numpy as np
 
 from coterie._base.borrowed import dask as borrowed_dask
 from coterie._base.borrowed.xarray import LABELED_ARRAYS
-from coterie.array._core import recording as replay
+from coterie.array._core import recording
 from coterie.array._core.base import Array, arrays_in
 from coterie.array._core.foreign import admit, admit_all, is_dask_array, is_delayed
 from coterie.array._core.interface import Operand
@@ -102,12 +102,12 @@ class Ufunc(Generic[_Result]):
     def __call__(self, first: Operand, second: Array, /, **settings: Any) -> _Result: ...
     @overload
     def __call__(self, /, *args: Any, **settings: Any) -> Any: ...
-    @replay.record
+    @recording.record
     def __call__(self, /, *args: Any, **settings: Any) -> Any:
         operands = _admit_operands(args)
         return self._ufunc(*operands, **(admit_all(settings) if arrays_in(operands) else settings))
 
-    @replay.record
+    @recording.record
     def outer(self, first: Any, second: Any, **settings: Any) -> Any:
         """Apply the ufunc to each pair of an element of `first` and an element of `second`."""
         operands = _admit_operands((first, second))
