@@ -33,6 +33,7 @@ TABLES = {
     "members": "bench_members.py --without inside,follower --kills 3",
     "recipes": "bench_kit.py --only object,mirror,queue,transaction",
     "tasks": "bench_tasks.py",
+    "local": "bench_local.py",
     "backends": "bench_engines.py",
     "pool": "bench_pool.py --quick --only 'map of small ints;map of dataclasses;map of array rows;map of items;"
     "imap;apply;1 MB in and out;import,;Executor: submit'",
@@ -40,6 +41,8 @@ TABLES = {
     "cliffs": "bench_cliffs.py",
     "arrays": "bench_array.py --without-numpy --only 'sum of 10⁸' polynomial sin² 'x + x.T' histogram argmax"
     " percentile sort fft matmul qr svd",
+    "functions": "bench_functions.py",
+    "fused programs": "bench_fused.py",
     "Zarr": "bench_xarray.py --sources zarr",
     "netCDF": "bench_xarray.py --sources netcdf",
     "readers": "bench_readers.py",
@@ -53,12 +56,12 @@ TABLES = {
     "balancers": "bench_pickers.py --backends 10",
 }
 #: The tables that show only their extremes and their losses. Their mean covers all workloads.
-ABRIDGED = {"cliffs", "arrays", "Zarr", "netCDF", "cluster arrays", "balancers"}
+ABRIDGED = {"cliffs", "arrays", "functions", "Zarr", "netCDF", "cluster arrays", "balancers"}
 #: The rows of the README: a title, a table, a peer, and a pattern. Several matching workloads count by their
 #: geometric mean.
 HEADLINES = [
     ("14 programs on a pool", "programs", "multiprocessing", ""),
-    ("an imaging and a genomics program", "readers", "dask.array", ""),
+    ("20 array programs in memory", "fused programs", "the fastest of JAX, Dask and NumPy", ""),
     ("21 xarray workflows on Zarr files", "Zarr", "Dask with flox", ""),
     ("counting words in files", "bags", "dask.bag", "word count"),
     ("a backlog of jobs on 1 member", "tasks", "dramatiq", "backlog, in one process"),
@@ -72,6 +75,8 @@ HEADLINES = [
 ]
 # The range of a row's speedups is shown if the greatest is this many times the least.
 SPREAD = 1.2
+# An abridged table shows each speedup below this.
+LOSS = 0.95
 
 Tables = Mapping[str, Sequence[Figure]]
 #: A title, a peer and a speedup.
@@ -126,7 +131,7 @@ def extremes(figures: Sequence[Figure]) -> list[Figure]:
     ranked = sorted(figures, key=lambda figure: figure.speedup)
     outermost = ranked[:2] + ranked[-2:]
     outermost += sorted((each for each in figures if each.memory), key=lambda each: each.memory)[-1:]
-    return [figure for figure in figures if figure in outermost or figure.speedup < 1]
+    return [figure for figure in figures if figure in outermost or figure.speedup < LOSS]
 
 
 def speedup_with_range(figure: Figure) -> str:
