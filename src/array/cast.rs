@@ -3,7 +3,7 @@
 //! C does not define the integer for nan, or for a float out of range, so NumPy's results depend on the CPU. On x86-64
 //! they are the least integer. On ARM they are the nearest one, and 0 for nan, as in Rust.
 
-#![expect(clippy::cast_lossless, clippy::unnecessary_cast, reason = "one text is compiled for every type")]
+#![expect(clippy::cast_lossless, reason = "one text is compiled for every type")]
 
 use super::dtype::DType::{self, Bool, F32, F64};
 use super::kernel::{Kernel, unary};

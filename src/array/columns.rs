@@ -1,12 +1,7 @@
 //! Loops that reduce many short rows side by side, each in one lane of a vector.
 //!
 //! The operands are a transposed table and its number of columns. `count` is the number of rows, and at least
-//! [`ROWS`]. Each row's cell is overwritten with what a loop along that row would have accumulated.
-
-#![expect(
-    clippy::needless_range_loop,
-    reason = "loops over a constant number of lanes become vector instructions"
-)]
+//! [`ROWS`]. The output gets the result of each row as one word.
 
 use std::hint::select_unpredictable;
 
@@ -33,13 +28,13 @@ unsafe fn columns<T: Copy>(call: LoopCall<'_>, start: usize) -> impl Iterator<It
     }
 }
 
-/// Writes a word of each cell in the group at `start`.
+/// Writes the results of the group at `start`.
 #[inline(always)]
-unsafe fn write<W>(call: LoopCall<'_>, plane: usize, start: usize, word: impl Fn(usize) -> W) {
-    let cells = call.outputs[plane].cast::<W>();
+unsafe fn write<W>(call: LoopCall<'_>, start: usize, word: impl Fn(usize) -> W) {
+    let results = call.outputs[0].cast::<W>();
     for lane in 0..ROWS {
         // SAFETY: as the caller promises.
-        unsafe { cells.add(start + lane).write(word(lane)) }
+        unsafe { results.add(start + lane).write(word(lane)) }
     }
 }
 
@@ -66,7 +61,7 @@ unsafe fn reduce_loop<T: Copy, W: Copy>(
         // Without `black_box`, the loop above would use vectors of as few elements as the wider results have.
         let results = std::hint::black_box(results);
         // SAFETY: as the caller promises.
-        unsafe { write(call, 0, start, |lane| widen(results[lane])) }
+        unsafe { write(call, start, |lane| widen(results[lane])) }
     }
 }
 
@@ -86,7 +81,7 @@ unsafe fn index_loop<T: Copy>(call: LoopCall<'_>, beats: impl Fn(T, T) -> bool) 
         }
         let indices = std::hint::black_box(indices);
         // SAFETY: as the caller promises.
-        unsafe { write(call, 1, start, |lane| i64::from(indices[lane])) }
+        unsafe { write(call, start, |lane| i64::from(indices[lane])) }
     }
 }
 
@@ -119,7 +114,7 @@ unsafe fn deviations_loop<T: Copy>(
                     squares[lane] += term(x, (x - means[lane]) * (x - means[lane]));
                 }
             }
-            write(call, 2, start, |lane| squares[lane]);
+            write(call, start, |lane| squares[lane]);
         }
     }
 }

@@ -11,6 +11,7 @@ use std::{mem, slice};
 use super::boxes::{BoxIndex, Cuts, Region, box_count, region, whole};
 use super::dtype::DType;
 use super::expression::{Expression, FinishedResults, Op, memory_of};
+use super::fold::Fold;
 use super::kernel::Fusible;
 use super::memory::strides;
 use super::program::{
@@ -37,15 +38,7 @@ impl ProgramPiece {
         arrays: &mut ChunkedArrays,
     ) -> Compiled<Self> {
         let shape = &expressions[0].shape;
-        let mut compiler = Compiler {
-            shape,
-            done,
-            arrays,
-            program: Program::default(),
-            known: BTreeMap::new(),
-            sites: Vec::new(),
-            known_sites: BTreeMap::new(),
-        };
+        let mut compiler = Compiler::new(shape, done, arrays);
         let compile = |compiler: &mut Compiler<'_>, within: Region| {
             let mut program = compiler.program(within, expressions, &identity(shape.len()))?;
             // `shifts::join` must run before `finish`, because `shifts::join` cannot handle fused steps.
@@ -133,7 +126,19 @@ struct Compiler<'a> {
     known_sites: BTreeMap<(ValueKey, Vec<[usize; 2]>), usize>,
 }
 
-impl Compiler<'_> {
+impl<'a> Compiler<'a> {
+    fn new(shape: &'a [usize], done: &'a FinishedResults, arrays: &'a mut ChunkedArrays) -> Self {
+        Self {
+            shape,
+            done,
+            arrays,
+            program: Program::default(),
+            known: BTreeMap::new(),
+            sites: Vec::new(),
+            known_sites: BTreeMap::new(),
+        }
+    }
+
     /// Compiles `nodes` to a separate program for the box `within`. `axes` maps indices in the box to indices
     /// in the nodes. The caller must call [`Program::finish`].
     fn program(&mut self, within: Region, nodes: &[Expression], axes: &[Axis]) -> Compiled<Program> {
@@ -185,9 +190,9 @@ impl Compiler<'_> {
                     value
                 }
                 Op::RowFold(fold) => {
-                    let loops = fold.loops(node.inputs[0].dtype).expect("the reduction had loops");
-                    self.rows(RowOperation::Reduce(loops), node, axes)?
+                    self.rows(RowOperation::Reduce(fold.known_loops(node.inputs[0].dtype)), node, axes)?
                 }
+                Op::NestedFold(fold) => self.nested(*fold, node, axes)?,
                 Op::RowScan(fold) => self.rows(RowOperation::Scan(*fold, node.dtype), node, axes)?,
                 Op::View(inner) => self.value(&node.inputs[0], &compose(inner, axes, self.shape))?,
                 Op::Assemble(boxes) => self.parts(node, boxes, axes)?,
@@ -210,6 +215,18 @@ impl Compiler<'_> {
         self.program.steps.push(Step::Rows { operation, of, value });
         self.program.whole_row = node.shape.last().copied();
         Ok(value)
+    }
+
+    fn nested(&mut self, fold: Fold, node: &Expression, axes: &[Axis]) -> Compiled<usize> {
+        assert!(node.shape == self.shape && axes == identity(axes.len()), "rows are read through a view");
+        let input = &node.inputs[0];
+        let mut compiler = Compiler::new(&input.shape, self.done, self.arrays);
+        let mut program =
+            compiler.program(whole(&input.shape), &node.inputs, &identity(input.shape.len()))?;
+        assert!(compiler.sites.is_empty(), "nested rows call a function");
+        program.whole_row = input.shape.last().copied();
+        let source = LeafSource::Nested(Box::new(program.finish()), fold.known_loops(input.dtype));
+        Ok(self.leaf(source, Address::default(), node.dtype.size()))
     }
 
     fn numbered(&mut self, size: usize) -> usize {

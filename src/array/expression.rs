@@ -60,10 +60,12 @@ pub enum Op {
     Fold(Fold, Vec<bool>),
     /// Cumulative sums or products along the given axis.
     Scan(Fold, usize),
-    /// For each element, the reduction of its row. Only the planner creates this operation and the next.
+    /// For each element, the reduction of its row. Only the planner creates this operation and the next two.
     RowFold(Fold),
     /// Cumulative sums or products along the last axis, which need no pass of their own.
     RowScan(Fold),
+    /// A reduction along the last axis, which its reader computes tile by tile.
+    NestedFold(Fold),
     /// The result of calling a [`BlockFunction`] for each block.
     Call(Call),
 }
@@ -361,9 +363,9 @@ impl ExpressionNode {
         is_known.then(|| Self::make(input.shape.clone(), input.dtype, Op::Scan(fold, axis), inputs))
     }
 
-    /// Returns an [`Op::RowFold`] or an [`Op::RowScan`].
-    pub(super) fn of_rows(op: Op, input: &Expression, dtype: DType) -> Expression {
-        Self::make(input.shape.clone(), dtype, op, vec![Arc::clone(input)])
+    /// Returns a node with the same inputs and type, and with another operation and shape.
+    pub(super) fn with_op(&self, op: Op, shape: &[usize]) -> Expression {
+        Self::make(shape.to_vec(), self.dtype, op, self.inputs.clone())
     }
 
     /// Returns an expression that calls a [`BlockFunction`] for each block.

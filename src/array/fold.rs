@@ -145,6 +145,11 @@ impl Fold {
         }
     }
 
+    /// Like `loops`, for a reduction in an expression.
+    pub(super) fn known_loops(self, input: DType) -> ReductionLoops {
+        self.loops(input).expect("expressions are built only for reductions that have loops")
+    }
+
     fn of_floats<T: Float>(self) -> ReductionLoops {
         const LOW: f32 = f32::NEG_INFINITY;
         const HIGH: f32 = f32::INFINITY;

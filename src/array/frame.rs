@@ -8,6 +8,7 @@ use std::slice;
 use smallvec::{SmallVec, smallvec};
 
 use super::boxes::Bounds;
+use super::fold::ReductionLoops;
 use super::kernel::{Operand, prefetch};
 use super::lookahead::Lookahead;
 use super::memory::{Buffer, dense_steps};
@@ -44,7 +45,7 @@ impl Tile {
         let offset = axes.map(|((at, origin), step)| (at - origin) as isize * step).sum();
         // SAFETY: as the caller promises.
         unsafe {
-            copy(from, &dense_steps(&self.lengths, size), to.offset(offset), steps, &self.lengths, size)
+            copy(from, &dense_steps(&self.lengths, size), to.offset(offset), steps, &self.lengths, size);
         }
     }
 }
@@ -94,6 +95,7 @@ pub(super) struct TileProgram<'a> {
     buffers: Vec<Buffer>,
     values: Vec<Operand>,
     /// For each input that is an assembled array, one program per part, created when a tile first overlaps the part.
+    /// A nested program is the only part of its input.
     parts: Vec<BTreeMap<usize, Self>>,
     /// For each result that is a scalar, a buffer filled with copies of the scalar.
     spread: Vec<Option<Buffer>>,
@@ -140,7 +142,7 @@ impl<'a> TileProgram<'a> {
             values,
             loaded: program.leaves.iter().map(|leaf| leaf.repeats_rows().then(Default::default)).collect(),
             lookahead: Lookahead::new(program.leaves.len()),
-            column: Tile { start: Vec::new(), lengths: Vec::new() },
+            column: Tile { start: vec![0; program.within.len()], lengths: vec![1; program.within.len()] },
             parts: program.leaves.iter().map(|_| BTreeMap::new()).collect(),
             spread: program.results.iter().map(|_| None).collect(),
         })
@@ -154,15 +156,17 @@ impl<'a> TileProgram<'a> {
         self.lookahead.begin_tile();
         let mut rows = 0;
         if program.whole_row.is_some() {
-            self.column.start.clone_from(&tile.start);
-            self.column.lengths.clone_from(&tile.lengths);
-            self.column.lengths[tile.lengths.len() - 1] = 1;
-            rows = self.column.count();
+            rows = 1;
+            for dim in 0..tile.lengths.len() - 1 {
+                self.column.start[dim] = tile.start[dim];
+                self.column.lengths[dim] = tile.lengths[dim];
+                rows *= tile.lengths[dim];
+            }
         }
         for at in 0..self.steps.len() {
             match self.steps[at] {
                 Step::Load { leaf, value } => {
-                    self.values[*value] = self.load(*leaf, *value, tile, direct, sites)
+                    self.values[*value] = self.load(*leaf, *value, tile, direct, sites);
                 }
                 Step::Rows { operation, of, value } => {
                     let length = tile.lengths[tile.lengths.len() - 1];
@@ -236,6 +240,27 @@ impl<'a> TileProgram<'a> {
             }
         }
         Operand::array(target)
+    }
+
+    /// Computes a row for each element of the enclosing program's tile, and writes their reductions to `to`.
+    fn reduce_rows(&mut self, outer: &Tile, loops: &ReductionLoops, mut to: *mut u8) {
+        let program = self.program;
+        let size = program.sizes[program.results[0]];
+        let mut region = program.within.clone();
+        for ((range, start), length) in region.iter_mut().zip(&outer.start).zip(&outer.lengths) {
+            *range = *start..start + length;
+        }
+        let sites = SiteResults::new();
+        let Ok(()) = each_tile::<Infallible>(&region, &program.tile(&region), |tile| {
+            self.run(tile, None, &sites);
+            let rows = self.column.count();
+            let length = tile.lengths[outer.lengths.len()];
+            let table = Table { start: self.result(0, rows * length), size, rows, length };
+            // SAFETY: the tiles have whole rows in C order, and `to` has a word for each.
+            unsafe { table.write_results(loops, to) };
+            to = to.wrapping_add(rows * 8);
+            Ok(())
+        });
     }
 
     fn own(&self, value: usize) -> *mut u8 {
@@ -326,6 +351,10 @@ impl<'a> TileProgram<'a> {
                     law.fill(seed, (first + run.offset(k)) as u64, slice::from_mut(output));
                 }
             }),
+            LeafSource::Nested(program, loops) => {
+                let new = || Self::new(program).expect("no memory for the buffers of a tile");
+                self.parts[leaf].entry(0).or_insert_with(new).reduce_rows(tile, loops, to);
+            }
             LeafSource::Parts(parts, index) => {
                 let range = |axis: usize| tile.start[axis]..tile.start[axis] + tile.lengths[axis];
                 // The parts are copied in order, so that the last part wins where parts overlap.

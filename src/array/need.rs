@@ -49,6 +49,7 @@ pub(super) fn read_of_input(node: &Expression, region: &Bounds, number: usize) -
             let range = |(all, reduced): (_, &bool)| if *reduced { Some(all) } else { kept.next() };
             all().into_iter().zip(reduced).map(range).collect::<Option<_>>()?
         }
+        Op::NestedFold(_) => region.iter().cloned().chain(all().pop()).collect(),
         Op::Scan(_, axis) => {
             let mut read = region.to_vec();
             read[*axis].start = 0;

@@ -76,7 +76,7 @@ impl Program {
         for (at, step) in self.steps.iter().enumerate() {
             match step {
                 Step::Apply { .. } | Step::Rows { .. } => {
-                    step.inputs().iter().for_each(|value| last[owners[*value]] = at)
+                    step.inputs().iter().for_each(|value| last[owners[*value]] = at);
                 }
                 Step::Shift { of, value, .. } => owners[*value] = owners[*of],
                 Step::Load { .. } => {}

@@ -288,6 +288,7 @@ pub(super) fn weight(op: &Op) -> usize {
         Op::Memory(_) => 0,
         Op::Random(..) | Op::Call(_) | Op::RowScan(_) => 8,
         Op::RowFold(_) => 4,
+        Op::NestedFold(_) => REPEATED + 1,
         Op::Map(_, ElementLoop::NumPy(ufunc)) if matches!(ufunc.result.kind(), 'f' | 'V') => 4,
         Op::Map(name, _) => match &**name {
             "sin" | "cos" | "exp" | "log" | "log1p" | "log10" | "tanh" => 4,

@@ -27,6 +27,8 @@ pub(super) enum LeafSource {
     Site(usize),
     /// An assembled array, with one program for each part. Where several parts overlap, the last one wins.
     Parts(Vec<Program>, BoxIndex),
+    /// The reduced rows of a program whose box has one more axis.
+    Nested(Box<Program>, ReductionLoops),
 }
 
 pub(super) struct Leaf {
@@ -204,6 +206,16 @@ pub(super) struct ProgramPiece {
 }
 
 impl ProgramPiece {
+    /// Returns the number of elements that are computed, with those of the longest nested rows.
+    pub(super) fn elements(&self) -> usize {
+        let rows =
+            self.programs.iter().flat_map(|program| &program.leaves).filter_map(|leaf| match &leaf.source {
+                LeafSource::Nested(program, _) => program.whole_row,
+                _ => None,
+            });
+        self.shape.iter().product::<usize>() * rows.max().unwrap_or(1)
+    }
+
     /// Whether tasks must not divide the last axis.
     pub(super) fn needs_whole_rows(&self) -> bool {
         let of_sites = self.sites.iter().flat_map(|site| match &site.inputs {

@@ -5,9 +5,9 @@
 //! | a reduction of very short rows, as in a distance between points | elementwise operations on the columns |
 //! | a reduction that is broadcast back to its rows, as in a softmax | [`Op::RowFold`] |
 //! | running sums along rows | [`Op::RowScan`] |
+//! | another reduction of very many short rows | [`Op::NestedFold`] |
 //!
-//! The last two need tiles of whole rows, so they are used only where no reader asks for a part of a row. All three add
-//! the elements in the same order as a pass of their own would.
+//! None is used where a reader asks for a part of a row. All add the elements in the same order as a pass of their own.
 
 #![forbid(unsafe_code)]
 
@@ -27,6 +27,10 @@ use super::view::{Axis, compose, identity};
 const COLUMNS: usize = 4;
 /// The fewest rows that justify a step for each column.
 const MANY_ROWS: usize = 1 << 10;
+/// The longest rows that a reader reduces itself. With longer ones, storing the results costs next to nothing.
+const LONGEST_NESTED: usize = 32;
+/// Fewer results than this stay in the CPU's cache if they are stored.
+const FEWEST_NESTED: usize = 1 << 16;
 /// The longest row in a tile. A few of them fit the CPU's cache.
 const LONGEST: usize = 1 << 16;
 /// The longest row in a tile of a transposed array. Enough of them fit a tile to use whole cache lines.
@@ -38,7 +42,7 @@ type Nodes = BTreeSet<*const ExpressionNode>;
 
 /// Returns equal expressions that need fewer passes.
 pub(super) fn fuse_rows(mut roots: Vec<Expression>) -> Vec<Expression> {
-    for fuse in [reduce_by_columns, reduce_in_tiles] {
+    for fuse in [reduce_by_columns, reduce_in_tiles, reduce_in_readers] {
         let order = rewrite::order(&roots);
         if !order.iter().any(|node| rows_of(node).is_some()) {
             break;
@@ -90,6 +94,25 @@ fn read_in_parts(order: &[Expression]) -> Nodes {
 }
 
 fn reduce_by_columns(roots: &[Expression], order: &[Expression]) -> Vec<Expression> {
+    rewrite_readers_of_memory(roots, order, |_, node| combine_columns(node))
+}
+
+fn reduce_in_readers(roots: &[Expression], order: &[Expression]) -> Vec<Expression> {
+    let results: Nodes = roots.iter().map(Arc::as_ptr).collect();
+    rewrite_readers_of_memory(roots, order, |old, node| {
+        let Op::Fold(fold, _) = node.op else { return None };
+        let pays = node.size() >= FEWEST_NESTED && *rows_of(node)?.shape.last()? <= LONGEST_NESTED;
+        (pays && !results.contains(&Arc::as_ptr(old)))
+            .then(|| node.with_op(Op::NestedFold(fold), &node.shape))
+    })
+}
+
+/// Like [`rewrite::rewritten`], for the nodes that are read whole and depend only on memory.
+fn rewrite_readers_of_memory(
+    roots: &[Expression],
+    order: &[Expression],
+    change: impl Fn(&Expression, &Expression) -> Option<Expression>,
+) -> Vec<Expression> {
     let in_parts = read_in_parts(order);
     // Functions and random numbers produce consecutive elements much faster than columns.
     let mut consecutive = Nodes::new();
@@ -99,13 +122,13 @@ fn reduce_by_columns(roots: &[Expression], order: &[Expression]) -> Vec<Expressi
             consecutive.insert(Arc::as_ptr(old));
             return None;
         }
-        (node.size() >= MANY_ROWS && !in_parts.contains(&Arc::as_ptr(old))).then(|| combine_columns(node))?
+        if in_parts.contains(&Arc::as_ptr(old)) { None } else { change(old, node) }
     })
 }
 
 /// Returns a reduction of short rows as elementwise operations.
 fn combine_columns(node: &Expression) -> Option<Expression> {
-    let input = rows_of(node)?;
+    let input = rows_of(node).filter(|_| node.size() >= MANY_ROWS)?;
     let (name, dtype) = match node.op {
         Op::Fold(Fold::Sum, _) => ("add", node.dtype),
         Op::Fold(Fold::Product, _) => ("multiply", node.dtype),
@@ -131,7 +154,7 @@ fn reduce_in_tiles(roots: &[Expression], order: &[Expression]) -> Vec<Expression
     let mut broadcasts = Broadcasts::default();
     rewrite::rewritten(roots, order, |old, node| match &node.op {
         _ if !shapes.contains(&node.shape[..]) || in_parts.contains(&Arc::as_ptr(old)) => None,
-        Op::Scan(fold, _) => Some(ExpressionNode::of_rows(Op::RowScan(*fold), rows_of(node)?, node.dtype)),
+        Op::Scan(fold, _) => rows_of(node).map(|_| node.with_op(Op::RowScan(*fold), &node.shape)),
         Op::View(axes) => broadcasts.fuse(&node.inputs[0], axes, &node.shape),
         _ => None,
     })
@@ -204,7 +227,7 @@ impl Broadcasts {
                 let is_aligned =
                     |dim: usize| shape[dim] == 1 || axes[dim] == Axis::Along { dim, start: 0, step: 1 };
                 let input = rows_of(node).filter(|input| input.shape == shape && (0..last).all(is_aligned));
-                input.map(|input| ExpressionNode::of_rows(Op::RowFold(*fold), input, node.dtype))
+                input.map(|_| node.with_op(Op::RowFold(*fold), shape))
             }
             _ => None,
         };

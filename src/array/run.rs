@@ -57,7 +57,7 @@ pub(super) fn cuts_on_grid(piece: &ProgramPiece, grid: &Cuts) -> Cuts {
 pub(super) fn cuts(piece: &ProgramPiece, reduced: &[bool], whole: Option<usize>, row: usize) -> Cuts {
     let shape = &piece.shape;
     let mut cuts = ends(shape);
-    let size: usize = shape.iter().product();
+    let size = piece.elements();
     if size == 0 {
         return cuts;
     }
@@ -111,7 +111,7 @@ impl Runner<'_> {
             program.steps.len().saturating_sub(constants)
         };
         let steps = pass.piece.programs.iter().map(steps).max().unwrap_or(0);
-        let size: usize = pass.piece.shape.iter().product();
+        let size = pass.piece.elements();
         let work = size.saturating_mul(steps).max(size / 4);
         let cell_bytes = pass.cell_bytes();
         let fitting = self.budget.left() / cell_bytes.max(1);

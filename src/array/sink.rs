@@ -155,7 +155,7 @@ impl Sink {
             Self::Scan { fold, dtype, axis, output, .. } => {
                 // SAFETY: each element of the result belongs to one task, and all elements have eight bytes.
                 unsafe {
-                    scanning!(fold, dtype, join, scan(*axis, elements, output.start(), tile, state, join))
+                    scanning!(fold, dtype, join, scan(*axis, elements, output.start(), tile, state, join));
                 }
             }
         }
@@ -174,7 +174,7 @@ struct AxisGroup {
 impl Folding {
     /// Creates the state for a reduction whose input elements have the type `input`.
     pub(super) fn new(fold: Fold, input: DType, reduced: Vec<bool>, output: Option<Arc<Buffer>>) -> Self {
-        let loops = fold.loops(input).expect("expressions are built only for reductions that have loops");
+        let loops = fold.known_loops(input);
         Self { fold, loops, reduced, output, of_tasks: Mutex::default(), merger: None, reserved: None }
     }
 
@@ -266,7 +266,6 @@ impl Folding {
         let rows = outer.map_or(1, |outer| outer.length);
         let step = (inner.index_step + outer.map_or(0, |outer| outer.index_step)) as i64;
         let reduce = match inner.is_reduced {
-            true if inner.length == state.per_result && self.merger.is_none() => Table::reduce_whole_rows,
             true if self.fold.is_exact() => Table::reduce_short_rows,
             true => Table::reduce_rows,
             false if state.per_result > LONG_COLUMN || self.fold.is_exact() => Table::reduce_long_columns,

@@ -500,6 +500,7 @@ impl<'a> Solver<'a> {
         for leaf in programs.iter().flat_map(|program| &program.leaves).filter(|leaf| !leaf.is_constant()) {
             let source = match &leaf.source {
                 LeafSource::Memory(_) => "memory".to_owned(),
+                LeafSource::Nested(..) => "reduced rows".to_owned(),
                 LeafSource::Count => "a range".to_owned(),
                 LeafSource::Random(..) => "random numbers".to_owned(),
                 LeafSource::Parts(parts, _) => format!("{} joined parts", parts.len()),

@@ -65,26 +65,6 @@ impl Table {
         }
     }
 
-    /// Like `reduce_rows` and with the same bits, for cells that get no other elements and are not merged.
-    pub(super) unsafe fn reduce_whole_rows(self, loops: &ReductionLoops, planes: Planes, indices: Indices) {
-        // SAFETY: as the caller promises.
-        unsafe {
-            match loops.columns {
-                // Rows that are too short for lanes are reduced in the order of their elements, either way.
-                Some(kernel) if self.length < LANES && self.rows >= columns::ROWS => {
-                    self.with_transposed(|table| {
-                        kernel(
-                            &[Operand::array(table.start), Operand::scalar(&self.length)],
-                            &planes,
-                            self.rows,
-                        );
-                    })
-                }
-                _ => self.reduce_short_rows(loops, planes, indices),
-            }
-        }
-    }
-
     /// Accumulates each column in its own cell, row by row. `indices` are those of the elements in a column.
     pub(super) unsafe fn reduce_columns(self, loops: &ReductionLoops, planes: Planes, indices: Indices) {
         for row in 0..self.rows {
@@ -109,6 +89,19 @@ impl Table {
 
     /// Writes the result of each row to `output`, as one word.
     pub(super) unsafe fn write_results(self, loops: &ReductionLoops, output: *mut u8) {
+        // Rows that are too short for lanes are reduced in the order of their elements, whichever loop is used.
+        if let Some(kernel) = loops.columns
+            && self.length < LANES
+            && self.rows >= columns::ROWS
+        {
+            let length = Operand::scalar(&self.length);
+            // SAFETY: as the caller promises.
+            return unsafe {
+                self.with_transposed(|table| {
+                    kernel(&[Operand::array(table.start), length], &[output], self.rows);
+                });
+            };
+        }
         assert!(self.rows <= TILE);
         let mut second = MaybeUninit::<[u64; TILE]>::uninit();
         let mut third = MaybeUninit::<[u64; TILE]>::uninit();
@@ -116,7 +109,7 @@ impl Table {
         // SAFETY: each plane has a word for each row.
         unsafe {
             loops.clear(planes, self.rows);
-            self.reduce_whole_rows(loops, planes, Indices::ALL);
+            self.reduce_short_rows(loops, planes, Indices::ALL);
             (loops.finish)(&[], &planes, self.rows);
         }
     }

@@ -565,7 +565,7 @@ fn step<'py>(py: Python<'py>, node: &Expression, inputs: Vec<usize>) -> PyResult
         }
         Op::Fold(fold, reduced) => ("fold", (inputs[0], fold.name(), reduced).into_pyobject(py)?),
         Op::Scan(fold, axis) => ("scan", (inputs[0], fold.name(), *axis).into_pyobject(py)?),
-        Op::RowFold(_) | Op::RowScan(_) => {
+        Op::RowFold(_) | Op::RowScan(_) | Op::NestedFold(_) => {
             return Err(errors::internal("an expression has a step of a plan"));
         }
         Op::Call(call) => {

@@ -130,13 +130,44 @@ fn functions_are_within_two_units_in_the_last_place() {
     for scale in [1e-8, 1.0, 1e3, 1e8] {
         arguments.extend(numbers(50_000).into_iter().map(|x| x * scale));
     }
-    let functions: [(&str, Unary); 4] =
-        [("sin", f64::sin), ("cos", f64::cos), ("exp", f64::exp), ("log", f64::ln)];
+    let functions: [(&str, Unary); 5] =
+        [("sin", f64::sin), ("cos", f64::cos), ("exp", f64::exp), ("log", f64::ln), ("log1p", f64::ln_1p)];
     for (name, plain) in functions {
         let actual = run(name, &[&arguments]);
         for (x, actual) in arguments.iter().zip(actual) {
             let off = distance(actual, plain(*x));
             assert!(off <= 2, "{name}({x:e}) is {actual:e}, {off} away from {:e}", plain(*x));
+        }
+    }
+}
+
+/// Python's tests reach some of these loops only on CPUs without AVX-512.
+#[test]
+#[cfg_attr(all(windows, target_env = "gnu"), ignore = "the math library of MinGW is imprecise")]
+fn functions_of_singles_are_within_two_units_in_the_last_place() {
+    let arguments: Vec<f32> = (0..u32::MAX).step_by(65_521).map(f32::from_bits).collect();
+    let functions: [(&str, Unary); 7] = [
+        ("sin", f64::sin),
+        ("cos", f64::cos),
+        ("exp", f64::exp),
+        ("log", f64::ln),
+        ("log1p", f64::ln_1p),
+        ("log10", f64::log10),
+        ("tanh", f64::tanh),
+    ];
+    for (name, plain) in functions {
+        let (kernel, _) = kernel::find(name, DType::F32).expect("a loop of that name");
+        let mut results = arguments.clone();
+        let operand = Operand { start: arguments.as_ptr().cast(), is_scalar: false };
+        // SAFETY: the operand and the output have this many elements.
+        unsafe { kernel(&[operand], &[results.as_mut_ptr().cast()], arguments.len()) }
+        for (x, actual) in arguments.iter().zip(results) {
+            let wanted = plain(f64::from(*x)) as f32;
+            let is_near = actual.to_bits().abs_diff(wanted.to_bits()) <= 2;
+            assert!(
+                is_near || actual.is_nan() && wanted.is_nan(),
+                "{name}({x:e}) is {actual:e}, not {wanted:e}"
+            );
         }
     }
 }

@@ -7,7 +7,10 @@ import pytest
 
 import coterie.array as da
 
-REDUCTIONS = "sum prod mean var min max argmin argmax nansum nanmean nanvar nanmin nanmax any cumsum".split()
+REDUCTIONS = [
+    "sum", "prod", "mean", "var", "min", "max", "argmin", "argmax", "any", "cumsum",
+    "nansum", "nanmean", "nanvar", "nanmin", "nanmax",
+]  # fmt: skip
 # These lengths lie around the limits between the engine's loops.
 SHAPES = [(1100, 3), (70, 10), (70, 33)]
 SLOW_SHAPES = [
@@ -98,13 +101,22 @@ READERS = {
     "the sums of other rows": lambda x: x - x.sum(1, keepdims=True)[::-1],
     "a bare broadcast": lambda x: np.broadcast_to(x.sum(1, keepdims=True), x.shape),
     "equal elements": lambda x: x + softmax(np.broadcast_to(x[:, :1], x.shape)) + softmax(np.ones_like(x)),
+    "an entropy": lambda x: -(softmax(x) * np.log(softmax(x))).sum(1),
+    "centered norms": lambda x: x.std(1) - x.std(1).mean(),
+    "a function of norms": lambda x: np.sinc(x.std(1)).cumsum() / len(x),
     "a log of sums": lambda x: np.log(np.exp(x - x.max(1, keepdims=True)).sum(1)) + x.max(1),
 }
 
 
 @pytest.mark.parametrize(
     "shape",
-    [(70, 5), *(pytest.param(one, marks=pytest.mark.slow) for one in [(9, 30_000), (5000, 3), (70, 1500)])],
+    [
+        (70, 5),
+        *(
+            pytest.param(one, marks=pytest.mark.slow)
+            for one in [(9, 30_000), (5000, 3), (70_000, 7), (70, 1500)]
+        ),
+    ],
 )
 @pytest.mark.parametrize("reader", READERS)
 def test_any_step_may_read_a_normalized_array(shape, reader):
@@ -115,11 +127,12 @@ def test_any_step_may_read_a_normalized_array(shape, reader):
         np.testing.assert_allclose(READERS[reader](x), READERS[reader](a), atol=1e-9)
 
 
-def test_the_nearest_center_needs_no_table_of_distances():
+@pytest.mark.parametrize("shape", [(500, 3), (3400, 5), pytest.param((9000, 32), marks=pytest.mark.slow)])
+def test_the_nearest_center_needs_no_table_of_distances(shape):
     def nearest(points, centers):
         return ((points[:, None] - centers) ** 2).sum(2).argmin(1)
 
-    points = numbers((500, 3))
+    points = numbers(shape)
     lazy = nearest(da.asarray(points), points[:20])
     assert passes(lazy) == 1
     np.testing.assert_array_equal(lazy, nearest(points, points[:20]))

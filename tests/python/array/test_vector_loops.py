@@ -105,6 +105,14 @@ def test_hypotenuses_overflow_only_if_they_must(dtype):
     )
 
 
+@pytest.mark.parametrize("settings", [{}, {"nan": np.inf, "posinf": -np.inf, "neginf": 3}])
+def test_replacing_special_values_is_fused(settings):
+    x = np.array(SPECIAL, "f4")
+    lazy = da.nan_to_num(x, **settings)
+    assert lazy.explain().startswith("1. reads memory of")
+    np.testing.assert_array_equal(lazy.compute(), np.nan_to_num(x, **settings), strict=True)
+
+
 def test_floating_point_errors_stay_silent():
     x = da.asarray([-2.0, 0.0, 1e300])
     with np.errstate(all="raise"), warnings.catch_warnings(action="error"):

@@ -471,7 +471,14 @@ def nan_to_num(
     if x.dtype.kind not in "fc":
         return x.copy() if copy else x
     change = functools.partial(np.nan_to_num, **deepcopy({"nan": nan, "posinf": posinf, "neginf": neginf}))
-    finite = mapped(change, "nan_to_num", [x], x.dtype)
+    if x.dtype in (np.float32, np.float64) and all(
+        one is None or type(one) in (int, float) for one in (nan, posinf, neginf)
+    ):
+        with np.errstate(over="ignore"):
+            for_nan, greatest, least = change(np.array([np.nan, np.inf, -np.inf], x.dtype))
+        finite = _either(x == np.inf, greatest, _either(x == -np.inf, least, _either(isnull(x), for_nan, x)))
+    else:
+        finite = mapped(change, "nan_to_num", [x], x.dtype)
     if not copy:
         x[...] = finite
     return finite if copy else x
