@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
+import operator
 from collections.abc import Callable, Sequence
 from typing import Any, cast
 
@@ -13,14 +14,14 @@ from coterie.bag import _elements as each
 from coterie.bag._delayed import computed
 from coterie.bag._lazy import Item, Lazy, delayed_items, expressions_of
 from coterie.bag._running import home
-from coterie.bag._tasks import Call, Part, call
+from coterie.bag._tasks import Call, Expression, Part, call
 
 # The number of elements from which the columns and their types are inferred.
 _SAMPLE = 100
 # Dask would take an object with one of these attributes for its own, and `dask.compute` would give another index.
 _RESERVED = frozenset({"dask", "expr", "key"})
 # The attributes that a `LazyFrame` itself stores.
-_FIELDS = frozenset({"_expressions", "_frame", "_name"})
+_FIELDS = frozenset({"_expressions", "_frame"})
 
 
 class LazyFrame(Item):
@@ -50,6 +51,9 @@ class LazyFrame(Item):
             )
         frame = self._dask_frame(AttributeError)
         attribute = getattr(frame, name)
+        if name in ("index", "columns"):
+            # Keep the object, because the program may assign to its name.
+            return vars(self).setdefault("_axes", {}).setdefault(name, (attribute.copy(), attribute.name))[0]
         if getattr(attribute, "__self__", None) is not frame:
             return attribute
         return functools.wraps(attribute)(functools.partial(self._call, name))
@@ -93,7 +97,36 @@ class LazyFrame(Item):
         return column in self._dask_frame(TypeError).columns
 
     def __getstate__(self) -> dict[str, object]:
-        return {name: value for name, value in vars(self).items() if name != "_frame"}
+        self._apply_axis_names()
+        return {name: value for name, value in vars(self).items() if name not in ("_axes", "_frame")}
+
+    @property
+    def _expressions(self) -> tuple[Expression, ...]:
+        self._apply_axis_names()
+        return cast("tuple[Expression, ...]", vars(self)["_expressions"])
+
+    @_expressions.setter
+    def _expressions(self, expressions: tuple[Expression, ...]) -> None:
+        vars(self)["_expressions"] = expressions
+        # Dask's keys for the old value must not be used again, nor its axes.
+        vars(self).pop("_name", None)
+        vars(self).pop("_axes", None)
+
+    @property
+    def _name(self) -> str:
+        self._apply_axis_names()
+        return super()._name
+
+    def _apply_axis_names(self) -> None:
+        """Apply assignments such as ``frame.index.name = "day"``, which Dask makes only to a temporary object."""
+        axes = vars(self).get("_axes", {})
+        names = {axis: labels.name for axis, (labels, before) in axes.items() if labels.name != before}
+        if names:
+            axes.clear()
+            renamed = self._dask_frame(TypeError).map_partitions(
+                operator.methodcaller("rename_axis", **names)
+            )
+            self._expressions = (call(computed, renamed),)
 
     def __dask_postpersist__(self) -> tuple[Callable[..., Lazy], tuple[Lazy]]:
         rebuild, args = super().__dask_postpersist__()
@@ -107,8 +140,8 @@ class LazyFrame(Item):
         result = getattr(frame, method)(*map(_for_dask, args), **keywords)
         if frame.expr is not original.expr:
             self._expressions = (call(computed, frame),)
-            # Dask's keys for the old value must not be used again.
-            vars(self).pop("_name", None)
+        elif kwargs.get("inplace"):
+            raise TypeError(f"a lazy frame does not support inplace=True: use frame = frame.{method}(...)")
         return result
 
     def _compare(self, method: str, other: object) -> Any:

@@ -18,13 +18,15 @@ from sklearn.utils import assert_all_finite  # type: ignore[import-untyped]
 from sklearn.utils.validation import _check_sample_weight, _check_y, check_is_fitted, validate_data  # type: ignore[import-untyped]
 
 from coterie._base.borrowed import dask as borrowed_dask
+from coterie._base.warning import warn_caller
 from coterie._pool.pool import Pool
 from coterie.array import Array, broadcast_to, compute
 from coterie.array._core.base import is_unresolved
 from coterie.array._core.calls import function_of
 from coterie.array._core.homes import Home
 from coterie.array._core.types import DType, NDArray
-from coterie.ml._inputs import admitted, is_frame
+from coterie.array._core.validation import MisdeclaredError
+from coterie.ml._inputs import admitted, has_unknown_rows, is_frame
 from coterie.ml._rows import Rows, stored_order, with_known_rows, with_nan
 
 _Method = Callable[..., object]
@@ -295,6 +297,15 @@ def _admitting(method: _Method) -> _Method:
             if is_chunked(*given) or self._has_settings():
                 raise
             result = with_data(compute(*data, traverse=False))
+        except MisdeclaredError as error:
+            if error.is_masked or not reads_now or not any(map(has_unknown_rows, given)):
+                raise
+            cause = "a Dask input had other rows when they were counted, as after a random filter"
+            if self._has_settings():
+                error.add_note(f"Perhaps {cause}: call its persist() first.")
+                raise
+            result = with_data(admitted(*given, counts_rows=False, backs_up=False))
+            warn_caller(f"{cause}, so it was loaded into memory; call its persist() first")
         if has_names and is_refit:
             validate_data(self, borrowed_dask.meta_of(X), skip_check_array=True)
         return result

@@ -22,7 +22,7 @@ def admitted(*data: Any, counts_rows: bool = True, backs_up: bool = True) -> lis
     arrays = [_as_array(one) if is_frame(one) else one for one in data]
     if len(data) > 1 and any(map(foreign.is_dask_array, data)):
         _check_same_order([one for one in arrays if foreign.is_dask_array(one)])
-    unknown = [at for at, one in enumerate(arrays) if foreign.is_dask_array(one) and math.isnan(one.size)]
+    unknown = [at for at, one in enumerate(arrays) if has_unknown_rows(one)]
     if counts_rows and unknown:
         import dask
 
@@ -37,6 +37,11 @@ def admitted(*data: Any, counts_rows: bool = True, backs_up: bool = True) -> lis
         else foreign.admit(one, backs_up=backs_up)
         for one in arrays
     ]
+
+
+def has_unknown_rows(data: Any) -> bool:
+    """Whether an object is a data frame of Dask, or a Dask array of unknown length."""
+    return is_frame(data) or (foreign.is_dask_array(data) and math.isnan(data.size))
 
 
 def is_frame(data: object) -> bool:

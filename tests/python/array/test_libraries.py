@@ -168,3 +168,28 @@ def test_icechunk_writes_appends_and_replaces_a_region(tmp_path) -> None:
         session.commit("write")
     store = repository.readonly_session("main").store
     xr.testing.assert_equal(xr.open_zarr(store, consolidated=False, chunked_array_type="coterie"), plain)
+
+
+@pytest.mark.slow
+def test_a_source_in_an_icechunk_session_is_not_overwritten_in_silence() -> None:
+    icechunk = pytest.importorskip("icechunk")
+    to_icechunk = pytest.importorskip("icechunk.xarray").to_icechunk
+
+    def read(session):
+        return xr.open_zarr(session.store, consolidated=False, chunked_array_type="coterie")
+
+    repository = icechunk.Repository.create(icechunk.in_memory_storage())
+    session = repository.writable_session("main")
+    to_icechunk(xr.Dataset({"rain": ("time", np.ones(4))}), session)
+    to_icechunk(read(session) + 1, session, mode="r+")
+    session.commit("first")
+    session = repository.writable_session("main")
+    with pytest.raises(ValueError, match="cannot be replaced"):
+        read(session).to_zarr(session.store, mode="w")
+    with pytest.raises(ValueError, match="has just emptied"):
+        to_icechunk(read(session), session, mode="w")
+    session.discard_changes()
+    committed = read(repository.readonly_session("main"))
+    committed.to_zarr(session.store, mode="w", consolidated=False)
+    to_icechunk(committed + 1, session, mode="w")
+    assert read(session).rain.values.tolist() == [3] * 4

@@ -152,3 +152,23 @@ def test_an_operator_is_applied_or_refused() -> None:
     assert frame in {frame}  # noqa: FURB171 - it must stay hashable
     with pytest.raises(TypeError):
         frame += 1
+
+
+@pytest.mark.parametrize("axis", ["index", "columns"])
+def test_the_name_of_an_axis_can_be_assigned(axis: str) -> None:
+    frame = bag.from_sequence(PEOPLE, npartitions=2).to_dataframe()
+    token = dask.base.tokenize(frame)
+    getattr(frame, axis).name = "label"
+    assert token != dask.base.tokenize(frame) == dask.base.tokenize(frame)
+    for result in (frame, frame.compute(**SYNC), frame.head()):
+        assert getattr(result, axis).name == "label"
+
+
+@pytest.mark.filterwarnings("ignore:.*inplace")
+@pytest.mark.parametrize(
+    ("method", "argument"), [("query", "age > 2"), ("sort_values", "age"), ("set_index", "age")]
+)
+def test_a_change_in_place_that_dask_would_ignore_is_refused(method: str, argument: str) -> None:
+    frame = bag.from_sequence(PEOPLE, npartitions=1).to_dataframe()
+    with pytest.raises(TypeError, match="inplace=True"):
+        getattr(frame, method)(argument, inplace=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dask.array
 import numpy as np
 import pytest
 
@@ -47,3 +48,12 @@ def test_filtered_coordinates_and_weights_belong_together(x) -> None:
         counts = da.histogram2d(high, 2 * high, 2, limits)[0].compute()
         assert counts.trace() == counts.sum() > 0
     assert da.histogram(high, 4, weights=(high > 0.8) * 1.0)[0].compute()[0] == 0
+
+
+@pytest.mark.parametrize("model", [ml.StandardScaler(), ml.PCA(1)])
+def test_a_dask_array_whose_length_varies_is_loaded_once(model) -> None:
+    theirs = dask.array.zeros((1600, 2), chunks=100).map_blocks(
+        lambda block: np.random.default_rng().random(block.shape), dtype=float
+    )
+    with pytest.warns(RuntimeWarning, match="had other rows"):
+        assert model.fit(theirs[theirs[:, 0] > 0.5]).mean_[0] > 0.7

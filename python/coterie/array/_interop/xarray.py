@@ -24,7 +24,7 @@ from coterie.array._core.threads import inside
 from coterie.array._core.types import AxisLike, Chunks, ChunksLike, DTypeLike, NDArray
 from coterie.array._core.unresolved import AwaitsLengths, promise
 from coterie.array._interop import xarray_hooks
-from coterie.array._io import storing
+from coterie.array._io import locations, storing
 from coterie.array._routines import scans
 from coterie.array._routines.products import one_thread
 from coterie.array.reductions import cumreduction
@@ -122,6 +122,7 @@ def _store_with_dask(
     """Return Dask arrays whose chunks are the written targets. Icechunk collects its changes from those."""
     import dask.array
 
+    locations.refuse_emptied_sources(sources, targets)
     each_region = regions if isinstance(regions, list) else [regions] * len(sources)
     aligned = map(storing.align_with_target, sources, targets, each_region)
     return dask.array.store(

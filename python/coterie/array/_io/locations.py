@@ -5,10 +5,12 @@ A location is the same whether it is named by a relative path, a symbolic link o
 
 from __future__ import annotations
 
+import collections
 import os
 import posixpath
-from collections.abc import Hashable, Iterator, Mapping
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path, PurePath, PurePosixPath
 from typing import Any, NamedTuple
 
@@ -51,6 +53,13 @@ class _Location(NamedTuple):
         return outer.identity() in {location.identity() for location in around}
 
 
+@dataclass(frozen=True)
+class _Session:
+    """A session of Icechunk. Its stores are separate objects, which are equal but cannot be hashed."""
+
+    store: Any = field(hash=False)
+
+
 def identity(thing: object) -> Hashable:
     """Return a key that is equal for all objects that refer to the same stored elements."""
     inner = unwrapped(thing)
@@ -91,6 +100,27 @@ def refuse_to_replace(
             f"{str(store)!r} cannot be replaced, because the array to write is read from it; nothing was changed. "
             "Write to another place, or load the array first: by persist(), or in xarray by load()"
         )
+
+
+def refuse_emptied_sources(arrays: Sequence[Array], targets: Sequence[object]) -> None:
+    """Raise an error if arrays read what their Icechunk session has deleted. `to_icechunk` deletes before it calls us."""
+    paths = collections.defaultdict(set)
+    for source in (unwrapped(one) for array in arrays for one in _sources(array)):
+        if (
+            is_from(source, "zarr")
+            and is_from(source.store, "icechunk")
+            and not source.store.session.read_only
+        ):
+            paths[_Session(source.store)].add(f"/{source.path}")
+    written = {f"/{getattr(target, 'path', '')}" for target in targets}
+    for key, read in paths.items():
+        changes = key.store.session.status()
+        replaced = changes.deleted_arrays | (changes.new_arrays & written)
+        if emptied := (read & replaced) - changes.updated_chunks.keys():
+            raise ValueError(
+                f"the data to write is read from {min(emptied)!r}, which this session has just emptied. Do not commit; "
+                "call session.discard_changes(). Then read from a read-only session, or call load() first"
+            )
 
 
 def _sources(x: object) -> Iterator[object]:
@@ -153,6 +183,8 @@ def _of_store(store: object, storage_options: Mapping[str, object] | None = None
 
 
 def _of_object(store: Any) -> _Location:
+    if type(store).__name__ == "PyStore":  # the object inside an `IcechunkStore`
+        return _Location(_Session(store), "")
     path = getattr(store, "root", None) or getattr(store, "path", None)
     if hasattr(store, "fs"):
         return _of_file_system(store.fs, path or "")
