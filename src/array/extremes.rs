@@ -156,13 +156,19 @@ pub(super) fn is_same<T: Copy + PartialEq>(a: T, b: T) -> bool {
 
 /// nan propagates, as in NumPy. Rust's `min` and `max` would skip it.
 #[inline(always)]
-pub(super) fn minimum<T: Copy + PartialOrd>(a: T, b: T) -> T {
-    select_unpredictable(is_nan(b), b, select_unpredictable(b < a, b, a))
+pub(super) fn minimum<T: Float>(a: T, b: T) -> T {
+    select_unpredictable(b < a, b, a) + nan_or_nothing(b)
 }
 
 #[inline(always)]
-pub(super) fn maximum<T: Copy + PartialOrd>(a: T, b: T) -> T {
-    select_unpredictable(is_nan(b), b, select_unpredictable(b > a, b, a))
+pub(super) fn maximum<T: Float>(a: T, b: T) -> T {
+    select_unpredictable(b > a, b, a) + nan_or_nothing(b)
+}
+
+/// Adding this is faster than a second choice, which compilers turn into a masked store.
+#[inline(always)]
+fn nan_or_nothing<T: Float>(x: T) -> T {
+    select_unpredictable(is_nan(x), x, T::from(-0.0))
 }
 
 /// Whether `argmin` prefers `x` to an earlier element. The first nan beats all numbers.

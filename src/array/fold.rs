@@ -110,6 +110,19 @@ impl Fold {
         matches!(self, Self::WhereMinimum | Self::WhereMaximum)
     }
 
+    /// Returns the name of the elementwise operation that reduces two elements, if there is one.
+    pub(super) const fn ufunc(self) -> Option<&'static str> {
+        Some(match self {
+            Self::Sum => "add",
+            Self::Product => "multiply",
+            Self::Minimum => "minimum",
+            Self::Maximum => "maximum",
+            Self::SkipMinimum => "fmin",
+            Self::SkipMaximum => "fmax",
+            _ => return None,
+        })
+    }
+
     /// Whether the order of the elements cannot change the result.
     pub(super) const fn is_exact(self) -> bool {
         !matches!(self, Self::Sum | Self::Product | Self::Deviations | Self::SkipDeviations)

@@ -114,7 +114,12 @@ compiled_twice!(
     /// Returns a loop for a function with three implementations. It uses `Fast` for a tile if `Fits` accepts all of its
     /// arguments, and otherwise `General`, which must agree with it. A CPU without FMA gets `System`, from the system's
     /// math library.
-    fitting, fitting_loop, <A, B>, (Fits: Fn(A) -> bool, Fast: Fn(A) -> B, General: Fn(A) -> B, System: Fn(A) -> B)
+    checking, checking_loop, <A, B>, (Fits: Fn(A) -> bool, Fast: Fn(A) -> B, General: Fn(A) -> B, System: Fn(A) -> B)
+);
+
+compiled_twice!(
+    /// Like `checking`, for a function that leaves its rare other arguments to `System`.
+    fitting, fitting_loop, <A, B>, (Fits: Fn(A) -> bool, Fast: Fn(A) -> B, System: Fn(A) -> B)
 );
 
 compiled_twice!(
@@ -204,7 +209,7 @@ unsafe fn ternary_loop<T: Copy>(call: LoopCall<'_>, f: impl Fn(T, T, T) -> T) {
 }
 
 #[inline(always)]
-unsafe fn fitting_loop<A: Copy, B: Copy>(
+unsafe fn checking_loop<A: Copy, B: Copy>(
     call: LoopCall<'_>,
     fits: impl Fn(A) -> bool,
     fast: impl Fn(A) -> B,
@@ -219,6 +224,30 @@ unsafe fn fitting_loop<A: Copy, B: Copy>(
             unary_loop(call, fast);
         } else {
             unary_loop(call, general);
+        }
+    }
+}
+
+#[inline(always)]
+unsafe fn fitting_loop<A: Copy, B: Copy>(
+    call: LoopCall<'_>,
+    fits: impl Fn(A) -> bool,
+    fast: impl Fn(A) -> B,
+    system: impl Fn(A) -> B,
+) {
+    // SAFETY: as the caller promises.
+    let (input, output) = unsafe { (call.elements::<A>(0), call.output::<B>(0)) };
+    // The first loop has no branch, so it is vectorized.
+    let mut unfit = !call.is_modern;
+    if call.is_modern {
+        for (output, x) in output.iter_mut().zip(input) {
+            *output = fast(*x);
+            unfit |= !fits(*x);
+        }
+    }
+    if unfit {
+        for (output, x) in output.iter_mut().zip(input).filter(|(_, x)| !call.is_modern || !fits(**x)) {
+            *output = system(*x);
         }
     }
 }
@@ -304,31 +333,26 @@ struct Complex(f64, f64);
 fn function(name: &str, operand: DType) -> Option<Kernel> {
     // Only what is inlined into a loop is compiled for its CPU.
     macro_rules! inlined {
-        (|$x:ident: $T:ty| $($body:expr),+) => { fitting($(#[inline(always)] |$x: $T| $body),+) };
-    }
-    macro_rules! of_some {
-        (|$x:ident: $T:ty| $fits:expr, $fast:expr, $system:expr) => {
-            inlined!(|$x: $T| $fits, $fast, if $fits { $fast } else { $system }, $system)
-        };
+        ($pick:ident, |$x:ident: $T:ty| $($body:expr),+) => { $pick($(#[inline(always)] |$x: $T| $body),+) };
     }
     macro_rules! of_all {
-        (|$x:ident: $T:ty| $fast:expr, $system:expr) => {
-            fitting(
-                |_| true,
-                #[inline(always)]
-                |$x: $T| $fast,
-                |x| x,
-                |$x: $T| $system,
-            )
-        };
+        (|$x:ident: $T:ty| $($body:expr),+) => { fitting(|_| true, $(#[inline(always)] |$x: $T| $body),+) };
     }
     macro_rules! of_both_types {
         ($T:ty, $math:ident) => {
             match name {
-                "sin" => of_some!(|x: $T| $math::fits_sin_cos(x), $math::sin_cos(x).0, x.sin()),
-                "cos" => of_some!(|x: $T| $math::fits_sin_cos(x), $math::sin_cos(x).1, x.cos()),
-                "exp" => inlined!(|x: $T| $math::fits_exp(x), $math::exp(x), $math::exp_of_any(x), x.exp()),
-                "log" => inlined!(|x: $T| $math::fits_ln(x), $math::ln(x), $math::ln_of_any(x), x.ln()),
+                "sin" => inlined!(fitting, |x: $T| $math::fits_sin_cos(x), $math::sin_cos(x).0, x.sin()),
+                "cos" => inlined!(fitting, |x: $T| $math::fits_sin_cos(x), $math::sin_cos(x).1, x.cos()),
+                "exp" => inlined!(
+                    checking,
+                    |x: $T| $math::fits_exp(x),
+                    $math::exp(x),
+                    $math::exp_of_any(x),
+                    x.exp()
+                ),
+                "log" => {
+                    inlined!(checking, |x: $T| $math::fits_ln(x), $math::ln(x), $math::ln_of_any(x), x.ln())
+                }
                 "log1p" => of_all!(|x: $T| $math::ln_1p(x), x.ln_1p()),
                 "tanh" => of_all!(|x: $T| $math::tanh(x), x.tanh()),
                 _ => return None,
@@ -338,7 +362,7 @@ fn function(name: &str, operand: DType) -> Option<Kernel> {
     Some(match (name, operand) {
         // This operation has its own name, because the engine cannot tell complex numbers from other opaque elements.
         ("complex_absolute", DType::Opaque(16)) => {
-            of_some!(|z: Complex| math::fits_hypot(z.0, z.1), math::hypot(z.0, z.1), z.0.hypot(z.1))
+            inlined!(fitting, |z: Complex| math::fits_hypot(z.0, z.1), math::hypot(z.0, z.1), z.0.hypot(z.1))
         }
         ("log10", F32) => of_all!(|x: f32| single::log10(x), x.log10()),
         ("hypot", F32) => binary(single::hypot),

@@ -41,6 +41,7 @@
 //!   need         the box of each expression that the results depend on
 //!   split        turns operations that are too large for memory into block functions
 //!   rows         moves reductions along rows into the pass that reads them
+//!   regroup      gives other reductions an order that suits vector instructions
 //!   solve        divides a plan into passes, and runs them
 //!   compile      turns a pass into a `program`, a list of loops
 //!   view         the indices and addresses that a view reads
@@ -114,6 +115,7 @@ mod optimize;
 mod plan;
 mod program;
 mod random;
+mod regroup;
 pub mod rewrite;
 mod rows;
 mod run;

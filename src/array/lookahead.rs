@@ -35,7 +35,8 @@ impl Lookahead {
     pub(super) fn note_read(&mut self, input: usize, start: *const u8, bytes: usize) {
         let distance = start.addr().wrapping_sub(self.last[input].addr());
         self.last[input] = start;
-        if distance != 0 {
+        // The CPU itself reads far enough ahead for a small tile.
+        if distance != 0 && bytes > BURST {
             self.inputs += 1;
             self.wanted.push((start.wrapping_add(distance), bytes));
         }

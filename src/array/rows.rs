@@ -16,10 +16,10 @@ use std::sync::Arc;
 
 use super::compile::{ValueKey, value_key};
 use super::expression::{AxisSpan, Expression, ExpressionNode, FinishedResults, Op};
-use super::fold::Fold;
 use super::grid::Grids;
 use super::need::needs;
 use super::plan::{ends_a_pass, is_elementwise, repeated_bytes};
+use super::regroup::{is_transposed, regroup};
 use super::rewrite;
 use super::view::{Axis, compose, identity};
 
@@ -42,16 +42,18 @@ type Nodes = BTreeSet<*const ExpressionNode>;
 
 /// Returns equal expressions that need fewer passes.
 pub(super) fn fuse_rows(mut roots: Vec<Expression>) -> Vec<Expression> {
-    for fuse in [reduce_by_columns, reduce_in_tiles, reduce_in_readers] {
-        let order = rewrite::order(&roots);
-        if !order.iter().any(|node| rows_of(node).is_some()) {
-            break;
-        }
+    let mut order = rewrite::order(&roots);
+    if !order.iter().any(|node| rows_of(node).is_some()) {
+        return regroup(&roots, &order);
+    }
+    // The first two read their inputs through views, which the operations of the others do not allow.
+    for fuse in [reduce_by_columns, regroup, reduce_in_tiles, reduce_in_readers] {
         let fused = fuse(&roots, &order);
         let is_changed = fused.iter().zip(&roots).any(|(new, old)| !Arc::ptr_eq(new, old));
         // If many passes read a result, storing it is better than computing it in each of them.
         if is_changed && repeated_bytes(&fused) <= repeated_bytes(&roots) {
             roots = fused;
+            order = rewrite::order(&roots);
         }
     }
     roots
@@ -129,15 +131,9 @@ fn rewrite_readers_of_memory(
 /// Returns a reduction of short rows as elementwise operations.
 fn combine_columns(node: &Expression) -> Option<Expression> {
     let input = rows_of(node).filter(|_| node.size() >= MANY_ROWS)?;
-    let (name, dtype) = match node.op {
-        Op::Fold(Fold::Sum, _) => ("add", node.dtype),
-        Op::Fold(Fold::Product, _) => ("multiply", node.dtype),
-        Op::Fold(Fold::Minimum, _) => ("minimum", input.dtype),
-        Op::Fold(Fold::Maximum, _) => ("maximum", input.dtype),
-        Op::Fold(Fold::SkipMinimum, _) => ("fmin", input.dtype),
-        Op::Fold(Fold::SkipMaximum, _) => ("fmax", input.dtype),
-        _ => return None,
-    };
+    let Op::Fold(fold, _) = node.op else { return None };
+    let name = fold.ufunc()?;
+    let dtype = if fold.is_exact() { input.dtype } else { node.dtype };
     let length = input.shape.last().filter(|length| **length <= COLUMNS)?;
     let column = |at| {
         let mut axes = identity(node.shape.len());
@@ -182,19 +178,6 @@ fn shapes_with_whole_rows<'a>(roots: &[Expression], order: &'a [Expression]) -> 
         }
     }
     shapes
-}
-
-/// Whether the neighbors in a row are farther apart in memory than those along another axis.
-fn is_transposed(node: &Expression) -> bool {
-    let last = node.shape.len() - 1;
-    match &node.op {
-        Op::Memory(memory) => {
-            let closer = 1..memory.strides[last].abs();
-            (0..last).any(|dim| node.shape[dim] > 1 && closer.contains(&memory.strides[dim].abs()))
-        }
-        Op::View(axes) => axes.iter().filter_map(Axis::dim).rev().skip(1).any(|dim| dim == last),
-        _ => false,
-    }
 }
 
 /// The results of [`Broadcasts::fuse`] for a node, a view and a shape. Each entry keeps its node alive.

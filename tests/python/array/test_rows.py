@@ -53,10 +53,10 @@ def test_reductions_of_rows_and_columns_equal_numpys(shape, dtype):
     for name in REDUCTIONS:
         function = getattr(np, name)
         values = np.sign(a) if name == "prod" and a.dtype.kind == "f" else a
-        for axis in (-1, 0):
+        for axis, order in [(-1, "C"), (0, "C"), (-1, "F")]:
             with warnings.catch_warnings(action="ignore"):
                 wanted = function(values, axis)
-            actual = function(da.asarray(values), axis).compute()
+            actual = function(da.from_array(np.asarray(values, order=order)), axis).compute()
             np.testing.assert_allclose(
                 actual, wanted, 1e-3 if dtype == "f4" else 1e-10, err_msg=name, strict=True
             )

@@ -331,8 +331,11 @@ def _mean(
     kind = np.dtype(dtype or (float if x.dtype.kind in "biu" else x.dtype))
     # Half and single precision are summed in double precision.
     wide = np.result_type(kind, float) if kind.kind == "f" else kind
-    x = astype(x, wide) if x.dtype.kind in "biu" or x.dtype.itemsize == 2 else x
     count = count_along(x, axes) if where is None else _sum(where, axes, keepdims)
+    if x.dtype.kind in "biu" and x.itemsize <= 2 and wide == np.float64:
+        # The sum of small integers is exact, and faster than one of floats.
+        return astype(_sum(x, axes, keepdims, where=where) / count, kind)
+    x = astype(x, wide) if x.dtype.kind in "biu" or x.dtype.itemsize == 2 else x
     return astype(_sum(x, axes, keepdims, wide, where=where) / count, kind)
 
 
