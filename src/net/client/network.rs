@@ -9,7 +9,8 @@
 //!
 //! Any member accepts requests, but only the leader can serve them without forwarding. So the client
 //! regularly asks the connected member who the leader is, and reconnects to the leader. The client also
-//! leaves a member that does not answer this leader query. A client that was given only observers stays with them.
+//! leaves a member that does not answer this leader query. A client that was given only observers stays with them,
+//! as long as they can serve it ([`probe`]).
 //!
 //! No lease depends on a connection. A client that has leases keeps a second, idle one ([`lifeline`]) only so that
 //! the member notices when this process exits.
@@ -19,6 +20,7 @@ mod connection;
 mod dialling;
 mod identity;
 mod lifeline;
+mod probe;
 mod requests;
 mod routing;
 mod search;
@@ -35,6 +37,7 @@ use coterie_core::base::id::NodeId;
 use coterie_core::base::random::Random;
 use coterie_core::base::time::Instant;
 use coterie_core::base::wire::Encode;
+use coterie_core::raft::RaftSettings;
 use coterie_core::replica::asks::{MEMBERS_REQUEST_ID, MemberRequest, ReplicaError};
 use coterie_core::store::{LeaseId, WatchQuery};
 use tokio::runtime::{Handle, Runtime};
@@ -129,6 +132,9 @@ impl Transport for ClientNetwork {
         let bytes = weight(&ask);
         let limit = CLIENT_PAYLOAD_MAX / 2;
         if bytes > limit {
+            // Name the members' lower limit for commands, which a smaller value would meet next.
+            let is_command = matches!(ask, MemberRequest::Command { .. });
+            let limit = if is_command { RaftSettings::ENTRY_BYTES_MAX } else { limit };
             // Fail the request here. A member that receives such a large frame closes the connection, which
             // would affect the other pending requests too.
             return respond(Err(ReplicaError::TooLarge { bytes: bytes as u64, limit: limit as u64 }));
@@ -278,7 +284,7 @@ impl NetworkTask {
             members: Vec::new(),
             leaderless: 0,
             outage: None,
-            preference: Preference::Unknown,
+            preference: Preference::default(),
             lag: Duration::ZERO,
             // Seed from the clock, so that the clients on one machine do not all back off for the same time.
             random: Random::new(now().as_nanos()),

@@ -14,6 +14,7 @@ use coterie_core::replica::asks::{
 use super::dialling::{OpenConnection, ROUND, jittered};
 use super::identity::{ClusterCheck, IDENTITY_REQUEST_ID};
 use super::lifeline::Lifeline;
+use super::probe::{PROBE_REQUEST_ID, ReadProbe};
 use super::search::{MemberSearch, Wanted};
 use super::{NetworkTask, SLACK, sleep_until};
 use crate::client::compat::upgrade_reply;
@@ -27,7 +28,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(150);
 /// the others.
 const SILENT: Duration = Duration::from_millis(300);
 /// The upper bound of [`NetworkTask::lag`], which lengthens the client's timeouts when a member is slow.
-const LAG_MAX: Duration = Duration::from_secs(2);
+pub(super) const LAG_MAX: Duration = Duration::from_secs(2);
 /// Replaces [`SILENT`] as the minimum tolerated silence while a large request is in flight. A few lost packets can
 /// stall a busy connection for a second or two, and moving to another member would restart the upload.
 const SILENT_UPLOADING: Duration = Duration::from_secs(3);
@@ -41,30 +42,8 @@ const STOPPING: Duration = Duration::from_millis(10);
 const OUT_BYTES_MAX: usize = 256 << 20;
 
 /// Decodes the replies in a frame. Returns `None` if the frame is malformed.
-fn replies_in(frame: frame::Frame) -> Option<Vec<AnswerEnvelope>> {
+pub(super) fn replies_in(frame: frame::Frame) -> Option<Vec<AnswerEnvelope>> {
     Vec::decode(&mut WireReader::new(frame.payload, frame.version)).ok()
-}
-
-/// Asks the member of an unused connection whether it is in contact with a leader.
-pub(super) async fn has_leader(line: &mut OpenConnection) -> bool {
-    let version = line.agreement.version;
-    let out = ConnectionWriter::new(version);
-    out.ask(MEMBERS_REQUEST_ID, SILENT, MemberRequest::Members);
-    let counters = Counters::default();
-    let mut frames = FrameReader::new(&mut line.receiving, rpc::REPLY_PAYLOAD_MAX, version);
-    let reading = async {
-        loop {
-            match frames.take().ok()? {
-                Some(frame) if frame.kind == REPLIES => return replies_in(frame)?.pop()?.reply.ok(),
-                Some(_) => {}
-                None => frames.fill(LAG_MAX, &counters).await.ok()?,
-            }
-        }
-    };
-    tokio::select! {
-        () = out.run(&mut line.sending, line.agreement.parts(), &counters) => false,
-        answer = reading => matches!(answer, Some(MemberAnswer::Members { leader: Some(_), .. })),
-    }
 }
 
 /// Why [`NetworkTask::serve_connection`] has returned.
@@ -109,6 +88,7 @@ impl NetworkTask {
         // When the last leader query was sent.
         let mut sent = Instant::ZERO;
         let mut search = MemberSearch::default();
+        let mut probe = ReadProbe::default();
         // Set once the client's leases are tied to this connection.
         let mut tied = None;
         // Set on a new connection, with each ping, and whenever a caller wakes the task. Cleared when a leader query is
@@ -153,7 +133,7 @@ impl NetworkTask {
                     locked(&shared.trouble).silent_from = Some(asked + ROUND);
                     // The member may just be slow, so keep this connection until another one is established.
                     let addresses = self.addresses_to_leave(here);
-                    search.look_for(Wanted::Any, &self.endpoints, &addresses);
+                    search.look_for(Wanted::Any, self.dialler(), &addresses);
                 }
                 fresh = false;
                 looked = time;
@@ -204,18 +184,30 @@ impl NetworkTask {
                                 if !self.handle_identity(&out, reply).await {
                                     return Disconnect::Closed;
                                 }
+                            } else if id == PROBE_REQUEST_ID {
+                                probe.receive(&reply);
+                                // The answer to the next leader query says where to go.
+                                fresh |= probe.has_failed;
                             } else if id == MEMBERS_REQUEST_ID {
                                 // An unsolicited member list means that the member is shutting down.
                                 let is_closing = asked.take().is_none();
                                 if !is_closing {
                                     self.lag = ((now() - sent) * 2).max(self.lag / 2).min(LAG_MAX);
                                 }
+                                let is_follower = matches!(reply, Ok(MemberAnswer::Members { leader: Some(leader), .. }) if leader != hello.id);
+                                if !is_follower {
+                                    probe.has_failed = false;
+                                } else if !is_closing && !self.endpoints.stays {
+                                    probe.send(&out);
+                                }
+                                let better =
+                                    self.better_member((here, agreement), reply, &probe, search.is_due());
                                 // A move would resend a large value that is in flight, so during an upload the
-                                // client moves only if the member is shutting down.
-                                let better = self.better_member((here, agreement), reply, search.is_due());
-                                match better.filter(|_| is_closing || self.uploading_since().is_none()) {
+                                // client moves only if the member cannot complete it.
+                                let must_leave = is_closing || probe.has_failed;
+                                match better.filter(|_| must_leave || self.uploading_since().is_none()) {
                                     Some((wanted, addresses)) => {
-                                        search.look_for(wanted, &self.endpoints, &addresses);
+                                        search.look_for(wanted, self.dialler(), &addresses);
                                     }
                                     None => search.stop(),
                                 }

@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 use super::choice::{Affiliation, Candidates};
-use super::connection::has_leader;
+use super::probe::can_serve;
 use super::{Endpoints, NetworkTask, sleep_until};
 use crate::rpc::{
     self, Agreement, ConnectionParty, DialFailure, HandshakeError, HandshakeRefusal, Hello, MarkedDescriptor,
@@ -67,42 +67,41 @@ pub(super) enum Purpose {
 /// A connection, or an address with the reason why none was made.
 type Dialled = Result<OpenConnection, (String, HandshakeError)>;
 
+/// How a client opens the connections for its requests.
+#[derive(Clone)]
+pub(super) struct MemberDialler {
+    endpoints: Arc<Endpoints>,
+    /// Whether an attempt fails unless the member [can serve](can_serve) the client now.
+    pub(super) probes: bool,
+}
+
+impl MemberDialler {
+    async fn dial(&self, address: &str) -> Result<OpenConnection, HandshakeError> {
+        let mut line = dial(&self.endpoints, address, Purpose::Requests).await?;
+        if self.probes && !can_serve(&mut line).await {
+            return Err(HandshakeError::TooSlow);
+        }
+        Ok(line)
+    }
+}
+
 /// Attempts to connect that are in progress. Dropping the value ends them.
 #[derive(Default)]
 pub(super) struct Attempts(JoinSet<Dialled>);
 
 impl Attempts {
     /// Dials these addresses, each `stagger` after the previous one. Each failure lets one of them begin early.
-    pub(super) fn start(&mut self, endpoints: &Arc<Endpoints>, addresses: &[String], stagger: Duration) {
+    pub(super) fn start(&mut self, dialler: &MemberDialler, addresses: &[String], stagger: Duration) {
         let failure = Arc::new(Notify::new());
         for (position, address) in addresses.iter().cloned().enumerate() {
-            let endpoints = Arc::clone(endpoints);
+            let dialler = dialler.clone();
             let failure = Arc::clone(&failure);
             self.0.spawn(async move {
                 if position > 0 {
                     let _ = tokio::time::timeout(stagger * position as u32, failure.notified()).await;
                 }
-                let dialled = dial(&endpoints, &address, Purpose::Requests).await;
+                let dialled = dialler.dial(&address).await;
                 dialled.inspect_err(|_| failure.notify_one()).map_err(|error| (address, error))
-            });
-        }
-    }
-
-    /// Dials these addresses at once, and keeps only the connections to members that are in contact with a leader.
-    pub(super) fn start_for_serving(&mut self, endpoints: &Arc<Endpoints>, addresses: &[String]) {
-        for address in addresses.iter().cloned() {
-            let endpoints = Arc::clone(endpoints);
-            self.0.spawn(async move {
-                match dial(&endpoints, &address, Purpose::Requests).await {
-                    Ok(mut line) => {
-                        if has_leader(&mut line).await {
-                            Ok(line)
-                        } else {
-                            Err((address, HandshakeError::TooSlow))
-                        }
-                    }
-                    Err(error) => Err((address, error)),
-                }
             });
         }
     }
@@ -135,13 +134,17 @@ struct DialRound {
 }
 
 impl NetworkTask {
+    pub(super) fn dialler(&self) -> MemberDialler {
+        MemberDialler { endpoints: Arc::clone(&self.endpoints), probes: false }
+    }
+
     /// Dials all addresses until the client's cluster answers. Returns `None` if the client is closed.
     pub(super) async fn find_member(&mut self, is_first: bool) -> Option<OpenConnection> {
         let mut attempts = Attempts::default();
         let mut pause = PAUSE_MIN;
         locked(&self.shared.trouble).silent_from = Some(now() + DISTANT_WAIT);
         loop {
-            attempts.start(&self.endpoints, &self.addresses, if is_first { FIRST_STAGGER } else { STAGGER });
+            attempts.start(&self.dialler(), &self.addresses, if is_first { FIRST_STAGGER } else { STAGGER });
             let round = self.await_round(&mut attempts, is_first).await?;
             if let Some(line) = round.own.or(round.successor) {
                 return Some(line);

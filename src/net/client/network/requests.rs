@@ -6,7 +6,6 @@ use coterie_core::base::time::Instant;
 use coterie_core::replica::asks::{MemberRequest, MemberResult, ReplicaError, RequestEnvelope};
 
 use super::connection::ConnectionWriter;
-use super::routing::Preference;
 use super::{NetworkTask, SLACK};
 use crate::client::transport::{AnswerHandler, WatchHandler};
 use crate::rpc::Priority;
@@ -107,7 +106,7 @@ impl NetworkTask {
             }
             // Only the leader changes the membership.
             if matches!(pending.ask, MemberRequest::Change(_) | MemberRequest::Transfer(_)) {
-                self.preference = Preference::Leader;
+                self.preference.needs_leader = true;
             }
             if let AnswerListener::Each(number, _) = pending.hears {
                 self.watches.insert(number, self.next);

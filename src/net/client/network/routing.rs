@@ -1,13 +1,15 @@
 //! Decides from a member's list of the members whether the client should move to another one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use coterie_core::base::id::NodeId;
 use coterie_core::base::time::Instant;
 use coterie_core::replica::asks::{MemberAnswer, MemberInfo, MemberResult};
 
 use super::NetworkTask;
 use super::dialling::{ROUND, jittered};
+use super::probe::ReadProbe;
 use super::search::Wanted;
 use crate::rpc::{Agreement, Hello};
 use crate::system::{locked, now};
@@ -31,20 +33,34 @@ pub(super) struct Outage {
     dial_at: BTreeMap<String, Instant>,
 }
 
-/// Which members a client prefers.
-#[derive(Clone, Copy, Default)]
-pub(super) enum Preference {
-    /// It has not reached a member by a given address yet.
-    #[default]
-    Unknown,
-    /// The leader, which serves all requests without forwarding them.
-    Leader,
-    /// The observers at the given addresses, because it was given no others.
-    Observers {
-        /// When the client has left them, or has last tried to return. `None` while it is there.
-        tried_at: Option<Instant>,
-        pause: Duration,
-    },
+/// Which members a client prefers: those that it was given if they are all observers, and otherwise the leader.
+#[derive(Default)]
+pub(super) struct Preference {
+    /// Whether the client follows the leader, whatever it was given.
+    pub(super) needs_leader: bool,
+    /// The members that have answered at the given addresses. They may advertise other ones.
+    reached: BTreeSet<NodeId>,
+    /// While the client is away from its observers: when it has left or last tried to return, and the pause after that.
+    away: Option<(Instant, Duration)>,
+}
+
+impl Preference {
+    fn is_for_observers(&self, members: &[MemberInfo], given: &[String]) -> bool {
+        let is_given = |it: &&MemberInfo| self.reached.contains(&it.id) || given.contains(&it.address);
+        let mut given_members = members.iter().filter(is_given).peekable();
+        !self.needs_leader && given_members.peek().is_some() && given_members.all(|it| it.vote.is_none())
+    }
+
+    /// Whether to look for the observers now: for two rounds, with growing pauses. They may be unable to serve for long.
+    fn is_time_to_return(&mut self) -> bool {
+        let time = now();
+        let (last, pause) = self.away.get_or_insert((time, RETURN_PAUSE_MIN));
+        if *last + *pause <= time {
+            *last = time;
+            *pause = (*pause * 2).min(RETURN_PAUSE_MAX);
+        }
+        *pause > RETURN_PAUSE_MIN && time < *last + ROUND * 2
+    }
 }
 
 impl NetworkTask {
@@ -54,6 +70,7 @@ impl NetworkTask {
         &mut self,
         (address, agreement): (&str, &Agreement),
         reply: MemberResult,
+        probe: &ReadProbe,
         may_dial: bool,
     ) -> Option<Move> {
         let here = &agreement.hello;
@@ -69,20 +86,30 @@ impl NetworkTask {
         if !addresses.is_empty() {
             self.learn_addresses(addresses);
         }
-        // A member that is still joining or forming does not know its role yet.
-        let knows_role = leader.is_some() || self.members.contains(&here.id);
-        let stays = knows_role && self.stays_with_observer(address, agreement, &members);
+        let is_given = self.endpoints.addresses.iter().any(|it| it == address);
+        if is_given {
+            self.preference.reached.insert(here.id);
+            self.preference.needs_leader |= agreement.version < OBSERVERS_REPORT_FROM;
+            self.preference.away = None;
+        }
         let Some(leader) = leader else {
             return self.leave_leaderless((address, here), members.is_empty(), may_dial);
         };
         self.leaderless = 0;
         self.outage = None;
         locked(&self.shared.trouble).leaderless = None;
-        if stays {
-            return None;
+        if probe.has_failed {
+            let mut addresses = self.addresses_to_leave(address);
+            addresses.sort_by_key(|it| !self.endpoints.addresses.contains(it));
+            return Some((Wanted::Serving, addresses));
         }
-        if let Some(back) = self.return_to_observers() {
-            return Some(back);
+        if self.preference.is_for_observers(&members, &self.endpoints.addresses) {
+            if is_given {
+                return None;
+            }
+            if self.preference.is_time_to_return() {
+                return Some((Wanted::Serving, self.endpoints.addresses.clone()));
+            }
         }
         let leader = members.into_iter().find(|member| member.id == leader && member.id != here.id)?;
         (!leader.address.is_empty()).then(|| (Wanted::Leader(leader.id), vec![leader.address]))
@@ -117,41 +144,5 @@ impl NetworkTask {
         // The first report of no leader may mean that an election is in progress. A second report may
         // mean that the majority has a leader, but this member is cut off from it.
         (self.leaderless > 1).then_some((Wanted::OtherThan(here.id), addresses))
-    }
-
-    /// Whether the client is at an observer that it was given, and was given no voter.
-    fn stays_with_observer(&mut self, address: &str, agreement: &Agreement, members: &[MemberInfo]) -> bool {
-        let here = agreement.hello.id;
-        let given = &self.endpoints.addresses;
-        if matches!(self.preference, Preference::Leader) || !given.iter().any(|it| it == address) {
-            return false;
-        }
-        let is_given = |member: &&MemberInfo| member.id == here || given.contains(&member.address);
-        let stays = agreement.version >= OBSERVERS_REPORT_FROM
-            && self.members.contains(&here)
-            && members.iter().filter(is_given).all(|it| it.vote.is_none());
-        self.preference = if stays {
-            Preference::Observers { tried_at: None, pause: RETURN_PAUSE_MIN }
-        } else {
-            Preference::Leader
-        };
-        stays
-    }
-
-    /// Looks for the given observers for two rounds, with growing pauses. They may be down or cut off for long.
-    fn return_to_observers(&mut self) -> Option<Move> {
-        let Preference::Observers { tried_at, pause } = &mut self.preference else { return None };
-        let time = now();
-        let Some(last) = tried_at else {
-            // The client has only just left, so the first pause begins.
-            *tried_at = Some(time);
-            return None;
-        };
-        if *last + *pause <= time {
-            *last = time;
-            *pause = (*pause * 2).min(RETURN_PAUSE_MAX);
-        }
-        let is_trying = *pause > RETURN_PAUSE_MIN && time < *last + ROUND * 2;
-        is_trying.then(|| (Wanted::Given, self.endpoints.addresses.clone()))
     }
 }

@@ -1,13 +1,11 @@
 //! Looks for a better member while the client is still connected to another one.
 
-use std::sync::Arc;
-
 use coterie_core::base::id::NodeId;
 use coterie_core::base::time::Instant;
 
 use super::choice::Affiliation;
-use super::dialling::{Attempts, OpenConnection, RIVALS_WAIT, ROUND, STAGGER};
-use super::{Endpoints, sleep_until};
+use super::dialling::{Attempts, MemberDialler, OpenConnection, RIVALS_WAIT, ROUND, STAGGER};
+use super::sleep_until;
 use crate::system::now;
 
 /// The member that a client wants to move to.
@@ -15,8 +13,8 @@ use crate::system::now;
 pub(super) enum Wanted {
     /// The leader.
     Leader(NodeId),
-    /// Any member at the addresses that the user gave, if it is in contact with a leader.
-    Given,
+    /// Any member that [can serve](super::probe) the client now.
+    Serving,
     /// Any member but this one, which knows of no leader.
     OtherThan(NodeId),
     /// Any member that answers, because the connection is silent. It may be the same member, if only the connection
@@ -37,17 +35,14 @@ pub(super) struct MemberSearch {
 
 impl MemberSearch {
     /// Dials these addresses, unless the client has just done so for the same purpose.
-    pub(super) fn look_for(&mut self, wanted: Wanted, endpoints: &Arc<Endpoints>, addresses: &[String]) {
+    pub(super) fn look_for(&mut self, wanted: Wanted, mut dialler: MemberDialler, addresses: &[String]) {
         if self.wanted != Some(wanted) {
             *self = Self { wanted: Some(wanted), ..Self::default() };
         }
         if self.is_due() && !addresses.is_empty() {
             self.again_at = now() + ROUND;
-            if wanted == Wanted::Given {
-                self.attempts.start_for_serving(endpoints, addresses);
-            } else {
-                self.attempts.start(endpoints, addresses, STAGGER);
-            }
+            dialler.probes = wanted == Wanted::Serving;
+            self.attempts.start(&dialler, addresses, STAGGER);
         }
     }
 
@@ -83,8 +78,8 @@ impl MemberSearch {
                 (Some(Wanted::Leader(leader)), _) if id != leader => {}
                 (Some(Wanted::OtherThan(here)), _) if id == here => {}
                 (_, Affiliation::Own) => return line,
-                // The present member serves the client, so its cluster has not been replaced.
-                (Some(Wanted::Given), _) | (_, Affiliation::Stranger) => {}
+                // The present member has a leader, so its cluster has not been replaced.
+                (Some(Wanted::Serving), _) | (_, Affiliation::Stranger) => {}
                 (_, Affiliation::Successor) => _ = self.successor.get_or_insert((line, now() + RIVALS_WAIT)),
             }
         }

@@ -8,8 +8,8 @@ use coterie_core::base::time::Instant;
 use coterie_core::base::wire::Decode;
 use coterie_core::raft::{MembershipChange, RaftError, RaftRequest, RaftRole};
 use coterie_core::replica::asks::{
-    LEASES_LIMIT, MemberAnswer, MemberChange, MemberInfo, MemberRequest, MemberResult, MemberStatus,
-    ReplicaError, WATCHES_LIMIT,
+    LEASES_LIMIT, MEMBERS_REQUEST_ID, MemberAnswer, MemberChange, MemberInfo, MemberRequest, MemberResult,
+    MemberStatus, ReplicaError, WATCHES_LIMIT,
 };
 use coterie_core::replica::{ReplicaMessage, ReplicaRequest};
 use coterie_core::store::{self, CommandOutcome, StoreAnswer, StoreCommand};
@@ -24,7 +24,7 @@ use crate::node::inbox::{MemberInput, RequestSource};
 use crate::node::log::LogLevel;
 use crate::node::network::{AgreedConnection, MemberNetwork};
 use crate::node::requests::{RequestKind, Subscription};
-use crate::rpc::CertificateOwner;
+use crate::rpc::{CertificateOwner, KnownMember};
 use crate::system::locked;
 
 /// A membership change must leave a majority of the voters responsive. A voter counts as unresponsive after
@@ -154,6 +154,9 @@ impl Driver {
         };
         Some(match *ask {
             MemberRequest::Status => MemberAnswer::Status(self.status()),
+            MemberRequest::Members if matches!(asker, RequestSource::Client(_, MEMBERS_REQUEST_ID)) => {
+                self.routes()
+            }
             MemberRequest::Members => self.members(),
             MemberRequest::Report(first) => MemberAnswer::Report(self.report(self.caller_of(asker), first)),
             MemberRequest::Hold { lease, attachment } => hold(lease, attachment, None),
@@ -175,6 +178,25 @@ impl Driver {
         // A client leaves a member that names no leader.
         let leader = raft.leader_in_contact(self.work.now);
         MemberAnswer::Members { term: raft.term(), leader, members: self.member_infos() }
+    }
+
+    /// Answers a client that asks where to connect. Until a new member has caught up, its log lists no members or former
+    /// ones, so it adds the peers from its address book.
+    fn routes(&self) -> MemberAnswer {
+        let raft = self.replica().raft();
+        let membership = &self.work.membership;
+        let mut members = self.member_infos();
+        if raft.leader().is_some_and(|leader| !membership.contains(leader)) {
+            let is_unlisted = |it: &KnownMember| it.id != raft.id() && !membership.contains(it.id);
+            let unlisted = self.network.known().into_iter().filter(is_unlisted);
+            members.extend(unlisted.map(|KnownMember { id, name, address, .. }| MemberInfo {
+                id,
+                name,
+                address,
+                vote: None,
+            }));
+        }
+        MemberAnswer::Members { term: raft.term(), leader: raft.leader_in_contact(self.work.now), members }
     }
 
     pub(super) fn member_infos(&self) -> Vec<MemberInfo> {

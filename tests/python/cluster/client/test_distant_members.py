@@ -8,6 +8,7 @@ import threading
 import time
 
 import pytest
+from ports import free_ports
 from waiting import TIMEOUT, eventually
 
 import coterie
@@ -34,7 +35,11 @@ class Forwarder:
         with contextlib.suppress(OSError):
             while True:
                 near = self._stack.enter_context(listener.accept()[0])
-                far = self._stack.enter_context(socket.create_connection(("127.0.0.1", port)))
+                try:
+                    far = self._stack.enter_context(socket.create_connection(("127.0.0.1", port)))
+                except ConnectionError:
+                    near.close()
+                    continue
                 for pair in ((near, far), (far, near)):
                     threading.Thread(target=self._copy, args=pair, daemon=True).start()
 
@@ -138,3 +143,36 @@ def test_a_silent_address_leaves_a_request_its_time_and_is_logged(member, forwar
     with coterie.connect(f"{forwarder.url},{member.address}", secret=SECRET, timeout=1.9) as client:
         assert client.kv["color"] == b"red"
         eventually(lambda: "no answer came from" in caplog.text)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_new", [False, True], ids=["restarted", "new"])
+def test_clients_use_an_observer_only_after_it_has_caught_up(tmp_path, is_new):
+    [port] = free_ports(1)
+    url = f"coterie://127.0.0.1:{port}"
+    settings = {"secret": SECRET, "timeout": TIMEOUT}
+    common = {"election_timeout": 2.0, "snapshot_entries": 10, **settings}
+    with (
+        coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path / "a", **common) as leader,
+        coterie.connect(url, **settings) as early,
+        contextlib.ExitStack() as stack,
+    ):
+        link = Forwarder(stack, port)
+        site = {"listen": f"127.0.0.1:{port}", "advertise": link.url.removeprefix("coterie://")}
+        options = {"join": leader.url, "role": "observer", "data_dir": tmp_path / "o", **site, **common}
+        if not is_new:
+            with coterie.Member("o", **options) as observer:
+                observer.kv.get("color")
+                eventually(lambda: early.status().name == "o")
+        for number in range(100):
+            leader.kv[f"file/{number}"] = bytes(200_000)
+        link.delay = 0.1  # catching up would take at least 30 seconds
+        with coterie.Member("o", **options), coterie.connect(url, **settings) as late:
+            assert (early.status().name, late.status().name) == ("a", "a")
+            # The first attempt to return comes after two seconds.
+            until = time.monotonic() + 3
+            while time.monotonic() < until:
+                assert (early.status().name, late.status().name) == ("a", "a")
+                time.sleep(0.05)
+            link.delay = 0
+            eventually(lambda: early.status().name == late.status().name == "o")
