@@ -34,7 +34,7 @@ Test and learn
 For all parts
     - `coterie.aio`: the asyncio versions.
     - `coterie.metrics`: metrics of members, pools and balancers, for Prometheus.
-    - `coterie.exceptions`: `CoterieError` and its subclasses `AuthError`, `CompactedError`,
+    - `coterie.exceptions`: `CoterieError` and its subclasses `AmbiguousClusterError`, `AuthError`, `CompactedError`,
       `ConfigError`, `EmptyRingError`, `InternalError`, `InvariantViolated`, `LockLostError`,
       `LockTimeoutError`, `NoBackendError`, `NotLeaderError`, `OverloadedError`, `QuotaError`,
       `RequestError`, `StoppedError`, `StorageError`, `TaskError`, `TaskTimeoutError`,
@@ -75,6 +75,7 @@ from typing import TYPE_CHECKING
 from coterie import client as client
 from coterie._base import exits, exports, former  # noqa: F401 - `exits` registers its handler early
 from coterie.exceptions import (
+    AmbiguousClusterError,
     AuthError,
     CompactedError,
     ConfigError,
@@ -136,6 +137,7 @@ if TYPE_CHECKING:
     __version__: str
 
 __all__ = [
+    "AmbiguousClusterError",
     "AsyncResult",
     "AuthError",
     "Cluster",

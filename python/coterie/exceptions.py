@@ -13,6 +13,7 @@
     │  ├─ QuotaError                      the store is full: delete and compact
     │  ├─ CompactedError                  .revision where the history now starts
     │  ├─ AuthError(PermissionError)      client or cluster failed to authenticate
+    │  ├─ AmbiguousClusterError           the URL names two clusters equally often
     │  └─ StoppedError                    the object is closed, or busy with another call
     ├─ UnknownOutcomeError                the request may or may not have taken effect
     ├─ LockTimeoutError(TimeoutError)     the lock was not free within the timeout
@@ -35,6 +36,7 @@ from collections.abc import Hashable, Mapping
 from typing import TYPE_CHECKING, Any, Literal
 
 __all__ = [
+    "AmbiguousClusterError",
     "AuthError",
     "CompactedError",
     "ConfigError",
@@ -244,6 +246,13 @@ class AuthError(RequestError, PermissionError):
 
     Use the same `secret` as the members, or certificates from the same certificate authority. If the cluster uses
     roles, grant the missing permission.
+    """
+
+
+class AmbiguousClusterError(RequestError):
+    """Equally many addresses of the URL belong to two clusters, so the client uses neither; nothing changed.
+
+    Remove the other cluster's addresses from the URL. ``coterie doctor`` shows which address belongs where.
     """
 
 

@@ -25,7 +25,7 @@ macro_rules! import_exceptions {
 }
 import_exceptions!(
     _LockUnansweredError _MembersFullError
-    AuthError CompactedError ConfigError EmptyRingError InternalError InvariantViolated
+    AmbiguousClusterError AuthError CompactedError ConfigError EmptyRingError InternalError InvariantViolated
     LockLostError NoBackendError NotLeaderError OverloadedError QuotaError RequestError StorageError
     StoppedError UnavailableError UnknownNodeError UnknownOutcomeError
 );
@@ -84,6 +84,7 @@ pub(super) fn failure(py: Python<'_>, failure: &ClientFailure) -> PyErr {
         ClientFailure::Unknown(_) => UnknownOutcomeError::new_err(message),
         ClientFailure::Stopped(_) => StoppedError::new_err(message),
         ClientFailure::LeaseLost => LockLostError::new_err(message),
+        ClientFailure::AmbiguousCluster(_) => AmbiguousClusterError::new_err(message),
         ClientFailure::Auth(_) => AuthError::new_err(message),
         ClientFailure::Internal(what) => internal(what),
         ClientFailure::NotLeader { term, leader } => with_fields::<NotLeaderError>(py, &message, |fields| {

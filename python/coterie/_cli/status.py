@@ -18,7 +18,13 @@ from coterie._cluster.connect.urls import member_addresses
 from coterie._cluster.member.dialer import Dialer
 from coterie._cluster.member.reports import MemberView, is_full, latest_view, view_of
 from coterie._coterie import ClientCore
-from coterie.exceptions import AuthError, ConfigError, CoterieError, RequestError, UnavailableError
+from coterie.exceptions import (
+    AmbiguousClusterError,
+    AuthError,
+    ConfigError,
+    CoterieError,
+    UnavailableError,
+)
 
 # The fields that hold ids. The JSON output repeats them as strings: JavaScript and jq round numbers above 2**53.
 _IDS = ("id", "cluster", "member", "leader")
@@ -78,10 +84,9 @@ def run_status(args: argparse.Namespace) -> int:
     dialer = dialer_of(args)
     try:
         members, status, keys, trouble = _ask_cluster(args.url, dialer.open(args.url), args.timeout)
-    except RequestError as refusal:
-        # A client refuses a URL that names two clusters. The table shows one of them, and names the other's members.
-        may_be_tie = args.url.startswith("coterie:") and not isinstance(refusal, AuthError)
-        answers = _ask_all(dialer, member_addresses(args.url)) if may_be_tie else {}
+    except AmbiguousClusterError as refusal:
+        # The table shows one of the two clusters, and names the other's members.
+        answers = _ask_all(dialer, member_addresses(args.url))
         if not answers:
             raise
         complain(args, str(refusal))

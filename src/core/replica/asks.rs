@@ -413,6 +413,9 @@ pub enum RefusalReason {
     /// The text of the Raft error, as received over the wire.
     #[error("{0}")]
     Words(String),
+    /// A client's own refusal of addresses that belong to two clusters equally. No member sends it.
+    #[error("{0}")]
+    AmbiguousCluster(String),
 }
 
 /// Shows only the error's text, so that the output is the same on the member and on the client.

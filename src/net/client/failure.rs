@@ -1,7 +1,7 @@
 //! Why a call could not be answered.
 
 use coterie_core::base::id::NodeId;
-use coterie_core::replica::asks::{ReplicaError, is_transient};
+use coterie_core::replica::asks::{RefusalReason, ReplicaError, is_transient};
 use coterie_core::store::StoreRefusal;
 
 /// Why a call failed. Unless the failure is [`ClientFailure::Unknown`], the request had no effect and never will.
@@ -41,6 +41,9 @@ pub enum ClientFailure {
     /// A member has refused the request. The string gives the reason.
     #[error("{0}")]
     Rejected(String),
+    /// Equally many of the client's addresses belong to two clusters.
+    #[error("{0}")]
+    AmbiguousCluster(String),
     /// The member is of a release that does not know the request.
     #[error("the member does not understand the request")]
     Unsupported,
@@ -89,6 +92,7 @@ impl From<ReplicaError> for ClientFailure {
             }
             ReplicaError::LeaseNotFound => Self::LeaseLost,
             ReplicaError::Malformed => Self::Unsupported,
+            ReplicaError::Refused(RefusalReason::AmbiguousCluster(why)) => Self::AmbiguousCluster(why),
             ReplicaError::Refused(why) => Self::Rejected(why.to_string()),
             ReplicaError::Stopped(why) => Self::Stopped(why.into_owned()),
             ReplicaError::Unauthorized(why) | ReplicaError::Denied(why) => Self::Auth(why),

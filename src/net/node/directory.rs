@@ -6,6 +6,7 @@
 //!   member.json     the same as JSON, for people, `coterie doctor` and the Python layer; never read from Rust
 //!   restored        like `member`, with the peers given to a restore; read until the cluster is formed
 //!   quota           the quota under which the log began, checksummed; earlier releases did not write it
+//!   cluster         the cluster's identity, checksummed, for handshakes before the log is applied
 //!   superseded      why the member must not start: an older cluster has its name, or a copy of this directory has run
 //!   wal/            the write-ahead log, which is authoritative
 //!   newest          the high-water mark of synced data in wal/, checksummed; absent in earlier releases
@@ -68,6 +69,7 @@ const MAGIC: &[u8; 8] = b"coterimb";
 const IDENTITY: &str = "member";
 const RESTORED: &str = "restored";
 const QUOTA: &str = "quota";
+const CLUSTER: &str = "cluster";
 const SUPERSEDED: &str = "superseded";
 
 impl DataDirectory {
@@ -146,10 +148,7 @@ impl DataDirectory {
 
     /// Reads the quota that was in force at the start of the log. Returns `None` if it was never written.
     pub(super) fn read_initial_quota(&self) -> StorageResult<Option<u64>> {
-        self.read(QUOTA, |bytes| match bytes.first_chunk() {
-            Some(quota) if bytes == with_checksum(quota) => Ok(u64::from_le_bytes(*quota)),
-            _ => Err(DAMAGED.to_owned()),
-        })
+        self.read(QUOTA, decode_number)
     }
 
     /// Durably writes the quota that is in force at the start of the log.
@@ -164,6 +163,16 @@ impl DataDirectory {
         let given = config.quota.unwrap_or_else(|| StoreLimits::default().quota);
         let recorded = self.read_initial_quota()?.filter(|_| has_log);
         recorded.map_or_else(|| self.write_initial_quota(given).map(|()| given), Ok)
+    }
+
+    /// Returns the cluster's identity, or 0 if it cannot be read. The member then learns it from the log again.
+    pub(super) fn read_cluster_identity(&self) -> u64 {
+        self.read(CLUSTER, decode_number).ok().flatten().unwrap_or(0)
+    }
+
+    /// Writes the cluster's identity durably.
+    pub(super) fn write_cluster_identity(&self, identity: u64) -> StorageResult<()> {
+        self.replace(CLUSTER, &with_checksum(&identity.to_le_bytes()))
     }
 
     /// Durably records why the member must not start again.
@@ -206,6 +215,13 @@ impl DataDirectory {
 /// Returns the bytes, followed by their checksum.
 pub(super) fn with_checksum(bytes: &[u8]) -> Vec<u8> {
     [bytes, &crc32c::crc32c(bytes).to_le_bytes()].concat()
+}
+
+fn decode_number(bytes: &[u8]) -> Result<u64, String> {
+    match bytes.first_chunk() {
+        Some(number) if bytes == with_checksum(number) => Ok(u64::from_le_bytes(*number)),
+        _ => Err(DAMAGED.to_owned()),
+    }
 }
 
 fn encode_identity(identity: &MemberIdentity, version: u16) -> Vec<u8> {

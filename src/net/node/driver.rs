@@ -221,6 +221,7 @@ impl Driver {
         let address = self.network.address();
         let directory = self.directory.path.display();
         self.log(LogLevel::Info, format!("starts at {address}, with the data in {directory}"));
+        self.network.identity.set(self.directory.read_cluster_identity());
         self.executor.start(now, random, records);
         self.follow_wall_clock();
         self.begin_quota(self.with_machine(|machine| machine.state().limits().quota));
@@ -566,14 +567,19 @@ impl Driver {
     /// Changes the store and reacts to its new state: updates the roles and the quota, schedules audit lines, and
     /// frees memory.
     fn change_store(&mut self, change: impl FnOnce(&mut Machine<Store>) -> Vec<ReplicaRequest>) {
+        let mut identity = 0;
         let (asked, bytes, quota, is_full, has_roles, has_lines) = self.with_machine(|machine| {
             machine.state_mut().bound_history(self.history_bound());
             let asked = change(machine);
             let store = machine.state();
-            self.network.identity.set(store.identity());
+            identity = store.identity();
             let quota = store.limits().quota;
             (asked, store.bytes(), quota, store.is_full(), store.has_roles(), store.has_audit_lines())
         });
+        if identity != 0 && self.network.identity.replace(identity) != identity {
+            // After a restart, the log is applied only once there is a leader, but clients ask before that.
+            self.directory.write_cluster_identity(identity).unwrap_or_else(|failure| self.fail(failure));
+        }
         self.ask(asked);
         self.network.set_roles(has_roles);
         self.follow_quota(quota);

@@ -57,7 +57,7 @@ pub(super) struct MemberNetwork {
     versions: RefCell<BTreeMap<NodeId, (u16, Instant)>>,
     /// The oldest protocol version that a peer may speak. It rises with the log's semantics version.
     pub(super) version_min: Cell<u16>,
-    /// The cluster's identity, or 0 while the store has none.
+    /// The cluster's identity, or 0 if this member has never learned it.
     pub(super) identity: Cell<u64>,
     secret: Option<Secret>,
     tls: Option<Tls>,

@@ -9,6 +9,7 @@ use coterie_core::store::Revision;
 
 use super::dialling::OpenConnection;
 use super::identity::KnownCluster;
+use crate::rpc::Hello;
 
 /// How an answer relates to the client's cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +24,7 @@ pub(super) enum Affiliation {
 
 /// The connections of a new client, one for each cluster that has answered.
 ///
-/// A member names the identity 0 while it starts, just after its cluster has formed, and in earlier releases. Such
+/// A member names the identity 0 until it has first learned one, and in earlier releases also while it restarts. Such
 /// members share one entry. They may belong to any cluster, so they are never taken for proof of a second one.
 #[derive(Default)]
 pub(super) struct Candidates(BTreeMap<u64, Candidate>);
@@ -51,11 +52,18 @@ fn are_most(addresses: &BTreeSet<String>, given: &[String]) -> bool {
     2 * given.iter().filter(|address| addresses.contains(*address)).count() > given.len()
 }
 
+/// Whether the cluster of a connection has taken over most addresses that another member lists.
+pub(super) fn has_replaced(line: &OpenConnection, member: &Hello) -> bool {
+    let listed: Vec<String> = member.members.iter().map(|known| known.address.clone()).collect();
+    are_most(&addresses_of(line, &listed), &listed)
+}
+
 impl KnownCluster {
     /// Returns how a new connection relates to this cluster. `seen` is the latest revision that the client has seen.
     pub(super) fn affiliation(&self, line: &OpenConnection, given: &[String], seen: Revision) -> Affiliation {
         // A client that has used no cluster yet may still change its mind.
-        if self.may_have(line.agreement.identity) || seen == 0 && are_most(&addresses_of(line, given), given)
+        if self.may_have(line.agreement.identity, seen)
+            || seen == 0 && are_most(&addresses_of(line, given), given)
         {
             Affiliation::Own
         } else if self.addresses.contains(&line.address) {

@@ -165,7 +165,7 @@ impl NetworkTask {
                 }
                 () = shared.wakeup.notified() => fresh = true,
                 () = sleep_until(wake) => {}
-                line = search.found(|line| self.cluster.affiliation(line, &self.endpoints.addresses, shared.seen())), if search.wanted.is_some() => {
+                line = search.found(hello, |line| self.cluster.affiliation(line, &self.endpoints.addresses, shared.seen())), if search.wanted.is_some() => {
                     if self.may_move() {
                         // A member that the present one has just listed belongs to the same cluster.
                         let is_listed = search.wanted != Some(Wanted::Any) && self.members.contains(&line.agreement.hello.id);

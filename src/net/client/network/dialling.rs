@@ -8,7 +8,7 @@ use coterie_core::base::id::NodeId;
 use coterie_core::base::random::Random;
 use coterie_core::base::time::Instant;
 use coterie_core::base::wire::VERSION;
-use coterie_core::replica::asks::{CLIENTS_LIMIT, ReplicaError};
+use coterie_core::replica::asks::{CLIENTS_LIMIT, RefusalReason, ReplicaError};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
@@ -154,7 +154,9 @@ impl NetworkTask {
                     self.cluster.addresses = addresses;
                     return Some(line);
                 }
-                Some(Err(why)) => self.give_up_all(&ReplicaError::Refused(why.into())),
+                Some(Err(why)) => {
+                    self.give_up_all(&ReplicaError::Refused(RefusalReason::AmbiguousCluster(why)))
+                }
                 None => {
                     // A distant member may still be in its handshake.
                     locked(&self.shared.trouble).has_tried_all |= attempts.0.is_empty();

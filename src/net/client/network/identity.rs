@@ -27,6 +27,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct KnownCluster {
     /// The cluster's identity, or 0 while the client has learned none.
     identity: u64,
+    /// The latest identity in a handshake, until the client has seen a revision. A member that names none leaves it as it is.
+    chosen: u64,
     /// The addresses at which the cluster has answered, or that its members have advertised.
     pub(super) addresses: BTreeSet<String>,
     /// Whether the present connection may lead to another cluster.
@@ -47,8 +49,9 @@ pub(super) enum ClusterCheck {
 
 impl KnownCluster {
     /// Whether a member that names this identity may belong to the cluster. 0 stands for an unknown identity.
-    pub(super) fn may_have(&self, identity: u64) -> bool {
-        identity == 0 || [0, identity].contains(&self.identity)
+    pub(super) fn may_have(&self, identity: u64, seen: Revision) -> bool {
+        let expected = if seen == 0 { self.chosen } else { self.identity };
+        identity == 0 || [0, identity].contains(&expected)
     }
 
     /// Notes a new connection, with the identity in its handshake. `seen` is the latest revision that the client has
@@ -56,6 +59,9 @@ impl KnownCluster {
     pub(super) fn connect(&mut self, address: &str, identity: u64, seen: Revision) {
         if seen == 0 {
             self.identity = identity;
+            if identity != 0 {
+                self.chosen = identity;
+            }
         }
         self.addresses.insert(address.to_owned());
         self.is_doubted &= seen > 0;

@@ -3,9 +3,10 @@
 use coterie_core::base::id::NodeId;
 use coterie_core::base::time::Instant;
 
-use super::choice::Affiliation;
+use super::choice::{Affiliation, has_replaced};
 use super::dialling::{Attempts, MemberDialler, OpenConnection, RIVALS_WAIT, ROUND, STAGGER};
 use super::sleep_until;
+use crate::rpc::Hello;
 use crate::system::now;
 
 /// The member that a client wants to move to.
@@ -58,9 +59,10 @@ impl MemberSearch {
         }
     }
 
-    /// Waits for a connection to the wanted member.
+    /// Waits for a connection to the wanted member. `present` is the member to which the client is connected.
     pub(super) async fn found(
         &mut self,
+        present: &Hello,
         affiliation: impl Fn(&OpenConnection) -> Affiliation,
     ) -> OpenConnection {
         loop {
@@ -80,6 +82,8 @@ impl MemberSearch {
                 (_, Affiliation::Own) => return line,
                 // The present member has a leader, so its cluster has not been replaced.
                 (Some(Wanted::Serving), _) | (_, Affiliation::Stranger) => {}
+                // A member that is electing still counts for its cluster.
+                (Some(Wanted::OtherThan(_)), _) if !has_replaced(&line, present) => {}
                 (_, Affiliation::Successor) => _ = self.successor.get_or_insert((line, now() + RIVALS_WAIT)),
             }
         }

@@ -89,7 +89,7 @@ def test_a_client_refuses_a_tie_between_two_clusters_and_later_skips_the_other_o
         trial = coterie.Member("trial", listen=f"127.0.0.1:{port}", data_dir=tmp_path / "trial", **settings)
         trial.kv["color"] = "blue"
         with (
-            pytest.raises(coterie.RequestError, match="names two clusters"),
+            pytest.raises(coterie.AmbiguousClusterError, match="names two clusters"),
             coterie.connect(url, **settings) as new,
         ):
             new.kv.get("color")
@@ -111,6 +111,39 @@ def test_a_client_refuses_a_tie_between_two_clusters_and_later_skips_the_other_o
         eventually(lambda: f"{trial.address}: another cluster answers there" in trouble())
         with start("data"):
             assert client.kv["color"] == b"red"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("stale", ["x", "c"], ids=["a former address", "the address of a stopped member"])
+def test_a_restarted_member_counts_for_its_cluster_before_it_has_a_leader(tmp_path, stale):
+    addresses = {name: f"127.0.0.1:{port}" for name, port in zip("abcx", free_ports(4), strict=True)}
+    peers = {name: addresses[name] for name in "abc"}
+    settings = {"secret": SECRET, "timeout": TIMEOUT}
+
+    def start(name):
+        return coterie.Member(name, peers=peers, data_dir=tmp_path / name, **settings)
+
+    with start("a") as a, start("b"), start("c"):
+        a.kv["cluster"] = "own"
+    with coterie.Member("x", listen=addresses[stale], data_dir=tmp_path / "x", **settings) as other:
+        other.kv["cluster"] = "other"
+        url = f"coterie://{other.address},{peers['a']},{peers['b']}"
+        with start("a"), coterie.connect(url, **settings) as client:
+            with pytest.raises(coterie.UnavailableError):
+                client.kv.get("cluster", timeout=1.5)
+            with start("b"):
+                assert client.kv["cluster"] == b"own"
+
+
+def test_a_member_replaces_a_damaged_copy_of_its_clusters_identity(start, tmp_path):
+    with start("data") as member:
+        member.kv["color"] = "red"
+    file = tmp_path / "data" / "cluster"
+    intact = file.read_bytes()
+    file.write_bytes(b"damaged")
+    with start("data") as member:
+        assert member.kv["color"] == b"red"
+    assert file.read_bytes() == intact
 
 
 def test_a_watch_from_a_revision_that_the_cluster_has_not_reached_warns(start, caplog):
