@@ -10,10 +10,11 @@ from pathlib import Path
 
 import pytest
 from ports import free_ports
-from waiting import TIMEOUT
+from waiting import TIMEOUT, eventually
 
 import coterie
 import coterie.aio
+from coterie.balance import RoundRobin
 
 KINDS = ["memory", "cluster", "embed", "local"]
 
@@ -156,3 +157,36 @@ def test_a_client_stays_closed_if_its_member_cannot_start_again(tmp_path: Path) 
     assert "closed" in repr(client)
     with client:
         assert client.kv["color"] == b"red"
+
+
+@pytest.mark.slow
+def test_a_balancer_follows_its_service_in_each_block_unless_that_was_closed(new_client) -> None:
+    name = uuid.uuid4().hex
+    with new_client(coterie) as client:
+        balancer = RoundRobin(client.service(name))
+        with client.service(name) as closed:
+            detached = RoundRobin(closed)
+    for address in ("first:80", "second:80"):
+        with client:
+            client.service(name).register(address)
+            eventually(lambda address=address: [*balancer.backends] == [address])
+            assert not detached.backends
+
+
+@pytest.mark.slow
+def test_a_balancer_follows_its_service_in_each_event_loop(new_client) -> None:
+    client = new_client(coterie.aio)
+    name = uuid.uuid4().hex
+
+    async def create():
+        async with client:
+            return RoundRobin(await client.service(name))
+
+    async def lifespan(address: str) -> None:
+        async with client:
+            await (await client.service(name)).register(address)
+            await asyncio.to_thread(eventually, lambda: [*balancer.backends] == [address])
+
+    balancer = asyncio.run(create())
+    for address in ("first:80", "second:80"):
+        asyncio.run(lifespan(address))

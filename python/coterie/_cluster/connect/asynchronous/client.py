@@ -45,7 +45,7 @@ from coterie._cluster.recipes.objects.asynchronous.objects import SharedCounter,
 from coterie._cluster.recipes.objects.replicas import Replica
 from coterie._cluster.recipes.queues.asynchronous.consumers import QueueConsumer, Siblings
 from coterie._cluster.recipes.queues.asynchronous.queues import WorkQueue, queue_of
-from coterie._cluster.recipes.services.asynchronous.services import Service, ServiceFollower
+from coterie._cluster.recipes.services.asynchronous.services import Service, ServiceFollower, resume_balancers
 from coterie.exceptions import RequestError
 
 _P = ParamSpec("_P")
@@ -211,7 +211,8 @@ class Client(BaseClient):
     Notes
     -----
     Entering a closed client reopens it, together with its `kv`, locks, elections, queues, cached functions, shared
-    objects and counters. A ``memory:`` store is then empty, unless another client has kept it open.
+    objects and counters. Balancers follow its services again. A ``memory:`` store is then empty,
+    unless another client has kept it open.
 
     A client and its `kv` can be forked and pickled, on every backend except ``memory:``. "Clients in other processes"
     in :doc:`/web-services` lists the objects that work in the other process.
@@ -731,6 +732,7 @@ class Client(BaseClient):
     async def __aenter__(self) -> Self:
         if isinstance(self._core, Connection) and self._core.can_reopen():
             await self._reopen()
+            await resume_balancers(self._core)
         return self
 
     async def __aexit__(self, *_: builtins.object) -> None:

@@ -46,7 +46,7 @@ from coterie._cluster.recipes.objects.synchronous.calls import ObjectFollower
 from coterie._cluster.recipes.objects.synchronous.objects import SharedCounter, open_object, shared_object
 from coterie._cluster.recipes.queues.synchronous.consumers import QueueConsumer, Siblings
 from coterie._cluster.recipes.queues.synchronous.queues import WorkQueue, queue_of
-from coterie._cluster.recipes.services.synchronous.services import Service, ServiceFollower
+from coterie._cluster.recipes.services.synchronous.services import Service, ServiceFollower, resume_balancers
 from coterie.exceptions import RequestError
 
 _P = ParamSpec("_P")
@@ -209,7 +209,8 @@ class Client(BaseClient):
     Notes
     -----
     Entering a closed client reopens it, together with its `kv`, locks, elections, queues, cached functions, shared
-    objects and counters. A ``memory:`` store is then empty, unless another client has kept it open.
+    objects and counters. Balancers follow its services again. A ``memory:`` store is then empty,
+    unless another client has kept it open.
 
     A client and its `kv` can be forked and pickled, on every backend except ``memory:``. "Clients in other processes"
     in :doc:`/web-services` lists the objects that work in the other process.
@@ -717,6 +718,7 @@ class Client(BaseClient):
     def __enter__(self) -> Self:
         if isinstance(self._core, Connection) and self._core.can_reopen():
             self._reopen()
+            resume_balancers(self._core)
         return self
 
     def __exit__(self, *_: builtins.object) -> None:

@@ -106,9 +106,6 @@ class ServiceCopy(LocalCopy):
         )
         if is_unexpected and (self._own or any(each() is not None for each in self.roster.balancers)):
             log.error("the service %r is no longer followed or registered: %s", self.name, failure)
-        # After a fork or an unexpected failure, keep the balancers, because a forked child may resume them.
-        if not (self.is_forked or is_unexpected):
-            self.roster.balancers = []
         super().fail(failure)
 
     def addresses(self) -> list[str]:
@@ -142,10 +139,9 @@ class ServiceCopy(LocalCopy):
 
     def _take_inherited_balancers(self, *, is_blocking: bool) -> list[weakref.ref[Balancer]]:
         """In a forked child, detach the balancers. Return them if the child can follow the service; otherwise warn."""
-        if self._pid == os.getpid():
+        if self._pid == os.getpid() or self.core.is_closed():
             return []
-        balancers = self.roster.balancers
-        self.roster.balancers = []
+        balancers = self.roster.take_balancers()
         if not balancers or (is_blocking and origin_of(self.core) is not None):
             return balancers
         message = f"after a fork, this balancer no longer follows the service {self.name!r}; create it in the child, or from a client of coterie.connect"
@@ -211,6 +207,12 @@ class Roster:
         """Keep a balancer up to date. `taken` are its backends that came from this service."""
         self.balancers.insert(0, weakref.ref(balancer))
         self._update(balancer, {*taken})
+
+    def take_balancers(self) -> list[weakref.ref[Balancer]]:
+        """Stop updating the balancers, and return those that still exist."""
+        balancers = [each for each in self.balancers if each() is not None]
+        self.balancers = []
+        return balancers
 
     def hand_over(self, service: object) -> None:
         """Set `service` as the source of the balancers, so that they keep it alive."""

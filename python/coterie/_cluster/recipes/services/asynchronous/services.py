@@ -17,11 +17,12 @@ from coterie._cluster.client.asynchronous.leases import RecipeLease, open_lease
 from coterie._cluster.client.tasks import OPERATORS_WAIT, Mutex, sleep, spawn
 from coterie._cluster.client.values import RawEvent
 from coterie._cluster.recipes.following.asynchronous.followers import Closing, Follower
-from coterie._cluster.recipes.services.rosters import BaseService, ServiceCopy, log
+from coterie._cluster.recipes.following.copies import all_copies
+from coterie._cluster.recipes.services.rosters import Balancer, BaseService, ServiceCopy, log
 from coterie.exceptions import AuthError, CoterieError, RequestError, StoppedError
 
-# In a forked child, a balancer's first pick waits this many seconds for current addresses. After that, it
-# uses the addresses inherited from the parent.
+# A balancer's first pick in a forked child, and a client that reopens, wait this many seconds for current addresses.
+# After that, balancers use the earlier ones until the cluster answers.
 _RESUME_TIMEOUT = 1.0
 
 
@@ -145,12 +146,16 @@ class ServiceFollower(ServiceCopy, Follower):
 
     async def close(self) -> None:
         if self.core.is_closed() or self.is_forked:  # the addresses are those of the parent process
+            if not self.is_forked:
+                self.roster.take_balancers()
             return
         async with self._turn:
             try:
                 with contextlib.suppress(CoterieError):  # `_maintain` keeps trying
                     await self._withdraw([*self._own])
             finally:
+                with self.changed:
+                    self.roster.take_balancers()
                 self.stop(f"the service {self.name!r}")
 
     async def _add(self, address: str) -> None:
@@ -193,7 +198,8 @@ class ServiceFollower(ServiceCopy, Follower):
             with self.changed:
                 await self.changed.wait_for(lambda: self.is_ending, self.check_interval)
             async with self._turn:
-                if self.is_ending or self.core.is_closed() or not (self._own or self._obsolete):
+                has_ended = self.is_ending or self.is_forked or self.core.is_closed()
+                if has_ended or not (self._own or self._obsolete):
                     self._registered.discard(self)
                     return
                 try:
@@ -253,23 +259,51 @@ class ServiceFollower(ServiceCopy, Follower):
         with self.changed:
             self.roster.note_probe(now, is_down=is_down)
 
-    def resume(self, *, waits: bool) -> None:
-        """In a forked child, hand the balancers over to a new object, which follows the service there."""
-        if not (balancers := self._take_inherited_balancers(is_blocking=OPERATORS_WAIT)):
-            return
+    def has_read(self) -> bool:
+        return self.revision > 0
+
+    def exit(self) -> None:
+        self.fail(StoppedError("the program is exiting"))
+
+    def successor(self, balancers: list[weakref.ref[Balancer]]) -> ServiceFollower:
+        """Return a new object that feeds these balancers once it follows the service."""
         successor = ServiceFollower(self._context, self.name, self.ttl, self._registered)
         successor.roster.balancers = balancers
         successor.roster.backends = self.roster.backends
         successor.roster.hand_over(Service(successor))
+        successor._register()  # the client may be reopened again before the cluster has answered
+        return successor
+
+    def resume(self, *, waits: bool) -> None:
+        """In a forked child, hand the balancers over to a new object, which follows the service there."""
+        if not (balancers := self._take_inherited_balancers(is_blocking=OPERATORS_WAIT)):
+            return
+        successor = self.successor(balancers)
         is_current = threading.Event()
 
         async def follow() -> None:
             await successor.follow_again()
             is_current.set()
 
-        spawn(follow, end=lambda: successor.fail(StoppedError("the program is exiting")))
+        spawn(follow, end=successor.exit)
         if waits:
             is_current.wait(_RESUME_TIMEOUT)
+
+
+async def resume_balancers(core: object) -> None:
+    """Let the balancers of a client's former services follow them again, because the client has been reopened."""
+    successors = []
+    for copy in all_copies():
+        if isinstance(copy, ServiceFollower) and copy.core is core and copy.is_forked:
+            with copy.changed:
+                balancers = copy.roster.take_balancers()
+            if balancers:
+                successor = copy.successor(balancers)
+                spawn(successor.follow_again, end=successor.exit if OPERATORS_WAIT else None)
+                successors.append(successor)
+    until = time.monotonic() + _RESUME_TIMEOUT
+    for successor in successors:
+        await successor.wait_until(successor.has_read, max(0.0, until - time.monotonic()))
 
 
 async def _observe(service_of: Callable[[], ServiceFollower | None]) -> None:
