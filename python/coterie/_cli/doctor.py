@@ -41,6 +41,7 @@ With --json, each finding has one of these faults:
 - store full: The store has reached its quota, or is in a format below 8 and waits for disarm.
 - store nearly full, disk nearly full, few file descriptors, behind: A member is close to a limit, or lags
   behind the leader.
+- too many clients: A member has reached --clients-max.
 - certificate expires: A certificate expires within 30 days. The doctor checks the members' certificates, its
   own, intermediate certificates, and their authority in --tls-authority.
 - certificate unusable, secret unusable: A member cannot use the current file, and would not start again.

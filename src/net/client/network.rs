@@ -88,8 +88,9 @@ pub struct ClientNetwork {
 const SLACK: Duration = Duration::from_millis(50);
 
 impl ClientNetwork {
-    /// Starts the client's thread, which dials the members. If no member is reachable, requests fail at once,
-    /// unless `wait` is true. In that case, they wait for a member until they time out.
+    /// Starts the client's thread, which dials the members. With `wait`, requests wait for a member until they time
+    /// out. Without it, the client is an operator's tool: its requests fail at once if no member is reachable, and it
+    /// does not count toward `clients_max`.
     pub fn start(endpoints: Endpoints, wait: bool) -> std::io::Result<Arc<Self>> {
         let shared = Arc::<SharedConnection>::default();
         let runtime = Arc::new(tokio::runtime::Builder::new_current_thread().enable_all().build()?);

@@ -77,8 +77,8 @@ pub(super) struct MemberNetwork {
     handshakes: Cell<usize>,
     /// The connected clients, numbered in the order of their arrival.
     pub(super) clients: RefCell<BTreeMap<u64, Arc<ServedConnection>>>,
-    /// How many of `clients` are [lifelines](Hello::is_lifeline).
-    lifelines: Cell<usize>,
+    /// How many of `clients` are [auxiliary](Hello::is_auxiliary).
+    auxiliaries: Cell<usize>,
     /// The sockets that this member has accepted.
     sockets: Rc<RefCell<BTreeSet<RawSocket>>>,
     random: RefCell<Random>,
@@ -153,6 +153,8 @@ impl AgreedConnection {
 /// The greatest number of bytes that wait to be sent to a peer. Messages beyond it are dropped, and Raft
 /// sends them again.
 const PEER_BYTES_MAX: usize = 64 << 20;
+/// The auxiliary connections that remain for operators' tools when each client has a lifeline.
+const TOOLS_RESERVE: usize = 32;
 /// The initial back-off before an unresponsive peer is dialled again. `PAUSE_MAX` is the longest back-off.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
@@ -224,7 +226,7 @@ impl MemberNetwork {
             hung_up: RefCell::default(),
             handshakes: Cell::new(0),
             clients: RefCell::default(),
-            lifelines: Cell::new(0),
+            auxiliaries: Cell::new(0),
             sockets: Rc::default(),
             random: RefCell::new(random),
             initial_quota: Cell::default(),
@@ -758,8 +760,12 @@ impl MemberNetwork {
             return Some(HandshakeRefusal::Stopping);
         }
         if hello.party == ConnectionParty::Client {
-            let count = if hello.is_lifeline() { self.lifelines.get() } else { self.client_count() };
-            let is_full = count >= self.config.clients_max || room != ConnectionRoom::Anybody;
+            let is_at_limit = if hello.is_auxiliary() {
+                self.auxiliaries.get() >= self.config.clients_max.saturating_add(TOOLS_RESERVE)
+            } else {
+                self.client_count() >= self.config.clients_max
+            };
+            let is_full = is_at_limit || room != ConnectionRoom::Anybody;
             return is_full.then_some(HandshakeRefusal::Full);
         }
         let members = self.members.borrow();
@@ -870,9 +876,12 @@ impl MemberNetwork {
     async fn serve_client(&self, mut connection: AgreedConnection, from: Option<SocketAddr>) {
         let from = describe_source(from);
         let caller = self.identify(&connection);
-        let is_lifeline = connection.agreement.hello.is_lifeline();
-        let client =
-            format!("{}{} at {from}", if is_lifeline { "the lifeline of " } else { "" }, caller.described());
+        let is_auxiliary = connection.agreement.hello.is_auxiliary();
+        let client = format!(
+            "{}{} at {from}",
+            if is_auxiliary { "a lifeline or tool of " } else { "" },
+            caller.described()
+        );
         self.log.write(LogLevel::Debug, format!("{client} has connected"));
         let own = self.tls.as_ref().map(Tls::owner);
         let certificate = connection.certificate.as_ref();
@@ -881,19 +890,19 @@ impl MemberNetwork {
         let served = Arc::new(ServedConnection::new(&connection.agreement, caller, of_peer, connection.exit));
         let number = self.clients.borrow().last_key_value().map_or(0, |(last, _)| last + 1);
         self.clients.borrow_mut().insert(number, Arc::clone(&served));
-        self.lifelines.update(|count| count + usize::from(is_lifeline));
+        self.auxiliaries.update(|count| count + usize::from(is_auxiliary));
         let halves = (&mut connection.receiving, &mut connection.sending);
         // Disconnect a client that is no longer trusted as a member. It gets its current rights when it reconnects.
         let has_lost_trust = || is_trusted && self.has_roles() && !self.is_of_a_member(certificate);
         served.serve(halves, self.dismissal(certificate, has_lost_trust), &self.shared).await;
         self.clients.borrow_mut().remove(&number);
-        self.lifelines.update(|count| count - usize::from(is_lifeline));
+        self.auxiliaries.update(|count| count - usize::from(is_auxiliary));
         self.log.write(LogLevel::Debug, format!("{client} has left"));
     }
 
     /// Returns the number of connected clients.
     pub(super) fn client_count(&self) -> usize {
-        self.clients.borrow().len() - self.lifelines.get()
+        self.clients.borrow().len() - self.auxiliaries.get()
     }
 
     /// Closes every connection. Queued data is still sent, if there is time.

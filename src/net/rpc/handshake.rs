@@ -42,7 +42,7 @@ pub struct Hello {
     /// Whether the member belongs to a cluster that is formed already.
     pub formed: bool,
     /// Whether the member will be a learner (a non-voting member) when a new cluster is formed. For a client: see
-    /// [`Hello::is_lifeline`].
+    /// [`Hello::is_auxiliary`].
     pub observes: bool,
     /// The members that this end knows, including itself.
     pub members: Vec<KnownMember>,
@@ -404,8 +404,9 @@ impl Hello {
         self.name.strip_prefix(USER).filter(|_| self.party == ConnectionParty::Client)
     }
 
-    /// Whether this is a client's second connection, which only shows that the client's process still runs.
-    pub fn is_lifeline(&self) -> bool {
+    /// Whether this connection does not count as a client. It is that of an operator's tool, or a client's lifeline,
+    /// which only shows that the client's process still runs.
+    pub fn is_auxiliary(&self) -> bool {
         self.party == ConnectionParty::Client && self.observes
     }
 

@@ -74,8 +74,9 @@ def open_core(
 ) -> _coterie.ClientCore | StoppableCore:
     """Return the core of a client for `url`.
 
-    With `waits` false, calls fail at once when no member is reachable, instead of waiting for one. With `stays`, the
-    client does not move to the leader. The member of a ``local:`` directory is not started here.
+    With `waits` false, the client is an operator's tool: calls fail at once when no member is reachable, and it does
+    not count toward ``clients_max``. With `stays`, the client does not move to the leader. The member of a ``local:``
+    directory is not started here.
     """
     timeout = seconds("timeout", timeout)
     grace = None if grace is None else seconds("grace", grace, or_zero=True)

@@ -65,6 +65,7 @@ class Report(TypedDict, total=False):
     files_max: int | None
     resident_bytes: int | None
     connections: int
+    clients_max: int
     watches: int
     latency: Latency
     quota: int

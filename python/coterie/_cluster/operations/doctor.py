@@ -520,6 +520,20 @@ def _files(facts: Facts) -> Iterator[Finding]:
             )
 
 
+def _clients(facts: Facts) -> Iterator[Finding]:
+    for report in facts.reports:
+        name = report["name"]
+        limit = report.get("clients_max")
+        if limit and report["connections"] >= limit:
+            yield Finding(
+                "too many clients",
+                name,
+                f"{name} refuses new clients, because it has reached its limit of {limit:,}. "
+                "Close the clients that are not in use, or restart it with a higher limit",
+                f"coterie member {name} … --clients-max {2 * limit}",
+            )
+
+
 def _certificates(facts: Facts) -> Iterator[Finding]:
     for report in facts.reports:
         name = report["name"]
@@ -576,6 +590,7 @@ _RULES: tuple[Callable[[Facts], Iterator[Finding]], ...] = (
     _store,
     _disk,
     _files,
+    _clients,
     _late,
     _settings,
     _clocks,

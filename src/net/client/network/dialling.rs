@@ -62,6 +62,8 @@ pub(super) struct OpenConnection {
 pub(super) enum Purpose {
     Requests,
     Lifeline,
+    /// The requests of an operator's tool, such as `coterie status`.
+    Tool,
 }
 
 /// A connection, or an address with the reason why none was made.
@@ -71,13 +73,14 @@ type Dialled = Result<OpenConnection, (String, HandshakeError)>;
 #[derive(Clone)]
 pub(super) struct MemberDialler {
     endpoints: Arc<Endpoints>,
+    purpose: Purpose,
     /// Whether an attempt fails unless the member [can serve](can_serve) the client now.
     pub(super) probes: bool,
 }
 
 impl MemberDialler {
     async fn dial(&self, address: &str) -> Result<OpenConnection, HandshakeError> {
-        let mut line = dial(&self.endpoints, address, Purpose::Requests).await?;
+        let mut line = dial(&self.endpoints, address, self.purpose).await?;
         if self.probes && !can_serve(&mut line).await {
             return Err(HandshakeError::TooSlow);
         }
@@ -135,7 +138,8 @@ struct DialRound {
 
 impl NetworkTask {
     pub(super) fn dialler(&self) -> MemberDialler {
-        MemberDialler { endpoints: Arc::clone(&self.endpoints), probes: false }
+        let purpose = if self.waits { Purpose::Requests } else { Purpose::Tool };
+        MemberDialler { endpoints: Arc::clone(&self.endpoints), purpose, probes: false }
     }
 
     /// Dials all addresses until the client's cluster answers. Returns `None` if the client is closed.
@@ -318,7 +322,7 @@ pub(super) async fn dial(
             name: String::new(),
             address: String::new(),
             formed: false,
-            observes: purpose == Purpose::Lifeline,
+            observes: purpose != Purpose::Requests,
             members: Vec::new(),
         };
         let agreement = rpc::dial_in(&mut stream, &own, VERSION, secret.as_ref()).await?;

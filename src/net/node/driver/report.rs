@@ -135,6 +135,7 @@ impl Driver {
             "files_max": descriptor_limit(),
             "resident_bytes": resident_bytes(),
             "connections": self.network.client_count(),
+            "clients_max": config.clients_max,
             "watches": watches,
             "latency": seen.latency(),
             "quota": quota,

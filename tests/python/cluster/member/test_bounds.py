@@ -20,6 +20,7 @@ from waiting import TIMEOUT
 import coterie
 import coterie.aio
 from coterie import Cluster, Member, OverloadedError
+from coterie.__main__ import main
 from coterie.client import Client
 
 SECRET = b"the secret of these tests"
@@ -159,6 +160,22 @@ def test_clients_leave_a_member_the_files_for_its_snapshots(tmp_path: Path) -> N
             assert time.monotonic() < deadline
             put_each(writer, (f"key/{number}" for number in range(100)))
         assert writer.kv["first"] == b"x"
+
+
+@pytest.mark.slow
+def test_status_and_doctor_reach_a_member_that_refuses_clients(tmp_path: Path, capsys) -> None:
+    (tmp_path / "secret").write_bytes(SECRET)
+    with (
+        Member("a", listen="127.0.0.1:0", data_dir=tmp_path / "a", secret=SECRET, clients_max=1) as member,
+        connect(member.url) as client,
+        client.lock("job"),
+    ):
+        with connect(member.url) as second, pytest.raises(OverloadedError):
+            second.kv.get("color")
+        options = [member.url, "--secret-file", str(tmp_path / "secret")]
+        assert main(["status", "--check", *options]) == 0
+        assert main(["doctor", *options]) == 1
+        assert "--clients-max 2" in capsys.readouterr().out
 
 
 def test_each_limit_of_a_client_is_named_and_concerns_no_other_client(tmp_path: Path) -> None:
