@@ -49,6 +49,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The process at {{ $labels.instance }} is running out of file descriptors, and will soon refuse connections."
+      - alert: CoterieCertificateExpires
+        expr: coterie_certificate_expiry_timestamp_seconds - time() < 30 * 86400
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The {{ $labels.certificate }} certificate of {{ $labels.member }} has {{ $value | humanizeDuration }} left."
       - alert: CoterieSlowDisk
         expr: coterie_disk_sync_seconds > 0.2
         for: 5m

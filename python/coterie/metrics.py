@@ -161,8 +161,8 @@ def serve(address: str, *sources: Source) -> MetricsServer:
       503 and the reason.
     - ``/livez`` checks only that the members are running and respond within a second.
     - ``/readyz`` also fails while a member is catching up with a leader, is joining a cluster that it has met, is
-      refused by a peer, or was removed. Otherwise a member without a leader counts as ready, because an ordered start
-      may be waiting for it before it starts the other members.
+      refused by a peer, has a certificate that its peers must refuse, or was removed. Otherwise a member without a
+      leader counts as ready, because an ordered start may be waiting for it before it starts the other members.
 
     The server has no authentication, so do not use a public address. A member's latency is the histogram
     ``coterie_request_duration_seconds``, with ``kind="read"`` or ``kind="write"``. It excludes watches and locks.
@@ -274,6 +274,17 @@ def _latency(latency: reports.Latency | None, /, **labels: str) -> Metric:
     return Metric(name, "histogram", "Time from a request to its answer, without watches and locks.", samples)
 
 
+def _expiries(expiries: dict[str, int | None], /, **labels: str) -> Metric:
+    """Return when the certificates of a member and of its authority expire."""
+    name = "coterie_certificate_expiry_timestamp_seconds"
+    samples = [
+        Sample(name, labels | {"certificate": owner}, float(expiry))
+        for owner, expiry in expiries.items()
+        if expiry is not None
+    ]
+    return Metric(name, "gauge", "When the certificate expires, in seconds since 1970.", samples)
+
+
 def _member(member: Member, name: str, first_term: int) -> Iterator[Metric]:
     """Return a member's own metrics, and the store's metrics as confirmed by a majority."""
     runtime = runtime_of(member)
@@ -310,6 +321,7 @@ def _member(member: Member, name: str, first_term: int) -> Iterator[Metric]:
     links = [Sample(peers, labels | {"Remote": each["name"]}, float(each["connected"])) for each in others]
     yield Metric(peers, "gauge", "Whether there is a connection to the other member.", links)
     yield _latency(report.get("latency"), **labels)
+    yield _expiries(report.get("certificate_expiries") or {}, **labels)
     yield gauge("etcd_debugging_mvcc_watcher_total", "Watches that the member serves.", report.get("watches"))
     yield gauge("coterie_client_connections", "Open connections of clients.", report.get("connections"))
     yield counter("coterie_disk_syncs", "Syncs of the write-ahead log.", status["syncs"])

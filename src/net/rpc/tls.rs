@@ -21,6 +21,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::names::{self, CertificateOwner, PresentedCertificate};
+use super::own_certificate::{OwnCertificate, path_of};
 use super::{CredentialError, NetworkStream};
 use crate::system::locked;
 
@@ -52,6 +53,7 @@ struct LoadedTls {
     server: Arc<ServerConfig>,
     verifier: Arc<dyn ClientCertVerifier>,
     owner: CertificateOwner,
+    certificate: Arc<OwnCertificate>,
     /// See [`Tls::check_dialling`].
     dialling: Result<(), CredentialError>,
     /// The number of times that the files have changed.
@@ -86,6 +88,11 @@ impl Tls {
     /// Returns the identity that this end's certificate was issued to.
     pub fn owner(&self) -> CertificateOwner {
         self.loaded().owner.clone()
+    }
+
+    /// Returns the certificate that is in use.
+    pub(crate) fn certificate(&self) -> Arc<OwnCertificate> {
+        Arc::clone(&self.loaded().certificate)
     }
 
     /// Returns a counter that increases each time the files are reloaded with new contents.
@@ -168,6 +175,8 @@ impl Tls {
                 key.error(format!("must be RSA of 2048 to 4096 bits, P-256, P-384 or Ed25519 ({error})"))
             }
         };
+        let path = path_of(&contents[0], &contents[2]);
+        let own = Arc::new(OwnCertificate { chain: chain.clone(), verifier: Arc::clone(&of_servers), path });
         let client = builder(ClientConfig::builder_with_provider).with_webpki_verifier(of_servers);
         let client = client.with_client_auth_cert(chain.clone(), private.clone_key()).map_err(unfit)?;
         let server =
@@ -175,7 +184,7 @@ impl Tls {
         let server = Arc::new(server.with_single_cert(chain, private).map_err(unfit)?);
         let contents = Arc::new(contents);
         let client = Arc::new(client).into();
-        Ok(LoadedTls { contents, client, server, verifier, owner, dialling, generation: 0 })
+        Ok(LoadedTls { contents, client, server, verifier, owner, certificate: own, dialling, generation: 0 })
     }
 
     /// Performs the client side of the TLS handshake. The other end's certificate must be valid for the
@@ -353,7 +362,7 @@ pub(super) fn explained(error: &io::Error) -> String {
 }
 
 /// Says what is wrong with a certificate.
-fn defect(error: &CertificateError) -> String {
+pub(super) fn defect(error: &CertificateError) -> String {
     use CertificateError as Error;
     let words = match error {
         Error::Expired | Error::ExpiredContext { .. } => {

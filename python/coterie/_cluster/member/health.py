@@ -38,6 +38,15 @@ def why_not_alive(member: Member) -> str:
 
 def why_not_ready(member: Member) -> str:
     """Return why a supervisor should not continue with the next member yet; an empty string if it may."""
+    try:
+        refusal = _report(member).get("certificate_refusal")
+    except CoterieError as error:
+        return why_not_alive(member) or f"{member.name}: {error}"
+    return f"{member.name}: {refusal}" if refusal else _why_not_in_cluster(member)
+
+
+def _why_not_in_cluster(member: Member) -> str:
+    """Return what keeps a member from taking part in its cluster, other than the lack of a majority."""
     runtime = runtime_of(member)
     joining = runtime.joining
     status = runtime.last_status()

@@ -73,6 +73,9 @@ class Report(TypedDict, total=False):
     read_lease: float | None
     election_timeout: float
     certificate_trouble: str | None
+    certificate_refusal: str | None
+    #: When the certificates of the "member" and of its "authority" expire, in seconds since 1970.
+    certificate_expiries: dict[str, int | None] | None
     is_authority_unusable: bool
     secret_trouble: str | None
     peers: list[PeerReport]

@@ -117,6 +117,10 @@ impl Driver {
             (store.bytes(), store.limits().quota, store.semantics(), store.watches())
         });
         let certificate_trouble = self.network.certificate_trouble();
+        let expiries = self
+            .network
+            .own_certificate()
+            .map(|it| json!({"member": it.expiry(), "authority": it.authority_expiry()}));
         let fields = json!({
             "id": own.0,
             "name": config.name,
@@ -144,6 +148,8 @@ impl Driver {
             "election_timeout": config.election_timeout.as_secs_f64(),
             "is_authority_unusable": certificate_trouble.as_ref().is_some_and(|it| it.is_of_authority),
             "certificate_trouble": certificate_trouble.map(|it| it.to_string()),
+            "certificate_refusal": self.network.certificate_refusal(),
+            "certificate_expiries": expiries,
             "secret_trouble": self.network.secret_trouble(),
             "peers": self.work.membership.each().filter(|id| *id != own).map(peer).collect::<Vec<_>>(),
             "refusal": self.network.refusal(),

@@ -6,17 +6,21 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::base::id::NodeId;
 use coterie_core::store::Caller;
 use tokio::sync::Notify;
 use tokio::time::sleep;
+use x509_parser::time::ASN1Time;
 
 use super::{AgreedConnection, MemberNetwork};
+use crate::node::clock;
 use crate::node::log::LogLevel;
 use crate::rpc::{
-    CertificateOwner, ConnectionParty, CredentialError, KnownMember, PresentedCertificate, Secret, Tls,
+    CertificateDefect, CertificateOwner, ConnectionParty, CredentialError, KnownMember, OwnCertificate,
+    PresentedCertificate, Secret, Tls,
 };
 
 /// A member's view of the members' certificates and of the roles.
@@ -41,6 +45,8 @@ pub(super) struct MemberTrust {
 const RELOAD_EVERY: Duration = Duration::from_secs(1);
 /// How long a removed member stays connected. A removed leader needs this time to commit its own removal.
 const REMOVED_LINGER: Duration = Duration::from_secs(1);
+/// A member warns daily during this many days before a certificate expires.
+const WARNED_DAYS: i64 = 30;
 
 impl MemberNetwork {
     pub(in crate::node) fn has_roles(&self) -> bool {
@@ -178,15 +184,66 @@ impl MemberNetwork {
     }
 
     /// Reloads changed certificates on a timer, so that revocations apply to open connections even if nobody connects.
+    /// Logs each problem of this member's own certificate when it appears.
     pub(in crate::node) async fn keep_reloading(self: Rc<Self>) {
         let mut announced = 0;
+        let mut logged = Vec::new();
         while let Some(generation) = self.tls.as_ref().map(Tls::generation) {
             if std::mem::replace(&mut announced, generation) != generation {
                 self.trust.changed.notify_waiters();
             }
+            let problems = self.certificate_problems();
+            for (level, text) in problems.iter().filter(|problem| !logged.contains(*problem)) {
+                self.log.write(*level, text.clone());
+            }
+            logged = problems;
             sleep(RELOAD_EVERY).await;
             self.certificate_trouble();
         }
+    }
+
+    /// Returns the certificate that this member presents.
+    pub(in crate::node) fn own_certificate(&self) -> Option<Arc<OwnCertificate>> {
+        self.tls.as_ref().map(Tls::certificate)
+    }
+
+    /// Returns why this member's peers must refuse its certificate, if it has peers.
+    pub(in crate::node) fn certificate_refusal(&self) -> Option<String> {
+        let tls = self.tls.as_ref()?;
+        let has_peers = match self.members.borrow().each().count() {
+            0 => self.config.peers.len() > 1 || self.config.joins,
+            count => count > 1,
+        };
+        // While a cluster switches to a secret, peers that refuse the certificate use the secret.
+        if !has_peers || self.secret_tls.is_some() {
+            return None;
+        }
+        let certificate = tls.certificate();
+        let refusal_at = |address: &str| certificate.defect_at(address).filter(|it| it.is_certain);
+        // Peers also try the address in their settings.
+        let given = self.config.peers.get(&self.config.name);
+        let as_server = refusal_at(&self.own.borrow().address)
+            .filter(|_| given.is_none_or(|address| refusal_at(address).is_some()));
+        let why = as_server.map(|it| it.why).or_else(|| Some(tls.check_dialling().err()?.to_string()))?;
+        Some(format!("its peers must refuse it, because {why}"))
+    }
+
+    /// Returns the log records that describe what is wrong with this member's certificate, or soon will be.
+    fn certificate_problems(&self) -> Vec<(LogLevel, String)> {
+        let Some(certificate) = self.own_certificate() else { return Vec::new() };
+        let address = &self.own.borrow().address;
+        let mut problems = Vec::new();
+        if let Some(refusal) = self.certificate_refusal() {
+            problems.push((LogLevel::Error, format!("is not ready: {refusal}")));
+        } else if let Some(CertificateDefect { why, .. }) = certificate.defect_at(address) {
+            problems.push((LogLevel::Warning, format!("connections to {address} may fail, because {why}")));
+        }
+        let warnings = [
+            expiry_warning("its certificate", certificate.expiry()),
+            expiry_warning("the certificate of its authority", certificate.authority_expiry()),
+        ];
+        problems.extend(warnings.into_iter().flatten().map(|text| (LogLevel::Warning, text)));
+        problems
     }
 
     /// Reloads the secret and the certificates if their files have changed. Logs any errors.
@@ -218,4 +275,17 @@ impl MemberNetwork {
         let dialling = tls.check_dialling().err().filter(|_| self.members.borrow().each().count() > 1);
         reloaded.err().or(dialling)
     }
+}
+
+/// Returns a warning if a certificate expires soon. Its text changes once a day.
+fn expiry_warning(certificate: &str, expiry: Option<i64>) -> Option<String> {
+    let seconds = expiry?.saturating_sub_unsigned(clock::unix_time().as_secs());
+    let when = match seconds.div_euclid(86_400) {
+        ..0 => "has expired".to_owned(),
+        0 => "expires within a day".to_owned(),
+        days @ 1..WARNED_DAYS => format!("expires within {} days", days + 1),
+        _ => return None,
+    };
+    let date = ASN1Time::from_timestamp(expiry?).ok()?;
+    Some(format!("{certificate} {when} ({date}): renew it, and replace its file"))
 }
