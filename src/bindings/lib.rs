@@ -51,7 +51,7 @@ mod _coterie {
     #[pymodule_export]
     use super::bell::Bell;
     #[pymodule_export]
-    use super::cluster::backup::{decode_backup, encode_backup};
+    use super::cluster::backup::BackupKeys;
     #[pymodule_export]
     use super::cluster::client::{ClientAcquisition, ClientCore, ClientHold, ClientQueue, ClientWatch};
     #[pymodule_export]

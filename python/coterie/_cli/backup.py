@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import tempfile
 from functools import partial
 from pathlib import Path
 
@@ -19,7 +20,6 @@ from coterie._cli._shared import (
 )
 from coterie._cluster.connect.environment import variable
 from coterie._cluster.operations import backups
-from coterie._cluster.operations.archive_files import encode_state
 from coterie.exceptions import ConfigError
 
 _BACKUP_HELP = """
@@ -209,15 +209,17 @@ def run_restore(args: argparse.Namespace) -> None:
         raise ConfigError(f"--above is {args.above}; it must be at most {_ABOVE_MAX}")
     is_archive = "://" in args.file or Path(args.file).is_dir()
     peers = peers_of(args.peers)
-    if is_archive:
-        state: bytes | str = _state_of_archive(args)
-    elif args.at is None:
-        state = backups.state_to_restore(args.file, args.base, args.above)
-    else:
+    if args.at is not None and not is_archive:
         raise ConfigError("--at is for archives, and a backup has only one state")
-    revision, expired, expiring, size = backups.restore(
-        state, args.data_dir, args.cluster, args.name, peers, args.quota
-    )
+    with tempfile.TemporaryDirectory(prefix="coterie-") as directory:
+        full = Path(directory, "full")
+        if is_archive:
+            _extract_archive(args, full)
+        else:
+            full = backups.prepare_restore(args.file, args.base, args.above, full)
+        revision, expired, expiring, size = backups.restore(
+            full, args.data_dir, args.cluster, args.name, peers, args.quota
+        )
     print(
         f"{args.data_dir} is ready: start the member {args.name!r} with it. The store begins at revision {revision}"
     )
@@ -243,8 +245,8 @@ def _describe_omissions(expired: int, expiring: int) -> str:
     return f"{text}, and {counted(expired, 'key')} whose ttl has run out. Restored with a deadline: {counted(expiring, 'key')}."
 
 
-def _state_of_archive(args: argparse.Namespace) -> bytes:
-    """Return the selected state of an archive, encoded as a full backup."""
+def _extract_archive(args: argparse.Namespace, file: Path) -> None:
+    """Write the selected state of an archive as a full backup."""
     from coterie._cluster.operations import archive_reader  # `coterie backup` does not need it
 
     if args.base is not None:
@@ -254,7 +256,7 @@ def _state_of_archive(args: argparse.Namespace) -> bytes:
     print(f"{args.file}: revision {revision}. For the other members of the new cluster, use --at {revision}")
     if not archive_reader.has_deadlines(args.file, revision):
         print("A release before 0.7.0 has archived part of this state, so keys with a ttl may be missing.")
-    return encode_state(max(revision, args.above or 0), state)
+    state.save(file, max(revision, args.above or 0))
 
 
 def _warn_of_tokens(args: argparse.Namespace, earlier: int | None) -> None:

@@ -1,46 +1,94 @@
-//! Decodes and encodes backup entries. Python uses them to build an archive's state.
+//! The keys of a backup. Python applies an archive's changes to them.
+
+use std::fs::File;
+use std::io::{BufWriter, Write as _};
+use std::path::PathBuf;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use coterie_core::store::{self, KeyEntry};
 use coterie_macros::shielded;
 use pyo3::prelude::*;
+use pyo3::pybacked::PyBackedBytes;
+use pyo3::sync::MutexExt as _;
 use pyo3::types::PyBytes;
 
 use crate::errors;
 
-/// Key, value, create revision, modification revision, version, and the deadline or 0.
-type BackupEntry<'py> = (Bound<'py, PyBytes>, Bound<'py, PyBytes>, u64, u64, u64, u64);
+/// Modification revision, key, value, create revision, version, and the deadline in milliseconds since 1970 or 0.
+type BackupEntry = (u64, Vec<u8>, Vec<u8>, u64, u64, u64);
 
-/// Return the revision of a full backup, and each key with its value, create revision, modification revision,
-/// version and deadline. A deadline is in milliseconds since 1970, or 0 if the key has none.
-#[shielded]
-#[pyfunction]
-pub(crate) fn decode_backup<'py>(py: Python<'py>, content: &[u8]) -> PyResult<(u64, Vec<BackupEntry<'py>>)> {
-    let decoded = py.detach(|| store::decode_backup(&Bytes::copy_from_slice(content)));
-    let (revision, entries) = decoded.map_err(errors::config)?;
-    let shown = |entry: KeyEntry| {
-        let deadline = entry.deadline().unwrap_or(0);
-        let KeyEntry { key, value, create_revision, mod_revision, version, .. } = entry;
-        (PyBytes::new(py, &key), PyBytes::new(py, &value), create_revision, mod_revision, version, deadline)
-    };
-    Ok((revision, entries.into_iter().map(shown).collect()))
+/// The keys of a full backup, which can be changed and saved as another backup.
+#[pyclass(frozen, module = "coterie._coterie")]
+pub(crate) struct BackupKeys {
+    revision: u64,
+    keys: Mutex<store::BackupKeys>,
 }
 
-/// Return the full backup with these entries, which are in the order of their keys.
 #[shielded]
-#[pyfunction]
-pub(crate) fn encode_backup(
-    py: Python<'_>,
-    revision: u64,
-    entries: Vec<BackupEntry<'_>>,
-) -> PyResult<Vec<u8>> {
-    let copied = |bytes: Bound<'_, PyBytes>| Bytes::copy_from_slice(bytes.as_bytes());
-    let entry = |(key, value, create_revision, mod_revision, version, deadline)| {
-        let key = copied(key);
-        let value = copied(value);
-        KeyEntry { key, value, create_revision, mod_revision, version, lease: 0 }
-            .with_deadline(Some(deadline).filter(|it| *it > 0))
-    };
-    let entries = entries.into_iter().map(entry).collect();
-    py.detach(|| store::encode_backup(revision, entries)).map_err(errors::config)
+#[pymethods]
+impl BackupKeys {
+    #[new]
+    fn new(py: Python<'_>, content: &Bound<'_, PyBytes>) -> PyResult<Self> {
+        let content = Bytes::from_owner(PyBackedBytes::from(content.clone()));
+        let (revision, keys) = py.detach(|| store::BackupKeys::decode(&content)).map_err(errors::config)?;
+        Ok(Self { revision, keys: Mutex::new(keys) })
+    }
+
+    /// Return the revision of the backup that was read.
+    fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    /// Return the number of keys.
+    fn count(&self, py: Python<'_>) -> usize {
+        self.locked(py).count()
+    }
+
+    /// Return the entry of a key.
+    fn get(&self, py: Python<'_>, key: &[u8]) -> Option<BackupEntry> {
+        self.locked(py).get(key).as_ref().map(to_tuple)
+    }
+
+    /// Return the entry of the next greater key.
+    fn after(&self, py: Python<'_>, key: &[u8]) -> Option<BackupEntry> {
+        self.locked(py).after(key).next().as_ref().map(to_tuple)
+    }
+
+    /// Set a key. `numbers` has its modification revision, create revision, version and deadline.
+    fn put(&self, py: Python<'_>, key: &[u8], value: &[u8], numbers: (u64, u64, u64, u64)) -> PyResult<()> {
+        let (mod_revision, create_revision, version, deadline) = numbers;
+        let [key, value] = [key, value].map(Bytes::copy_from_slice);
+        let entry = KeyEntry { key, value, create_revision, mod_revision, version, lease: 0 };
+        let entry = entry.with_deadline(Some(deadline).filter(|it| *it > 0));
+        self.locked(py).put(&entry).map_err(errors::config)
+    }
+
+    /// Remove a key if it exists.
+    fn remove(&self, py: Python<'_>, key: &[u8]) {
+        self.locked(py).remove(key);
+    }
+
+    /// Write the keys as a full backup of a revision.
+    fn save(&self, py: Python<'_>, file: PathBuf, revision: u64) -> PyResult<()> {
+        let keys = &*self.locked(py);
+        let mut pieces = py.detach(|| keys.encode(revision)).map_err(errors::config)?;
+        let written = py.detach(|| {
+            let mut out = BufWriter::new(File::create(&file)?);
+            pieces.try_for_each(|piece| out.write_all(&piece))?;
+            out.flush()
+        });
+        written.map_err(|error| errors::unwritable(py, &file, &error))
+    }
+}
+
+impl BackupKeys {
+    fn locked(&self, py: Python<'_>) -> MutexGuard<'_, store::BackupKeys> {
+        self.keys.lock_py_attached(py).unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn to_tuple(entry: &KeyEntry) -> BackupEntry {
+    let KeyEntry { key, value, create_revision, mod_revision, version, .. } = entry;
+    (*mod_revision, key.to_vec(), value.to_vec(), *create_revision, *version, entry.deadline().unwrap_or(0))
 }

@@ -14,6 +14,8 @@
 //! ```
 
 use std::collections::BTreeMap;
+use std::iter;
+use std::ops::Bound;
 
 use bytes::Bytes;
 use coterie_macros::Wire;
@@ -21,14 +23,15 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::history::fold;
 use super::locks::LockQueues;
-use super::versions::{KeyOrigin, KeyVersion};
+use super::versions::{KeyBytes, KeyOrigin, KeyVersion};
 use super::{DEADLINES_FROM, KeyEntry, Revision, Store, StoreLimits};
-use crate::base::wire::{Decode, Encode, Malformed, write_count, write_range};
+use crate::base::wire::{Decode, Encode, Malformed, WireReader, write_count, write_range};
 use crate::state::SNAPSHOT_LAYOUT;
 
 const MAGIC: &[u8; 8] = b"coterbak";
 const DIFFERENTIAL: &[u8; 8] = b"coterdif";
 const DAMAGED: &str = "it is damaged, or not all of it is there";
+const IMPOSSIBLE: &str = "it has an entry that no store can have";
 
 /// The format version of a backup in which a key has a deadline. All other backups stay readable for earlier releases.
 pub(super) const DEADLINES_IN_BACKUPS: u16 = 9;
@@ -200,42 +203,99 @@ pub fn combine_backups(base: &Bytes, differential: &Bytes) -> Result<Vec<u8>, Ba
     let read =
         |(_, content)| BackupDifference::from_bytes(differential.slice_ref(content), super::VERSION).ok();
     let difference = content.and_then(read).ok_or((false, DAMAGED))?;
-    let before = Store::read_backup(base).map_err(|what| (true, what))?.contents().versions;
+    let (_, mut keys) = BackupKeys::decode(base).map_err(|what| (true, what))?;
     // Read the base backup before comparing its checksum. Otherwise a damaged base would be reported as the
     // wrong backup.
     if difference.base != xxh3_64(base) {
         return Err((true, "the differential backup was made since another full backup"));
     }
-    let all = before.into_iter().chain(difference.changed);
-    let mut entries: BTreeMap<Bytes, KeyEntry> = all.map(|entry| (entry.key.clone(), entry)).collect();
+    difference.changed.iter().try_for_each(|entry| keys.put(entry)).map_err(|what| (false, what))?;
     for key in &difference.deleted {
-        entries.remove(key);
+        keys.remove(key);
     }
-    encode_backup(difference.revision, entries.into_values().collect()).map_err(|what| (false, what))
+    let mut full = Vec::new();
+    keys.encode(difference.revision).map_err(|what| (false, what))?.for_each(|piece| full.extend(piece));
+    Ok(full)
 }
 
-/// Returns the revision of a full backup, and its entries in the order of their keys.
-pub fn decode_backup(backup: &Bytes) -> Result<(Revision, Vec<KeyEntry>), &'static str> {
-    let store = Store::read_backup(backup)?;
-    Ok((store.revision(), store.contents().versions))
-}
+/// The keys of a full backup, to which later changes can be applied. They take about as much memory as in a store.
+#[derive(Debug, Default)]
+pub struct BackupKeys(BTreeMap<KeyBytes, KeyVersion>);
 
-/// Returns a full backup of a store that has these entries at `revision`. The entries must be sorted by key.
-pub fn encode_backup(revision: Revision, entries: Vec<KeyEntry>) -> Result<Vec<u8>, &'static str> {
-    let is_possible = |entry: &KeyEntry| {
-        (1..=entry.mod_revision).contains(&entry.create_revision)
-            && entry.mod_revision <= revision
-            && entry.version > 0
-            && !entry.key.is_empty()
-    };
-    if !entries.iter().all(is_possible) || !entries.is_sorted_by(|one, next| one.key < next.key) {
-        return Err("it has an entry that no store can have");
+impl BackupKeys {
+    /// Returns the revision and the keys of a full backup.
+    pub fn decode(backup: &Bytes) -> Result<(Revision, Self), &'static str> {
+        // The store checks all that a restore checks. It is dropped first, so that the keys can reuse its memory.
+        let revision = Store::read_backup(backup)?.revision();
+        let keys = Self::read_pages(backup).map_err(|_| DAMAGED)?;
+        Ok((revision, keys))
     }
-    let mut backup = BackupPages::new(revision, 0);
-    let mut pages = Vec::new();
-    backup.add(entries, &mut pages);
-    backup.end(&mut pages);
-    Ok([backup.head(), pages].concat())
+
+    fn read_pages(backup: &Bytes) -> Result<Self, Malformed> {
+        let mut input = WireReader::new(backup.slice(MAGIC.len()..), SNAPSHOT_LAYOUT);
+        let _sum = input.u64()?;
+        let _header = input.range()?;
+        let mut keys = BTreeMap::new();
+        while input.u8()? == super::snapshot::KEY {
+            let key = input.range()?;
+            let _versions = input.count(KeyVersion::SIZE_MIN)?;
+            keys.insert(KeyBytes::from_slice(&key), KeyVersion::decode(&mut input)?);
+        }
+        input.finish()?;
+        Ok(Self(keys))
+    }
+
+    /// Returns the number of keys.
+    pub fn count(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Returns the entry of a key.
+    pub fn get(&self, key: &[u8]) -> Option<KeyEntry> {
+        self.0.get(key).map(|version| version.entry(key))
+    }
+
+    /// Returns the entries of all keys that are greater than `key`, in order.
+    pub fn after(&self, key: &[u8]) -> impl Iterator<Item = KeyEntry> + use<'_> {
+        let greater = self.0.range::<[u8], _>((Bound::Excluded(key), Bound::Unbounded));
+        greater.map(|(key, version)| version.entry(key))
+    }
+
+    /// Adds or replaces an entry.
+    pub fn put(&mut self, entry: &KeyEntry) -> Result<(), &'static str> {
+        let KeyEntry { ref key, ref value, create_revision, mod_revision, version: count, lease } = *entry;
+        if !(1..=mod_revision).contains(&create_revision) || count == 0 || key.is_empty() {
+            return Err(IMPOSSIBLE);
+        }
+        let origin = KeyOrigin { create_revision, count, lease };
+        self.0.insert(KeyBytes::from_slice(key), KeyVersion::new(mod_revision, origin, value));
+        Ok(())
+    }
+
+    /// Removes a key if it exists.
+    pub fn remove(&mut self, key: &[u8]) {
+        self.0.remove(key);
+    }
+
+    /// Returns the full backup of a store that has these keys at `revision`, in small pieces.
+    pub fn encode(&self, revision: Revision) -> Result<impl Iterator<Item = Vec<u8>>, &'static str> {
+        if self.0.values().any(|version| version.mod_revision > revision) {
+            return Err(IMPOSSIBLE);
+        }
+        let page = |backup: &mut BackupPages, entry| {
+            let mut page = Vec::new();
+            backup.add(vec![entry], &mut page);
+            page
+        };
+        // The head has the checksum of the pages. Encode them twice, because keeping them would double the memory.
+        let mut backup = BackupPages::new(revision, 0);
+        self.after(b"").for_each(|entry| drop(page(&mut backup, entry)));
+        let mut end = Vec::new();
+        backup.end(&mut end);
+        let head = backup.head();
+        let pages = self.after(b"").map(move |entry| page(&mut backup, entry));
+        Ok(iter::once(head).chain(pages).chain([end]))
+    }
 }
 
 #[cfg(test)]
@@ -347,17 +407,12 @@ mod tests {
     #[test]
     fn backups_round_trip_and_invalid_entries_are_refused() {
         let sound = backup(&store());
-        let (revision, entries) = decode_backup(&sound).expect("a backup");
-        assert_eq!(encode_backup(revision, entries.clone()).as_deref(), Ok(&sound[..]));
-        let first = &entries[0];
-        for impossible in [
-            vec![KeyEntry { version: 0, ..first.clone() }],
-            vec![KeyEntry { create_revision: first.mod_revision + 1, ..first.clone() }],
-            vec![KeyEntry { mod_revision: revision + 1, ..first.clone() }],
-            vec![first.clone(), first.clone()],
-        ] {
-            assert!(encode_backup(revision, impossible).is_err());
-        }
+        let (revision, mut keys) = BackupKeys::decode(&sound).expect("a backup");
+        assert_eq!(keys.encode(revision).expect("possible keys").flatten().collect::<Bytes>(), sound);
+        let first = keys.get(b"k0").expect("a key");
+        assert!(keys.put(&KeyEntry { version: 0, ..first.clone() }).is_err());
+        assert!(keys.put(&KeyEntry { create_revision: first.mod_revision + 1, ..first.clone() }).is_err());
+        assert!(keys.encode(first.mod_revision - 1).is_err());
     }
 
     #[test]

@@ -20,6 +20,7 @@ use coterie_core::raft::{
     Snapshot, SnapshotId, WEIGHT,
 };
 use coterie_core::replica::{Machine, ReplicaEvent, SessionLimits, SnapshotStore};
+use coterie_core::state::SNAPSHOT_LAYOUT;
 use coterie_core::store::{
     BackupPages, CommandOutcome, KeyRange, OperationOutcome, ROLES_KEY, RangeQuery, ReadAt, Store,
     StoreAnswer, StoreLimits, StoreQuery,
@@ -32,6 +33,7 @@ use super::snapshots::{self, SnapshotFiles};
 use super::{ConfigError, MemberFailure, StartError};
 use crate::rpc::{KnownMember, random_bytes};
 use crate::system::files::{FileExt as _, IfExists, open_private, remove, rename, sync_parent};
+use crate::system::trim_memory;
 
 /// A backup that is being written to a file. The file gets its final name only when it is complete.
 pub struct BackupWriter {
@@ -266,9 +268,12 @@ pub fn restore(file: &Path, member: &RestoreTarget) -> Result<RestoredMember, St
     });
     let complaint = format!("{} is not empty: a member is restored into a new directory", data_dir.display());
     ensure(is_empty, "data_dir", complaint)?;
+    // The caller may just have freed all keys of an archive.
+    trim_memory();
     let backup = Bytes::from(fs::read(file).map_err(|error| unreadable(&error))?);
     let store = Store::from_backup(&backup, *quota).map_err(|what| unreadable(&what))?;
     let id = restored_id(&backup, member)?;
+    drop(backup);
     let revision = store.revision();
     let (expired, expiring) = store.count_deadlines(super::clock::unix_time().as_millis() as u64);
     // The snapshot lists only this member, because the ids of the others are not known yet. The first entry after the
@@ -278,13 +283,12 @@ pub fn restore(file: &Path, member: &RestoreTarget) -> Result<RestoredMember, St
     // Session ids are log indexes, and the session ids of old clients must not be reused. So the new log
     // starts at an index equal to the restored revision, which is far greater than any index in the old log.
     let last = Position { term: 1, index: revision };
-    let bytes = Machine::open(id, store, SessionLimits::default(), SnapshotStore::new()).to_snapshot();
-    let snapshot =
-        Snapshot { id: SnapshotId { last, by: id }, membership: alone, length: bytes.len() as u64 };
+    let snapshot_id = SnapshotId { last, by: id };
 
     let directory = DataDirectory::open(data_dir, WalSettings::default().segment_bytes)?;
     // The snapshot must be durable before the write-ahead log's checkpoint, which refers to it.
-    SnapshotFiles::new(&directory, None).complete(snapshot.id, &bytes)?;
+    let length = write_snapshot(&directory, snapshot_id, store)?;
+    let snapshot = Snapshot { id: snapshot_id, membership: alone, length };
     let journal = |error| MemberFailure::journal(&directory, &error);
     let mut files = directory.journal_files();
     let (mut wal, _) = Wal::open(&mut files, WalSettings::default()).map_err(journal)?;
@@ -307,4 +311,18 @@ pub fn restore(file: &Path, member: &RestoreTarget) -> Result<RestoredMember, St
     directory.write_restored(&MemberIdentity { members: initial.collect(), ..identity.clone() })?;
     directory.write_identity(&identity, VERSION)?;
     Ok(RestoredMember { revision, expired, expiring })
+}
+
+/// Writes the first snapshot of a restored member in pieces, to save memory. Returns its length.
+fn write_snapshot(directory: &DataDirectory, id: SnapshotId, store: Store) -> Result<u64, MemberFailure> {
+    const PIECE_BYTES: usize = 1 << 20;
+    let mut machine = Machine::open(id.by, store, SessionLimits::default(), SnapshotStore::new());
+    let mut writing = machine.begin_snapshot(SNAPSHOT_LAYOUT);
+    let mut files = SnapshotFiles::new(directory, None);
+    let mut piece = Vec::new();
+    while machine.write_snapshot(&mut writing, PIECE_BYTES, &mut piece) {
+        files.append(id, &piece).map_err(files.unwritten(id))?;
+        piece.clear();
+    }
+    files.complete(id, &piece)
 }

@@ -170,7 +170,7 @@ impl SnapshotFiles {
     }
 
     /// Returns a function that reports an I/O error as a failure to write the snapshot `id`.
-    fn unwritten(&self, id: SnapshotId) -> impl FnOnce(io::Error) -> MemberFailure {
+    pub(super) fn unwritten(&self, id: SnapshotId) -> impl FnOnce(io::Error) -> MemberFailure {
         move |error| {
             MemberFailure::storage(self.path.join(name(id, FINISHED)), "could not be written", &error)
         }
@@ -199,7 +199,7 @@ impl SnapshotFiles {
     /// Appends to an incomplete snapshot and returns its length. The file is synced every [`SYNC_BYTES`],
     /// because one large sync at the end would delay the write-ahead log. These syncs are not needed for
     /// durability, since a restart removes incomplete files.
-    fn append(&mut self, id: SnapshotId, data: &[u8]) -> io::Result<u64> {
+    pub(super) fn append(&mut self, id: SnapshotId, data: &[u8]) -> io::Result<u64> {
         let reserve = Arc::clone(&self.reserve);
         let (file, length) = self.part(id)?;
         reserve.cover(|| file.write_all_at(data, *length))?;

@@ -26,10 +26,10 @@ from coterie._cluster.operations.archive_files import (
     LOCATION_KEY,
     Change,
     Identity,
+    KeyState,
     Location,
     Piece,
     Reading,
-    decode_state,
     milliseconds,
 )
 from coterie._cluster.operations.archive_reader import Archive
@@ -217,9 +217,9 @@ class _Samples:
         for piece in sorted(pieces, key=lambda piece: -piece.revision)[:_SAMPLED_FILES]:
             with contextlib.suppress(ConfigError):  # `verify` reports damaged files
                 if piece.kind == "full":
-                    samples.add(location.read_copy(piece).values(), piece.revision)
+                    samples.add(location.read_copy(piece), piece.revision)
                 else:
-                    samples.add(location.read_changes(piece)[0])
+                    samples.add(location.read_changes(piece))
             # Continue until there is a write. Deletions alone prove little, because a diverged history may lack these
             # keys too.
             if samples._writes:
@@ -420,11 +420,11 @@ class Archiver:
             archived = Archive(self._location).state(self._identity.revision)
         except ConfigError:
             return  # a damaged archive needs a new copy, and `verify` reports the damage
-        for key, change in decode_state(content)[1].items():
+        for change in KeyState(content):
             # Compare only revision, key and value, because files of earlier releases lack the other fields.
             # They also lack the keys that expire.
             is_archived = change.revision <= self._identity.revision and not change.deadline
-            if is_archived and archived.get(key, ())[:3] != change[:3]:
+            if is_archived and (archived.get(change.key) or ())[:3] != change[:3]:
                 self._refuse()
 
     def _refuse(self) -> NoReturn:

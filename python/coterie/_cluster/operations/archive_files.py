@@ -27,7 +27,7 @@ import re
 import threading
 import time
 import zlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, Generic, NamedTuple, TypeVar
 
@@ -49,6 +49,8 @@ _NAME = re.compile(r"(full|changes)-([0-9]{16,20})-([0-9]{16,20})-([0-9]{14})-([
 _REMEDY = "copy it from another copy of the archive"
 # The slowest expected transfer, in bytes per second. A write's timeout grows by its size divided by this speed.
 _SPEED_MIN = 100_000
+# The compressed bytes that are unpacked at once. They may grow a thousandfold.
+_UNPACKED_AT_ONCE = 1024
 
 _T = TypeVar("_T")
 
@@ -85,6 +87,53 @@ class Change(NamedTuple):
     version: int = 0
     # When the key expires, in milliseconds since 1970; 0 if it does not.
     deadline: int = 0
+
+
+class KeyState:
+    """The last change of each key, beginning with a full backup.
+
+    The keys are stored in Rust, because Python objects would take several times the memory of a member.
+    """
+
+    def __init__(self, backup: bytes) -> None:
+        self._keys = _coterie.BackupKeys(backup)
+        #: The revision of the backup.
+        self.base_revision = self._keys.revision()
+
+    def __len__(self) -> int:
+        return self._keys.count()
+
+    def __iter__(self) -> Iterator[Change]:
+        key = b""
+        while entry := self._keys.after(key):
+            change = Change(*entry)
+            key = change.key
+            yield change
+
+    def get(self, key: bytes) -> Change | None:
+        """Return the last change of a key; None if the key does not exist."""
+        entry = self._keys.get(key)
+        return Change(*entry) if entry else None
+
+    def apply(self, change: Change) -> None:
+        """Set or delete a key."""
+        revision, key, value, created, version, deadline = change
+        if value is None:
+            self._keys.remove(key)
+            return
+        if not version:
+            # Earlier releases archived every change, but without `create_revision` and `version`. Derive both
+            # numbers as the store does.
+            old = self.get(key)
+            created = old.create_revision if old else revision
+            version = old.version + 1 if old else 1
+        self._keys.put(key, value, (revision, created, version, deadline))
+
+    def save(self, file: Path, revision: int) -> None:
+        """Remove the archiver's own keys, and write the full backup from which a new cluster begins."""
+        for key in OWN_KEYS:
+            self._keys.remove(key)
+        self._keys.save(file, revision)
 
 
 class Reading(NamedTuple):
@@ -320,33 +369,51 @@ class Location:
         checksum = hashlib.sha256(content).hexdigest()
         self.write(Piece(kind, after, revision, milliseconds(), checksum).name, content)
 
-    def read_copy(self, piece: Piece) -> dict[bytes, Change]:
+    def read_copy(self, piece: Piece) -> KeyState:
         """Return the last change of each key in a full copy."""
         content = self._content(piece)
         try:
-            revision, state = decode_state(content)
+            state = KeyState(content)
         except ConfigError as error:
             raise ConfigError(f"{self.address}/{piece.name}: {error}") from None
-        if revision != piece.revision:
+        if state.base_revision != piece.revision:
             raise self._damaged(piece.name)
         return state
 
-    def read_changes(self, piece: Piece) -> tuple[list[Change], list[Reading] | None]:
-        """Return a file's changes and its readings.
+    def read_changes(self, piece: Piece) -> Iterator[Change]:
+        """Yield a file's changes, those of each key in order. Some damage is found only after the last one."""
+        return (record for record in self._records(piece) if isinstance(record, Change))
 
-        The changes of each key are in order. The readings are None if an earlier release wrote the file.
-        """
+    def read_readings(self, piece: Piece) -> list[Reading] | None:
+        """Return the readings in a file of changes; None if an earlier release wrote it."""
+        first = next(self._records(piece))
+        return None if isinstance(first, Change) else first
+
+    def _records(self, piece: Piece) -> Iterator[Change | list[Reading]]:
+        """Decode a file of changes line by line, because one revision may change all keys."""
         content = self._content(piece)
-        readings = None
-        with contextlib.suppress(zlib.error, ValueError, TypeError, LookupError):
-            lines = [json.loads(line) for line in zlib.decompress(content).splitlines()]
-            if isinstance(lines[0], dict):
-                readings = [Reading(*each) for each in lines.pop(0)["readings"]]
-            changes = [_change(*line) for line in lines]
-            # Check the revision in the file's name, because the checksum covers only the content.
-            if max(change.revision for change in changes) == piece.revision:
-                return changes, readings
-        raise self._damaged(piece.name)
+        last = 0
+        try:
+            for fields in map(json.loads, _unpack_lines(content)):
+                if isinstance(fields, dict):
+                    yield [Reading(*each) for each in fields["readings"]]
+                else:
+                    change = _change(*fields)
+                    last = max(last, change.revision)
+                    yield change
+        except (zlib.error, ValueError, TypeError, LookupError):
+            raise self._damaged(piece.name) from None
+        # Check the revision in the file's name, because the checksum covers only the content.
+        if last != piece.revision:
+            raise self._damaged(piece.name)
+
+    def check(self, piece: Piece) -> None:
+        """Read a whole file as a restore does."""
+        if piece.kind == "full":
+            self.read_copy(piece)
+        else:
+            for _ in self.read_changes(piece):
+                pass
 
     def is_intact(self, piece: Piece) -> bool:
         """Return whether a file's content matches the checksum in its name."""
@@ -398,23 +465,20 @@ class Location:
         self.write("identity", json.dumps(identity._asdict()).encode())
 
 
-def decode_state(backup: bytes) -> tuple[int, dict[bytes, Change]]:
-    """Return the revision of a full backup, and the last change of each key."""
-    revision, entries = _coterie.decode_backup(backup)
-    return revision, {
-        key: Change(modified, key, value, created, version, deadline)
-        for key, value, created, modified, version, deadline in entries
-    }
-
-
-def encode_state(revision: int, state: dict[bytes, Change]) -> bytes:
-    """Return the full backup from which a new cluster begins with these keys."""
-    entries = [
-        (key, change.value, change.create_revision, change.revision, change.version, change.deadline)
-        for key, change in sorted(state.items())
-        if change.value is not None and key not in OWN_KEYS
-    ]
-    return _coterie.encode_backup(revision, entries)
+def _unpack_lines(content: bytes) -> Iterator[str]:
+    """Yield the lines of a compressed ASCII text."""
+    unpacker = zlib.decompressobj()
+    parts: list[str] = []
+    for start in range(0, len(content), _UNPACKED_AT_ONCE):
+        text = unpacker.decompress(content[start : start + _UNPACKED_AT_ONCE]).decode()
+        *ends, rest = text.split("\n")
+        for end in ends:
+            yield "".join([*parts, end])
+            parts.clear()
+        parts.append(rest)
+    if not unpacker.eof:
+        raise zlib.error("the text is cut off")
+    yield "".join(parts)
 
 
 def _line(change: Change) -> str:

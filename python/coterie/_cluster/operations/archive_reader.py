@@ -7,7 +7,15 @@ import logging
 from collections.abc import Iterator
 from datetime import datetime
 
-from coterie._cluster.operations.archive_files import LOCATION_KEY, OWN_KEYS, Change, Location, Piece, Reading
+from coterie._cluster.operations.archive_files import (
+    LOCATION_KEY,
+    OWN_KEYS,
+    Change,
+    KeyState,
+    Location,
+    Piece,
+    Reading,
+)
 from coterie.exceptions import ConfigError
 
 _log = logging.getLogger("coterie.archive")
@@ -18,7 +26,7 @@ _PRECISION = 2000
 _CATCH_UP_MAX = 60_000
 
 
-def extract(address: str, at: str | None) -> tuple[int, dict[bytes, Change]]:
+def extract(address: str, at: str | None) -> tuple[int, KeyState]:
     """Return the revision that `at` selects, and the last change of each key that exists at that revision.
 
     `at` is a time or a revision. None selects the latest revision.
@@ -53,7 +61,7 @@ def verify(address: str, *, accepts_gaps: bool = False) -> tuple[list[str], str]
     problems = []
     for piece in archive.pieces:
         try:
-            (location.read_copy if piece.kind == "full" else location.read_changes)(piece)
+            location.check(piece)
         except ConfigError as damage:
             problems.append(str(damage))
     lost = sorted({*archive.identity.copies} - {copy.revision for copy in copies})
@@ -103,25 +111,15 @@ class Archive:
                 yield reached, after
             reached = max(reached, revision)
 
-    def state(self, revision: int) -> dict[bytes, Change]:
+    def state(self, revision: int) -> KeyState:
         """Return the last change of each key that exists at a revision."""
-        copied, state = self._latest_copy(revision)
-        for change in self._changes_between(copied, revision):
-            if change.value is None:
-                state.pop(change.key, None)
-            elif change.version:
-                state[change.key] = change
-            else:
-                # Earlier releases archived every change, but without `create_revision` and `version`. Derive both
-                # numbers as the store does.
-                old = state.get(change.key)
-                created = old.create_revision if old else change.revision
-                version = old.version + 1 if old else 1
-                state[change.key] = change._replace(create_revision=created, version=version)
+        state = self._latest_copy(revision)
+        for change in self._changes_between(state.base_revision, revision):
+            state.apply(change)
         return state
 
-    def _latest_copy(self, revision: int) -> tuple[int, dict[bytes, Change]]:
-        """Return the revision and the keys of the latest intact full copy from which `revision` can be restored."""
+    def _latest_copy(self, revision: int) -> KeyState:
+        """Return the keys of the latest intact full copy from which `revision` can be restored."""
         copies = [piece for piece in reversed(self.copies) if piece.revision <= revision]
         if not copies:
             first = f": the first one is of revision {self.copies[0].revision}" if self.copies else ""
@@ -130,20 +128,20 @@ class Archive:
             )
         for copy, earlier in itertools.pairwise(copies):
             try:
-                return copy.revision, self.location.read_copy(copy)
+                return self.location.read_copy(copy)
             except ConfigError as damage:
                 if not self._has_changes(earlier.revision, revision):
                     raise
                 text = "%s. The full copy of revision %d is used instead, with the changes since"
-                _log.warning(text, damage, earlier.revision)
-        return copies[-1].revision, self.location.read_copy(copies[-1])
+                _log.warning(text, str(damage), earlier.revision)
+        return self.location.read_copy(copies[-1])
 
     def _changes_between(self, reached: int, revision: int) -> Iterator[Change]:
         """Yield each change after revision `reached` and up to `revision`, exactly once."""
         for piece in self.changes:
             # Files may overlap. If an archiver is killed before updating `identity`, its changes are written again.
             if piece.after <= reached < min(piece.revision, revision):
-                changes = self.location.read_changes(piece)[0]
+                changes = self.location.read_changes(piece)
                 yield from (change for change in changes if reached < change.revision <= revision)
                 reached = piece.revision
         if reached < revision:
@@ -184,7 +182,7 @@ class Archive:
         first = max(0, sum(piece.time < moment - _PRECISION for piece in pieces) - 1)
         readings = list(self.identity.readings or ())
         for piece in pieces[first:]:
-            own = self.location.read_changes(piece)[1]
+            own = self.location.read_readings(piece)
             readings += own or ()
             if piece.time > moment and (own is None or any(it.asked > moment for it in own)):
                 break
@@ -196,7 +194,7 @@ class Archive:
         Return None if the files written before `moment` already have all those changes.
         """
         following = sorted((it for it in self.changes if it.time > moment), key=lambda piece: piece.time)
-        has_readings = self.location.read_changes(following[0])[1] if following else self.identity.readings
+        has_readings = self.location.read_readings(following[0]) if following else self.identity.readings
         if has_readings is None:
             return self._end_of_outage(moment, following)
         recent = [(it.revision, it.answered) for it in readings if it.asked >= moment - _PRECISION]
@@ -217,7 +215,7 @@ class Archive:
         for before, piece in itertools.pairwise([*following[:1], *following]):
             if piece.time - before.time > _PRECISION or piece.time - following[0].time > _CATCH_UP_MAX:
                 break
-            values = [it.value for it in self.location.read_changes(piece)[0] if it.key == LOCATION_KEY]
+            values = [it.value for it in self.location.read_changes(piece) if it.key == LOCATION_KEY]
             # A running archiver rewrites `LOCATION_KEY` if it is deleted, so such a write does not imply a restart.
             if any(values) and not is_deleted:
                 return piece.revision, piece.time

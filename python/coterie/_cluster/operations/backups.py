@@ -14,7 +14,7 @@ from coterie._base.durable import write_durably
 from coterie._cluster.client.values import members_of
 from coterie._cluster.connect.urls import member_addresses
 from coterie._cluster.member.dialer import Dialer
-from coterie._cluster.operations.archive_files import IDENTITY_KEY, Location, decode_state, encode_state
+from coterie._cluster.operations.archive_files import IDENTITY_KEY, KeyState, Location
 from coterie.exceptions import AuthError, ConfigError, StorageError, UnavailableError
 
 # The amount that a restore adds to the revision: `RESTORED_BY` in `src/core/store/backup.rs`.
@@ -100,38 +100,34 @@ def verify(file: str) -> tuple[int, int]:
     """Read a full backup as a restore does. Return its revision and the number of its keys."""
     content = Path(file).read_bytes()
     try:
-        revision, entries = _coterie.decode_backup(content)
+        state = KeyState(content)
     except ConfigError as error:
         remedy = " to `coterie restore`, which checks both" if content.startswith(_DIFFERENTIAL) else ""
         raise ConfigError(f"{file}: {error}{remedy}") from None
-    return revision, len(entries)
+    return state.base_revision, len(state)
 
 
-def state_to_restore(file: str, base: str | None, above: int | None) -> bytes | str:
-    """Return the content of the full backup to restore from `file`, or just the path if no change is needed."""
+def prepare_restore(file: str, base: str | None, above: int | None, scratch: Path) -> Path:
+    """Return the full backup to restore from `file`: that file itself, or `scratch` after writing it."""
     content = Path(file).read_bytes() if base is None else _coterie.compare_backups(base, file, combines=True)
-    # Decoding takes several times the file's size in memory, so it is done only if something changes.
-    if above is None and IDENTITY_KEY not in content:
-        # Return the path only for a regular file. A pipe cannot be read again, so return its content.
-        return file if base is None and Path(file).is_file() else content
-    try:
-        revision, state = decode_state(content)
-    except ConfigError as error:
-        raise ConfigError(f"{file}: {error}") from None
-    return encode_state(max(revision, above or 0), state)
+    if above is not None or IDENTITY_KEY in content:
+        try:
+            state = KeyState(content)
+        except ConfigError as error:
+            raise ConfigError(f"{file}: {error}") from None
+        state.save(scratch, max(state.base_revision, above or 0))
+    elif base is None and Path(file).is_file():  # a pipe cannot be read again
+        return Path(file)
+    else:
+        scratch.write_bytes(content)
+    return scratch
 
 
 def restore(
-    backup: bytes | str, data_dir: str, cluster: str, name: str, peers: dict[str, str], quota: int
+    file: Path, data_dir: str, cluster: str, name: str, peers: dict[str, str], quota: int
 ) -> Restored:
     """Create a member's data directory from a full backup."""
-    with tempfile.TemporaryDirectory(prefix="coterie-") as directory:
-        file = backup if isinstance(backup, str) else Path(directory, "full")
-        if isinstance(backup, bytes):
-            Path(file).write_bytes(backup)
-        return Restored(
-            *_coterie.restore(file, data_dir, cluster, name, peers, quota), Path(file).stat().st_size
-        )
+    return Restored(*_coterie.restore(file, data_dir, cluster, name, peers, quota), file.stat().st_size)
 
 
 def record_restore(source: str, member: str, revision: int, *, is_archive: bool) -> int | None:

@@ -15,19 +15,25 @@ import time
 from collections.abc import Iterator
 from datetime import datetime
 from pathlib import Path
-from types import SimpleNamespace
 from urllib.request import urlopen
 
+import internals
 import pytest
+from archives import (
+    CommandError,
+    extract,
+    files_of,
+    problems_of,
+    read_backup,
+    revision_of,
+    run_command,
+)
 from filling import fill_store, make_room
 from systems import is_private
 from waiting import TIMEOUT, eventually, suspend
 
 import coterie
-from coterie import _coterie
 from coterie.__main__ import main
-from coterie._cluster.operations import archive, archive_reader
-from coterie._cluster.operations.archive_files import Identity, Location
 
 SECRET = b"s" * 32
 
@@ -50,6 +56,16 @@ class Archive:
         with self._log.open("ab") as log:
             self._process = subprocess.Popen([sys.executable, "-m", "coterie", *words], stderr=log)
 
+    def refusal(self) -> str:
+        """Start an archiver that must fail, and return its last line."""
+        self.start()
+        assert self._process is not None
+        try:
+            assert self._process.wait(TIMEOUT) == 1
+        finally:
+            self.kill()
+        return self.log().splitlines()[-1]
+
     def log(self) -> str:
         return self._log.read_text()
 
@@ -59,12 +75,7 @@ class Archive:
 
     def wait_for(self, revision: int) -> int:
         """Wait until the archive has a revision, and return it."""
-
-        def has_it() -> bool:
-            location = Location(str(self.location))
-            return "identity" in location.names() and location.identity().revision >= revision
-
-        eventually(has_it)
+        eventually(lambda: revision_of(self.location) >= revision)
         return revision
 
     def send(self, number: signal.Signals) -> None:
@@ -122,9 +133,7 @@ def archived(tmp_path: Path) -> Iterator[Archive]:
 def test_any_revision_and_any_time_can_be_restored(
     archived: Archive, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(
-        archive_reader, "_PRECISION", 60_000
-    )  # a busy machine may take no reading for seconds
+    internals.allow_sparse_readings(monkeypatch)
     kv = archived.member.kv
     kv["kept"] = "from the full copy"
     archived.start()
@@ -136,7 +145,7 @@ def test_any_revision_and_any_time_can_be_restored(
         revision = archived.catch_up()
         states[revision] = {entry.key: entry.value for entry in kv.range() if b"coterie/" not in entry.key}
         if number == 1:
-            moment, then = text_of(Location(str(archived.location)).pieces()[1][-1].time), revision
+            moment, then = text_of(files_of(archived.location, "changes")[-1].time), revision
             # Killed without any warning, and started again.
             archived.kill()
             kv["meanwhile"] = "nobody archived"
@@ -151,7 +160,7 @@ def test_any_revision_and_any_time_can_be_restored(
         assert archived.restored(tmp_path / str(revision), str(revision)) == state
     assert archived.restored(tmp_path / "moment", moment) == states[then]
     assert archived.stop() == 0
-    assert archive_reader.verify(str(archived.location))[0] == []
+    assert problems_of(archived.location) == []
 
 
 @pytest.mark.slow
@@ -163,7 +172,7 @@ def test_the_roles_of_each_moment_are_restored(archived: Archive, tmp_path: Path
         archived.member.roles.grant(user, read="")
         revisions[user] = archived.member.status().revision
     # Without any other write.
-    eventually(lambda: Location(str(archived.location)).identity().revision >= revisions["bob"])
+    eventually(lambda: revision_of(archived.location) >= revisions["bob"])
     for user, revision in revisions.items():
         archived.restored(tmp_path / user, str(revision))
         with coterie.Member("new", listen="127.0.0.1:0", data_dir=tmp_path / user) as member:
@@ -181,8 +190,8 @@ def test_a_revision_of_more_than_64_mebibytes_is_archived_and_restored(archived:
     archived.catch_up()
     assert kv.delete(prefix="large/", timeout=TIMEOUT) == len(keys)
     archived.catch_up()
-    [copy], _ = Location(location).pieces()
-    assert keys <= Location(location).read_copy(copy).keys()
+    [copy] = files_of(location, "full")
+    assert keys <= read_backup(copy.path.read_bytes())[1].keys()
     assert archived.restored(Path(f"{location} restored")).keys() == {b"marker"}
 
 
@@ -240,29 +249,28 @@ def test_a_missing_full_copy_is_found_although_a_later_one_is_there(archived: Ar
     archived.start("--every", "0.0001")
     eventually(
         lambda: (
-            archived.catch_up()
-            and len({each.revision for each in Location(str(archived.location)).pieces()[0]}) > 1
+            archived.catch_up() and len({each.revision for each in files_of(archived.location, "full")}) > 1
         )
     )
     archived.stop()
     first = min(Path(archived.location).glob("full-*"))
     for file in Path(archived.location).glob(f"{first.name[:38]}-*"):  # all of that revision
         file.unlink()
-    assert "the full copy of revision" in archive_reader.verify(str(archived.location))[0][0]
+    assert "the full copy of revision" in problems_of(archived.location)[0]
 
 
 @pytest.mark.slow
 def test_the_last_changes_are_archived_if_it_ends_right_after_its_first_copy(
     archived: Archive, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def interrupted(_: object) -> None:
+    def interrupted() -> None:
         archived.member.kv["last"] = "1"
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(archive.Archiver, "_announce", interrupted)
+    internals.after_first_copy(monkeypatch, interrupted)
     archived.member.kv["first"] = "1"
     with pytest.raises(KeyboardInterrupt):
-        archive.Archiver(archived.member, Location(str(archived.location)), 3600, None).run()
+        internals.Archiver(archived.member, archived.location).run()
     assert "coterie/archive/place" in archived.member.kv, "so that the doctor knows that it has stopped"
     assert b"last" in archived.restored(tmp_path / "new")
 
@@ -272,20 +280,18 @@ def test_the_last_changes_are_archived_if_it_ends_right_after_its_first_copy(
 def test_an_archiver_that_ends_during_a_checkpoint_archives_each_change_once(
     archived: Archive, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, notes: int
 ) -> None:
-    write, count = Location.write_identity, itertools.count(1)
+    def interrupted() -> None:
+        archived.member.kv["last"] = "1"
+        raise KeyboardInterrupt
 
-    def interrupted(location: Location, identity: Identity) -> None:
-        write(location, identity)
-        if next(count) == notes:
-            archived.member.kv["last"] = "1"
-            raise KeyboardInterrupt
-
-    monkeypatch.setattr(Location, "write_identity", interrupted)
-    location = Location(str(archived.location))
+    internals.after_checkpoint(monkeypatch, notes, interrupted)
     with pytest.raises(KeyboardInterrupt):
-        archive.Archiver(archived.member, location, 3600, None).run()
+        internals.Archiver(archived.member, archived.location).run()
     assert b"last" in archived.restored(tmp_path / "new")
-    assert all(one.revision == other.after for one, other in itertools.pairwise(location.pieces()[1]))
+    assert all(
+        one.revision == other.after
+        for one, other in itertools.pairwise(files_of(archived.location, "changes"))
+    )
 
 
 @pytest.mark.slow
@@ -334,14 +340,14 @@ def test_changes_that_the_cluster_has_discarded_are_reported_as_a_gap(
     archived.catch_up()
     archived.stop()
     assert archived.trouble(capsys) == (["archive stopped"], {"runs": 0, "has_gap": 0})
-    before = Location(str(archived.location)).identity().revision
+    before = revision_of(archived.location)
     archived.member.kv["key"] = "lost"
     archived.member.kv["key"] = "2"
     archived.member.compact(archived.member.status().revision)
     archived.start()
     archived.catch_up()
     assert archived.trouble(capsys) == (["archive gap"], {"runs": 1, "has_gap": 1})
-    [problem], _ = archive_reader.verify(str(archived.location))
+    [problem] = problems_of(archived.location)
     assert problem.startswith(f"the changes after revision {before}, up to revision ")
     assert main(["archive", "verify", str(archived.location), "--accept-gaps"]) == 0
     assert archived.restored(tmp_path / "after")[b"key"] == b"2"
@@ -363,23 +369,24 @@ def test_only_the_files_that_a_restore_needs_are_kept(archived: Archive, tmp_pat
         time.sleep(0.1)
     archived.catch_up()
     archived.stop()
-    assert archive_reader.verify(str(archived.location))[0] == []
-    oldest = min(piece.time for piece in Location(str(archived.location)).pieces()[0])
+    assert problems_of(archived.location) == []
+    oldest = min(piece.time for piece in files_of(archived.location, "full"))
     assert oldest / 1000 > time.time() - 60
     assert archived.restored(tmp_path / "new")[b"key"] == archived.member.kv["key"]
 
 
 def test_an_earlier_full_copy_is_kept_in_place_of_a_damaged_one(archived: Archive) -> None:
-    location = Location(str(archived.location))
-    archiver = archive.Archiver(archived.member, location, 3600, keep=-3600)  # so that all files are too old
-    archiver._checkpoint(archiver._copy())
+    archiver = internals.Archiver(
+        archived.member, archived.location, keep=-3600
+    )  # so that all files are too old
+    archiver.begin()
     revisions = []
     for _ in range(2):
         archived.member.kv["key"] = "1"
-        revisions.append(archiver._copy())
+        revisions.append(archiver.copy())
     max(Path(archived.location).glob("full-*")).write_bytes(b"damage")
-    archiver._discard()
-    assert [copy.revision for copy in location.pieces()[0]] == revisions
+    archiver.discard()
+    assert [copy.revision for copy in files_of(archived.location, "full")] == revisions
 
 
 @pytest.mark.slow
@@ -395,20 +402,18 @@ def test_fsspec_opens_the_location_of_an_archive(archived: Archive, tmp_path: Pa
 
 
 @pytest.mark.slow
-def test_a_time_while_the_archiver_is_away_is_refused(
-    archived: Archive, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(archive_reader, "_PRECISION", 0)  # so that the outage may be short
+def test_a_time_while_the_archiver_is_away_is_refused(archived: Archive, tmp_path: Path) -> None:
     archived.start()
     archived.catch_up()
     archived.stop()
     paid = archived.member.kv.put("order", "paid")
+    time.sleep(2.1)  # a restore may miss the changes of the last two seconds
     moment = datetime.now().astimezone().isoformat()
     archived.member.kv.delete("order")
     archived.start()
     archived.catch_up()
-    with pytest.raises(coterie.ConfigError, match="is not known") as refusal:
-        archive_reader.extract(str(archived.location), moment)
+    with pytest.raises(CommandError, match="is not known") as refusal:
+        extract(archived.location, moment)
     before, after = map(int, re.findall(r"revision (\d+) at", str(refusal.value)))
     assert before < paid < after
     assert archived.restored(tmp_path / "new", str(paid))[b"order"] == b"paid"
@@ -433,7 +438,7 @@ def test_a_location_that_refuses_writes_is_retried_and_the_doctor_reports_it(
     obstacle.rmdir()
     archived.catch_up()
     assert archived.log().count("until the location works again") == 1
-    assert archive_reader.verify(str(archived.location))[0] == []
+    assert problems_of(archived.location) == []
     assert archived.restored(tmp_path / "new")[b"key"] == b"meanwhile"
 
 
@@ -485,7 +490,7 @@ def test_a_standby_waits_and_takes_over_while_the_store_is_full(tmp_path: Path) 
         finally:
             first.kill()
             standby.kill()
-    assert archive_reader.verify(str(first.location))[0] == []
+    assert problems_of(first.location) == []
 
 
 @pytest.mark.slow
@@ -507,13 +512,12 @@ def test_a_first_copy_without_a_checkpoint_is_adopted_and_other_files_are_not(
     archived.catch_up()
     archived.stop()
     Path(archived.location, "identity").unlink()
-    with pytest.raises(coterie.ConfigError, match="but not its file `identity`"):
-        archive.Archiver(archived.member, Location(str(archived.location)), 3600, None).run()
+    assert "but not its file `identity`" in archived.refusal()
     for file in Path(archived.location).glob("changes-*"):
         file.unlink()
     archived.start()
     archived.catch_up()
-    assert archive_reader.verify(str(archived.location))[0] == []
+    assert problems_of(archived.location) == []
 
 
 @pytest.mark.slow
@@ -541,15 +545,13 @@ def test_an_archive_is_not_continued_by_a_cluster_that_has_lost_its_last_writes(
     journal.write_bytes(journal.read_bytes().replace(b"value 010", b"is damage"))
     assert main(["accept-loss", str(tmp_path / "a")]) == 0
     assert re.search(r"fencing tokens again.*new location", capsys.readouterr().out, re.DOTALL)
-    location = Location(str(archived.location))
-    files = location.pieces()
+    files = [files_of(archived.location, kind) for kind in ("full", "changes")]
     with start() as member:
         for number in range(later_writes):
             member.kv[f"new/{number}"] = "1"
 
         def assert_refused() -> None:
-            with pytest.raises(coterie.ConfigError, match="writes that the cluster has lost"):
-                archive.Archiver(member, location, 3600, None).run()
+            assert "writes that the cluster has lost" in Archive(tmp_path, member).refusal()
 
         if evidence == "refusal":
             assert_refused()
@@ -560,8 +562,8 @@ def test_an_archive_is_not_continued_by_a_cluster_that_has_lost_its_last_writes(
         if evidence != "history":
             member.compact(member.status().revision)
         assert_refused()
-    assert location.pieces() == files
-    assert b"old/19" in archive_reader.extract(str(archived.location), None)[1]
+    assert [files_of(archived.location, kind) for kind in ("full", "changes")] == files
+    assert b"old/19" in extract(archived.location)[1]
 
 
 @pytest.mark.slow
@@ -590,7 +592,7 @@ def test_an_archiver_that_sleeps_through_a_loss_of_writes_notices_it(tmp_path: P
         archived.kill()
         member.close()
     assert "writes that the cluster has lost" in archived.log()
-    assert b"new/29" not in archive_reader.extract(str(archived.location), None)[1]
+    assert b"new/29" not in extract(archived.location)[1]
 
 
 @pytest.mark.slow
@@ -600,28 +602,20 @@ def test_a_location_that_does_not_answer_is_reported_and_does_not_delay_the_exit
     archived.start()
     archived.catch_up()
     archived.stop()
-    location, answers, locks = Location(str(archived.location)), threading.Event(), []
-    monkeypatch.setattr(location, "_write", lambda *_: answers.wait(TIMEOUT))
-    monkeypatch.setattr(archive, "_LOCATION_TIMEOUT_FINISHING", 0.1)
-    archiver = archive.Archiver(archived.member, location, 3600, None)
-    add = archiver._add
-
-    def add_in_short_time(*arguments: object) -> None:
-        location.timeout = 0.1
-        add(*arguments)
+    answers, locks = threading.Event(), []
+    archiver = internals.Archiver(archived.member, archived.location)
 
     def interrupted(_: float) -> None:
-        locks.append(archiver._is_locked())
+        locks.append(archiver.is_locked())
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(archiver, "_add", add_in_short_time)
-    monkeypatch.setattr(archive, "time", SimpleNamespace(**vars(time) | {"sleep": interrupted}))
+    archiver.stall(monkeypatch, write=lambda *_: answers.wait(TIMEOUT), sleep=interrupted)
     try:
         with pytest.raises(KeyboardInterrupt):
             archiver.run()
         assert locks == [False], "by which the doctor knows"
         assert re.search("until the location works again: .* has not answered", caplog.text)
-        archiver._finish()
+        archiver.finish()
         assert re.search("not archived before the next start: .* has not answered", caplog.text)
     finally:
         answers.set()
@@ -635,7 +629,9 @@ def test_an_archiver_that_loses_its_right_says_so_and_loses_nothing(
     roles = archived.member.roles
     roles.grant("keeper", administer=True, read="coterie/", write="coterie/", lock="")
     roles.enable()
-    (tmp_path / "keeper").write_text(_coterie.named_secret("keeper", "coterie", SECRET))
+    (tmp_path / "keeper").write_text(
+        run_command("roles", "secret", "keeper", "--secret-file", tmp_path / "secret")
+    )
     archived.start("--secret-file", str(tmp_path / "keeper"))
     archived.catch_up()
     roles.revoke("keeper", administer=True)
@@ -645,4 +641,4 @@ def test_an_archiver_that_loses_its_right_says_so_and_loses_nothing(
     roles.grant("keeper", administer=True)
     archived.start("--secret-file", str(tmp_path / "keeper"))
     archived.catch_up()
-    assert archive_reader.verify(str(archived.location))[0] == []
+    assert problems_of(archived.location) == []

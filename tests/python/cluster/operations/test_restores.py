@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import base64
 import contextlib
-import hashlib
 import json
 import os
 import random
+import re
 import subprocess
 import sys
 import time
@@ -21,27 +21,30 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from archives import (
+    CommandError,
+    Entry,
+    add_file,
+    extract,
+    files_of,
+    problems_of,
+    read_backup,
+    revision_of,
+    run_command,
+)
 from waiting import eventually
 
 import coterie
-from coterie import _coterie
 from coterie.__main__ import main
-from coterie._cluster.client.rules import ROLES_KEY
-from coterie._cluster.operations import archive_reader
-from coterie._cluster.operations.archive_files import (
-    IDENTITY_KEY,
-    OWN_KEYS,
-    Change,
-    Identity,
-    Location,
-    Piece,
-    Reading,
-    decode_state,
-    encode_state,
-)
 
 SECRET = b"s" * 32
 DATA = Path(__file__).parents[3] / "data"
+ROLES_KEY = b"\0queue/roles"
+ARCHIVER_KEYS = (b"coterie/archive", b"coterie/archive/place", b"coterie/archive/gap")
+
+
+def stored_backup(name: str) -> bytes:
+    return base64.b64decode(json.loads((DATA / "backups-0.7.0.json").read_text())[name])
 
 
 class History:
@@ -146,7 +149,7 @@ def archiving(member: coterie.Member, directory: Path, *options: str) -> Iterato
             assert watch.next_batch(60)
             yield
             last, end = member.kv.put("last", ""), time.monotonic() + 60
-            while Location(str(directory / "archive")).identity().revision < last:
+            while revision_of(directory / "archive") < last:
                 assert time.monotonic() < end
                 time.sleep(0.05)
         finally:
@@ -193,17 +196,18 @@ def test_a_restore_keeps_deadlines_and_says_what_it_leaves_out(
 def test_an_archive_of_an_earlier_release_gets_the_expiring_keys_when_it_is_continued(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    location = Location(str(tmp_path / "archive"))
+    location = tmp_path / "archive"
     with coterie.Member(
         "a", listen="127.0.0.1:0", data_dir=tmp_path / "a", secret=SECRET, timeout=60
     ) as member:
         member.kv.put("old", "", ttl=3600)
-        revision = member.kv.put(IDENTITY_KEY, "one")
-        state = [(IDENTITY_KEY, b"one", revision, revision, 1, 0)]
-        location.add_copy(revision, _coterie.encode_backup(revision, state))
-        location.write_identity(Identity("one", revision, 0, (revision,), readings=()))
+        revision = member.kv.put("coterie/archive", "one")
+        now = int(time.time() * 1000)
+        add_file(location, "full", (0, revision), now, stored_backup("identity"))
+        identity = {"cluster": "one", "revision": revision, "time": 0, "copies": [revision], "readings": []}
+        (location / "identity").write_text(json.dumps(identity))
         with archiving(member, tmp_path):
-            eventually(lambda: len(location.pieces()[0]) == 2)
+            eventually(lambda: len(files_of(location, "full")) == 2)
     with restored(tmp_path / "archive", tmp_path / "new") as member:
         assert member.kv.ttl("old")
     assert "may be missing" not in capsys.readouterr().out
@@ -214,17 +218,16 @@ def test_an_archive_of_an_earlier_release_gets_the_expiring_keys_when_it_is_cont
 def test_a_key_that_has_expired_since_its_backup_is_never_seen(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    yesterday = int((time.time() - 86400) * 1000)
-    (tmp_path / "backup").write_bytes(encode_state(2, {b"code": Change(2, b"code", b"1", 2, 1, yesterday)}))
+    (tmp_path / "backup").write_bytes(stored_backup("expired"))
     with restored(tmp_path / "backup", tmp_path / "new") as member:
         assert "code" not in member.kv
     assert "1 key whose ttl has run out" in capsys.readouterr().out
 
 
 def assert_equal_to_backup(archive: Path, backup: bytes) -> None:
-    revision, entries = _coterie.decode_backup(backup)
-    again = _coterie.decode_backup(encode_state(*archive_reader.extract(str(archive), str(revision))))
-    assert again == (revision, [entry for entry in entries if entry[0] not in OWN_KEYS])
+    revision, entries = read_backup(backup)
+    expected = {key: entry for key, entry in entries.items() if key not in ARCHIVER_KEYS}
+    assert extract(archive, str(revision)) == (revision, expected)
 
 
 @pytest.mark.slow
@@ -232,12 +235,16 @@ def assert_equal_to_backup(archive: Path, backup: bytes) -> None:
 def test_a_restore_at_a_revision_equals_the_backup_of_that_revision(tmp_path: Path, seed: int) -> None:
     backups: list[Path] = []
 
+    def back_up(file: Path) -> int:
+        run_command("backup", member.url, file, "--secret-file", tmp_path / "secret")
+        return read_backup(file.read_bytes())[0]
+
     def go_on(steps: int) -> None:
         for _ in range(steps):
             history.step()
             if history.random.random() < 0.25:
                 backups.append(tmp_path / f"backup {len(backups)}")
-                member._core.backup(str(backups[-1]), 60)
+                back_up(backups[-1])
 
     with coterie.Member(
         "a", listen="127.0.0.1:0", data_dir=tmp_path / "a", secret=SECRET, timeout=60
@@ -252,9 +259,9 @@ def test_a_restore_at_a_revision_equals_the_backup_of_that_revision(tmp_path: Pa
             go_on(30)
             history.put_largest()
             go_on(5)
-            revision = member._core.backup(str(tmp_path / "last"), 60)[0]
+            revision = back_up(tmp_path / "last")
             expected = recipes(member)
-    assert archive_reader.verify(str(tmp_path / "archive"))[0] == []
+    assert problems_of(tmp_path / "archive") == []
     for backup in backups:
         assert_equal_to_backup(tmp_path / "archive", backup.read_bytes())
     with (
@@ -278,7 +285,7 @@ def earlier(tmp_path: Path) -> dict[str, Any]:
 
 @pytest.mark.slow
 def test_an_archive_of_the_last_release_equals_its_backups(tmp_path: Path, earlier: dict[str, Any]) -> None:
-    assert archive_reader.verify(str(tmp_path / "archive"))[0] == []
+    assert problems_of(tmp_path / "archive") == []
     for backup in earlier["backups"]:
         assert_equal_to_backup(tmp_path / "archive", zlib.decompress(base64.b64decode(backup)))
     with restored(tmp_path / "archive", tmp_path / "new", "--at", str(earlier["revision"])) as member:
@@ -288,9 +295,9 @@ def test_an_archive_of_the_last_release_equals_its_backups(tmp_path: Path, earli
 def test_an_outage_in_an_archive_of_the_last_release_is_distinguished_from_idle_time(
     tmp_path: Path, earlier: dict[str, Any]
 ) -> None:
-    assert archive_reader.extract(str(tmp_path / "archive"), earlier["idle"])[1][b"phase"].value == b"idle"
-    with pytest.raises(coterie.ConfigError, match=r"revision \d+ at .*, and revision \d+ at"):
-        archive_reader.extract(str(tmp_path / "archive"), earlier["outage"])
+    assert extract(tmp_path / "archive", earlier["idle"])[1][b"phase"].value == b"idle"
+    with pytest.raises(CommandError, match=r"revision \d+ at .*, and revision \d+ at"):
+        extract(tmp_path / "archive", earlier["outage"])
 
 
 # Archives with chosen times, in seconds after the first full copy.
@@ -298,47 +305,49 @@ def test_an_outage_in_an_archive_of_the_last_release_is_distinguished_from_idle_
 START = 1_900_000_000
 
 
+def milliseconds(second: float) -> int:
+    return int((START + second) * 1000)
+
+
+def compress(lines: list[Any]) -> bytes:
+    return zlib.compress("\n".join(map(json.dumps, lines)).encode())
+
+
 class Planted:
     """An archive that a test writes file by file. Revision N sets one key to N."""
 
-    def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.directory, self.location, self._monkeypatch = directory, Location(str(directory)), monkeypatch
-        self.identity = Identity("one", 0, 0, readings=())
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.identity: dict[str, Any] = {"cluster": "one", "copies": [], "readings": []}
         self.copy(0, 1)
 
-    def _set_clock(self, second: float, revision: int) -> None:
-        now = int((START + second) * 1000)
-        self._monkeypatch.setattr("coterie._cluster.operations.archive_files.milliseconds", lambda: now)
-        self.note(revision=revision, time=now)
-
     def note(self, **fields: Any) -> None:
-        self.identity = self.identity._replace(**fields)
-        self.location.write_identity(self.identity)
+        self.identity |= fields
+        (self.directory / "identity").write_text(json.dumps(self.identity))
 
     def copy(self, second: float, revision: int) -> None:
-        self._set_clock(second, revision)
-        self.location.add_copy(revision, encode_state(revision, {b"n": self._change(revision)}))
-        self.note(copies=(*self.identity.copies, revision))
+        add_file(self.directory, "full", (0, revision), milliseconds(second), stored_backup(f"n={revision}"))
+        self.note(revision=revision, time=milliseconds(second), copies=[*self.identity["copies"], revision])
 
     def changes(self, second: float, after: int, revision: int, readings: dict[float, int]) -> None:
-        self._set_clock(second, revision)
-        times = {int((START + at) * 1000): seen for at, seen in readings.items()}
-        changes = map(self._change, range(after + 1, revision + 1))
-        self.location.add_changes(after, revision, changes, [Reading(at, at, it) for at, it in times.items()])
-
-    def _change(self, revision: int) -> Change:
-        return Change(revision, b"n", b"%d" % revision, 1, revision)
+        lines: list[object] = [
+            {"readings": [[milliseconds(at), milliseconds(at), it] for at, it in readings.items()]}
+        ]
+        revisions = range(after + 1, revision + 1)
+        lines += [[each, "bg==", base64.b64encode(b"%d" % each).decode(), 1, each] for each in revisions]
+        add_file(self.directory, "changes", (after, revision), milliseconds(second), compress(lines))
+        self.note(revision=revision, time=milliseconds(second))
 
     def at(self, second: float) -> int:
         moment = datetime.fromtimestamp(START + second).astimezone().isoformat()
-        revision, state = archive_reader.extract(str(self.directory), moment)
-        assert state == {b"n": self._change(revision)}
+        revision, state = extract(self.directory, moment)
+        assert state == {b"n": Entry(b"%d" % revision, revision, 1, revision)}
         return revision
 
 
 @pytest.fixture
-def planted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Planted:
-    return Planted(tmp_path / "archive", monkeypatch)
+def planted(tmp_path: Path) -> Planted:
+    return Planted(tmp_path / "archive")
 
 
 def test_a_time_gives_its_state_or_names_the_nearest_revisions(planted: Planted) -> None:
@@ -349,13 +358,11 @@ def test_a_time_gives_its_state_or_names_the_nearest_revisions(planted: Planted)
     known = {50: 1, 99.4: 1, 99.6: 2, 101: 3, 205: 9, 225: 10, 260: 11, 295: 12}
     assert {second: planted.at(second) for second in known} == known
     for second in (103, 150, 199):
-        with pytest.raises(
-            coterie.ConfigError, match=r"revision 3 at .*, and revision 9 at .*or one between"
-        ):
+        with pytest.raises(CommandError, match=r"revision 3 at .*, and revision 9 at .*or one between"):
             planted.at(second)
-    with pytest.raises(coterie.ConfigError, match="begins with revision 1"):
+    with pytest.raises(CommandError, match="begins with revision 1"):
         planted.at(-1)
-    with pytest.raises(coterie.ConfigError, match="the archive ends at"):
+    with pytest.raises(CommandError, match="the archive ends at"):
         planted.at(301)
 
 
@@ -366,35 +373,38 @@ def test_a_time_in_a_gap_is_refused_and_gaps_in_a_row_can_be_accepted(planted: P
     planted.changes(201, 20, 21, {99: 10, 199: 20, 200.9: 21})
     planted.note(gaps=((2, 10), (10, 20)))  # it was killed before it noted revision 3
     for second in (50, 150):
-        with pytest.raises(coterie.ConfigError, match=r"one of these revisions$"):
+        with pytest.raises(CommandError, match=r"one of these revisions$"):
             planted.at(second)
-    assert len(archive_reader.verify(str(planted.directory))[0]) == 2
-    assert archive_reader.verify(str(planted.directory), accepts_gaps=True)[0] == []
+    assert len(problems_of(planted.directory)) == 2
+    assert problems_of(planted.directory, "--accept-gaps") == []
 
 
 def test_changes_that_two_files_have_are_applied_once(planted: Planted) -> None:
     for after, revision in ((1, 3), (1, 4)):
-        lines = [json.dumps([each, "bg==", "MA=="]) for each in range(after + 1, revision + 1)]
-        planted.location._add("changes", after, revision, zlib.compress("\n".join(lines).encode()))
-    assert archive_reader.extract(str(planted.directory), None) == (4, {b"n": Change(4, b"n", b"0", 1, 4)})
+        lines = [[each, "bg==", "MA=="] for each in range(after + 1, revision + 1)]
+        add_file(planted.directory, "changes", (after, revision), milliseconds(0), compress(lines))
+    assert extract(planted.directory) == (4, {b"n": Entry(b"0", 4, 1, 4)})
 
 
 def test_the_latest_state_is_restored_from_a_copy_after_the_last_checkpoint(planted: Planted) -> None:
     planted.copy(10, 7)
     planted.note(revision=5, copies=(7,))
     min(planted.directory.glob("full-*")).unlink()
-    assert archive_reader.verify(str(planted.directory))[0] == []
-    assert archive_reader.extract(str(planted.directory), None)[0] == 7
+    assert problems_of(planted.directory) == []
+    assert extract(planted.directory)[0] == 7
 
 
 @pytest.mark.parametrize("kind", ["full", "changes"])
-def test_verify_reads_what_a_restore_reads(planted: Planted, kind: str) -> None:
-    content = b"with the right checksum"
-    name = Piece(kind, kind == "changes", 2, 0, hashlib.sha256(content).hexdigest()).name
-    (planted.directory / name).write_bytes(content)
-    [problem], _ = archive_reader.verify(str(planted.directory))
-    with pytest.raises(coterie.ConfigError) as refusal:
-        archive_reader.extract(str(planted.directory), None)
+@pytest.mark.parametrize(
+    "content",
+    [b"with the right checksum", compress([[2, "bg==", "MA=="]])[:-1], compress([[3, "bg==", "MA=="]])],
+    ids=["text", "cut off", "other revision"],
+)
+def test_verify_reads_what_a_restore_reads(planted: Planted, kind: str, content: bytes) -> None:
+    name = add_file(planted.directory, kind, (int(kind == "changes"), 2), 0, content)
+    [problem] = problems_of(planted.directory)
+    with pytest.raises(CommandError) as refusal:
+        extract(planted.directory)
     assert name in problem
     assert str(refusal.value) == problem
 
@@ -408,11 +418,11 @@ def test_a_damaged_full_copy_is_replaced_by_an_earlier_one_if_no_change_is_missi
     planted.changes(4, 5, 6, {})
     for file in sorted(planted.directory.glob("full-*"))[1:]:
         file.write_bytes(b"damage")
-    assert archive_reader.extract(str(planted.directory), None) == (6, {b"n": Change(6, b"n", b"6", 1, 6)})
+    assert extract(planted.directory) == (6, {b"n": Entry(b"6", 6, 1, 6)})
     assert caplog.text.count("is damaged") == 2
     min(planted.directory.glob("changes-*")).unlink()
-    with pytest.raises(coterie.ConfigError, match=r"full-.* is damaged"):
-        archive_reader.extract(str(planted.directory), None)
+    with pytest.raises(CommandError, match=r"full-.* is damaged"):
+        extract(planted.directory)
 
 
 def test_verify_checks_a_backup(planted: Planted, capsys: pytest.CaptureFixture[str]) -> None:
@@ -441,8 +451,8 @@ def test_stray_files_are_ignored(planted: Planted) -> None:
     real = min(planted.directory.glob("changes-*")).name
     for name in ("full-backup-of-last-week", f"{real}.bak", f".{real}", "changes-1-2-3-4", "README"):
         (planted.directory / name).write_text("stray")
-    assert archive_reader.verify(str(planted.directory))[0] == []
-    assert archive_reader.extract(str(planted.directory), None)[0] == 2
+    assert problems_of(planted.directory) == []
+    assert extract(planted.directory)[0] == 2
 
 
 def test_a_fresh_volume_is_an_empty_directory(planted: Planted, tmp_path: Path) -> None:
@@ -461,7 +471,7 @@ def test_a_second_restore_is_warned_of_the_same_tokens_and_can_go_above_them(
 
     def token_after(name: str, *options: str) -> int:
         with restored(source, tmp_path / name, *options) as member, member.lock("door") as lock:
-            assert decode_state((tmp_path / "backup").read_bytes())[1][b"n"].value == member.kv["n"]
+            assert read_backup((tmp_path / "backup").read_bytes())[1][b"n"].value == member.kv["n"]
             return lock.token
 
     first = token_after("first")
@@ -472,6 +482,19 @@ def test_a_second_restore_is_warned_of_the_same_tokens_and_can_go_above_them(
     assert "the same fencing tokens" in warning
     assert token_after("third", *warning.split()[-2:]) > first + 10**11
     assert capsys.readouterr().err == ""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
+@pytest.mark.parametrize(("keys", "value_bytes"), [(200_000, 100), (5000, 20_000)])
+def test_verifying_and_restoring_take_at_most_twice_the_memory_of_the_member(
+    keys: int, value_bytes: int
+) -> None:
+    bench = DATA.parents[1] / "benches" / "bench_archives.py"
+    words = [sys.executable, bench, f"--keys={keys}", f"--value-bytes={value_bytes}"]
+    output = subprocess.check_output(words, text=True)
+    verifying, restoring = map(float, re.findall(r"(\S+) times the member", output))
+    assert max(verifying, restoring) <= 2, output
 
 
 @pytest.mark.unix("tools")

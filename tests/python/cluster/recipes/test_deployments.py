@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import base64
 import collections
-import contextlib
 import copy
 import copyreg
 import json
@@ -14,7 +13,6 @@ import pickle
 import subprocess
 import sys
 import threading
-import time
 import types
 import uuid
 from collections.abc import Callable
@@ -22,20 +20,15 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import internals
 import pytest
 from filling import fill_store, make_room
+from internals import LocalCopy, ShapeError, copy_of, dumps, fingerprint_of, kill, loads, state_digest
 from programs import output_of, read_program
 from waiting import eventually
 
 import coterie
 import coterie.aio
-from coterie._cluster.recipes.following.synchronous import followers
-from coterie._cluster.recipes.objects import encoding, histories, logs, records, replicas, snapshots
-from coterie._cluster.recipes.objects.errors import CannotFollowError
-from coterie._cluster.recipes.objects.fingerprints import fingerprint_of
-from coterie._cluster.recipes.objects.synchronous import calls
-from coterie._cluster.recipes.pickling.pickles import copy_of, dumps, loads, state_digest
-from coterie._cluster.recipes.pickling.shapes import ShapeError
 from coterie.client import Client
 
 Connect = Callable[[], Client]
@@ -69,19 +62,13 @@ def release(*changes: tuple[str, str], **names: Any) -> Any:
 @pytest.fixture
 def no_timer(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let no snapshot come just because time passes."""
-    monkeypatch.setattr(snapshots.SnapshotPolicy, "delay", lambda _: 3600.0)
+    internals.stop_snapshot_timer(monkeypatch)
 
 
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give up at once on a snapshot that will not come."""
-    patience = logs.CallLog.patience
-    monkeypatch.setattr(logs.CallLog, "patience", lambda self: 0 if self.position.behind else patience(self))
-
-
-def kill(client: Client) -> None:
-    """End a client as the death of its process does: nothing more is stored."""
-    client._core.close()
+    internals.never_wait_for_snapshots(monkeypatch)
 
 
 @pytest.mark.parametrize(
@@ -107,7 +94,7 @@ def test_a_deployment_changes_no_acknowledged_call(connect: Connect, change: tup
 
 def test_comments_modules_and_hashes_do_not_change_the_fingerprint() -> None:
     source = ACCOUNT.replace("+ FEE", '+ FEE + (amount in {"a", "b", "c"})')
-    show = "\nfrom coterie._cluster.recipes.objects.fingerprints import *; print(fingerprint_of(Account), end='')"
+    show = f"\n{internals.IMPORT_FINGERPRINT}; print(fingerprint_of(Account), end='')"
     other = output_of("-c", f"# a comment\n{source}{show}")
     assert other == fingerprint_of(release((ACCOUNT, source)))
 
@@ -282,16 +269,10 @@ def test_an_object_is_stored_soon_after_a_change(connect: Connect) -> None:
 def test_closing_waits_for_a_snapshot_that_takes_long(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def slowly(*arguments: Any) -> Any:
-        time.sleep(0.6)
-        return snapshot(*arguments)
-
     with connect() as client:
         client.object("account", release()).withdraw(100)
-        snapshot = replicas.Replica.snapshot
-        monkeypatch.setattr(replicas.Replica, "snapshot", slowly)
-        monkeypatch.setattr(followers, "_FLUSH_TIMEOUT", 0.3)
-        monkeypatch.setattr(snapshots, "_SILENCE", 30)
+        internals.slow_down_snapshots(monkeypatch, 0.6)
+        internals.set_closing_timeouts(monkeypatch, flush=0.3, silence=30)
     assert connect().object("account", release(NEW_FEE)).balance == 900
 
 
@@ -299,39 +280,38 @@ def test_closing_waits_for_a_snapshot_that_takes_long(
 def test_closing_says_that_it_has_given_up_a_snapshot(
     connect: Connect, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(followers, "_FLUSH_TIMEOUT", 0)
-    monkeypatch.setattr(snapshots, "_SILENCE", 0)
+    internals.set_closing_timeouts(monkeypatch, flush=0, silence=0)
     account = (client := connect()).object("account", release())
     account.withdraw(100)
-    with account._follower._saving:  # as if the cluster did not answer
+    with LocalCopy(account).block_snapshots():  # as if the cluster did not answer
         client.close()
     assert "'account' was closed without a snapshot" in caplog.text
 
 
-def test_a_snapshot_is_finished_although_its_event_loop_ends(connect: Connect) -> None:
+def test_a_snapshot_is_finished_although_its_event_loop_ends() -> None:
+    url = f"memory:{uuid.uuid4()}"
+
     async def main() -> None:
         async def put(*_: Any) -> None:
             del client.kv.put
             began.set()
             await asyncio.Event().wait()
 
-        client, began = coterie.aio.connect(connect()._url, timeout=30), asyncio.Event()
+        client, began = coterie.aio.connect(url, timeout=30), asyncio.Event()
         await (await client.object("account", release())).withdraw(100)
         client.kv.put = put
         await began.wait()
 
-    asyncio.run(main())
-    assert json.loads(connect().kv["coterie/object/account/log/snapshot"])["commands"] == 1
+    with coterie.connect(url, timeout=30) as other:
+        asyncio.run(main())
+        assert json.loads(other.kv["coterie/object/account/log/snapshot"])["commands"] == 1
 
 
 @pytest.mark.slow
 def test_an_object_is_stored_when_its_program_ends_without_closing(tmp_path: Path) -> None:
     program = f"""{ACCOUNT}
-import coterie, time
-from coterie._cluster.recipes.objects import replicas, snapshots
-snapshots._SAVE_DELAY, snapshots._SILENCE = 3600, 60
-snapshot = replicas.Replica.snapshot
-replicas.Replica.snapshot = lambda *given: time.sleep(1.5 * bool(given[0].history.commands)) or snapshot(*given)
+import coterie
+{internals.LATE_AND_SLOW_SNAPSHOTS}
 member = coterie.Member("a", listen="127.0.0.1:0", data_dir={str(tmp_path)!r}, timeout=30)
 member.object("account", Account).withdraw(100)
 """
@@ -471,7 +451,7 @@ def test_a_migration_is_stored_when_it_has_run(connect: Connect) -> None:
     assert connect().object("prices", dict, version=2, migrate=add_tax) == {"tea": 301}
     (client := connect()).object("prices", dict, version=1)["milk"] = 50
     assert connect().object("prices", dict, version=1, migrate=to_cents) == {"tea": 300, "milk": 50}
-    assert not client.kv.count("coterie/object/prices/" + records.migrations_to(1))
+    assert not client.kv.count("coterie/object/prices/" + internals.migrations_prefix(1))
 
 
 @pytest.mark.usefixtures("no_timer")
@@ -554,7 +534,7 @@ def test_replay_is_neither_advised_nor_done_across_a_migration(
     with opened(connect(), 0) as account:
         account.withdraw(0)
     account = opened(client := connect(), versions[0])
-    account._follower._save = lambda *_: None  # it is killed before it stores anything
+    LocalCopy(account).drop_snapshots()  # it is killed before it stores anything
     balance = account.withdraw(100)
     kill(client)
     for replay in (False, True):
@@ -703,7 +683,7 @@ def test_members_of_enums_keep_their_names(
 
 
 def test_releases_with_other_fields_share_a_dict(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(histories, "COMMANDS_MIN", 2)
+    internals.snapshot_every(monkeypatch, 2)
     old_kind, old = release_with_fees("plain", "buy: int", monkeypatch), connect().object("fees", dict)
     old["a"] = old_kind(1)
     old_module, new_kind = (
@@ -711,7 +691,7 @@ def test_releases_with_other_fields_share_a_dict(connect: Connect, monkeypatch: 
         release_with_fees("plain", "buy: int; sell: int = 7", monkeypatch),
     )
     # The old process sleeps while the new one has its class installed.
-    with old._follower.changed, connect().object("fees", dict) as new:
+    with LocalCopy(old).pause(), connect().object("fees", dict) as new:
         new["b"] = new_kind(2, 3)
         sys.modules["fees"] = old_module
     old["c"] = old_kind(4)
@@ -765,7 +745,7 @@ def test_a_new_version_does_not_sort_again_with_its_own_comparisons(
 def test_values_that_are_pickled_by_position_keep_the_names_of_their_fields(
     connect: Connect, monkeypatch: pytest.MonkeyPatch, kind: str, commands: int
 ) -> None:
-    monkeypatch.setattr(histories, "COMMANDS_MIN", commands)
+    internals.snapshot_every(monkeypatch, commands)
     with connect().object("fees", dict) as fees:
         fees.update(bank=release_with_fees(kind, "buy: int; sell: int", monkeypatch)(1, 2), other=3)
     changed = release_with_fees(kind, "sell: int; buy: int; keep: int = 7", monkeypatch)
@@ -844,18 +824,14 @@ def test_a_call_that_compares_values_is_repeated_only_with_the_same_fields(
     monkeypatch: pytest.MonkeyPatch, factory: Any, method: str, arguments: Any, compares: bool
 ) -> None:
     value = release_with_fees("frozen", "buy: int", monkeypatch)(1)
-    caller = replicas.Replica("fees", lambda: [value] if factory is list else factory())
-    command = caller.calls.encode(method, tuple(arguments(value)), {})
-    batch = records.packed(
-        [caller.calls.with_sorted_shapes(command, caller.state) if method == "sort" else command]
-    )
-    caller.apply(1, batch, is_ours=True, tag=caller.definition.tag)
-    assert caller.history.compared == compares
+
+    def create() -> Any:
+        return [value] if factory is list else factory()
+
+    record, has_compared = internals.record_call(create, method, arguments(value))
+    assert has_compared == compares
     value = release_with_fees("frozen", "buy: int; sell: int = 0", monkeypatch)(1)
-    other = replicas.Replica("fees", lambda: [value] if factory is list else factory())
-    with contextlib.suppress(CannotFollowError):
-        other.apply(1, batch, is_ours=False, tag=caller.definition.tag)
-    assert other.history.commands == (not compares)
+    assert internals.replay_call(create, record) == (not compares)
 
 
 REMOVER = read_program(__file__, "remove_jobs.py")
@@ -892,7 +868,7 @@ def test_an_entry_that_cannot_be_read_is_not_popped(
             pop()
         assert "bank" in fees
     # As if the entry had arrived after the check.
-    monkeypatch.setattr(encoding.CallCodec, "check_readable", lambda *_: None)
+    internals.skip_readability_check(monkeypatch)
     with pytest.raises(coterie.UnknownOutcomeError, match="has taken effect"):
         fees.pop("bank")
 
@@ -902,17 +878,11 @@ def test_a_process_that_cannot_read_the_stored_state_sends_no_call(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old, new = connect().object("fees", dict), connect().object("fees", dict)
-
-    def refuse(*_: Any, **__: Any) -> None:
-        raise ShapeError("Fees has no member 'SELL'")
-
-    monkeypatch.setattr(old._follower.replica.codec, "load", refuse)
+    LocalCopy(old).refuse_values(monkeypatch, "Fees has no member 'SELL'")
     new["bank"] = 1
-    eventually(lambda: old._follower.log.position.behind)
+    eventually(LocalCopy(old).is_behind)
     # The snapshot arrives while the process waits for it.
-    monkeypatch.setattr(
-        old._follower.log, "patience", lambda: 0 if old._follower.log.position.stored == 1 else 30
-    )
+    LocalCopy(old).wait_only_for_first_snapshot(monkeypatch)
     with pytest.raises(coterie.StoppedError, match="is intact"):
         old["other"] = 2
     assert connect().object("fees", dict) == {"bank": 1}
@@ -994,13 +964,13 @@ def test_earlier_releases_can_unpickle_values_with_the_names_of_their_fields(
 def test_an_exception_that_only_one_copy_raises_is_not_stored(
     connect: Connect, error: type[Exception], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(calls, "_DOUBT", 30)
+    internals.wait_long_for_other_copies(monkeypatch)
     check = "        self.balance -=", "        if amount in broken: raise error\n        self.balance -="
     sound = connect().object("account", release(check, broken=[], error=error))
     faulty = connect().object("account", release(check, broken=[100], error=error))
-    assert sound._follower.replica.definition.tag == faulty._follower.replica.definition.tag
+    assert LocalCopy(sound).code_tag() == LocalCopy(faulty).code_tag()
     sound.withdraw(100)
-    eventually(lambda: faulty._follower.replica.history.commands == 1)
+    eventually(lambda: LocalCopy(faulty).applied_calls() == 1)
     faulty.withdraw(1)
     faulty.close()
     assert sound.withdraw(0) == connect().object("account", release(NEW_FEE)).balance == 899
@@ -1009,7 +979,7 @@ def test_an_exception_that_only_one_copy_raises_is_not_stored(
 def test_a_value_that_one_process_cannot_unpickle_fails_alone(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(histories, "COMMANDS_MIN", 4)
+    internals.snapshot_every(monkeypatch, 4)
     module = sys.modules["receipts"] = types.ModuleType("receipts")
     exec("class Receipt: pass", vars(module))
     with connect() as client:
@@ -1068,7 +1038,7 @@ def test_a_value_that_nobody_can_unpickle_is_refused(
 def test_another_kind_is_refused_after_a_snapshot_too(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(histories, "COMMANDS_MIN", 4)
+    internals.snapshot_every(monkeypatch, 4)
     names = connect().object("names", list)
     for number in range(5):
         names.append(number)
@@ -1112,11 +1082,11 @@ def test_states_with_cycles_have_digests_that_tell_them_apart() -> None:
 
 
 def test_copies_with_cycles_are_compared(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(histories, "COMMANDS_MIN", 1)
+    internals.snapshot_every(monkeypatch, 1)
     changes = ("= 1000", "= 1000; self.me = self"), ("+ FEE", "+ luck[0]")
     one, other = (connect().object("account", release(*changes, luck=[luck])) for luck in (0, 1))
     one.withdraw(1)
-    eventually(lambda: other._follower.log.position.is_troubled)
+    eventually(LocalCopy(other).is_troubled)
     with pytest.raises(coterie.StoppedError, match="differs between processes"):
         other.balance  # noqa: B018 - it raises
 
@@ -1134,8 +1104,7 @@ def test_a_read_that_changes_its_copy_stops_no_process(
     reader: int,
     size: int,
 ) -> None:
-    monkeypatch.setattr(histories, "COMMANDS_MIN", 2)
-    monkeypatch.setattr(histories, "_BYTES_PER_COMMAND", 1_000_000)
+    internals.snapshot_every(monkeypatch, 2, at_any_size=True)
     shops = [connect().object("shop", release((ACCOUNT, SHOP), size=size), linearizable=True) for _ in "ab"]
     shops[0].place("ann")
     assert shops[reader].spent("nobody") == 0
@@ -1179,7 +1148,7 @@ class Marker:
 def test_reading_a_counter_runs_no_code(connect: Connect, tmp_path: Path) -> None:
     client, marker = connect(), Marker(tmp_path / "unpickled")
     client.counter("hits").add()
-    client.kv["coterie/counter/hits/log/mine"] = records.packed([pickle.dumps(("add", (marker,), {}))])
+    client.kv["coterie/counter/hits/log/mine"] = internals.pack_call(pickle.dumps(("add", (marker,), {})))
     assert connect().counter("hits").value == 1
     [part] = client.kv.range("coterie/counter/hits/state/")
     client.kv[part.key] = pickle.dumps(marker)
@@ -1195,7 +1164,7 @@ def test_asking_for_a_counter_again_reuses_its_copy_and_sees_all_changes(connect
     for number in range(2, 50):
         other.add()
         assert client.counter("hits").value == number
-    assert client.counter("hits")._follower is kept._follower
+    assert LocalCopy(kept).is_used_by(client.counter("hits"))
     client.delete("counter", "hits")
     assert client.counter("hits").add() == 1
 
