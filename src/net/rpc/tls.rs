@@ -352,7 +352,7 @@ pub(super) fn explained(error: &io::Error) -> String {
             "the certificate of this end has expired or is not valid yet: renew it, or set the clock of the other machine".to_owned()
         }
         Some(rustls::Error::AlertReceived(why)) => format!(
-            "the other end refused the certificate of this end ({why:?}): it must be signed by the members' authority"
+            "the other end refused the certificate of this end ({why:?}): it must be signed by the members' authority, and a member's must name its host"
         ),
         Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)) => {
             "the other end sends plain text: it has no secret or certificate for TLS, or runs an earlier release".to_owned()
