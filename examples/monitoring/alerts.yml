@@ -67,6 +67,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The clock of {{ $labels.member }} differs from those of most voters by {{ $value }} s."
+      - alert: CoterieTimeUnknown
+        expr: coterie_has_majority == 1 unless coterie_clock_skew_seconds
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.member }} finds no majority of voters whose clocks agree."
       - alert: CoterieArchiveStopped
         expr: max by (job) (coterie_archive_runs) == 0
         for: 2m

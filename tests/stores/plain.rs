@@ -184,6 +184,7 @@ impl Plain {
             }
             StoreQuery::Watch(watch) => self.watch_answer(watch),
             StoreQuery::ClockLead => Ok(CommandOutcome::ClockLead(self.lead)),
+            StoreQuery::UndatedTime => Ok(CommandOutcome::UndatedTime(None)),
             StoreQuery::Identity => Ok(CommandOutcome::Identity(0)),
             // The model cannot know the digest of the store.
             StoreQuery::Status => Err(StoreRefusal::Malformed),

@@ -92,3 +92,14 @@ fn to_tuple(entry: &KeyEntry) -> BackupEntry {
     let KeyEntry { key, value, create_revision, mod_revision, version, .. } = entry;
     (*mod_revision, key.to_vec(), value.to_vec(), *create_revision, *version, entry.deadline().unwrap_or(0))
 }
+
+/// Logs a warning if a backup can only estimate the dates of deadlines.
+pub(super) fn warn_if_inexact(dating: coterie_core::store::Dating) {
+    if !dating.is_exact {
+        log::warn!(
+            target: "coterie::backup",
+            "the cluster's time is unknown, because no majority of its clocks agrees. The backup dates deadlines by \
+             this machine's clock, so restored keys may expire late"
+        );
+    }
+}

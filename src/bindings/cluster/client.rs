@@ -526,11 +526,11 @@ impl ClientCore {
         self.query(how, &StoreQuery::Status, convert::status)
     }
 
-    /// Return the milliseconds by which the time of the log is ahead of the members' wall clocks.
+    /// Return the milliseconds by which the time of the log is ahead of the date, and whether that is exact.
     fn clock_lead(&self, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
         let client = self.usable()?;
         call(how.py, Some(client), how.to, convert::plain, |waiter| {
-            client.clock_lead(how.timeout, |lead| waiter.finish(lead));
+            client.dating(how.timeout, |dating| waiter.finish(dating.map(|it| (it.lead, it.is_exact))));
         })
     }
 
@@ -671,9 +671,10 @@ impl ClientCore {
     fn backup(&self, py: Python<'_>, path: PathBuf, timeout: f64) -> PyResult<(Revision, u64, u64)> {
         let client = self.usable()?;
         let failed = |error: std::io::Error| errors::unwritable(py, &path, &error);
-        let start = |waiter: CallWaiter<_>| client.clock_lead(duration(timeout), |lead| waiter.finish(lead));
-        let clock_lead = call_blocking(py, None, start)?.map_err(|failure| errors::failure(py, &failure))?;
-        let mut writer = BackupWriter::create(&path, clock_lead).map_err(failed)?;
+        let start = |waiter: CallWaiter<_>| client.dating(duration(timeout), |dating| waiter.finish(dating));
+        let dating = call_blocking(py, None, start)?.map_err(|failure| errors::failure(py, &failure))?;
+        super::backup::warn_if_inexact(dating);
+        let mut writer = BackupWriter::create(&path, dating.lead).map_err(failed)?;
         loop {
             let query = writer.query();
             let start =

@@ -270,6 +270,7 @@ impl PyStoppedMember {
 
     /// Write all keys to a file. Return the revision, and the number of keys and bytes.
     fn backup(&self, py: Python<'_>, path: PathBuf) -> PyResult<(u64, u64, u64)> {
+        super::backup::warn_if_inexact(self.0.dating());
         let saved =
             py.detach(|| self.0.save(&path)).map_err(|error| errors::unwritable(py, &path, &error))?;
         Ok((saved.revision, saved.keys, saved.bytes))

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::LogCommand;
 use crate::base::time::Instant;
-use crate::raft::{Index, Term};
+use crate::raft::{Index, Position, Term};
 use crate::state::{CLOCK_SLACK, Milliseconds};
 
 /// The minimum interval between two entries that only let keys expire. Each costs a sync of all disks.
@@ -14,7 +14,7 @@ const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
 const ELAPSED_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The longest interval between two entries while keys have deadlines. It limits the time that the log misses if
-/// all members restart, and then cannot agree on the time.
+/// the next leader has restarted since, and finds no agreed time.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// What a leader knows of the time.
@@ -22,8 +22,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) enum LeaderTime {
     /// It is this time.
     Known(Milliseconds),
-    /// It is this time or later.
-    AtLeast(Milliseconds),
+    /// No majority of clocks agrees, so time only elapses.
+    Unknown,
 }
 
 /// What the log knows of the leader's time, and when it next needs that time.
@@ -33,7 +33,13 @@ pub(super) struct ClockEntries {
     pub(super) next_deadline: Option<Milliseconds>,
     /// While the application has overdue keys, the last index of the log when they were noticed or last swept.
     pub(super) swept_at: Option<Index>,
+    /// The term in which this member has last compared the clocks.
+    pub(super) term: Term,
+    /// Until then, the leader of that term waits for the voters' clocks.
+    pub(super) wait_until: Instant,
     written: Option<WrittenTime>,
+    /// The end of the log, and when this member first saw it. No time in the log was written later.
+    log_end: Option<(Position, Instant)>,
 }
 
 /// The latest time that this member has proposed.
@@ -45,26 +51,26 @@ struct WrittenTime {
 }
 
 impl LeaderTime {
-    /// Returns the entry for this time, `elapsed` after the leader's previous one.
-    pub(super) const fn entry(self, elapsed: Milliseconds) -> LogCommand<'static> {
+    /// Returns the entry for this time, `elapsed` after the previous one.
+    const fn entry(self, elapsed: Milliseconds) -> LogCommand<'static> {
         match self {
             Self::Known(time) => LogCommand::Clock(time),
-            Self::AtLeast(earliest) => LogCommand::Elapsed { elapsed, earliest },
+            Self::Unknown => LogCommand::Elapsed { elapsed, earliest: 0 },
         }
     }
 }
 
-impl WrittenTime {
-    /// Returns the milliseconds since the entry. Both ends are rounded, so that no fractions get lost in a sum.
-    const fn elapsed(self, now: Instant) -> Milliseconds {
-        (now.as_nanos() / 1_000_000).saturating_sub(self.at.as_nanos() / 1_000_000)
-    }
+/// Returns the milliseconds between two instants. Both are rounded, so that no fractions get lost in a sum.
+const fn elapsed_between(start: Instant, end: Instant) -> Milliseconds {
+    (end.as_nanos() / 1_000_000).saturating_sub(start.as_nanos() / 1_000_000)
+}
 
+impl WrittenTime {
     /// If `time` does not continue this entry, returns one that first brings the log up to the present.
     const fn entry_before(self, now: Instant, time: LeaderTime) -> Option<LogCommand<'static>> {
-        let elapsed = self.elapsed(now);
+        let elapsed = elapsed_between(self.at, now);
         match (self.time, time) {
-            (LeaderTime::AtLeast(_), LeaderTime::Known(_)) => Some(self.time.entry(elapsed)),
+            (LeaderTime::Unknown, LeaderTime::Known(_)) => Some(self.time.entry(elapsed)),
             (LeaderTime::Known(before), LeaderTime::Known(time)) if time + CLOCK_SLACK < before + elapsed => {
                 Some(LogCommand::Clock(before + elapsed))
             }
@@ -83,6 +89,16 @@ impl ClockEntries {
         self.written.filter(|written| written.term == term)
     }
 
+    /// Notes the end of the log, so that the time between two leaders is not lost.
+    #[inline]
+    pub(super) fn note_log_end(&mut self, now: Instant, last: Position, led_term: Option<Term>) {
+        let has_moved = self.log_end.is_none_or(|(seen, _)| seen != last);
+        // The entry with which a leader begins its term has no time.
+        if has_moved && !led_term.is_some_and(|term| self.is_unwritten_in(term)) {
+            self.log_end = Some((last, now));
+        }
+    }
+
     /// Returns the entries that the leader of `term` must propose before other commands.
     pub(super) fn take(
         &mut self,
@@ -92,9 +108,14 @@ impl ClockEntries {
     ) -> [Option<LogCommand<'static>>; 2] {
         let before = self.written_in(term);
         self.written = Some(WrittenTime { term, at: now, time });
-        let Some(before) = before else { return [None, Some(time.entry(0))] };
-        let elapsed = before.elapsed(now);
-        let is_news = time != before.time || elapsed > 0 && matches!(time, LeaderTime::AtLeast(_));
+        let Some(before) = before else {
+            let elapsed = self.log_end.map_or(0, |(_, seen_at)| elapsed_between(seen_at, now));
+            // If the previous leader did not know the time, a known time alone may not advance the log.
+            let has_gap = time != LeaderTime::Unknown && self.next_deadline.is_some();
+            return [has_gap.then(|| LeaderTime::Unknown.entry(elapsed)), Some(time.entry(elapsed))];
+        };
+        let elapsed = elapsed_between(before.at, now);
+        let is_news = time != before.time || elapsed > 0 && time == LeaderTime::Unknown;
         [before.entry_before(now, time), is_news.then(|| time.entry(elapsed))]
     }
 

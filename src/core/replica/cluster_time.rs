@@ -1,13 +1,9 @@
 //! The time on which most voters' wall clocks agree.
 //!
 //! Each member asks the voters for their wall clocks once a second. An answer was given between the question and
-//! its arrival, so it bounds that voter's clock from both sides. Every majority includes a correct clock, as long as
-//! most clocks are correct. So the true time is no earlier than the *earliest* time that a majority has reached, and
-//! no later than the *latest* time that a majority has not passed.
-//!
-//! If these two bounds are close, the time is *agreed*. If they move apart, because a correct member is down and a
-//! wrong one is up, the agreed time runs on with the monotonic clock. Answers carry it, so it outlasts the restart
-//! of any member while another one keeps running.
+//! its arrival, so it bounds that voter's clock from both sides. The time is *agreed* while the recent answers of a
+//! majority lie within [`CLOCK_TOLERANCE`]. Otherwise it is unknown. An earlier agreement proves nothing, because
+//! even the monotonic clock stands still while a virtual machine is paused.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -49,13 +45,22 @@ impl Bounds {
         Self { earliest: Offset::of(answered, since_1970), latest: Offset::of(asked, since_1970) }
     }
 
-    const fn is_narrow(self) -> bool {
-        self.latest.0 - self.earliest.0 <= CLOCK_TOLERANCE.as_nanos() as i128
+    /// Whether the clock is not behind `start`, and ahead of it by no more than the tolerance.
+    const fn is_just_after(self, start: Offset) -> bool {
+        start.0 <= self.earliest.0 && self.latest.0 - start.0 <= CLOCK_TOLERANCE.as_nanos() as i128
     }
 
     fn nearest(self, clock: Offset) -> Offset {
         clock.min(self.latest).max(self.earliest)
     }
+}
+
+/// A voter's answer.
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct ClockReading {
+    asked: Instant,
+    answered: Instant,
+    bounds: Bounds,
 }
 
 /// A member's wall clock, and what it knows of the voters' clocks.
@@ -64,10 +69,10 @@ pub(super) struct ClusterTime {
     /// `None` until the driver has reported the wall clock.
     wall: Option<Offset>,
     agreed: Option<Offset>,
-    /// The earliest time that a majority had reached when one was last heard.
-    earliest: Option<Offset>,
-    /// Each voter's latest answer, and when it was asked for.
-    readings: BTreeMap<NodeId, (Instant, Bounds)>,
+    /// Answers to earlier questions do not count.
+    asked_from: Instant,
+    /// Each voter's latest answer.
+    readings: BTreeMap<NodeId, ClockReading>,
 }
 
 impl ClusterTime {
@@ -93,9 +98,10 @@ impl ClusterTime {
         Some(self.agreed.or(self.wall)?.at(at).as_millis() as u64)
     }
 
-    /// Returns a time that has certainly been reached, which may be 0.
+    /// Returns the time of the clock that is furthest behind, of this member and the voters that have answered.
     pub(super) fn earliest(&self, at: Instant) -> Milliseconds {
-        self.earliest.map_or(0, |earliest| earliest.at(at).as_millis() as u64)
+        let clocks = self.readings.values().map(|reading| reading.bounds.earliest).chain(self.wall);
+        clocks.min().map_or(0, |earliest| earliest.at(at).as_millis() as u64)
     }
 
     /// Whether this member has a wall clock, but no agreed time.
@@ -108,39 +114,39 @@ impl ClusterTime {
         self.readings.contains_key(&voter)
     }
 
+    /// Discards all answers, including those that are on their way.
+    pub(super) fn forget_readings(&mut self, now: Instant) {
+        self.readings.clear();
+        self.asked_from = now;
+    }
+
     /// Notes a voter's answer to the question that was sent at `asked`.
-    pub(super) fn note_reading(
-        &mut self,
-        (voter, wall, agreed): (NodeId, Duration, Option<Duration>),
-        asked: Instant,
-        now: Instant,
-    ) {
-        // The first case is an answer to a question from before the machine was restarted.
-        if asked > now || self.readings.get(&voter).is_some_and(|(before, _)| *before > asked) {
-            return;
-        }
-        self.readings.insert(voter, (asked, Bounds::of(wall, asked, now)));
-        let passed_on = agreed.map(|agreed| Bounds::of(agreed, asked, now)).filter(|it| it.is_narrow());
-        if self.is_undecided() {
-            self.agreed = passed_on.zip(self.wall).map(|(bounds, wall)| bounds.nearest(wall));
+    pub(super) fn note_reading(&mut self, voter: NodeId, wall: Duration, asked: Instant, now: Instant) {
+        let oldest = self.readings.get(&voter).map_or(self.asked_from, |before| before.asked);
+        // A question from the future was sent before the machine was restarted.
+        if (oldest..=now).contains(&asked) {
+            self.readings
+                .insert(voter, ClockReading { asked, answered: now, bounds: Bounds::of(wall, asked, now) });
         }
     }
 
-    /// Moves the agreed time within the bounds that the recent answers give it.
+    /// Derives the agreed time from the recent answers.
     pub(super) fn update(&mut self, now: Instant, own: NodeId, membership: &Membership) {
         let Some(wall) = self.wall else { return };
-        self.readings.retain(|_, (asked, _)| now - *asked <= READING_LIFE);
+        self.readings.retain(|_, reading| now - reading.answered <= READING_LIFE);
         let bounds_of = |voter| {
             let own = (voter == own).then_some(Bounds { earliest: wall, latest: wall });
-            own.or_else(|| Some(self.readings.get(&voter)?.1))
+            own.or_else(|| Some(self.readings.get(&voter)?.bounds))
         };
+        let has_agreement = membership.each_voter().filter_map(bounds_of).any(|first| {
+            let agrees = |voter| bounds_of(voter).is_some_and(|it| it.is_just_after(first.earliest));
+            membership.reached(agrees) == Some(true)
+        });
+        // If most clocks are correct, a majority has reached the true time, and a majority has not passed it.
         // `None` sorts first, so a voter that was not heard supports neither bound.
         let earliest = membership.reached(|voter| Some(bounds_of(voter)?.earliest)).flatten();
         let latest = membership.reached(|voter| Some(Reverse(bounds_of(voter)?.latest))).flatten();
-        let Some((earliest, Reverse(latest))) = earliest.zip(latest) else { return };
-        let bounds = Bounds { earliest, latest };
-        self.earliest = Some(earliest);
-        let start = if bounds.is_narrow() { Some(wall) } else { self.agreed };
-        self.agreed = start.map(|start| bounds.nearest(start));
+        let bounds = earliest.zip(latest).map(|(earliest, Reverse(latest))| Bounds { earliest, latest });
+        self.agreed = bounds.filter(|_| has_agreement).map(|bounds| bounds.nearest(wall));
     }
 }

@@ -37,9 +37,9 @@ pub enum LogCommand<'a> {
     Clock(Milliseconds),
     /// Stands in for [`LogCommand::Clock`] while the leader knows no agreed time.
     Elapsed {
-        /// The time since this leader's previous entry of either kind, by its monotonic clock.
+        /// The time since the previous entry of either kind, as far as the leader's monotonic clock has measured it.
         elapsed: Milliseconds,
-        /// A time that most voters' wall clocks have reached.
+        /// A time that the wall clocks have reached, or 0. It gives a new log its first time.
         earliest: Milliseconds,
     },
     /// Deletes the next slice of the keys that have expired.

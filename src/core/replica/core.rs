@@ -26,8 +26,8 @@ use crate::base::random::{Random, mix};
 use crate::base::time::Instant;
 use crate::lease::{LeaseTimes, RevisionAges};
 use crate::raft::{
-    Entries, Index, InvalidSetting, Raft, RaftAnswer, RaftError, RaftEvent, RaftRecord, RaftRequest,
-    RaftRole, Snapshot, Term,
+    Entries, Index, InvalidSetting, Raft, RaftAnswer, RaftError, RaftEvent, RaftMessage, RaftRecord,
+    RaftRequest, RaftRole, Snapshot, Term,
 };
 use crate::state::{DEADLINES_FROM, LeaseId};
 
@@ -214,6 +214,9 @@ impl Protocol for Replica {
         self.leases.heard(from);
         match message {
             ReplicaMessage::Raft(message) => {
+                if matches!(message, RaftMessage::RequestPreVote { .. }) {
+                    self.forget_clocks(now);
+                }
                 self.ask_for_missing_clock(now, from, out);
                 self.raft.receive(now, from, message, &mut self.inner.0);
                 self.relay(out);
@@ -236,9 +239,7 @@ impl Protocol for Replica {
             // Ignore a transfer request for another term, so that a delayed request cannot depose a later leader.
             ReplicaMessage::Transfer { .. } => {}
             ReplicaMessage::AskClock { asked } => self.tell_clock(now, from, asked, out),
-            ReplicaMessage::Clock { asked, wall, agreed } => {
-                self.take_clock(now, asked, (from, wall, agreed));
-            }
+            ReplicaMessage::Clock { asked, wall, .. } => self.take_clock(now, asked, from, wall),
         }
     }
 
@@ -388,9 +389,12 @@ impl Protocol for Replica {
         self.propose_sweep();
         loop {
             self.update_leadership(now);
-            // The leader's own commands are queued first, so that they are proposed in this batch.
-            self.propose_upgrade(now);
-            self.dispatch_commands(now, out);
+            self.clock.note_log_end(now, self.raft.last(), self.led_term());
+            if !self.awaits_time(now) {
+                // The leader's own commands are queued first, so that they are proposed in this batch.
+                self.propose_upgrade(now);
+                self.dispatch_commands(now, out);
+            }
             self.ask_raft_for_reads(now, out);
             self.ask_about_leases(now, out);
             self.report_detached(out);
@@ -400,7 +404,7 @@ impl Protocol for Replica {
             self.relay(out);
             // Raft's latest effects may let waiting requests proceed, so loop again. The loop ends, because
             // refused requests are marked as blocked and are not dispatched again in this flush.
-            if self.halted.is_some() || !self.can_dispatch() {
+            if self.halted.is_some() || !self.can_dispatch(now) {
                 break;
             }
         }
@@ -520,8 +524,9 @@ impl Replica {
         }
     }
 
-    fn can_dispatch(&self) -> bool {
-        let needs_leader = !self.gathered.is_empty() || self.renewals.can_dispatch();
+    fn can_dispatch(&self, now: Instant) -> bool {
+        let has_commands = !self.gathered.is_empty() && !self.awaits_time(now);
+        let needs_leader = has_commands || self.renewals.can_dispatch();
         needs_leader && self.route() != CommandRoute::Wait || self.queries.can_dispatch()
     }
 
@@ -609,6 +614,8 @@ impl Replica {
             // The proposal may be lost when this leader's term ends, so allow it to be repeated after a delay.
             self.releases.again_at = now + self.settings.raft.election_timeout * 2;
         }
+        // Without an agreed time, the log gets its time only with the upgrade, so waiting commands go behind that.
+        let waiting = if next.is_some() && self.time.is_undecided() { self.gathered.seal() } else { None };
         // The quota is proposed first, so that no log contains the upgrade without the quota.
         if let Some(bytes) = quota {
             self.propose_own(&LogCommand::Quota(bytes));
@@ -617,6 +624,11 @@ impl Replica {
             self.propose_own(&LogCommand::Upgrade { semantics });
             if semantics >= DEADLINES_FROM {
                 self.propose_first_time(now);
+            }
+        }
+        if let Some(parcel) = waiting {
+            for (command, waiter) in parcel.commands.iter().zip(&parcel.waiters) {
+                self.gathered.push(command, *waiter);
             }
         }
     }

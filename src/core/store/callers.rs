@@ -178,7 +178,9 @@ impl Store {
             StoreQuery::Lease(lease) => self.check_lease(self.served.id, *lease),
             // Only administrators may list the leases, because the list includes the leases of other users.
             StoreQuery::Leases => require(false, Right::Administer, &Bytes::new()),
-            StoreQuery::Status | StoreQuery::Identity | StoreQuery::ClockLead => Ok(()),
+            StoreQuery::Status | StoreQuery::Identity | StoreQuery::ClockLead | StoreQuery::UndatedTime => {
+                Ok(())
+            }
             StoreQuery::Watch(watch) if sees_queue(user, watch) => Ok(()),
             StoreQuery::Watch(watch) => check_reading(user, &watch.keys),
         };

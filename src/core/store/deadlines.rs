@@ -57,6 +57,24 @@ pub(super) struct Deadlines {
     pub(super) overdue_since: VecDeque<(Revision, Milliseconds)>,
 }
 
+/// How a backup or an archive turns deadlines into dates.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Dating {
+    /// The milliseconds to subtract from a deadline.
+    pub lead: i64,
+    /// False if a deadline was set while no majority of clocks agreed, and none has agreed since.
+    pub is_exact: bool,
+}
+
+impl Dating {
+    /// Combines [`Store::clock_lead`], the answer to [`StoreQuery::UndatedTime`], and this machine's clock. If the time
+    /// is unknown, each key gets at least its remaining time from `now` on.
+    pub fn new(lead: i64, undated_time: Option<Milliseconds>, now: Milliseconds) -> Self {
+        let lead = undated_time.map_or(lead, |time| lead.min((time as i64).saturating_sub_unsigned(now)));
+        Self { lead, is_exact: undated_time.is_none() }
+    }
+}
+
 /// Returns the deadline that is stored in place of a lease id, if it is one.
 pub(super) const fn deadline_in(lease: LeaseId) -> Option<Milliseconds> {
     if lease >> 62 == 1 { Some(lease - DEADLINE_MARK) } else { None }
@@ -161,6 +179,11 @@ impl Store {
     /// Returns the milliseconds by which the time of the log is ahead of the members' clocks.
     pub const fn clock_lead(&self) -> i64 {
         self.deadlines.clock.lead()
+    }
+
+    /// Returns what turns deadlines into dates, on a machine whose clock shows `now`.
+    pub fn dating(&self, now: Milliseconds) -> Dating {
+        Dating::new(self.clock_lead(), self.deadlines.clock.undated_time(), now)
     }
 
     /// Returns the number of keys that expire before the members' clocks show `now`, and the number that expire later.

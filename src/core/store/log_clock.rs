@@ -50,6 +50,11 @@ impl LogClock {
         self.lead
     }
 
+    /// Returns the time of the log, if `lead` does not say which date that is.
+    pub(super) fn undated_time(self) -> Option<Milliseconds> {
+        (self.basis == TimeBasis::Detached).then_some(self.time)
+    }
+
     /// Follows the wall clocks, which show `now`.
     pub(super) fn follow(&mut self, now: Milliseconds, semantics: u16) {
         let slack = if semantics >= AGREED_TIME_FROM { CLOCK_SLACK } else { SLACK_OF_VERSION_8 };

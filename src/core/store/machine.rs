@@ -360,6 +360,7 @@ impl Store {
             }
             StoreQuery::Identity => Ok(CommandOutcome::Identity(self.identity)),
             StoreQuery::ClockLead => Ok(CommandOutcome::ClockLead(self.clock_lead() as u64)),
+            StoreQuery::UndatedTime => Ok(CommandOutcome::UndatedTime(self.deadlines.clock.undated_time())),
             StoreQuery::Status => Ok(CommandOutcome::Status(self.status())),
             StoreQuery::Watch(watch) => self.check_continuity(watch).and_then(|()| self.read_events(watch)),
         };

@@ -469,6 +469,10 @@ pub enum StoreQuery {
     /// How the time of the log relates to the wall clocks. Answered with [`CommandOutcome::ClockLead`].
     #[tag(8)]
     ClockLead,
+    /// The time of the log, if its date is unknown. Answered with [`CommandOutcome::UndatedTime`]. Members up to 0.7.0
+    /// refuse it as malformed.
+    #[tag(9)]
+    UndatedTime,
 }
 
 /// The kind of lock that a lease is queued for.
@@ -745,6 +749,9 @@ pub enum CommandOutcome {
     /// The result of [`Store::clock_lead`](super::Store::clock_lead), in two's complement.
     #[tag(22)]
     ClockLead(u64),
+    /// The time of the log, or `None` if [`CommandOutcome::ClockLead`] gives its date.
+    #[tag(23)]
+    UndatedTime(Option<u64>),
 }
 
 /// Why a put of a batch has changed nothing.

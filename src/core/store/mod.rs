@@ -96,6 +96,7 @@ type Refusable<T = CommandOutcome> = Result<T, StoreRefusal>;
 pub use audit::{AuditHead, AuditLines, write_json_text};
 pub use backup::{BackupKeys, BackupPages, RESTORED_BY, combine_backups, differential_backup};
 pub use callers::{CALLER_BYTES_MAX, CALLERS_FROM, Caller, LeaseOwners};
+pub use deadlines::Dating;
 pub use limits::StoreLimits;
 #[cfg(feature = "mutants")]
 pub use limits::StoreMutant;

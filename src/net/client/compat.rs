@@ -10,17 +10,19 @@ use bytes::Bytes;
 use coterie_core::base::time::Instant;
 use coterie_core::replica::asks::{DENIED_FROM, MemberResult, ReplicaError};
 use coterie_core::store::{
-    CommandOutcome, LeaseId, LeaseTerms, Put, PutLease, QueuePurpose, StoreAnswer, StoreCommand, StoreQuery,
-    StoreRefusal,
+    CommandOutcome, Dating, LeaseId, LeaseTerms, Put, PutLease, QueuePurpose, StoreAnswer, StoreCommand,
+    StoreQuery, StoreRefusal,
 };
 
 use super::batches::BATCH_BYTES_MAX;
 use super::calls::{CallHandler, CallResult, ClientInner};
 use super::{AcquireOptions, Client, ClientFailure, OnDone};
-use crate::system::locked;
+use crate::system::{locked, unix_time};
 
 /// How long a client waits before it asks again whether the members support batches.
 const ASK_AGAIN: Duration = Duration::from_secs(60);
+
+const WRONG_TIME_ANSWER: &str = "the answer about the time of the log has the wrong type";
 
 /// Whether the members support [`StoreCommand::PutMany`].
 #[derive(Clone, Copy, Default)]
@@ -37,17 +39,31 @@ pub(super) fn is_unsupported(answer: &CallResult) -> bool {
 }
 
 impl Client {
+    /// Asks how to turn deadlines into dates. `timeout` applies to each request.
+    pub fn dating(&self, timeout: Duration, done: impl OnDone<Dating>) {
+        let client = self.clone();
+        // In this order, the result is also right if the clocks begin to agree between the two requests.
+        self.query(&StoreQuery::UndatedTime, timeout, move |answer| {
+            let now = unix_time().as_millis() as u64;
+            let time = match answer.map(|answer| answer.reply) {
+                Ok(CommandOutcome::UndatedTime(time)) => time,
+                Ok(_) => return done(Err(ClientFailure::Internal(WRONG_TIME_ANSWER))),
+                Err(failure) if failure.is_unsupported() => None,
+                Err(failure) => return done(Err(failure)),
+            };
+            client.clock_lead(timeout, move |lead| done(lead.map(|lead| Dating::new(lead, time, now))));
+        });
+    }
+
     /// Asks by how many milliseconds the time of the log is ahead of the members' wall clocks.
     ///
     /// Members below format 9 do not say, which counts as 0. Their log is ahead only if a clock was set back, and it is
     /// never behind, so no deadline comes out too early.
-    pub fn clock_lead(&self, timeout: Duration, done: impl OnDone<i64>) {
+    fn clock_lead(&self, timeout: Duration, done: impl OnDone<i64>) {
         self.query(&StoreQuery::ClockLead, timeout, |answer| {
             done(match answer.map(|answer| answer.reply) {
                 Ok(CommandOutcome::ClockLead(lead)) => Ok(lead as i64),
-                Ok(_) => {
-                    Err(ClientFailure::Internal("the answer about the time of the log has the wrong type"))
-                }
+                Ok(_) => Err(ClientFailure::Internal(WRONG_TIME_ANSWER)),
                 Err(failure) if failure.is_unsupported() => Ok(0),
                 Err(failure) => Err(failure),
             });

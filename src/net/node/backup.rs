@@ -22,7 +22,7 @@ use coterie_core::raft::{
 use coterie_core::replica::{Machine, ReplicaEvent, SessionLimits, SnapshotStore};
 use coterie_core::state::SNAPSHOT_LAYOUT;
 use coterie_core::store::{
-    BackupPages, CommandOutcome, KeyRange, OperationOutcome, ROLES_KEY, RangeQuery, ReadAt, Store,
+    BackupPages, CommandOutcome, Dating, KeyRange, OperationOutcome, ROLES_KEY, RangeQuery, ReadAt, Store,
     StoreAnswer, StoreLimits, StoreQuery,
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -199,9 +199,14 @@ impl StoppedMember {
         self.store.revision()
     }
 
+    /// Returns how a backup that is saved now dates its deadlines.
+    pub fn dating(&self) -> Dating {
+        self.store.dating(super::clock::unix_time().as_millis() as u64)
+    }
+
     /// Writes all keys into a backup file.
     pub fn save(&self, file: &Path) -> io::Result<SavedBackup> {
-        let mut writer = BackupWriter::create(file, self.store.clock_lead())?;
+        let mut writer = BackupWriter::create(file, self.dating().lead)?;
         while writer.take(self.store.query(&writer.query()))? {}
         writer.finish()
     }

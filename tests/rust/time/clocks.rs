@@ -1,5 +1,5 @@
-//! While most voters' wall clocks are correct, the others move no deadline by more than two seconds. The exception
-//! is a restart of all members, after which a key may be late by the time in which no majority agreed.
+//! While most voters' wall clocks are correct, the others move no deadline by more than two seconds. While no majority
+//! agrees, time only elapses: a key may be late by an outage of all members or by the pause of a machine, but not early.
 
 use std::time::Duration;
 
@@ -9,8 +9,9 @@ use coterie_core::base::time::Instant;
 use coterie_core::raft::RaftRequest;
 use coterie_core::replica::ReplicaRequest;
 use coterie_core::store::{AGREED_TIME_FROM, KeyRange, SEMANTICS};
+use coterie_core::verification::sim::FaultKind;
 
-use super::{MEMBERS, Members, STEP};
+use super::{EPOCH, MEMBERS, Members, STEP};
 use crate::helpers::{bytes, ms};
 
 const BOUND: Duration = Duration::from_secs(2);
@@ -28,9 +29,33 @@ struct Expiring {
     latest: Instant,
 }
 
-/// Makes one clock at a time wrong, and restarts all members now and then.
+/// What happens to the clocks in a simulation.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum ClockFaults {
+    /// One clock at a time is wrong.
+    Minority,
+    /// Each clock is either correct, or wrong by an amount of its own.
+    AllDiffer,
+    /// One machine is paused now and then, together with its clocks.
+    Pauses,
+}
+
+impl Members {
+    /// Pauses a machine. Its clocks run at a tenth of their speed, which is the slowest that a simulation allows.
+    fn freeze(&mut self, node: NodeId, milliseconds: u64) {
+        self.world.pause(node);
+        self.world.cut(FaultKind::Drift { node, ppm: -900_000 });
+        self.run(ms(milliseconds));
+        self.world.cut(FaultKind::Drift { node, ppm: 900_000 });
+        self.skews[node.0 as usize - 1] -= milliseconds as i64 * 9 / 10;
+        self.world.go_on(node);
+    }
+}
+
+/// Makes clocks wrong, and restarts all members now and then.
 struct Attack {
     members: Members,
+    faults: ClockFaults,
     /// The member whose clock may be wrong.
     wrong: NodeId,
     /// Until then all clocks are correct, so that no answer of the previous wrong one counts any longer.
@@ -44,6 +69,18 @@ impl Attack {
         let members = &mut self.members;
         let now = members.now();
         match members.random.below(200) {
+            0..9 if self.faults == ClockFaults::AllDiffer => {
+                let node = members.any();
+                let size = [0, -HOUR, 5_000, YEAR][members.random.below(4) as usize];
+                members.set_clock(node, size * node.0 as i64);
+            }
+            0 if self.faults == ClockFaults::Pauses && self.restarts.is_empty() => {
+                members.heal();
+                members.freeze(self.wrong, 4_000);
+                members.world.crash(B);
+                members.faulty = Some((B, members.now() + ms(1_500)));
+            }
+            0..9 if self.faults == ClockFaults::Pauses => {}
             0..8 if self.calm_until <= now => {
                 let size = [700, 1_500, 5_000, 2 * HOUR, YEAR][members.random.below(5) as usize];
                 let sign = [-1, 1][members.random.below(2) as usize];
@@ -80,9 +117,9 @@ impl Attack {
 }
 
 /// Returns the number of reads that were checked, or the first one that breaks the bound.
-fn simulate(seed: u64, semantics: u16) -> Result<u32, String> {
+fn simulate(seed: u64, semantics: u16, faults: ClockFaults) -> Result<u32, String> {
     let members = Members::start_in(semantics, seed, 0);
-    let mut attack = Attack { members, wrong: A, calm_until: Instant::ZERO, restarts: Vec::new() };
+    let mut attack = Attack { members, faults, wrong: A, calm_until: Instant::ZERO, restarts: Vec::new() };
     let (mut puts, mut reads, mut keys) = (Vec::new(), Vec::new(), Vec::<Expiring>::new());
     let mut checked = 0;
     for step in 0..800 {
@@ -104,6 +141,10 @@ fn simulate(seed: u64, semantics: u16) -> Result<u32, String> {
             }
         }
         attack.step();
+        let paused = (attack.members.now() - now).saturating_sub(STEP);
+        for expiring in &mut keys {
+            expiring.latest = expiring.latest + paused;
+        }
         let members = &attack.members;
         let now = members.now();
         for (_, key, ttl, sent) in puts.extract_if(.., |(put, ..)| members.reply(*put).is_some()) {
@@ -117,7 +158,7 @@ fn simulate(seed: u64, semantics: u16) -> Result<u32, String> {
             let exists = members.has_read(read, &expiring.key) == Some(true);
             if exists && sent >= expiring.latest || !exists && now < expiring.earliest {
                 return Err(format!(
-                    "seed {seed}: {expiring:?}, exists: {exists}, between {sent:?} and {now:?}"
+                    "{faults:?}, seed {seed}: {expiring:?}, exists: {exists}, between {sent:?} and {now:?}"
                 ));
             }
             checked += 1;
@@ -128,18 +169,36 @@ fn simulate(seed: u64, semantics: u16) -> Result<u32, String> {
 
 #[test]
 fn no_minority_of_clocks_moves_a_deadline_beyond_the_bound() {
-    assert!((0..2).map(|seed| simulate(seed, SEMANTICS).unwrap()).sum::<u32>() > 50);
+    assert!((0..2).map(|seed| simulate(seed, SEMANTICS, ClockFaults::Minority).unwrap()).sum::<u32>() > 50);
 }
 
 #[test]
 #[ignore = "slow"]
 fn no_minority_of_clocks_moves_a_deadline_in_many_simulations() {
-    assert!((2..300).map(|seed| simulate(seed, SEMANTICS).unwrap()).sum::<u32>() > 10_000);
+    assert!(
+        (2..300).map(|seed| simulate(seed, SEMANTICS, ClockFaults::Minority).unwrap()).sum::<u32>() > 10_000
+    );
+}
+
+#[test]
+#[ignore = "slow"]
+fn time_only_elapses_while_all_clocks_differ_in_many_simulations() {
+    assert!(
+        (0..100).map(|seed| simulate(seed, SEMANTICS, ClockFaults::AllDiffer).unwrap()).sum::<u32>() > 2_000
+    );
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_paused_machine_shortens_no_deadline_in_many_simulations() {
+    assert!(
+        (0..100).map(|seed| simulate(seed, SEMANTICS, ClockFaults::Pauses).unwrap()).sum::<u32>() > 2_000
+    );
 }
 
 #[test]
 fn the_simulation_finds_the_early_expiry_of_the_format_that_follows_the_leader() {
-    assert!((0..3).any(|seed| simulate(seed, AGREED_TIME_FROM - 1).is_err()));
+    assert!((0..3).any(|seed| simulate(seed, AGREED_TIME_FROM - 1, ClockFaults::Minority).is_err()));
 }
 
 /// Returns members of which `C` has a wrong clock, and which have a key that expires in ten seconds.
@@ -162,7 +221,7 @@ fn expires_in(members: &mut Members, key: &Bytes, left: u64) {
 }
 
 #[test]
-fn a_wrong_member_learns_the_time_from_the_only_other_one() {
+fn a_leader_with_a_wrong_clock_continues_the_time_of_the_only_other_member() {
     for skew in [-2 * HOUR, YEAR] {
         let (mut members, key) = with_key_and_skew(skew);
         members.world.crash(B);
@@ -228,4 +287,61 @@ fn keys_expire_when_all_clocks_jump_ahead_as_after_a_suspension() {
         members.set_clock(node, 7_000);
     }
     expires_in(&mut members, &key, 2_000);
+}
+
+#[test]
+fn keys_keep_their_time_through_changes_of_leader_while_all_clocks_differ() {
+    let (mut members, key) = with_key_and_skew(2 * HOUR);
+    members.set_clock(B, HOUR);
+    for node in [B, C, A, B, C, A] {
+        members.lead_by(node);
+        members.put(node, &bytes("code"), ms(60_000));
+        members.run(ms(900));
+    }
+    expires_in(&mut members, &key, 3_000);
+}
+
+#[test]
+fn a_paused_machine_that_leads_afterward_shortens_no_deadline() {
+    let (mut members, key) = with_key_and_skew(0);
+    members.put(A, &bytes("code"), ms(3_900));
+    members.freeze(C, 4_000);
+    members.world.crash(B);
+    members.run(ms(100));
+    members.lead_by(C);
+    members.run(ms(800));
+    members.restart(B);
+    expires_in(&mut members, &key, 4_000);
+}
+
+#[test]
+fn a_key_keeps_its_time_if_it_is_set_after_the_pause_of_a_leader_that_nobody_could_replace() {
+    let (mut members, key) = with_key_and_skew(0);
+    members.world.crash(B);
+    members.freeze(A, 4_000);
+    let put = members.put(A, &key, ms(7_000));
+    members.run(ms(1_000));
+    assert!(members.reply(put).is_some());
+    members.restart(B);
+    expires_in(&mut members, &key, 6_000);
+}
+
+#[test]
+fn a_deadline_that_is_set_while_no_clocks_agree_gets_its_true_date() {
+    let (mut members, key) = with_key_and_skew(-HOUR);
+    restart_without_agreement(&mut members);
+    let date = |members: &Members| (EPOCH + (members.now() - Instant::ZERO)).as_millis() as u64;
+    let expected = date(&members) + 60_000;
+    members.put(A, &key, ms(60_000));
+    for is_exact in [false, true] {
+        if is_exact {
+            members.restart(B);
+        }
+        members.run(ms(2_000));
+        let store = members.store(A).unwrap();
+        let dating = store.dating(date(&members));
+        let deadline = store.next_deadline().unwrap().saturating_add_signed(store.clock_lead());
+        assert_eq!(dating.is_exact, is_exact);
+        assert!(deadline.saturating_add_signed(-dating.lead).abs_diff(expected) < 1_000);
+    }
 }

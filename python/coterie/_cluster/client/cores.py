@@ -242,8 +242,8 @@ class Core(Protocol):
     def store_status(self, timeout: float, /) -> StoreStatus:
         """Return the status of the store."""
 
-    def clock_lead(self, timeout: float, /) -> int:
-        """Return the milliseconds by which the time of the log is ahead of the members' wall clocks."""
+    def clock_lead(self, timeout: float, /) -> tuple[int, bool]:
+        """Return the milliseconds by which the time of the log is ahead of the date, and whether that is exact."""
 
     def report(self, first: int, timeout: float, /) -> str:
         """Return the connected member's health report as JSON, with its log starting at record number `first`."""

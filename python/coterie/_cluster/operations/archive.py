@@ -274,6 +274,7 @@ class Archiver:
         self._unstored: dict[bytes, str] = {}
         # Seconds to wait before retrying the archive's storage location; 0 while the location works.
         self._pause = 0.0
+        self._has_exact_dates = True
 
     def run(self) -> None:
         """Archive until interrupted, through outages of the cluster and of the location."""
@@ -561,7 +562,7 @@ class Archiver:
         """Write a file with these events, and with the role changes up to the last event's revision."""
         revision = events[-1].revision
         expires = any(event.entry.lease >= _DEADLINE_MARK for event in events)
-        clock_lead = context_of(self._client).core.clock_lead(TIMEOUT) if expires else 0
+        clock_lead = self._clock_lead() if expires else 0
         changes = [*roles.take(revision), *(_change(event, clock_lead) for event in events)]
         # Check the history before writing each file. The watch would not notice if the cluster lost writes and
         # then advanced to the watch's revision again.
@@ -573,6 +574,17 @@ class Archiver:
         self._samples.add(changes)
         self._readings.forget(readings)
         self._checkpoint(revision, is_checked=True)
+
+    def _clock_lead(self) -> int:
+        """Return the milliseconds between a deadline and its date. Warn once while that is an estimate."""
+        lead, is_exact = context_of(self._client).core.clock_lead(TIMEOUT)
+        if self._has_exact_dates and not is_exact:
+            _log.warning(
+                "the cluster's time is unknown, because no majority of its clocks agrees. The archive dates deadlines "
+                "by this machine's clock, so restored keys may expire late"
+            )
+        self._has_exact_dates = is_exact
+        return lead
 
     def _copy(self, *, follows_gap: bool = False) -> int:
         """Add a full copy, and return its revision."""

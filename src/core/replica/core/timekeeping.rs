@@ -20,6 +20,9 @@ const COMPARE_EVERY: Duration = Duration::from_secs(1);
 /// A member whose wall clock moves by this much asks the voters at once, because their clocks may have moved, too.
 const JUMP_MIN: Duration = Duration::from_millis(100);
 
+/// How long after the start of its election a leader holds back commands, unless most clocks agree sooner.
+const CLOCK_WAIT: Duration = Duration::from_millis(250);
+
 /// The leader sweeps one more slice for this many entries, so that clients cannot set keys faster than they expire.
 const ENTRIES_PER_SWEEP: u64 = 512;
 
@@ -46,9 +49,21 @@ impl Replica {
         self.time.update(now, self.raft.id(), self.raft.membership());
     }
 
+    /// Compares the clocks afresh, because of an election. Its cause may be that this machine was paused, after which
+    /// old answers still look recent.
+    pub(super) fn forget_clocks(&mut self, now: Instant) {
+        self.time.forget_readings(now);
+        self.compare_at = now;
+    }
+
     /// Asks the voters for their clocks, if that is due.
     #[inline]
     pub(super) fn compare_clocks(&mut self, now: Instant, out: &mut Outbox<Self>) {
+        if self.clock.term != self.raft.term() {
+            self.clock.term = self.raft.term();
+            self.clock.wait_until = now + CLOCK_WAIT;
+            self.forget_clocks(now);
+        }
         let is_due = self.compare_at <= now && self.time.wall(now).is_some();
         if is_due {
             self.compare_at = now + COMPARE_EVERY;
@@ -84,14 +99,9 @@ impl Replica {
         }
     }
 
-    pub(super) fn take_clock(
-        &mut self,
-        now: Instant,
-        asked: u64,
-        reading: (NodeId, Duration, Option<Duration>),
-    ) {
-        if self.raft.membership().is_voter(reading.0) {
-            self.time.note_reading(reading, Instant::from_nanos(asked), now);
+    pub(super) fn take_clock(&mut self, now: Instant, asked: u64, voter: NodeId, wall: Duration) {
+        if self.raft.membership().is_voter(voter) {
+            self.time.note_reading(voter, wall, Instant::from_nanos(asked), now);
             self.update_time(now);
         }
     }
@@ -101,10 +111,35 @@ impl Replica {
 impl Replica {
     /// Returns what this member, as the leader, writes into the log.
     fn leader_time(&self, now: Instant) -> Option<LeaderTime> {
-        if self.time.is_undecided() && !self.follows_own_clock() {
-            return Some(LeaderTime::AtLeast(self.time.earliest(now)));
+        if self.is_time_unknown() {
+            Some(LeaderTime::Unknown)
+        } else {
+            self.time.best(now).map(LeaderTime::Known)
         }
-        self.time.best(now).map(LeaderTime::Known)
+    }
+
+    #[inline]
+    fn is_time_unknown(&self) -> bool {
+        self.time.is_undecided() && !self.follows_own_clock()
+    }
+
+    /// Whether this member leads, and must propose nothing until it has learned more about the time.
+    #[inline]
+    pub(super) fn awaits_time(&self, now: Instant) -> bool {
+        if !self.is_time_unknown() || self.led_term().is_none() {
+            return false;
+        }
+        // Silence is no disagreement. Nothing commits without a majority anyway, and entries that only count elapsed
+        // time could keep the log from making up the outage.
+        let has_answered = |voter| voter == self.id() || self.time.has_reading_of(voter);
+        let lacks_answers = self.raft.membership().reached(has_answered) != Some(true);
+        let may_need_first_time = self.releases.present < AGREED_TIME_FROM && !self.knows_format();
+        now < self.clock.wait_until || lacks_answers || may_need_first_time
+    }
+
+    /// Whether an entry of this term is applied. Until then, the log may hold an upgrade that has not taken effect.
+    fn knows_format(&self) -> bool {
+        self.raft.term_at(self.applied) == Some(self.raft.term())
     }
 
     /// Whether the log is known to be in a format in which the leader's clock alone decides.
@@ -114,12 +149,10 @@ impl Replica {
         }
         let membership = self.raft.membership();
         let is_old = |member| self.releases.known.get(&member).is_some_and(|known| *known < AGREED_TIME_FROM);
-        // Until an entry of this term is applied, the log may hold an upgrade that `present` does not show.
-        let is_current = self.raft.term_at(self.applied) == Some(self.raft.term());
         let next = self.releases.next((self.id(), self.settings.semantics), membership);
         self.settings.semantics < AGREED_TIME_FROM
             || membership.each().any(is_old)
-            || is_current && next < Some(AGREED_TIME_FROM)
+            || self.knows_format() && next < Some(AGREED_TIME_FROM)
     }
 
     /// Returns the entries that the leader proposes before the commands of a batch.
@@ -135,6 +168,8 @@ impl Replica {
         let times = self.leader_time(now).map(|time| self.clock.take(now, term, time)).unwrap_or_default();
         let identity = if is_first { self.identity(now) } else { None };
         let has_time = self.settings.semantics >= DEADLINES_FROM;
+        let can_elapse = self.releases.present >= AGREED_TIME_FROM || self.is_time_unknown();
+        let times = times.map(|time| time.filter(|it| can_elapse || matches!(it, LogCommand::Clock(_))));
         [identity].into_iter().chain(times).flatten().filter(move |_| has_time)
     }
 
@@ -142,7 +177,11 @@ impl Replica {
     pub(super) fn propose_first_time(&mut self, now: Instant) {
         if let Some((identity, time)) = self.identity(now).zip(self.leader_time(now)) {
             self.propose_own(&identity);
-            self.propose_own(&time.entry(0));
+            self.propose_own(&match time {
+                LeaderTime::Known(time) => LogCommand::Clock(time),
+                // The deadlines of restored keys are dates, so the log must begin at some date.
+                LeaderTime::Unknown => LogCommand::Elapsed { elapsed: 0, earliest: self.time.earliest(now) },
+            });
         }
     }
 
@@ -183,6 +222,9 @@ impl Replica {
             // An entry that is still due after a flush was refused. Do not repeat it in a busy loop.
             let at = if due > now { due } else { now + self.settings.raft.heartbeat_interval };
             arm(&mut self.clock_at, ReplicaTimer::Clock, at, out);
+        }
+        if self.awaits_time(now) && self.clock.wait_until > now {
+            arm(&mut self.clock_at, ReplicaTimer::Clock, self.clock.wait_until, out);
         }
         if self.compare_at > now && self.raft.membership().len() > 1 {
             arm(&mut self.clock_at, ReplicaTimer::Clock, self.compare_at, out);

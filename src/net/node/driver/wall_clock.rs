@@ -71,7 +71,7 @@ impl Driver {
             return;
         }
         let (direction, effect) = if jump > 0.0 {
-            ("ahead", "keys expire that much earlier")
+            ("ahead", "keys expire up to that much earlier")
         } else {
             ("back", "keys keep their time, but lose that much when the clocks are set ahead again")
         };
