@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::LogCommand;
 use crate::base::time::Instant;
-use crate::raft::{Index, Position, Term};
+use crate::raft::{Index, Position, Raft, Term};
 use crate::state::{CLOCK_SLACK, Milliseconds};
 
 /// The minimum interval between two entries that only let keys expire. Each costs a sync of all disks.
@@ -38,7 +38,7 @@ pub(super) struct ClockEntries {
     /// Until then, the leader of that term waits for the voters' clocks.
     pub(super) wait_until: Instant,
     written: Option<WrittenTime>,
-    /// The end of the log, and when this member first saw it. No time in the log was written later.
+    /// The last entry that may hold a time, and when this member first saw it.
     log_end: Option<(Position, Instant)>,
 }
 
@@ -91,10 +91,17 @@ impl ClockEntries {
 
     /// Notes the end of the log, so that the time between two leaders is not lost.
     #[inline]
-    pub(super) fn note_log_end(&mut self, now: Instant, last: Position, led_term: Option<Term>) {
-        let has_moved = self.log_end.is_none_or(|(seen, _)| seen != last);
-        // The entry with which a leader begins its term has no time.
-        if has_moved && !led_term.is_some_and(|term| self.is_unwritten_in(term)) {
+    pub(super) fn note_log_end(&mut self, now: Instant, raft: &Raft) {
+        let seen = self.log_end.map(|(seen, _)| seen);
+        let mut last = raft.last();
+        // Skip the empty entries with which leaders begin their terms.
+        while seen.is_none_or(|seen| seen.term != last.term)
+            && let Some(index) = last.index.checked_sub(1)
+            && let Some(term) = raft.term_at(index).filter(|term| *term != last.term)
+        {
+            last = Position { term, index };
+        }
+        if seen != Some(last) {
             self.log_end = Some((last, now));
         }
     }

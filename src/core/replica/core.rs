@@ -389,7 +389,7 @@ impl Protocol for Replica {
         self.propose_sweep();
         loop {
             self.update_leadership(now);
-            self.clock.note_log_end(now, self.raft.last(), self.led_term());
+            self.clock.note_log_end(now, &self.raft);
             if !self.awaits_time(now) {
                 // The leader's own commands are queued first, so that they are proposed in this batch.
                 self.propose_upgrade(now);
