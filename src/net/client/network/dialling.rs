@@ -159,7 +159,7 @@ impl NetworkTask {
                     return Some(line);
                 }
                 Some(Err(why)) => {
-                    self.give_up_all(&ReplicaError::Refused(RefusalReason::AmbiguousCluster(why)))
+                    self.give_up_all(&ReplicaError::Refused(RefusalReason::AmbiguousCluster(why)));
                 }
                 None => {
                     // A distant member may still be in its handshake.
