@@ -652,6 +652,7 @@ def test_lowest(shell: Shell) -> None:
     lowest.install(built_wheel(), *versions, "--group", "test")
     names = [
         "array/test_numpy_functions",
+        "array/test_vector_loops",
         "ml/test_ml",
         "ml/test_kmeans",
         "test_metrics",
@@ -785,7 +786,7 @@ def wheels(shell: Shell) -> None:
 
 @check(CROSS, "nightly", after=["wheels"])
 def test_arm(shell: Shell) -> None:
-    """The README's programs and the pool's ring buffers under qemu-user, which has the host's memory model."""
+    """The README's programs, array loops and ring buffers under qemu-user, which has the host's memory model."""
     # This build of qemu also emulates child processes, without binfmt_misc in the kernel.
     qemu = install_from_conda(shell, "qemu", "qemu-execve-aarch64")
     python = install_from_conda(shell, "arm", "--platform=linux-aarch64", "--no-pyc", "python=3.13")
@@ -796,10 +797,12 @@ def test_arm(shell: Shell) -> None:
         "--platform=manylinux2014_aarch64",
         "--platform=manylinux_2_28_aarch64",
     ]
-    shell.install(*options, *platforms, f"{wheel}[array]")
+    shell.install(*options, *platforms, f"{wheel}[array]", "pytest", "pytest-timeout")
     emulator = f"{qemu}/bin/qemu-execve-aarch64"
     variables = {"QEMU_EXECVE": emulator, "QEMU_LD_PREFIX": f"{qemu}/aarch64-conda-linux-gnu/sysroot"}
     shell.run(shlex.quote(emulator), python / "bin/python", "scripts/smoke.py", env=variables)
+    loops = ["-m", "pytest", "-q", "--noconftest", "tests/python/array/test_vector_loops.py"]
+    shell.run(shlex.quote(emulator), python / "bin/python", *loops, env=variables)
     command = (
         "cargo-zigbuild test --quiet --locked --target aarch64-unknown-linux-gnu --package coterie-pool --lib"
     )

@@ -101,7 +101,7 @@ pub(super) struct TileProgram<'a> {
     spread: Vec<Option<Buffer>>,
     /// For each input that repeats its rows, the offset and the shape of the tile that was loaded last.
     loaded: Vec<Option<(isize, Vec<usize>)>>,
-    /// The first column of the current tile, if the program needs whole rows.
+    /// The first column of the current tile, if the program has columns.
     column: Tile,
     lookahead: Lookahead,
 }
@@ -155,7 +155,7 @@ impl<'a> TileProgram<'a> {
         let program = self.program;
         self.lookahead.begin_tile();
         let mut rows = 0;
-        if program.whole_row.is_some() {
+        if program.has_columns {
             rows = 1;
             for dim in 0..tile.lengths.len() - 1 {
                 self.column.start[dim] = tile.start[dim];

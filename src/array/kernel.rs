@@ -313,6 +313,14 @@ pub fn find(name: &str, operand: DType) -> Option<(Kernel, DType)> {
     if let Some(kernel) = predicate(name, operand) {
         return Some((kernel, Bool));
     }
+    // These operations have their own names, because the engine cannot tell complex numbers from other opaque elements.
+    match (name, operand) {
+        ("complex_real", DType::Opaque(8)) => return Some((unary(|z: Complex<f32>| z.0), F32)),
+        ("complex_imag", DType::Opaque(8)) => return Some((unary(|z: Complex<f32>| z.1), F32)),
+        ("complex_real", DType::Opaque(16)) => return Some((unary(|z: Complex<f64>| z.0), F64)),
+        ("complex_imag", DType::Opaque(16)) => return Some((unary(|z: Complex<f64>| z.1), F64)),
+        _ => {}
+    }
     if let Some(kernel) = function(name, operand) {
         return Some((kernel, if operand == F32 { F32 } else { F64 }));
     }
@@ -324,10 +332,10 @@ pub fn find(name: &str, operand: DType) -> Option<(Kernel, DType)> {
     Some((kernel?, operand))
 }
 
-/// A complex number in double precision. It is packed, because opaque elements need not be aligned.
+/// A complex number. It is packed, because opaque elements need not be aligned.
 #[derive(Clone, Copy)]
 #[repr(C, packed)]
-struct Complex(f64, f64);
+struct Complex<T: Copy>(T, T);
 
 /// Returns the loop for a function of [`math`].
 fn function(name: &str, operand: DType) -> Option<Kernel> {
@@ -360,9 +368,13 @@ fn function(name: &str, operand: DType) -> Option<Kernel> {
         };
     }
     Some(match (name, operand) {
-        // This operation has its own name, because the engine cannot tell complex numbers from other opaque elements.
         ("complex_absolute", DType::Opaque(16)) => {
-            inlined!(fitting, |z: Complex| math::fits_hypot(z.0, z.1), math::hypot(z.0, z.1), z.0.hypot(z.1))
+            inlined!(
+                fitting,
+                |z: Complex<f64>| math::fits_hypot(z.0, z.1),
+                math::hypot(z.0, z.1),
+                z.0.hypot(z.1)
+            )
         }
         ("log10", F32) => of_all!(|x: f32| single::log10(x), x.log10()),
         ("hypot", F32) => binary(single::hypot),

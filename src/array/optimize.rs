@@ -6,20 +6,43 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
 use super::kernel::{self, Fusible};
-use super::program::{Program, RowOperation, Step};
+use super::program::{Program, RowOperation, Step, TILE};
 use super::ufunc::ElementLoop;
 
 impl Program {
     /// Fuses steps that can be computed together, and assigns a buffer to each value.
     pub(super) fn finish(mut self) -> Self {
         self.is_column = vec![false; self.sizes.len()];
-        if self.whole_row.is_some() {
+        self.has_columns = self.whole_row.is_some() || self.computes_columns();
+        if self.has_columns {
             self.find_columns();
         }
         self.join_sines();
         self.join_sums();
         self.assign_buffers();
         self
+    }
+
+    /// Whether a loop would otherwise repeat its work for each element of a short row.
+    fn computes_columns(&self) -> bool {
+        let mut is_constant = BTreeMap::new();
+        let mut is_computed = false;
+        for step in &self.steps {
+            match step {
+                Step::Load { leaf, value } if self.leaves[*leaf].is_column() => {
+                    is_constant.insert(*value, self.leaves[*leaf].is_constant());
+                }
+                Step::Apply { inputs, outputs, .. }
+                    if inputs.iter().all(|input| is_constant.contains_key(input)) =>
+                {
+                    is_computed |= inputs.iter().any(|input| !is_constant[input]);
+                    is_constant.insert(outputs[0], !is_computed);
+                }
+                Step::Shift { .. } => return false,
+                _ => {}
+            }
+        }
+        is_computed && self.within.last().is_some_and(|row| (2..=TILE / 2).contains(&row.len()))
     }
 
     /// Finds the values that are computed only once for each row, and repeats them where a step needs whole rows.

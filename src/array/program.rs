@@ -127,10 +127,12 @@ pub(super) struct Program {
     /// For each buffer, the size of an element in bytes.
     pub(super) widths: Vec<usize>,
     pub(super) results: Vec<usize>,
-    /// The length of a row, if the program has [`Step::Rows`]. Its tiles must then consist of whole rows.
+    /// The length of a row, if the program reduces or scans rows. Its tiles must then consist of whole rows.
     pub(super) whole_row: Option<usize>,
     /// For each value, whether it has only one element for each row of a tile.
     pub(super) is_column: Vec<bool>,
+    /// Whether `is_column` may be true.
+    pub(super) has_columns: bool,
 }
 
 impl Program {

@@ -101,6 +101,8 @@ READERS = {
     "the sums of other rows": lambda x: x - x.sum(1, keepdims=True)[::-1],
     "a bare broadcast": lambda x: np.broadcast_to(x.sum(1, keepdims=True), x.shape),
     "equal elements": lambda x: x + softmax(np.broadcast_to(x[:, :1], x.shape)) + softmax(np.ones_like(x)),
+    "a function of a column": lambda x: np.arcsinh(x[:, :1]) * x + np.sin(x[:, 1:2]) - np.cos(x[:, 1:2]),
+    "complex rows": lambda x: (x + 1j * x[::-1]).std(1),
     "an entropy": lambda x: -(softmax(x) * np.log(softmax(x))).sum(1),
     "centered norms": lambda x: x.std(1) - x.std(1).mean(),
     "a function of norms": lambda x: np.sinc(x.std(1)).cumsum() / len(x),

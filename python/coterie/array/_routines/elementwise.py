@@ -294,6 +294,14 @@ def view(array: Array, dtype: DTypeLike) -> Array:
     return result.rechunk({last: result_chunks.between(cuts)})
 
 
+def _complex_part(part: Callable[..., object], x: Array) -> Array:
+    """Apply `np.real` or `np.imag` to complex numbers."""
+    dtype = np.empty(0, x.dtype).real.dtype
+    if x.dtype.isnative and (fused := ArrayNode.map(f"complex_{part.__name__}", [node(x)], list(x.shape))):
+        return from_node(fused, x.chunks, dtype)
+    return mapped(part, part.__name__, [x], dtype)
+
+
 @like(np.real, elementwise=True)
 def real(x: ArrayLike) -> Array:
     """Return the real parts, as :func:`numpy.real` does.
@@ -302,7 +310,7 @@ def real(x: ArrayLike) -> Array:
     array([1.])
     """
     x = asarray(x)
-    return mapped(np.real, "real", [x], np.empty(0, x.dtype).real.dtype) if x.dtype.kind == "c" else x
+    return _complex_part(np.real, x) if x.dtype.kind == "c" else x
 
 
 @like(np.imag, elementwise=True)
@@ -314,7 +322,7 @@ def imag(x: ArrayLike) -> Array:
     """
     x = asarray(x)
     if x.dtype.kind == "c":
-        return mapped(np.imag, "imag", [x], np.empty(0, x.dtype).real.dtype)
+        return _complex_part(np.imag, x)
     zero = _as_operand(np.zeros((), x.dtype), x.dtype)
     return from_node(node(zero).broadcast(list(x.shape)), x.chunks, x.dtype)
 
