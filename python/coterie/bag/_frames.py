@@ -53,7 +53,11 @@ class LazyFrame(Item):
         attribute = getattr(frame, name)
         if name in ("index", "columns"):
             # Keep the object, because the program may assign to its name.
-            return vars(self).setdefault("_axes", {}).setdefault(name, (attribute.copy(), attribute.name))[0]
+            return (
+                vars(self)
+                .setdefault("_axes", {})
+                .setdefault(name, (attribute.copy(), _names_of(attribute)))[0]
+            )
         if getattr(attribute, "__self__", None) is not frame:
             return attribute
         return functools.wraps(attribute)(functools.partial(self._call, name))
@@ -120,7 +124,9 @@ class LazyFrame(Item):
     def _apply_axis_names(self) -> None:
         """Apply assignments such as ``frame.index.name = "day"``, which Dask makes only to a temporary object."""
         axes = vars(self).get("_axes", {})
-        names = {axis: labels.name for axis, (labels, before) in axes.items() if labels.name != before}
+        names = {
+            axis: _names_of(labels) for axis, (labels, before) in axes.items() if _names_of(labels) != before
+        }
         if names:
             axes.clear()
             renamed = self._dask_frame(TypeError).map_partitions(
@@ -178,6 +184,11 @@ class LazyFrame(Item):
                 with dask.config.set({"dataframe.convert-string": False}):
                     self._frame = frames.from_pandas(self.compute(), npartitions=1)
         return self._frame
+
+
+def _names_of(labels: Any) -> list[object]:
+    """Return the names of an axis. Dask's index has the attribute `names` only if the program has assigned it."""
+    return list(getattr(labels, "names", [labels.name]))
 
 
 def _for_dask(value: object) -> object:

@@ -298,12 +298,14 @@ def _admitting(method: _Method) -> _Method:
                 raise
             result = with_data(compute(*data, traverse=False))
         except MisdeclaredError as error:
-            if error.is_masked or not reads_now or not any(map(has_unknown_rows, given)):
+            if (
+                error.is_masked
+                or self._has_settings()
+                or not reads_now
+                or not any(map(has_unknown_rows, given))
+            ):
                 raise
             cause = "a Dask input had other rows when they were counted, as after a random filter"
-            if self._has_settings():
-                error.add_note(f"Perhaps {cause}: call its persist() first.")
-                raise
             result = with_data(admitted(*given, counts_rows=False, backs_up=False))
             warn_caller(f"{cause}, so it was loaded into memory; call its persist() first")
         if has_names and is_refit:

@@ -155,10 +155,11 @@ def test_an_operator_is_applied_or_refused() -> None:
 
 
 @pytest.mark.parametrize("axis", ["index", "columns"])
-def test_the_name_of_an_axis_can_be_assigned(axis: str) -> None:
+@pytest.mark.parametrize(("attribute", "value"), [("name", "label"), ("names", ["label"])])
+def test_the_name_of_an_axis_can_be_assigned(axis: str, attribute: str, value: object) -> None:
     frame = bag.from_sequence(PEOPLE, npartitions=2).to_dataframe()
     token = dask.base.tokenize(frame)
-    getattr(frame, axis).name = "label"
+    setattr(getattr(frame, axis), attribute, value)
     assert token != dask.base.tokenize(frame) == dask.base.tokenize(frame)
     for result in (frame, frame.compute(**SYNC), frame.head()):
         assert getattr(result, axis).name == "label"

@@ -57,3 +57,5 @@ def test_a_dask_array_whose_length_varies_is_loaded_once(model) -> None:
     )
     with pytest.warns(RuntimeWarning, match="had other rows"):
         assert model.fit(theirs[theirs[:, 0] > 0.5]).mean_[0] > 0.7
+    with pytest.raises(ValueError, match=r"call persist\(\)"):
+        ml.train_test_split(theirs[theirs[:, 0] > 0.5])[0].compute()

@@ -25,7 +25,7 @@ from coterie.array._core.masks import LazyFillValue, Masked, fill_value_of
 from coterie.array._core.resolver import Resolver, Unresolved, unresolved_of
 from coterie.array._core.types import Chunks, DType, NDArray, Shape
 from coterie.array._core.unresolved import promise, resolved_inputs, steps_of
-from coterie.array._core.validation import MisdeclaredError, check_plain, declared, fitting
+from coterie.array._core.validation import REMEDY, MisdeclaredError, check_plain, declared, fitting
 from coterie.array._dask import backups, graphs as dask_graphs
 
 if TYPE_CHECKING:
@@ -180,8 +180,9 @@ def _as_block(chunks: Chunks, dtype: DType, name: str, value: object, block: Blo
 
 
 def _checked(dtype: DType, name: str, value: object, shape: tuple[int, ...]) -> NDArray:
+    remedy = f"if its length varies, as after a random filter, call persist() on the Dask input first. Otherwise, {REMEDY}"
     with _checking_declaration([value]):
-        return np.asarray(declared(fitting(value, shape, name), dtype, name))
+        return np.asarray(declared(fitting(value, shape, name, remedy), dtype, name))
 
 
 @contextlib.contextmanager
