@@ -95,6 +95,8 @@ class ServiceCopy(LocalCopy):
         self.roster = Roster(name, self.ttl)
         self.is_ending = False
         self._pid = os.getpid()
+        # After a close, only reopening the client resumes the balancers. A fork does not.
+        self._was_closed = False
         # The permission error that stopped the watch. It is set while this object waits to regain read access.
         self._refusal: CoterieError | None = None
 
@@ -106,6 +108,7 @@ class ServiceCopy(LocalCopy):
         )
         if is_unexpected and (self._own or any(each() is not None for each in self.roster.balancers)):
             log.error("the service %r is no longer followed or registered: %s", self.name, failure)
+        self._was_closed |= not (self.is_forked or is_unexpected)
         super().fail(failure)
 
     def addresses(self) -> list[str]:
@@ -139,7 +142,7 @@ class ServiceCopy(LocalCopy):
 
     def _take_inherited_balancers(self, *, is_blocking: bool) -> list[weakref.ref[Balancer]]:
         """In a forked child, detach the balancers. Return them if the child can follow the service; otherwise warn."""
-        if self._pid == os.getpid() or self.core.is_closed():
+        if self._pid == os.getpid() or self._was_closed:
             return []
         balancers = self.roster.take_balancers()
         if not balancers or (is_blocking and origin_of(self.core) is not None):
