@@ -83,6 +83,9 @@ def _access(facts: Facts) -> Iterator[Finding]:
             fault = "certificate expired"
             text = f"the certificate of {whose} has expired, by the clock of the other end"
             command = _RENEW
+        elif facts.answers and fault == "wrong certificate":
+            text += ". Other members accept this client, so check the TLS files of this one"
+            command = f"{_RENEW}. Only if its options differ, restart it with {option}"
         elif facts.answers:
             text += ". Other members accept this client, so this one was started with other settings"
             command = f"coterie member {name} … {option}  # restart it with the settings of the other members"
@@ -166,6 +169,9 @@ def _leader(facts: Facts) -> Iterator[Finding]:
     if not facts.has_majority or (leader and facts.answers_of([leader])):
         return
     if leader is not None:
+        silence = facts.silence_of(leader)
+        if silence is not None and silence.fault in REFUSALS:
+            return  # `_access` reports the cause
         yield Finding(
             "leader unreachable",
             leader.name,

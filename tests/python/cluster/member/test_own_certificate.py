@@ -1,6 +1,7 @@
 """A member checks its own certificate, and announces when it expires."""
 
 import contextlib
+import json
 import re
 import shutil
 import subprocess
@@ -14,6 +15,7 @@ from ports import free_ports
 from waiting import TIMEOUT, eventually
 
 import coterie
+from coterie.__main__ import main
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("openssl"), reason="it needs openssl")]
 
@@ -130,6 +132,26 @@ def test_a_member_that_no_peer_must_refuse_only_warns(start, caplog, settings):
     eventually(lambda: "may fail, because its certificate must name its host" in caplog.text)
     eventually(lambda: not complaint(url))
     assert "is not ready" not in caplog.text
+
+
+@pytest.mark.usefixtures("start")
+def test_the_doctor_asks_to_renew_a_wrong_certificate_of_the_leader(capsys):
+    for name in ("a", "b", "c", "client"):
+        issue(name)
+    peers = {name: f"127.0.0.1:{port}" for name, port in zip("abc", free_ports(3), strict=True)}
+    with contextlib.ExitStack() as stack:
+        for name in peers:
+            tls = f"{name}.pem", f"{name}.key", "ca.pem"
+            member = stack.enter_context(
+                coterie.Member(name, peers=peers, data_dir=name, tls=tls, timeout=TIMEOUT)
+            )
+        member.kv["key"] = "value"
+        issue(member.members.leader().name, ELSEWHERE)
+        options = ["--tls-certificate=client.pem", "--tls-key=client.key", "--tls-authority=ca.pem"]
+        assert main(["doctor", "coterie://" + ",".join(peers.values()), "--json", *options]) == 1
+    commands = {it["fault"]: it["command"] for it in json.loads(capsys.readouterr().out)["findings"]}
+    assert commands["wrong certificate"].startswith("coterie certs")
+    assert "leader unreachable" not in commands
 
 
 def test_an_unknown_issuer_is_a_warning_until_a_peer_refuses_it(start, caplog):
