@@ -54,7 +54,8 @@ def files_of_lock_holders() -> Iterator[OpenFile]:
     """Yield the open files of all processes that have locked a file, as far as Linux shows them to this user."""
     with contextlib.suppress(OSError):  # other systems have no such file
         locks = [line.split() for line in Path("/proc/locks").read_text(encoding="ascii").splitlines()]
-        for process in {words[4] for words in locks if "FLOCK" in words}:
+        # The line of a process that waits for a lock has "->" before the kind.
+        for process in {words[4] for words in locks if words[1] == "FLOCK"}:
             # The process may end meanwhile, or belong to another user.
             with contextlib.suppress(OSError):
                 yield from _files_of(int(process))
