@@ -439,13 +439,20 @@ def _clocks(facts: Facts) -> Iterator[Finding]:
                 report["name"],
                 f"the clock of {report['name']} is {abs(ahead):,.1f} s {'ahead' if ahead > 0 else 'behind'}. Locks and elections do not "
                 "depend on it, but certificates, the times in logs and in the audit trail, and delays of queues do. "
-                + (
-                    "Expiring keys follow the clocks of most voters"
-                    if report["semantics"] >= _AGREED_TIME_FROM
-                    else f"Below format {_AGREED_TIME_FROM}, keys expire early if this member leads"
-                ),
+                + _describe_expiry(report),
                 f"timedatectl set-ntp true  # on the machine of {report['name']}",
             )
+
+
+def _describe_expiry(report: Report) -> str:
+    """Return what a member's wrong clock means for expiring keys."""
+    if report["semantics"] < _AGREED_TIME_FROM:
+        return f"Below format {_AGREED_TIME_FROM}, keys expire early if this member leads"
+    if report.get("clock_skew") is None:
+        return (
+            "The cluster's time is unknown, because no majority of its clocks agrees, so keys may expire late"
+        )
+    return "Expiring keys follow the clocks of most voters"
 
 
 def _settings(facts: Facts) -> Iterator[Finding]:

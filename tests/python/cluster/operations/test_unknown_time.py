@@ -122,3 +122,12 @@ def test_an_archive_warns_and_keeps_the_remaining_time(machines: Machines) -> No
     machines.restore("archive")
     with machines.running("restored", (0, 0, 0)) as client:
         assert_keeps_time(client, "session", started)
+
+
+def test_the_doctor_says_that_the_time_is_unknown(machines: Machines) -> None:
+    words = [*COMMAND, "doctor", machines.url, "--secret-file", "secret", "--json"]
+    with machines.running("data", (0, 1, 2)) as client:
+        client.kv.put("session", "", ttl=TTL)
+        eventually(
+            lambda: WARNING in subprocess.run(words, capture_output=True, text=True, check=False).stdout
+        )
