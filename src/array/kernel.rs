@@ -1,6 +1,7 @@
 //! Inner loops: each applies one operation to the elements of a tile. On x86-64 each loop is compiled twice,
 //! for all CPUs and for those with AVX2 and FMA; the version is chosen at run time.
 
+use std::f64::consts::PI;
 use std::{mem, slice};
 
 use super::dtype::DType::{self, Bool, F32, F64};
@@ -418,7 +419,10 @@ fn of_floats(name: &str, operand: DType) -> Option<Kernel> {
             "fmax" => binary(|a: T, b: T| if a >= b || b.is_nan() { a } else { b }),
             "fmin" => binary(|a: T, b: T| if a <= b || b.is_nan() { a } else { b }),
             "negative" => unary(|a: T| -a),
-            "absolute" => unary(T::abs),
+            "absolute" | "fabs" => unary(T::abs),
+            // NumPy makes a call for each element. It rounds these factors in the same way.
+            "degrees" | "rad2deg" => unary(|a: T| a * (180.0 / PI as T)),
+            "radians" | "deg2rad" => unary(|a: T| a * (PI as T / 180.0)),
             "square" => unary(|a: T| a * a),
             "reciprocal" => unary(T::recip),
             "sign" => {
