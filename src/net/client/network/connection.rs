@@ -200,8 +200,7 @@ impl NetworkTask {
                                 } else if !is_closing && !self.endpoints.stays {
                                     probe.send(&out);
                                 }
-                                let better =
-                                    self.better_member((here, agreement), reply, &probe, search.is_due());
+                                let better = self.better_member((here, agreement), reply, &probe, &search);
                                 // A move would resend a large value that is in flight, so during an upload the
                                 // client moves only if the member cannot complete it.
                                 let must_leave = is_closing || probe.has_failed;

@@ -10,7 +10,7 @@ use coterie_core::replica::asks::{MemberAnswer, MemberInfo, MemberResult};
 use super::NetworkTask;
 use super::dialling::{ROUND, jittered};
 use super::probe::ReadProbe;
-use super::search::Wanted;
+use super::search::{MemberSearch, Wanted};
 use crate::rpc::{Agreement, Hello};
 use crate::system::{locked, now};
 
@@ -65,13 +65,12 @@ impl Preference {
 
 impl NetworkTask {
     /// Learns the members from the `reply` of the member at `address`, and returns where the client should move.
-    /// `may_dial` is whether the client would dial the result now.
     pub(super) fn better_member(
         &mut self,
         (address, agreement): (&str, &Agreement),
         reply: MemberResult,
         probe: &ReadProbe,
-        may_dial: bool,
+        search: &MemberSearch,
     ) -> Option<Move> {
         let here = &agreement.hello;
         let Ok(MemberAnswer::Members { leader, members, .. }) = reply else { return None };
@@ -93,7 +92,7 @@ impl NetworkTask {
             self.preference.away = None;
         }
         let Some(leader) = leader else {
-            return self.leave_leaderless((address, here), members.is_empty(), may_dial);
+            return self.leave_leaderless((address, here), members.is_empty(), search);
         };
         self.leaderless = 0;
         self.outage = None;
@@ -119,7 +118,7 @@ impl NetworkTask {
         &mut self,
         (address, here): (&str, &Hello),
         is_forming: bool,
-        may_dial: bool,
+        search: &MemberSearch,
     ) -> Option<Move> {
         self.leaderless += 1;
         let missing = if is_forming {
@@ -127,7 +126,10 @@ impl NetworkTask {
         } else {
             "knows of no leader: a majority of the members must run"
         };
-        locked(&self.shared.trouble).leaderless = Some(format!("{} {missing}", here.address));
+        let caution = search.other_cluster.as_ref().map_or_else(String::new, |other| {
+            format!(". But another cluster answers at {other}, so run `coterie doctor` before you start any")
+        });
+        locked(&self.shared.trouble).leaderless = Some(format!("{} {missing}{caution}", here.address));
         let time = now();
         let mut addresses = self.addresses_to_leave(address);
         let outage = self.outage.get_or_insert_with(|| Outage { since: time, dial_at: BTreeMap::new() });
@@ -138,7 +140,7 @@ impl NetworkTask {
             is_due && *other != here.address
         });
         let dial_at = outage.dial_at.entry(address.to_owned()).or_insert(next);
-        if *dial_at <= time && may_dial && self.leaderless > 1 {
+        if *dial_at <= time && search.is_due() && self.leaderless > 1 {
             *dial_at = next;
         }
         // The first report of no leader may mean that an election is in progress. A second report may

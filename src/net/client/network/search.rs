@@ -27,6 +27,8 @@ pub(super) enum Wanted {
 #[derive(Default)]
 pub(super) struct MemberSearch {
     pub(super) wanted: Option<Wanted>,
+    /// An address at which the search has met another cluster.
+    pub(super) other_cluster: Option<String>,
     attempts: Attempts,
     /// The earliest time at which the same member is dialled again.
     again_at: Instant,
@@ -76,7 +78,11 @@ impl MemberSearch {
             };
             let Some(line) = line else { continue };
             let id = line.agreement.hello.id;
-            match (self.wanted, affiliation(&line)) {
+            let affiliation = affiliation(&line);
+            if affiliation != Affiliation::Own {
+                self.other_cluster = Some(line.address.clone());
+            }
+            match (self.wanted, affiliation) {
                 (Some(Wanted::Leader(leader)), _) if id != leader => {}
                 (Some(Wanted::OtherThan(here)), _) if id == here => {}
                 (_, Affiliation::Own) => return line,

@@ -129,8 +129,13 @@ def test_a_restarted_member_counts_for_its_cluster_before_it_has_a_leader(tmp_pa
         other.kv["cluster"] = "other"
         url = f"coterie://{other.address},{peers['a']},{peers['b']}"
         with start("a"), coterie.connect(url, **settings) as client:
-            with pytest.raises(coterie.UnavailableError):
-                client.kv.get("cluster", timeout=1.5)
+
+            def trouble():
+                with pytest.raises(coterie.UnavailableError) as raised:
+                    client.kv.get("cluster", timeout=1.5)
+                return str(raised.value)
+
+            eventually(lambda: f"another cluster answers at {other.address}" in trouble())
             with start("b"):
                 assert client.kv["cluster"] == b"own"
 
