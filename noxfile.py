@@ -159,7 +159,7 @@ def set_up_tests(_: Shell) -> None:
 
 @check(MAIN.having("test", "engines"))
 def set_up_engines(shell: Shell) -> None:
-    """Install the servers of tests/engines, and their clients. SERVERS=backends leaves out most."""
+    """Install the servers of tests/servers, and their clients. SERVERS=backends leaves out most."""
     shell.run("scripts/engines.sh", shell.environment.interpreter)
 
 
@@ -228,7 +228,7 @@ def add_pins(shell: Shell) -> None:
 def test_engines_ci(shell: Shell) -> None:
     """The tests with Redis, etcd, ZooKeeper and Dask that have the marker `ci`."""
     # Ray's head fails unless its agents start within 15 seconds, which no setting changes. Beside linters they may not.
-    pytest(shell, "-m 'ci and not alone' tests/engines", is_quiet=True)
+    pytest(shell, "-m 'ci and not alone' tests/servers", is_quiet=True)
 
 
 @check(TOOLS, "check", "ci", parallel=True)
@@ -453,7 +453,7 @@ def coverage(shell: Shell) -> None:
     pytest(shell, f"{WORKERS} --cov --cov-report= tests/python")
     with_servers = shell.enter(ENGINES.having(package="wheel"))
     set_up_engines(with_servers)
-    pytest(with_servers, "--cov --cov-append --cov-report= tests/engines")
+    pytest(with_servers, "--cov --cov-append --cov-report= tests/servers")
     pytest(with_servers, f"{WORKERS} --cov --cov-append --cov-report= -m requires tests/python")
     shell.run("python -m coverage report --fail-under=90")
 
@@ -465,7 +465,7 @@ def coverage(shell: Shell) -> None:
 def engines(shell: Shell) -> None:
     """The tests with real servers, Dask and Ray. MARKED="not ci" or ENGINE_TESTS=FILE selects a part."""
     set_up_engines(shell)
-    pytest(shell, "--durations 10 -m", setting("MARKED"), *settings("ENGINE_TESTS", "tests/engines"))
+    pytest(shell, "--durations 10 -m", setting("MARKED"), *settings("ENGINE_TESTS", "tests/servers"))
 
 
 @check(WITH_ENGINES)
@@ -664,11 +664,11 @@ def test_lowest(shell: Shell) -> None:
     pytest(
         lowest,
         "-m ci",
-        *(f"tests/engines/test_{name}.py" for name in ("locks", "cluster_pool_calls", "local_ray")),
+        *(f"tests/servers/test_{name}.py" for name in ("locks", "cluster_pool_calls", "local_ray")),
     )
     # This is the lowest that `psycopg[binary]>=3.2` installs: 3.2.0 requires a binary package that does not exist.
     lowest.install("psycopg[binary]==3.2.1", "django", "fastapi", "httpx", "pytest-django", "sqlalchemy")
-    pytest(lowest, "tests/engines/test_actor_postgres.py", "tests/engines/test_postgres_resets.py")
+    pytest(lowest, "tests/servers/test_actor_postgres.py", "tests/servers/test_postgres_resets.py")
     # The extra `sklearn` allows an older scikit-learn than `ml` does. zarr is no extra, but version 2 is still common.
     lowest.install(*lowest_versions("array", "sklearn"), "zarr<3")
     pytest(lowest, "tests/python/pool/test_joblib.py tests/python/array/test_zarr_versions.py")
@@ -854,7 +854,7 @@ def chaos_engines(shell: Shell) -> None:
     """Redis, etcd and ZooKeeper fail for SECONDS seconds each, and no lock is held twice."""
     set_up_engines(shell)
     variables = {"COTERIE_CHAOS_SECONDS": setting("SECONDS", 1800)}
-    pytest(shell, "-s -o faulthandler_timeout=0 tests/engines/test_chaos.py", env=variables)
+    pytest(shell, "-s -o faulthandler_timeout=0 tests/servers/test_chaos.py", env=variables)
 
 
 @check(MAIN)

@@ -24,8 +24,8 @@ import dask.bag
 import figures
 
 import coterie.bag
-from coterie._engine.graph import calls
-from coterie.bag._cluster import ClusterRun
+from coterie._distributed.graph import calls
+from coterie.bag._distributed import ClusterRun
 from coterie.bag._lazy import expressions_of
 from coterie.bag._sharing import shared
 

@@ -33,7 +33,7 @@ from figures import record
 import coterie
 import coterie.array
 
-sys.path += [str(Path(__file__).parents[1] / "tests" / name) for name in ("engines", "python")]
+sys.path += [str(Path(__file__).parents[1] / "tests" / name) for name in ("servers", "python")]
 from cluster_servers import DaskServer, RayServer, traffic
 
 Workloads = dict[str, tuple[Callable[[str], Any], Callable[[], Any], int]]

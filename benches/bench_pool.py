@@ -126,7 +126,7 @@ def _open(name: str, workers: int) -> Any:  # noqa: PLR0911 - one for each libra
         return loky.ProcessPoolExecutor(workers)
     import ray.util.multiprocessing  # noqa: PLC0415
 
-    from coterie._engine import local_ray  # noqa: PLC0415
+    from coterie._distributed import local_ray  # noqa: PLC0415
 
     if not ray.is_initialized():
         local_ray.start(workers)

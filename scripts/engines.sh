@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# scripts/engines.sh [PYTHON]: installs the servers that tests/engines needs into .venv/engines, unless the
+# scripts/engines.sh [PYTHON]: installs the servers that tests/servers needs into .venv/engines, unless the
 # machine has them. If a server cannot be installed, its tests are skipped; in CI, that is an error. PYTHON
 # runs the tests, and has pip; by default that of .venv. SERVERS=backends installs only Redis, etcd and ZooKeeper,
 # and SERVERS=postgres adds PostgreSQL.

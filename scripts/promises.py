@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
-"""Compare the table of backends in docs/backends.md with tests/engines/promises.toml; --write updates it."""
+"""Compare the table of backends in docs/backends.md with tests/servers/promises.toml; --write updates it."""
 
 import sys
 import tomllib
 from pathlib import Path
 
 PAGE = Path("docs/backends.md")
-PROMISES = Path("tests/engines/promises.toml")
+PROMISES = Path("tests/servers/promises.toml")
 HEAD = "| | members |"
 
 

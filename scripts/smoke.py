@@ -20,8 +20,8 @@ OPTIONAL = (
     "coterie.ml",
     "coterie.balance.httpx",
     "coterie.balance.requests",
-    "coterie._engine.dask",
-    "coterie._engine.ray",
+    "coterie._distributed.dask",
+    "coterie._distributed.ray",
     "coterie._cluster.backends.zookeeper.session",
     "coterie.tasks._django",
 )

@@ -47,7 +47,7 @@ For all parts
 #   __main__
 #   _cli  _xarray  ml                                             the commands; entry points; estimators on arrays
 #   aio  array  bag  client  django  joblib  metrics  tasks  testing  textbook
-#   _engine                                                       where work runs; graphs on Dask and Ray
+#   _distributed                                                  where work runs; graphs on Dask and Ray
 #   _cluster  _pool  check  sim
 #   _serialization                                                what a worker has of the program, and what it is sent
 #   balance
@@ -55,7 +55,7 @@ For all parts
 #   _base  raft                                                   `_base`: sizes, types, addresses, durable writes
 #   _coterie  exceptions  protocol                                `_coterie`: the compiled module, see `src/bindings`
 #
-# A function may import from a higher row, as a pool with `engine=` imports `_engine.pool_backend`.
+# A function may import from a higher row, as a pool with `engine=` imports `_distributed.pool_backend`.
 #
 # Inside `_cluster`:
 #
@@ -125,7 +125,7 @@ if TYPE_CHECKING:
     from coterie._cluster.member.member import Member
     from coterie._cluster.recipes.transactions.commit import three_phase_commit, two_phase_commit
     from coterie._cluster.recipes.transactions.databases import RecoveredPart
-    from coterie._engine.choice import use_engine
+    from coterie._distributed.choice import use_engine
     from coterie._pool.executor import Executor, Future
     from coterie._pool.outcome import Outcome
     from coterie._pool.pool import Pool
@@ -202,7 +202,7 @@ _LAZY_NAMES = {
     "three_phase_commit": "coterie._cluster.recipes.transactions.commit",
     "transaction": "coterie._cluster.connect.synchronous",
     "two_phase_commit": "coterie._cluster.recipes.transactions.commit",
-    "use_engine": "coterie._engine.choice",
+    "use_engine": "coterie._distributed.choice",
 }
 # Modules with optional dependencies. `dir()` omits them, because some tools import every name in `dir()`.
 _OPTIONAL_MODULES = ("array", "django", "joblib")

@@ -41,7 +41,7 @@ from coterie._base.system import refuse_on_windows
 from coterie._base.system.libraries import maps_deleted_file
 from coterie._base.system.workers import set_signal_mask
 from coterie._base.warning import warn_caller
-from coterie._engine import choice
+from coterie._distributed import choice
 from coterie._pool import cpus
 from coterie._pool.copies import Key, SharedCopies
 from coterie._pool.executor import as_in_futures
@@ -59,7 +59,7 @@ from coterie._serialization.settings.snapshots import include_packages
 from coterie.exceptions import ConfigError, StoppedError, WorkerDiedError
 
 if TYPE_CHECKING:
-    from coterie._engine.pool_core import Pickle
+    from coterie._distributed.pool_core import Pickle
     from coterie._pool.copies import Array
 
 __all__ = ["CoterieBackend", "register"]
@@ -275,7 +275,7 @@ class _SentOnce:
         return batch
 
     def _sent(self, argument: object) -> object:
-        from coterie._engine.pool_core import Pickle  # seldom needed
+        from coterie._distributed.pool_core import Pickle  # seldom needed
 
         if (kept := self._kept.pop(id(argument), None)) is None:
             try:

@@ -63,7 +63,7 @@ pub(crate) fn get(client: &Client, key: &str) -> Option<Bytes> {
 
 pub(crate) fn acquire(client: &Client, name: &str, queues: bool) -> Option<HeldLock> {
     let acquire = AcquireOptions {
-        purpose: coterie_core::store::QueuePurpose::Lock,
+        lock_kind: coterie_core::store::LockKind::Lock,
         name: name.to_owned().into(),
         value: Bytes::new(),
         ttl: TIMEOUT,

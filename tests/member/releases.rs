@@ -171,7 +171,7 @@ fn no_member_can_be_downgraded_once_newer_semantics_are_in_effect() {
     let mut group = releases.start(3);
     // Until the newer semantics take effect, this command is refused as unknown.
     let reads = store::StoreCommand::AcquireFor {
-        purpose: store::QueuePurpose::Reader,
+        lock_kind: store::LockKind::Reader,
         name: "map".into(),
         lease: 9,
         value: "".into(),

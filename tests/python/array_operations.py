@@ -20,7 +20,7 @@ from in_process import InProcess
 
 import coterie
 import coterie.array as da
-from coterie.array._core.cluster import plan, running as cluster_running, steps
+from coterie.array._distributed import plan, running as cluster_running, steps
 from coterie.array._routines import array_api
 
 # `{a}` is the NumPy array behind `#`.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from coterie._engine.graph import Engine, Handle, Output, Source, Task, call, calls
+from coterie._distributed.graph import Engine, Handle, Output, Source, Task, call, calls
 from coterie._pool.progress import Watcher
 
 

@@ -19,9 +19,9 @@ MANUAL = sorted((ROOT / "docs").glob("*.md"))
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *MANUAL]
 # Modules that need packages which these tests do not install.
 OPTIONAL = (
-    "coterie._engine.dask",
-    "coterie._engine.dask_plugin",
-    "coterie._engine.ray",
+    "coterie._distributed.dask",
+    "coterie._distributed.dask_plugin",
+    "coterie._distributed.ray",
     "coterie._cluster.backends.zookeeper.session",
     "coterie.tasks._django",
     "coterie.tasks._django_tests",
@@ -49,6 +49,8 @@ class Finder(doctest.DocTestFinder):
             return vars(module).get(thing.__name__) is thing and bool(
                 re.search(rf"^ *class {thing.__name__}\b", inspect.getsource(module), flags=re.MULTILINE)
             )
+        if inspect.isfunction(thing) and getattr(inspect.unwrap(thing), "__globals__", None) is vars(module):
+            return True  # its `__module__` may be the former path that pickles name
         return super()._from_module(module, thing)
 
 

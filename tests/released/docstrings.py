@@ -14,7 +14,7 @@ SOURCE = Path(__file__).parents[2] / "python"
 OPTIONS = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
 DOCUMENTED = (ast.Module, ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
 # These packages have no public names.
-INTERNAL = {"_base", "_engine"}
+INTERNAL = {"_base", "_distributed", "_engine"}
 
 
 def find_examples():

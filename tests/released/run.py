@@ -34,6 +34,8 @@ def drop_tests(tree: Path, table: dict) -> int:
             file.unlink()
             continue
         source = file.read_text(encoding="utf-8")
+        for former, package in table["renamed"].items():
+            source = source.replace(former, package)
         private = {
             name for name in find_dependents(source, private_names) if name.startswith(("test_", "Test"))
         }

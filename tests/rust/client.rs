@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::store::{
-    CommandOutcome, EventKind, KeyRange, OperationOutcome, Put, QueuePurpose, RangeQuery, Revision,
-    StoreAnswer, StoreCommand, StoreQuery, StoreRefusal,
+    CommandOutcome, EventKind, KeyRange, LockKind, OperationOutcome, Put, RangeQuery, Revision, StoreAnswer,
+    StoreCommand, StoreQuery, StoreRefusal,
 };
 use coterie_net::client::{
     AcquireOptions, Client, ClientFailure, ClientSettings, EventBatch, HeldLock, MemoryMember, Watcher,
@@ -56,7 +56,7 @@ fn get(client: &Client, key: &str) -> Option<String> {
 
 fn lock_options(name: &str, wait: bool) -> AcquireOptions {
     AcquireOptions {
-        purpose: QueuePurpose::Lock,
+        lock_kind: LockKind::Lock,
         name: bytes(name),
         value: Bytes::new(),
         ttl: TIMEOUT,

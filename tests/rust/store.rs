@@ -10,7 +10,7 @@ use coterie_core::base::wire::{Decode, Encode, VERSION};
 use coterie_core::replica::{SnapshotPieces as _, StateMachine as _};
 use coterie_core::store::{
     CommandOutcome, Compare, ComparedValue, Comparison, Deferrable, EntryField, EventKind, HistoryExcess,
-    ItemRequest, KeyEntry, KeyRange, LeaseTerms, OperationOutcome, Put, PutLease, QueuePurpose, RangeQuery,
+    ItemRequest, KeyEntry, KeyRange, LeaseTerms, LockKind, OperationOutcome, Put, PutLease, RangeQuery,
     ReadAt, SEMANTICS, Sort, SortDirection, Store, StoreAnswer, StoreCommand, StoreLimits, StoreOperation,
     StoreQuery, StoreRefusal, WatchQuery, lock_key, place_key,
 };
@@ -31,7 +31,7 @@ fn key() -> impl Strategy<Value = Bytes> {
         2 => (0u8..3).prop_map(|n| bytes(&format!("k1{}", char::from(b'a' + n)))),
         3 => (0u64..3, 1u64..5).prop_map(|(name, lease)| lock_key(format!("l{name}").as_bytes(), lease)),
         1 => Just(bytes("l0/sub/x")),
-        1 => (purpose(), lease()).prop_map(|(purpose, lease)| place_key(purpose, b"l0", lease)),
+        1 => (lock_kind(), lease()).prop_map(|(lock_kind, lease)| place_key(lock_kind, b"l0", lease)),
         1 => Just(Bytes::new()),
         1 => vec(254u8.., 0..3).prop_map(Bytes::from),
     ]
@@ -128,8 +128,8 @@ fn name() -> impl Strategy<Value = Bytes> {
     (0u64..3).prop_map(|name| bytes(&format!("l{name}")))
 }
 
-fn purpose() -> impl Strategy<Value = QueuePurpose> {
-    use QueuePurpose::{Any, Election, Lock, Permit, Reader, Writer};
+fn lock_kind() -> impl Strategy<Value = LockKind> {
+    use LockKind::{Any, Election, Lock, Permit, Reader, Writer};
     prop::sample::select(vec![Any, Lock, Election, Reader, Writer, Permit])
 }
 
@@ -148,11 +148,11 @@ pub(crate) fn command() -> impl Strategy<Value = StoreCommand> {
         1 => (0u64..60).prop_map(|revision| StoreCommand::Compact { revision }),
         6 => (name(), lease(), value(), any::<bool>())
             .prop_map(|(name, lease, value, wait)| StoreCommand::Acquire { name, lease, value, wait }),
-        9 => (purpose(), name(), lease(), value(), any::<bool>()).prop_map(|(purpose, name, lease, value, wait)| {
+        9 => (lock_kind(), name(), lease(), value(), any::<bool>()).prop_map(|(lock_kind, name, lease, value, wait)| {
             // The value of a semaphore entry must be its number of permits, which few random values are.
             let permits = if value.len() > 3 { "1" } else { "2" };
-            let value = if purpose == QueuePurpose::Permit { permits.into() } else { value };
-            StoreCommand::AcquireFor { purpose, name, lease, value, wait }
+            let value = if lock_kind == LockKind::Permit { permits.into() } else { value };
+            StoreCommand::AcquireFor { lock_kind, name, lease, value, wait }
         }),
         3 => (name(), lease()).prop_map(|(name, lease)| StoreCommand::Release { name, lease }),
         1 => Just(StoreCommand::Disarm),

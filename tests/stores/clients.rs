@@ -13,7 +13,7 @@ use coterie_core::base::time::Instant;
 use coterie_core::base::wire::{Decode, Encode, VERSION};
 use coterie_core::replica::{self, Consistency, ReplicaError, ReplicaRequest, SessionId, SessionStamp};
 use coterie_core::store::{
-    CommandOutcome, Compare, ComparedValue, Comparison, KeyRange, LeaseId, Put, PutLease, QueuePurpose,
+    CommandOutcome, Compare, ComparedValue, Comparison, KeyRange, LeaseId, LockKind, Put, PutLease,
     RangeQuery, ReadAt, Revision, SEMANTICS, StoreAnswer, StoreCommand, StoreOperation, StoreQuery,
     StoreRefusal, WatchQuery,
 };
@@ -572,17 +572,17 @@ impl StoreClient {
         }
         let value = if self.chance(3) { self.value() } else { Bytes::new() };
         let wait = !self.chance(6);
-        let (purpose, value) = match (shares, self.random.below(4)) {
-            (false, 0) => (QueuePurpose::Lock, value),
-            (false, 1) => (QueuePurpose::Election, value),
+        let (lock_kind, value) = match (shares, self.random.below(4)) {
+            (false, 0) => (LockKind::Lock, value),
+            (false, 1) => (LockKind::Election, value),
             (false, _) => return StoreCommand::Acquire { name, lease, value, wait },
-            (true, 0) => (QueuePurpose::Writer, value),
-            (true, 1) => (QueuePurpose::Reader, value),
+            (true, 0) => (LockKind::Writer, value),
+            (true, 1) => (LockKind::Reader, value),
             // Occasionally use a different number of permits, which the store must refuse while the semaphore
             // is in use.
-            (true, _) => (QueuePurpose::Permit, if self.chance(12) { "1" } else { "2" }.into()),
+            (true, _) => (LockKind::Permit, if self.chance(12) { "1" } else { "2" }.into()),
         };
-        StoreCommand::AcquireFor { purpose, name, lease, value, wait }
+        StoreCommand::AcquireFor { lock_kind, name, lease, value, wait }
     }
 
     fn expected(&mut self) -> Option<ComparedValue> {

@@ -19,7 +19,7 @@ use coterie_core::replica::{
     self, EntryOutcome, LogCommand as Entry, Machine, ReplicaError, ReplicaEvent, ReplicaRequest, SessionId,
 };
 use coterie_core::store::{
-    self, CommandOutcome, LeaseId, OperationOutcome, QueuePurpose, RangeQuery, ReadAt, Revision, Store,
+    self, CommandOutcome, LeaseId, LockKind, OperationOutcome, RangeQuery, ReadAt, Revision, Store,
     StoreAnswer, StoreCommand, StoreQuery, StoreRefusal, place_key,
 };
 use coterie_core::verification::check::{ProgressChecker, Violation};
@@ -114,7 +114,7 @@ struct LeaseGuarantee {
 #[derive(Clone, Debug)]
 struct Section {
     name: Bytes,
-    purpose: QueuePurpose,
+    lock_kind: LockKind,
     /// The key of the holder's entry in the lock's queue.
     key: Bytes,
     lease: LeaseId,
@@ -294,7 +294,7 @@ impl Judge {
                 self.counts.upgrades += 1;
                 let mut sections = std::mem::take(&mut self.sections);
                 for section in &mut sections {
-                    section.purpose = self.purpose_of(section);
+                    section.lock_kind = self.lock_kind_of(section);
                 }
                 self.sections = sections;
                 self.check_woken()?;
@@ -358,10 +358,10 @@ impl Judge {
     /// Checks that the tokens of a lock grow in the order of the log.
     fn grant(&mut self, reply: &CommandOutcome) -> Result<(), Violation> {
         let CommandOutcome::Locked { key, token } = reply else { return Ok(()) };
-        // Without its lease suffix, the key has the lock's name and, from version 2 on, the purpose.
+        // Without its lease suffix, the key has the lock's name and, from version 2 on, the lock kind.
         let name = key.rsplitn(2, |byte| [b'/', 0].contains(byte)).nth(1).unwrap_or_default();
-        let purpose = read_place(key).map(|(purpose, ..)| purpose);
-        if matches!(purpose, Some(QueuePurpose::Reader | QueuePurpose::Permit)) {
+        let lock_kind = read_place(key).map(|(lock_kind, ..)| lock_kind);
+        if matches!(lock_kind, Some(LockKind::Reader | LockKind::Permit)) {
             return Ok(());
         }
         let latest = self.tokens.entry(Bytes::copy_from_slice(name)).or_default();
@@ -574,25 +574,25 @@ impl Judge {
                     return Ok(());
                 }
                 let (name, key) = (name.clone(), key.clone());
-                let section = Section { name, purpose: QueuePurpose::Any, key, lease: *lease, token: *token };
-                self.check_exclusion(at, index, Section { purpose: self.purpose_of(&section), ..section })
+                let section = Section { name, lock_kind: LockKind::Any, key, lease: *lease, token: *token };
+                self.check_exclusion(at, index, Section { lock_kind: self.lock_kind_of(&section), ..section })
             }
             _ => Ok(()),
         }
     }
 
-    /// Returns the purpose of a section, according to the key of its queue entry. A lease that already has an
-    /// entry keeps it, whatever purpose it requests.
-    fn purpose_of(&self, section: &Section) -> QueuePurpose {
-        if let Some((purpose, ..)) = read_place(&section.key) {
-            return purpose;
+    /// Returns the lock kind of a section, according to the key of its queue entry. A lease that already has an
+    /// entry keeps it, whatever lock kind it requests.
+    fn lock_kind_of(&self, section: &Section) -> LockKind {
+        if let Some((lock_kind, ..)) = read_place(&section.key) {
+            return lock_kind;
         }
         // The key is from version 1 of the semantics. The switch to version 2 turned queue entries with a
         // value into elections, which do not exclude locks.
-        let key = place_key(QueuePurpose::Election, &section.name, section.lease);
+        let key = place_key(LockKind::Election, &section.name, section.lease);
         let place = self.plain.state().get(&key);
         let is_election = place.is_some_and(|place| place.create_revision == section.token);
-        if is_election { QueuePurpose::Election } else { QueuePurpose::Any }
+        if is_election { LockKind::Election } else { LockKind::Any }
     }
 
     /// Checks mutual exclusion when a client learns that it holds a lock: each earlier holder that excludes
@@ -604,11 +604,11 @@ impl Judge {
         let Some(place) = existing.filter(|entry| entry.create_revision == section.token) else {
             return Ok(());
         };
-        let shares = section.purpose == QueuePurpose::Permit;
+        let shares = section.lock_kind == LockKind::Permit;
         let mut room = if shares { permits(&place.value).unwrap_or(0) } else { 1 };
         let first = self.plain.semantics() == 1;
         let excludes = |other: &Section| {
-            other.name == section.name && (first || excludes(other.purpose, section.purpose))
+            other.name == section.name && (first || excludes(other.lock_kind, section.lock_kind))
         };
         for other in self.sections.iter().filter(|other| excludes(other)) {
             // The same grant was answered again.

@@ -10,9 +10,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie_core::store::{
     CommandOutcome, CommandTicket, Compare, ComparedValue, Comparison, Contents, EntryField, EventKind,
-    KeyEntry, KeyEvent, KeyRange, LeaseId, LeaseTerms, OperationOutcome, Put, PutLease, QueuePurpose,
-    RangeQuery, ReadAt, Revision, SortDirection, StoreAnswer, StoreCommand, StoreLimits, StoreOperation,
-    StoreQuery, StoreRefusal, WatchQuery, lock_key, place_key,
+    KeyEntry, KeyEvent, KeyRange, LeaseId, LeaseTerms, LockKind, OperationOutcome, Put, PutLease, RangeQuery,
+    ReadAt, Revision, SortDirection, StoreAnswer, StoreCommand, StoreLimits, StoreOperation, StoreQuery,
+    StoreRefusal, WatchQuery, lock_key, place_key,
 };
 
 /// All keys at one revision.
@@ -282,24 +282,22 @@ impl Plain {
                 CommandOutcome::Compacted { revision: *revision }
             }
             StoreCommand::Acquire { name, lease, value, wait } => {
-                let purpose = if value.is_empty() || self.semantics == 1 {
-                    QueuePurpose::Any
-                } else {
-                    QueuePurpose::Election
-                };
-                return self.acquire(index, (name, purpose), *lease, value, *wait, next);
+                let lock_kind =
+                    if value.is_empty() || self.semantics == 1 { LockKind::Any } else { LockKind::Election };
+                return self.acquire(index, (name, lock_kind), *lease, value, *wait, next);
             }
             StoreCommand::AcquireFor { .. } if self.semantics == 1 => return Err(StoreRefusal::Malformed),
-            StoreCommand::AcquireFor { purpose, .. }
-                if self.semantics == 2 && !OF_VERSION_2.contains(purpose) =>
+            StoreCommand::AcquireFor { lock_kind, .. }
+                if self.semantics == 2 && !OF_VERSION_2.contains(lock_kind) =>
             {
                 return Err(StoreRefusal::Malformed);
             }
-            StoreCommand::AcquireFor { purpose, name, lease, value, wait } => {
-                return self.acquire(index, (name, *purpose), *lease, value, *wait, next);
+            StoreCommand::AcquireFor { lock_kind, name, lease, value, wait } => {
+                return self.acquire(index, (name, *lock_kind), *lease, value, *wait, next);
             }
             StoreCommand::Release { name, lease } => {
-                let gone = PURPOSES.map(|purpose| next.remove(&self.key(purpose, name, *lease)).is_some());
+                let gone =
+                    LOCK_KINDS.map(|lock_kind| next.remove(&self.key(lock_kind, name, *lease)).is_some());
                 CommandOutcome::Released { was_queued: gone.contains(&true) }
             }
             StoreCommand::Disarm => {
@@ -658,8 +656,8 @@ impl Plain {
             let mut event = KeyEvent { previous: event.previous.clone().filter(&known), ..event.clone() };
             if self.selects(&watch.keys, &event.entry) {
                 visible.push(event);
-            } else if let Some((purpose, name, lease)) = read_place(&event.entry.key)
-                && OF_VERSION_2.contains(&purpose)
+            } else if let Some((lock_kind, name, lease)) = read_place(&event.entry.key)
+                && OF_VERSION_2.contains(&lock_kind)
                 && watch.places
                 && self.semantics > 1
                 && watch.keys == KeyRange::prefix([name, b"/"].concat().into())
@@ -753,44 +751,44 @@ impl Plain {
     }
 
     /// Returns the key of a lease's place in a queue.
-    fn key(&self, purpose: QueuePurpose, name: &[u8], lease: LeaseId) -> Bytes {
-        if self.semantics == 1 { lock_key(name, lease) } else { place_key(purpose, name, lease) }
+    fn key(&self, lock_kind: LockKind, name: &[u8], lease: LeaseId) -> Bytes {
+        if self.semantics == 1 { lock_key(name, lease) } else { place_key(lock_kind, name, lease) }
     }
 
-    /// Returns all places under a name, each with its purpose.
+    /// Returns all places under a name, each with its lock kind.
     fn places<'a>(
         &self,
         name: &'a [u8],
         state: &'a State,
-    ) -> impl Iterator<Item = (QueuePurpose, &'a KeyEntry)> + use<'a> {
+    ) -> impl Iterator<Item = (LockKind, &'a KeyEntry)> + use<'a> {
         let (first, under) = (self.semantics == 1, [name, b"/"].concat());
         state.values().filter_map(move |entry| {
             if first {
-                return entry.key.starts_with(&under).then_some((QueuePurpose::Any, entry));
+                return entry.key.starts_with(&under).then_some((LockKind::Any, entry));
             }
-            let (purpose, of, _) = read_place(&entry.key)?;
-            (of == name).then_some((purpose, entry))
+            let (lock_kind, of, _) = read_place(&entry.key)?;
+            (of == name).then_some((lock_kind, entry))
         })
     }
 
     /// Returns the token of the place that blocks `place`, or `None` if `place` holds the lock.
     fn ahead(&self, name: &[u8], place: &KeyEntry, state: &State) -> Option<Revision> {
-        let purpose = self.purpose_of(&place.key);
+        let lock_kind = self.lock_kind_of(&place.key);
         let age = |entry: &KeyEntry| (entry.create_revision, entry.key.clone());
-        let excluding = self.places(name, state).filter(|(other, _)| excludes(*other, purpose));
+        let excluding = self.places(name, state).filter(|(other, _)| excludes(*other, lock_kind));
         let mut older: Vec<_> =
             excluding.map(|(_, entry)| age(entry)).filter(|of| *of < age(place)).collect();
         older.sort();
-        let room = if purpose == QueuePurpose::Permit { permits(&place.value).unwrap_or(0) } else { 1 };
+        let room = if lock_kind == LockKind::Permit { permits(&place.value).unwrap_or(0) } else { 1 };
         // A place holds the lock if fewer than `room` older places exclude it.
         older.get(room as usize - 1).map(|(token, _)| *token)
     }
 
-    fn purpose_of(&self, key: &[u8]) -> QueuePurpose {
+    fn lock_kind_of(&self, key: &[u8]) -> LockKind {
         if self.semantics == 1 {
-            QueuePurpose::Any
+            LockKind::Any
         } else {
-            read_place(key).map_or(QueuePurpose::Any, |(purpose, ..)| purpose)
+            read_place(key).map_or(LockKind::Any, |(lock_kind, ..)| lock_kind)
         }
     }
 
@@ -801,31 +799,32 @@ impl Plain {
 
     /// Returns the place of the leader. In version 1, and for clients of that version, locks are elections.
     pub fn leader<'a>(&self, name: &'a [u8], state: &'a State) -> Option<&'a KeyEntry> {
-        let may_lead = |purpose| [QueuePurpose::Any, QueuePurpose::Election].contains(&purpose);
-        let mut places = self.places(name, state).filter(|(purpose, _)| may_lead(*purpose));
+        let may_lead = |lock_kind| [LockKind::Any, LockKind::Election].contains(&lock_kind);
+        let mut places = self.places(name, state).filter(|(lock_kind, _)| may_lead(*lock_kind));
         places.find(|(_, entry)| self.holds_place(name, entry, state)).map(|(_, entry)| entry)
     }
 
     fn acquire(
         &mut self,
         index: CommandTicket,
-        (name, purpose): (&Bytes, QueuePurpose),
+        (name, lock_kind): (&Bytes, LockKind),
         lease: LeaseId,
         value: &Bytes,
         wait: bool,
         next: &mut State,
     ) -> Result<Option<CommandOutcome>, StoreRefusal> {
         self.lease(lease).ok_or(StoreRefusal::LeaseNotFound)?;
-        // A lease keeps an existing place whose purpose is the same or, through `Any`, may be the same.
-        let may_be_same = |other: &QueuePurpose| {
-            *other == purpose || [*other, purpose].contains(&QueuePurpose::Any) && excludes(*other, purpose)
+        // A lease keeps an existing place whose lock kind is the same or, through `Any`, may be the same.
+        let may_be_same = |other: &LockKind| {
+            *other == lock_kind || [*other, lock_kind].contains(&LockKind::Any) && excludes(*other, lock_kind)
         };
-        let mut existing = PURPOSES.into_iter().filter(may_be_same).map(|other| self.key(other, name, lease));
+        let mut existing =
+            LOCK_KINDS.into_iter().filter(may_be_same).map(|other| self.key(other, name, lease));
         let key =
-            existing.find(|key| next.contains_key(key)).unwrap_or_else(|| self.key(purpose, name, lease));
-        if purpose == QueuePurpose::Permit {
+            existing.find(|key| next.contains_key(key)).unwrap_or_else(|| self.key(lock_kind, name, lease));
+        if lock_kind == LockKind::Permit {
             let wanted = permits(value).ok_or(StoreRefusal::Malformed)?;
-            let mut users = self.places(name, next).filter(|(other, _)| *other == purpose);
+            let mut users = self.places(name, next).filter(|(other, _)| *other == lock_kind);
             let present = users.next().and_then(|(_, entry)| permits(&entry.value));
             if let Some(permits) = present.filter(|present| *present != wanted) {
                 return Err(StoreRefusal::Permits { permits });
@@ -864,13 +863,13 @@ impl Plain {
         for (key, entry) in self.state() {
             let name = key.strip_suffix(format!("/{:x}", entry.lease).as_bytes());
             if let Some(name) = name.filter(|_| entry.lease != 0) {
-                let purpose = if entry.value.is_empty() { QueuePurpose::Any } else { QueuePurpose::Election };
-                let key = place_key(purpose, name, entry.lease);
+                let lock_kind = if entry.value.is_empty() { LockKind::Any } else { LockKind::Election };
+                let key = place_key(lock_kind, name, entry.lease);
                 next.insert(key.clone(), KeyEntry { key, mod_revision: self.revision + 1, ..entry.clone() });
             }
         }
         for wait in &mut self.waits {
-            let keys = PURPOSES.map(|purpose| place_key(purpose, &wait.name, wait.lease));
+            let keys = LOCK_KINDS.map(|lock_kind| place_key(lock_kind, &wait.name, wait.lease));
             if let Some(key) = keys.into_iter().find(|key| next.contains_key(key)) {
                 wait.key = key;
             }
@@ -913,19 +912,13 @@ impl Plain {
     }
 }
 
-const OF_VERSION_2: [QueuePurpose; 3] = [QueuePurpose::Any, QueuePurpose::Lock, QueuePurpose::Election];
-const PURPOSES: [QueuePurpose; 6] = [
-    QueuePurpose::Any,
-    QueuePurpose::Lock,
-    QueuePurpose::Election,
-    QueuePurpose::Reader,
-    QueuePurpose::Writer,
-    QueuePurpose::Permit,
-];
+const OF_VERSION_2: [LockKind; 3] = [LockKind::Any, LockKind::Lock, LockKind::Election];
+const LOCK_KINDS: [LockKind; 6] =
+    [LockKind::Any, LockKind::Lock, LockKind::Election, LockKind::Reader, LockKind::Writer, LockKind::Permit];
 
-/// Returns whether places for these two purposes exclude each other.
-pub(super) fn excludes(one: QueuePurpose, other: QueuePurpose) -> bool {
-    use QueuePurpose::{Any, Election, Lock, Reader, Writer};
+/// Returns whether places for these two lock kinds exclude each other.
+pub(super) fn excludes(one: LockKind, other: LockKind) -> bool {
+    use LockKind::{Any, Election, Lock, Reader, Writer};
     match (one, other) {
         (Reader, Reader) => false,
         (Reader | Writer, Reader | Writer) | (Any, Lock | Election) | (Lock | Election, Any) => true,
@@ -941,21 +934,21 @@ pub(super) fn permits(value: &[u8]) -> Option<u64> {
 /// The prefix of all places, from version 2 of the semantics on.
 const AREA: &[u8] = b"\0queue/";
 
-/// Parses the key of a place into its purpose, its name, and its lease in hexadecimal digits.
-pub(super) fn read_place(key: &[u8]) -> Option<(QueuePurpose, &[u8], &[u8])> {
+/// Parses the key of a place into its lock kind, its name, and its lease in hexadecimal digits.
+pub(super) fn read_place(key: &[u8]) -> Option<(LockKind, &[u8], &[u8])> {
     let rest = key.strip_prefix(AREA)?;
     let kinds: [(&[u8], _); 6] = [
-        (b"any/", QueuePurpose::Any),
-        (b"lock/", QueuePurpose::Lock),
-        (b"election/", QueuePurpose::Election),
-        (b"reader/", QueuePurpose::Reader),
-        (b"writer/", QueuePurpose::Writer),
-        (b"permit/", QueuePurpose::Permit),
+        (b"any/", LockKind::Any),
+        (b"lock/", LockKind::Lock),
+        (b"election/", LockKind::Election),
+        (b"reader/", LockKind::Reader),
+        (b"writer/", LockKind::Writer),
+        (b"permit/", LockKind::Permit),
     ];
-    let (rest, purpose) =
-        kinds.into_iter().find_map(|(kind, purpose)| Some((rest.strip_prefix(kind)?, purpose)))?;
+    let (rest, lock_kind) =
+        kinds.into_iter().find_map(|(kind, lock_kind)| Some((rest.strip_prefix(kind)?, lock_kind)))?;
     let end = rest.iter().rposition(|byte| *byte == 0)?;
-    Some((purpose, &rest[..end], &rest[end + 1..]))
+    Some((lock_kind, &rest[..end], &rest[end + 1..]))
 }
 
 /// Returns whether a command sets or reads the time to live of a key.

@@ -44,8 +44,8 @@ PICKLED_PATHS = {
     "_cluster.recipes.transactions.commit:two_phase_commit": "_cluster.recipes.transactions.commit",
     "_cluster.recipes.transactions.synchronous.databases:recover transaction": "_cluster.recipes.transactions.synchronous.databases",
     "_coterie:ArrayNode SimOutbox SimRandom array_bins": "_coterie",
-    "_engine.choice:use_engine": "_engine.choice",
-    "_engine.dask:_ReconnectingError": "_engine.dask",
+    "_engine.choice:use_engine": "_distributed.choice",
+    "_engine.dask:_ReconnectingError": "_distributed.dask",
     "_pool.asynchronous:Pool": "_pool.asynchronous",
     "_pool.executor:BrokenWorkerError Executor Future": "_pool.executor",
     "_pool.pool:Pool": "_pool.pool",
@@ -54,8 +54,8 @@ PICKLED_PATHS = {
     "array._array:_rebuilt _unpickled": "array._array",
     "array._core.base:from_node map_arrays new_array": "array._core.base",
     "array._core.calls:_computing as_numpy node": "array._core.calls",
-    "array._core.cluster.plan:UnpicklableError": "array._core.cluster.plan",
-    "array._core.cluster.programs:Program": "array._core.cluster.programs",
+    "array._core.cluster.plan:UnpicklableError": "array._distributed.plan",
+    "array._core.cluster.programs:Program": "array._distributed.programs",
     "array._core.expressions:BlockFunction Opaque": "array._core.expressions",
     "array._core.masks:Masked": "array._core.masks",
     "array._core.selection:Filtered": "array._core.selection",
@@ -124,6 +124,9 @@ PICKLED_PATHS = {
     # Since 0.7.0, in lazy arrays of functions with several outputs.
     "array._routines.outputs:Output _call_and_box _call_and_pack _unbox _unpack": "array._routines.outputs",
 }
+
+# Packages that were renamed as a whole. Each of their modules can still be imported by its former path.
+_RENAMED_PACKAGES = {"_engine": "_distributed", "array._core.cluster": "array._distributed"}
 
 # The tables below are for paths that this release reads, but no longer writes.
 
@@ -238,6 +241,9 @@ def _find_homes(module: str) -> list[str] | None:
     """Return the modules that define the names of a former module or package; None if there was no such module."""
     frozen = [(paths.partition(":")[0], home) for paths, home in PICKLED_PATHS.items()]
     homes = [home for former, home in frozen if former == module]
+    for former, package in _RENAMED_PACKAGES.items():
+        if f"{module}.".startswith(f"{former}."):
+            return [*homes, package + module.removeprefix(former)]
     for former, earlier_homes in _HOMES.items():
         if f"{module}.".startswith(f"{former}."):
             return [*homes, *earlier_homes]

@@ -11,7 +11,7 @@ _T = TypeVar("_T")
 
 
 class SimulatedProcess(Protocol):
-    """One life of an actor, or the test itself."""
+    """An actor's process, from its start to its exit or crash; or the test itself."""
 
     #: This process's own values of `PerProcess` objects.
     values: dict[object, Any]

@@ -154,4 +154,4 @@ def _load(target: str, queues: list[str]) -> _Loaders:
     if len(candidates) > 1:
         choices = " or ".join(f"{path}:{key}" for key in candidates.values())
         raise ConfigError(f"{path!r} has several Tasks objects: choose {choices}")
-    return {store: _modules.Home(path, key) for store, key in candidates.items()}
+    return {store: _modules.TasksLocation(path, key) for store, key in candidates.items()}

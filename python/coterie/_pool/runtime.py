@@ -211,7 +211,7 @@ class Runtime:
 
 def _new_backend(host: Host, options: PoolOptions, previous: Backend | None) -> Backend:
     if options.engine is not None:
-        from coterie._engine.pool_backend import ClusterBackend
+        from coterie._distributed.pool_backend import ClusterBackend
 
         return ClusterBackend(host, options)
     if options.backend == "thread":

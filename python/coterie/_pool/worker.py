@@ -84,7 +84,7 @@ class WorkerSetup:
         # initializer's module may open a connection when it is imported.
         self.pickled_call: bytes | None = None
         self.inherits_seed = options.peer.inherits_state
-        # Set in a notebook whose pool replaces its workers.
+        # Tracks which random generators a notebook's tasks have used.
         self.draws: Draws | None = None
         self.returns_by_value = options.peer.returns_by_value
         # How deeply pools are nested: 1 in the main program's pool, 2 in a pool that one of its workers creates.

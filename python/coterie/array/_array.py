@@ -13,7 +13,7 @@ from typing import Any, ClassVar, SupportsIndex, TypeVar, cast
 import numpy as np
 
 from coterie._base.borrowed import dask as borrowed_dask
-from coterie._engine import layers
+from coterie._distributed import layers
 from coterie.array import standard
 from coterie.array._core import (
     adapters,

@@ -15,7 +15,7 @@ from typing import Any, Literal, Self, TypeAlias, TypeVar, Unpack
 
 from coterie._base.exports import import_on_use
 from coterie._base.sizes import parse_bytes
-from coterie._engine.scope import is_instance
+from coterie._distributed.scope import is_instance
 from coterie.bag import _elements as each, _joins as joins, _keys as keys, _parquet, _plans as plans, _writing
 from coterie.bag._compression import check_compression
 from coterie.bag._elements import Function

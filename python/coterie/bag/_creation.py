@@ -7,7 +7,7 @@ import itertools
 from collections.abc import Iterable
 from typing import Any
 
-from coterie._engine.scope import is_instance
+from coterie._distributed.scope import is_instance
 from coterie.bag import _elements as each
 from coterie.bag._bag import Bag, of_partitions, only_bags, together
 from coterie.bag._lazy import expressions_of

@@ -8,8 +8,8 @@ from collections.abc import Hashable, Sequence
 from typing import Any
 
 from coterie._base.borrowed import dask as borrowed_dask
-from coterie._engine import dask_graphs
-from coterie._engine.scope import is_instance
+from coterie._distributed import dask_graphs
+from coterie._distributed.scope import is_instance
 from coterie.bag._elements import only
 from coterie.bag._tasks import Call, Expression, as_tuple, call, dump, once, warn
 

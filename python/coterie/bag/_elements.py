@@ -18,7 +18,7 @@ from operator import itemgetter
 from typing import Any, NamedTuple, TypeVar
 
 from coterie._base.exports import import_on_use
-from coterie._engine.cancellation import checked
+from coterie._distributed.cancellation import checked
 from coterie.bag._files import Text, lines
 from coterie.bag._known import FLAT, Lines, not_blank
 from coterie.bag._tasks import Part, Whole, here, skip, unstored

@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 from uuid import UUID
 
 from coterie._coterie import bag_packed, bag_sums, bag_unpacked
-from coterie._engine.cancellation import checked
+from coterie._distributed.cancellation import checked
 from coterie.bag._elements import Function, check_pair
 from coterie.bag._known import Lines, merged_words
 from coterie.bag._sorting import ordered
@@ -339,6 +339,7 @@ def looked_up(table: Stored, others: Function, key: Function, part: Part, *, kee
             yield other, element
 
 
+# `sided` and `paired` keep their names, because pickles and `explain` have them.
 def sided(side: int, key: Function, part: Part) -> Iterator[Pair]:
     """Yield `(key, (side, element))` for each element, where `side` marks its side of the join."""
     return ((key(element), (side, element)) for element in checked(part))

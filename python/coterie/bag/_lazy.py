@@ -14,9 +14,9 @@ import zlib
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Unpack, cast
 
-from coterie._engine import choice, layers
-from coterie._engine.dask_requests import Join, JoinableLayer, Needs
-from coterie._engine.scope import has_default_client, is_future, is_instance
+from coterie._distributed import choice, layers
+from coterie._distributed.dask_requests import Join, JoinableLayer, Needs
+from coterie._distributed.scope import has_default_client, is_future, is_instance
 from coterie.bag import _elements as each, _tasks
 from coterie.bag._bundles import ChangedError
 from coterie.bag._delayed import computed as _computed  # pickles of earlier releases expect this name
@@ -40,7 +40,7 @@ from coterie.bag._tasks import (
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
-    from coterie._engine.graph import Task as GraphTask
+    from coterie._distributed.graph import Task as GraphTask
 
 # The items that `delayed_parts` has wrapped, by Dask key. Each delayed object's graph keeps its item alive.
 _DELAYED: weakref.WeakValueDictionary[str, Item] = weakref.WeakValueDictionary()
@@ -252,7 +252,7 @@ def as_expression(value: Any) -> Expression:
     if _is_dasks(value) and type(key := getattr(value, "key", None)) is str and key in _DELAYED:
         return expressions_of(_DELAYED[key])[0]
     if is_future(value := layers.started(value)):
-        from coterie._engine.graph import Handle  # it loads slowly
+        from coterie._distributed.graph import Handle  # it loads slowly
 
         # The value stays on its cluster, as a persisted partition does.
         return Held(Handle(choice.opened(value.client), value))
@@ -358,7 +358,7 @@ def _prepare(items: list[Item], settings: Settings, name: str) -> _Prepared:
     stored = dict.fromkeys(leaf for leaf in leaves(prepared) if type(leaf) is Stored)
     checksums = (zlib.crc32(blob) for one in stored for blob in one.pickles())
     if sys.modules.get("distributed") is not None:
-        from coterie._engine.dask import has_changed
+        from coterie._distributed.dask import has_changed
 
         if has_changed(name, checksums):
             raise ChangedError
@@ -397,7 +397,7 @@ class _Partitions(JoinableLayer):
         tasks = {one.reference.key: one.reference for one in handles(self.parts) if is_future(one.reference)}
         if tasks and has_default_client(getattr(home(self.parts), "address", None)):
             with contextlib.suppress(ConfigError):
-                from coterie._engine.dask import standalone
+                from coterie._distributed.dask import standalone
 
                 # A persisted bag gets tasks or an error, never a text.
                 return tasks | standalone(cast("Mapping[Hashable, GraphTask]", self.remote()))
@@ -407,10 +407,10 @@ class _Partitions(JoinableLayer):
         return tasks
 
     def remote(self) -> Mapping[Hashable, GraphTask] | str:
-        from coterie.bag._cluster import ClusterRun  # seldom needed
+        from coterie.bag._distributed import ClusterRun  # seldom needed
 
         engine = home(self.parts)
-        is_reachable = engine is None or is_instance(engine, "coterie._engine.dask.DaskCluster")
+        is_reachable = engine is None or is_instance(engine, "coterie._distributed.dask.DaskCluster")
         if is_reachable and (tasks := ClusterRun.fixed_graph(self._planned())) is not None:
             return dict(zip(self._keys, tasks, strict=True))
         if engine is not None:

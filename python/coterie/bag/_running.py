@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, TypedDict, Unpack
 
 from coterie._base.contexts import contextmanager
 from coterie._base.sizes import parse_bytes
-from coterie._engine import choice
+from coterie._distributed import choice
 from coterie.bag import _tasks as tasks
 from coterie.bag._local import Run
 from coterie.bag._sharing import Planner, in_order, inputs
@@ -17,7 +17,7 @@ from coterie.bag._tasks import Expression, Held
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
-    from coterie._engine.graph import Engine, Handle
+    from coterie._distributed.graph import Engine, Handle
     from coterie._pool.pool import Pool
 
 # The memory that all workers together may use for grouping, by default.
@@ -83,7 +83,7 @@ def running(expressions: Sequence[Expression], /, **settings: Unpack[Settings]) 
                 shares_files=runtime.backend.cluster is None,
             )
         else:
-            from coterie.bag._cluster import TASK_MEMORY, ClusterRun  # seldom needed
+            from coterie.bag._distributed import TASK_MEMORY, ClusterRun  # seldom needed
 
             budget = max(memory // workers.size, TASK_MEMORY if limit is None else 1 << 20)
             if limit is None:

@@ -8,7 +8,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-from coterie._engine.cancellation import checked
+from coterie._distributed.cancellation import checked
 from coterie.bag._spilling import GROWTH, divided, fill
 from coterie.bag._tasks import Part, Spill, Stored, here
 

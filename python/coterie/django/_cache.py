@@ -12,7 +12,7 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
 from coterie._base.simulated import PerProcess
 from coterie._cluster.client.arguments import refused
-from coterie._cluster.client.keys import home_of
+from coterie._cluster.client.keys import prefix_of
 from coterie._cluster.client.synchronous.contexts import context_of
 from coterie._cluster.connect.following import shared_client, test_client
 from coterie._cluster.connect.synchronous import Client
@@ -63,7 +63,7 @@ class Cache(BaseCache):  # type: ignore[misc]
             raise ConfigError(f"the cache has unknown OPTIONS {unknown}; it takes {list(_DEFAULT_OPTIONS)}")
         self._location = location or ""
         self._name = options["name"]
-        home = home_of("django-cache", self._name)
+        home = prefix_of("django-cache", self._name)
         space = Space(home, options["budget"])
         self._space = _spaces.get().setdefault((self._location, home, options["budget"]), space)
         # Each `KEY_PREFIX` has its own range of keys, so that `clear` finds them whatever the key function does.

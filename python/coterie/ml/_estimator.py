@@ -23,7 +23,7 @@ from coterie._pool.pool import Pool
 from coterie.array import Array, broadcast_to, compute
 from coterie.array._core.base import is_unresolved
 from coterie.array._core.calls import function_of
-from coterie.array._core.homes import Home
+from coterie.array._core.default_engines import DefaultEngine
 from coterie.array._core.types import DType, NDArray
 from coterie.array._core.validation import MisdeclaredError
 from coterie.ml._inputs import admitted, has_unknown_rows, is_frame
@@ -343,7 +343,7 @@ def _blockwise(method: _Method) -> _Method:
         # pool the default, because the pool may be closed before the result is computed.
         is_cluster = self.engine is not None and not isinstance(self.engine, Pool)
         if is_cluster and not is_unresolved(result):
-            function_of(result).home = Home(self.engine)
+            function_of(result).home = DefaultEngine(self.engine)
         return result
 
     return call

@@ -14,7 +14,7 @@ import numpy as np
 
 from coterie._base.sizes import parse_bytes
 from coterie._base.system.free_memory import free_memory
-from coterie._engine.cancellation import checked
+from coterie._distributed.cancellation import checked
 from coterie.array import Array, compute, from_array, ma, persist
 from coterie.array._core import calls, chunking, running, sharing
 from coterie.array._core.base import is_same, is_unresolved
@@ -28,7 +28,7 @@ from coterie.array._routines.products import one_thread
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
-    from coterie._engine.graph import Engine
+    from coterie._distributed.graph import Engine
 
 _T = TypeVar("_T")
 _Merge = Callable[[_T, _T], _T]
@@ -244,8 +244,8 @@ class Rows:
         self, engine: Engine, name: str, call: Callable[[list[NDArray]], _T], merge: _Merge[_T]
     ) -> _T:
         """Make a pass on an engine's workers, with one task for each piece of whole blocks."""
-        from coterie._engine.graph import Handle, Task  # only clusters need these
-        from coterie.array._core.cluster import plan, running as cluster, steps
+        from coterie._distributed.graph import Handle, Task  # only clusters need these
+        from coterie.array._distributed import plan, running as cluster, steps
 
         if self._pieces is None:
             size = sum(array.nbytes for array in self._arrays)

@@ -20,7 +20,7 @@ class HasStore:
 
 
 @dataclass
-class Home:
+class TasksLocation:
     """The module and the name of a `Tasks` object. Calling it imports the object's store."""
 
     module: str

@@ -160,13 +160,15 @@ def _choose_start(store: JobStore, loader: Callable[[], JobStore] | None) -> Pla
     plan = Plan(forwards=not _is_portable(store.client))
     # A module that runs a member cannot be imported twice, because the member has a port and a directory.
     runs_member = plan.forwards and not context_of(store.client).capabilities.is_in_memory
-    home = None if loader else _home_of(store)
-    if (loader or home) and not runs_member:
-        plan.loader = pickle.dumps(loader or home)
-        if home is not None:
-            _add_functions(plan, store, home)
-        return _with_surroundings(plan, store, has_script=home is not None and home.module == "__main__")
-    if loader or (home and home.module != "__main__"):
+    location = None if loader else _location_of(store)
+    if (loader or location) and not runs_member:
+        plan.loader = pickle.dumps(loader or location)
+        if location is not None:
+            _add_functions(plan, store, location)
+        return _with_surroundings(
+            plan, store, has_script=location is not None and location.module == "__main__"
+        )
+    if loader or (location and location.module != "__main__"):
         refuse_on_windows(
             "a worker for a module that runs its own Member",
             "run `coterie member` as a process of its own, and give the Tasks object a client of it",
@@ -210,22 +212,24 @@ def _with_surroundings(plan: Plan, store: JobStore, *, has_script: bool) -> Plan
     return plan
 
 
-def _add_functions(plan: Plan, store: JobStore, home: _modules.Home) -> None:
-    """Add what the program may have registered after the import of `home`."""
+def _add_functions(plan: Plan, store: JobStore, location: _modules.TasksLocation) -> None:
+    """Add what the program may have registered after the import of `location`."""
     functions = [*store.process_hooks, *store.job_hooks, *(task.function for task in store.tasks.values())]
-    modules = dict.fromkeys(getattr(function, "__module__", None) or home.module for function in functions)
+    modules = dict.fromkeys(
+        getattr(function, "__module__", None) or location.module for function in functions
+    )
     plan.origin = store.origin[0] if _is_importable(store.origin[0]) else ""
     plan.modules = [module for module in modules if _is_importable(module)]
 
     def is_picklable(thing: object) -> bool:
         with contextlib.suppress(Exception):
-            return bool(_dumps(thing, store, home))
+            return bool(_dumps(thing, store, location))
         return False
 
     tasks = {name: task for name, task in store.tasks.items() if is_picklable(task)}
     hooks = [each if is_picklable(each) else () for each in (store.process_hooks, store.job_hooks)]
     plan.registered = _registered(store)
-    plan.functions = _dumps((tasks, *hooks), store, home)
+    plan.functions = _dumps((tasks, *hooks), store, location)
 
 
 def _registered(store: JobStore) -> set[str]:
@@ -234,10 +238,10 @@ def _registered(store: JobStore) -> set[str]:
     return {*store.tasks, *(getattr(hook, "__qualname__", "a hook") for hook in hooks)}
 
 
-def _home_of(store: JobStore) -> _modules.Home | None:
+def _location_of(store: JobStore) -> _modules.TasksLocation | None:
     """Return where another process finds the store, if it does."""
-    homes = [
-        _modules.Home(name, key)
+    locations = [
+        _modules.TasksLocation(name, key)
         for name, module in [*sys.modules.items()]
         if type(module) is ModuleType
         for key, each in _modules.stores_in(module).items()
@@ -247,9 +251,13 @@ def _home_of(store: JobStore) -> _modules.Home | None:
     module, line = store.origin
     guard, names = script.find_running_guard()
     is_imported = _is_importable(module)
-    imported = [home for home in homes if is_imported and _is_importable(home.module)]
+    imported = [location for location in locations if is_imported and _is_importable(location.module)]
     is_in_script = is_imported or (module == "__main__" and line < guard)
-    in_script = [home for home in homes if is_in_script and home.module == "__main__" and home.name in names]
+    in_script = [
+        location
+        for location in locations
+        if is_in_script and location.module == "__main__" and location.name in names
+    ]
     # A script that has registered tasks is imported even if it got the `Tasks` object from a module.
     has_tasks = any(task.function.__module__ == "__main__" for task in store.tasks.values())
     return next(iter(in_script + imported if has_tasks else imported + in_script), None)
@@ -264,15 +272,17 @@ def _is_importable(module: str) -> bool:
     return any(finder.find_spec(package, None) for finder in sys.meta_path)
 
 
-def _dumps(thing: object, store: JobStore, home: _modules.Home | None) -> bytes:
-    """Pickle by value what a process lacks after it has imported `home`."""
-    names = script.find_running_guard().names if home is not None and home.module == "__main__" else ()
+def _dumps(thing: object, store: JobStore, location: _modules.TasksLocation | None) -> bytes:
+    """Pickle by value what a process lacks after it has imported `location`."""
+    names = (
+        script.find_running_guard().names if location is not None and location.module == "__main__" else ()
+    )
     in_script = {id(vars(sys.modules["__main__"])[name]): name for name in names}
 
     def override(obj: Any) -> object:
         if obj is store:
             state = vars(store) | {"_client": None}  # the plan carries the client
-            return (_loaded_store, ()) if home else (object.__new__, (JobStore,), state)
+            return (_loaded_store, ()) if location else (object.__new__, (JobStore,), state)
         if id(obj) in in_script:
             return _global, ("__main__", in_script[id(obj)])
         if isinstance(obj, (FunctionType, type)) and obj.__module__ != "__main__":

@@ -25,7 +25,7 @@ from coterie._base.former import keep_pickled_paths
 from coterie._base.warning import warn_caller
 from coterie._cluster.client.cores import Compare, Step, TransactionReply
 from coterie._cluster.client.holds import checked_ttl
-from coterie._cluster.client.keys import home_of
+from coterie._cluster.client.keys import prefix_of
 from coterie._cluster.client.rules import NO_RECORDS
 from coterie._cluster.client.synchronous.contexts import context_of
 from coterie._cluster.connect.directories import LocalDirectory
@@ -192,7 +192,7 @@ class JobStore:
         self._settings = settings
         self._first_address = _local_address()
         self._spaces = simulated.PerProcess(functools.partial(_Space, budget))
-        self.home = home_of("queue", name)
+        self.home = prefix_of("queue", name)
         self.keys = Layout(name)
         self.result_ttl = checked_ttl(result_ttl, "result_ttl")
         self.tasks: dict[str, TaskSpec] = {}

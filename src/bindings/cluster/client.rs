@@ -23,9 +23,8 @@ use coterie_core::base::id::NodeId;
 use coterie_core::base::time::Instant;
 use coterie_core::replica::asks::{MemberChange, MemberRequest};
 use coterie_core::store::{
-    Compare, ComparedValue, Comparison, EntryField, ItemRequest, KeyRange, LeaseId, Put, PutLease,
-    QueuePurpose, RangeQuery, ReadAt, Revision, Sort, SortDirection, StoreAnswer, StoreCommand,
-    StoreOperation, StoreQuery,
+    Compare, ComparedValue, Comparison, EntryField, ItemRequest, KeyRange, LeaseId, LockKind, Put, PutLease,
+    RangeQuery, ReadAt, Revision, Sort, SortDirection, StoreAnswer, StoreCommand, StoreOperation, StoreQuery,
 };
 use coterie_macros::shielded;
 use coterie_net::client::{
@@ -626,7 +625,7 @@ impl ClientCore {
         let py = how.py;
         let outlasts_outages = purpose == "lease";
         let acquire = AcquireOptions {
-            purpose: QueuePurpose::named(if outlasts_outages { "lock" } else { purpose })
+            lock_kind: LockKind::named(if outlasts_outages { "lock" } else { purpose })
                 .ok_or_else(|| PyValueError::new_err(format!("no purpose of a lock: {purpose:?}")))?,
             name: text(name)?,
             value: bytes(value)?,

@@ -231,7 +231,7 @@ impl Protocol for Replica {
                     self.leases.detach(now, lease, false);
                 }
             }
-            ReplicaMessage::HalfClosed(leases) => self.close_halves(now, &leases, false),
+            ReplicaMessage::HalfClosed(leases) => self.note_connection_closed(now, &leases, false),
             ReplicaMessage::Transfer { term, to } if term == self.raft.term() => {
                 let asked = self.next_request();
                 self.ask_raft(now, asked, RaftRequest::Transfer { to }, out);

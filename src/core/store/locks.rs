@@ -14,8 +14,8 @@ use super::leases::LEASE_WEIGHT;
 use super::places::{PlaceAge, QueuePlace, QueuePlaces, key_of, permits};
 use super::versions::KeyHistory;
 use super::{
-    CommandOutcome, CommandTicket, KeyRange, LeaseId, OperationOutcome, QueuePurpose, Refusable, Revision,
-    Store, StoreRefusal,
+    CommandOutcome, CommandTicket, KeyRange, LeaseId, LockKind, OperationOutcome, Refusable, Revision, Store,
+    StoreRefusal,
 };
 
 /// The quota that a waiting command uses, in bytes.
@@ -59,7 +59,7 @@ impl Store {
     pub(super) fn acquire(
         &mut self,
         index: CommandTicket,
-        (name, purpose): (&Bytes, QueuePurpose),
+        (name, lock_kind): (&Bytes, LockKind),
         lease: LeaseId,
         value: &Bytes,
         wait: bool,
@@ -68,9 +68,9 @@ impl Store {
         if !self.leases.contains_key(&lease) && !mutant!(self, LockOfADeadLease) {
             return Err(StoreRefusal::LeaseNotFound);
         }
-        let (key, purpose) = self.place(purpose, name, lease);
-        let places = self.places(name, purpose);
-        if purpose == QueuePurpose::Permit {
+        let (key, lock_kind) = self.place(lock_kind, name, lease);
+        let places = self.places(name, lock_kind);
+        if lock_kind == LockKind::Permit {
             let wanted = permits(value).ok_or(StoreRefusal::Malformed)?;
             // All holders must agree on the number of permits. Otherwise one program could admit more holders than
             // another expects.
@@ -82,17 +82,17 @@ impl Store {
         // A lease that is already queued keeps its place and its fencing token. A new place uses the next revision
         // as its token. That is greater than all earlier tokens, so the place goes to the back of the queue.
         let own = (there.map_or(self.revision() + 1, |place| place.origin().create_revision), key.clone());
-        let ignored = match purpose {
-            QueuePurpose::Reader => {
+        let ignored = match lock_kind {
+            LockKind::Reader => {
                 mutant!(self, WaitingWriterIsOvertaken)
-                    && places.barrier(purpose) != places.barrier(QueuePurpose::Writer)
+                    && places.barrier(lock_kind) != places.barrier(LockKind::Writer)
             }
-            QueuePurpose::Permit => mutant!(self, PermitsWithoutEnd),
+            LockKind::Permit => mutant!(self, PermitsWithoutEnd),
             _ => false,
         };
         // The barrier is the oldest place in the queue that blocks all later requests for this kind of lock. It
         // does not block itself, so the caller has to wait only if its place is strictly behind the barrier.
-        let barrier = places.barrier(purpose).filter(|barrier| own > **barrier && !ignored);
+        let barrier = places.barrier(lock_kind).filter(|barrier| own > **barrier && !ignored);
         let holder = barrier.map(|(token, _)| *token);
         // A failed non-blocking attempt must not leave a place in the queue, because that place would later get the
         // lock unnoticed. A repeated acquire rewrites its place only if the value or the lease differs.
@@ -146,33 +146,33 @@ impl Store {
     /// Returns the leader's place in an election's queue. Places created under version 1 of the semantics are
     /// considered too, because they may belong to an election.
     pub(super) fn leader(&self, name: &[u8]) -> Option<&KeyHistory> {
-        let first = |purpose| self.places(name, purpose).barrier(purpose).cloned();
-        let leader: PlaceAge = first(QueuePurpose::Election)?;
-        let is_any = QueuePlace::read(&leader.1).is_none_or(|place| place.purpose == QueuePurpose::Any);
+        let first = |lock_kind| self.places(name, lock_kind).barrier(lock_kind).cloned();
+        let leader: PlaceAge = first(LockKind::Election)?;
+        let is_any = QueuePlace::read(&leader.1).is_none_or(|place| place.lock_kind == LockKind::Any);
         // A version 1 client's place may be for either a lock or an election. So it counts as the leader only
         // if it is not blocked by an older lock of the same name.
-        let holds = !is_any || first(QueuePurpose::Any).as_ref() == Some(&leader);
+        let holds = !is_any || first(LockKind::Any).as_ref() == Some(&leader);
         self.history.get(&leader.1).filter(|_| holds)
     }
 
-    /// Returns the places in the queue of `name` that can block a request with the given `purpose`.
-    fn places(&self, name: &[u8], purpose: QueuePurpose) -> Cow<'_, QueuePlaces> {
+    /// Returns the places in the queue of `name` that can block a request with the given `lock_kind`.
+    fn places(&self, name: &[u8], lock_kind: LockKind) -> Cow<'_, QueuePlaces> {
         match self.locks.queues.get(name) {
             Some(queue) => Cow::Borrowed(&queue.places),
             // The queue is not tracked because it has no waiters, so read its places from the keys. This way,
             // an uncontended lock leaves no state behind.
-            None => Cow::Owned(QueuePlaces::of(&self.history, self.semantics(), name, purpose.exclusive())),
+            None => Cow::Owned(QueuePlaces::of(&self.history, self.semantics(), name, lock_kind.exclusive())),
         }
     }
 
-    /// Returns the key and the purpose of a lease's place in a queue. If the lease has no place yet, returns the key
-    /// and the purpose that a new place would have.
-    fn place(&self, purpose: QueuePurpose, name: &[u8], lease: LeaseId) -> (Bytes, QueuePurpose) {
-        let key = |purpose| (key_of(self.semantics(), purpose, name, lease), purpose);
+    /// Returns the key and the lock kind of a lease's place in a queue. If the lease has no place yet, returns the key
+    /// and the lock kind that a new place would have.
+    fn place(&self, lock_kind: LockKind, name: &[u8], lease: LeaseId) -> (Bytes, LockKind) {
+        let key = |lock_kind| (key_of(self.semantics(), lock_kind, name, lease), lock_kind);
         // A version 1 client cannot say whether it wants a lock or an election, so the lease may already have a place
-        // under another purpose. Reuse that place, because a second place would have to wait for the first.
-        let purposes = QueuePurpose::of(self.semantics()).filter(|other| other.covers(purpose));
-        purposes.map(key).find(|(key, _)| self.history.get(key).is_some()).unwrap_or_else(|| key(purpose))
+        // under another lock kind. Reuse that place, because a second place would have to wait for the first.
+        let lock_kinds = LockKind::of(self.semantics()).filter(|other| other.covers(lock_kind));
+        lock_kinds.map(key).find(|(key, _)| self.history.get(key).is_some()).unwrap_or_else(|| key(lock_kind))
     }
 
     /// Registers commands that are waiting for the lock `name`. `key` is the key of their place in the queue.
@@ -180,9 +180,9 @@ impl Store {
         let semantics = self.semantics();
         // The name is copied, because a slice would keep its whole log entry in memory.
         let queue = self.locks.queues.entry(Bytes::copy_from_slice(name)).or_insert_with(|| {
-            // Places of all purposes are loaded, because later commands for this name share the queue,
-            // whatever their purpose.
-            let places = QueuePlaces::of(&self.history, semantics, name, QueuePurpose::of(semantics));
+            // Places of all lock kinds are loaded, because later commands for this name share the queue,
+            // whatever their lock kind.
+            let places = QueuePlaces::of(&self.history, semantics, name, LockKind::of(semantics));
             LockQueue { places, waits: BTreeMap::new() }
         });
         let waits = queue.waits.entry(key).or_default();
@@ -200,7 +200,7 @@ impl LockQueues {
 
     /// Returns every key that a lease's place can have in the queue for `name`.
     pub(super) fn keys(&self, name: &[u8], lease: LeaseId) -> impl Iterator<Item = Bytes> {
-        QueuePurpose::of(self.semantics).map(move |purpose| key_of(self.semantics, purpose, name, lease))
+        LockKind::of(self.semantics).map(move |lock_kind| key_of(self.semantics, lock_kind, name, lease))
     }
 
     /// Returns all waiting commands, along with their lock's name and the key of their place in its queue.
@@ -230,17 +230,17 @@ impl LockQueues {
         // Remove all deleted places before determining the new holders, because one revision may delete several places,
         // including the next one in the queue.
         for slot in slots {
-            for (name, purpose) in self.queues_of(&slot.key) {
+            for (name, lock_kind) in self.queues_of(&slot.key) {
                 let Some(queue) = self.queues.get_mut(&name) else { continue };
                 touched.push(name);
                 if !slot.latest.is_deletion() {
-                    queue.places.insert(purpose, slot);
+                    queue.places.insert(lock_kind, slot);
                     continue;
                 }
                 // Places are sorted by their create revision. A deletion does not record that revision, so read it from
                 // the previous version.
                 if let Some(before) = slot.before() {
-                    queue.places.remove(purpose, slot, before.origin().create_revision);
+                    queue.places.remove(lock_kind, slot, before.origin().create_revision);
                 }
                 if let Some(WaitingCommands { lease, tickets }) = queue.waits.remove(&*slot.key) {
                     self.ticket_count -= tickets.len() as u64;
@@ -270,18 +270,18 @@ impl LockQueues {
         }
     }
 
-    /// For each tracked queue in which `key` is a place, returns the queue's name and the place's purpose.
-    fn queues_of(&self, key: &[u8]) -> Vec<(Bytes, QueuePurpose)> {
+    /// For each tracked queue in which `key` is a place, returns the queue's name and the place's lock kind.
+    fn queues_of(&self, key: &[u8]) -> Vec<(Bytes, LockKind)> {
         if self.semantics > 1 {
             let tracked = |place: QueuePlace<'_>| {
-                Some((self.queues.get_key_value(place.name)?.0.clone(), place.purpose))
+                Some((self.queues.get_key_value(place.name)?.0.clone(), place.lock_kind))
             };
             return QueuePlace::read(key).and_then(tracked).into_iter().collect();
         }
         // Either look up each prefix of the key that ends at a slash, or check each queue's name against the
         // key. Choose whichever takes fewer steps, because there may be a million slashes or a million names.
         let slashes = || key.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(at, _)| at);
-        let any = |name: &Bytes| (name.clone(), QueuePurpose::Any);
+        let any = |name: &Bytes| (name.clone(), LockKind::Any);
         if slashes().nth(self.queues.len()).is_none() {
             let known = |at| self.queues.get_key_value(&key[..at]).map(|(name, _)| any(name));
             return slashes().filter_map(known).collect();

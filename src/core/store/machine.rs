@@ -16,13 +16,13 @@ use super::history::{StoreHistory, fold};
 use super::leases::{self, LEASE_WEIGHT, StoreLeases};
 use super::locks::LockQueues;
 use super::order::KeyId;
-use super::places::purpose_of_version_1;
+use super::places::lock_kind_of_version_1;
 use super::roles::Roles;
 use super::watches::WaitingWatches;
 use super::work::WorkIndex;
 use super::{
     AuditLines, CALLERS_FROM, CommandOutcome, CommandTicket, Contents, Deferrable, KeyEntry,
-    LOGGED_QUOTA_FROM, LeaseChange, LeaseId, LeaseTerms, Put, PutFailure, QueuePurpose, ROLES_KEY, Refusable,
+    LOGGED_QUOTA_FROM, LeaseChange, LeaseId, LeaseTerms, LockKind, Put, PutFailure, ROLES_KEY, Refusable,
     Revision, SEMANTICS, StoreAnswer, StoreCommand, StoreLimits, StoreQuery, StoreRefusal, StoreStatus,
     WatchToken,
 };
@@ -297,16 +297,16 @@ impl Store {
             StoreCommand::Compact { revision } => self.compact_to(*revision),
             StoreCommand::Acquire { name, lease, value, wait } => {
                 // Clients of the first release do not say whether they want a lock or an election.
-                let purpose = if semantics > 1 { purpose_of_version_1(value) } else { QueuePurpose::Any };
-                return self.acquire(index, (name, purpose), *lease, value, *wait);
+                let lock_kind = if semantics > 1 { lock_kind_of_version_1(value) } else { LockKind::Any };
+                return self.acquire(index, (name, lock_kind), *lease, value, *wait);
             }
-            StoreCommand::AcquireFor { purpose, name, lease, value, wait } => {
-                // Earlier releases cannot decode this command or its `purpose`, so they refuse it. Newer
+            StoreCommand::AcquireFor { lock_kind, name, lease, value, wait } => {
+                // Earlier releases cannot decode this command or its `lock_kind`, so they refuse it. Newer
                 // members must refuse it too, until the store's semantics version is upgraded.
-                if semantics == 1 || !QueuePurpose::of(semantics).any(|known| known == *purpose) {
+                if semantics == 1 || !LockKind::of(semantics).any(|known| known == *lock_kind) {
                     return Err(StoreRefusal::Malformed);
                 }
-                return self.acquire(index, (name, *purpose), *lease, value, *wait);
+                return self.acquire(index, (name, *lock_kind), *lease, value, *wait);
             }
             StoreCommand::Release { name, lease } => Ok(self.release(name, *lease)),
             StoreCommand::Disarm => self.disarm(),

@@ -311,11 +311,11 @@ pub enum StoreCommand {
     },
     /// Like [`StoreCommand::Acquire`], but specifies the kind of lock. A lock, an election, a read-write lock
     /// and a semaphore with the same name are independent of each other. Refused as malformed if the
-    /// [semantics](super::SEMANTICS) version is below 2, or is too old to support `purpose`.
+    /// [semantics](super::SEMANTICS) version is below 2, or is too old to support `lock_kind`.
     #[tag(12)]
     AcquireFor {
         /// The kind of lock to acquire.
-        purpose: QueuePurpose,
+        lock_kind: LockKind,
         /// The name of the lock, election or semaphore.
         name: Bytes,
         /// As in [`StoreCommand::Acquire`].
@@ -477,7 +477,7 @@ pub enum StoreQuery {
 
 /// The kind of lock that a lease is queued for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire)]
-pub enum QueuePurpose {
+pub enum LockKind {
     /// Either a lock or an election. Clients that use [semantics version](super::SEMANTICS) 1 do not say
     /// which they want, so their requests block both locks and elections.
     #[tag(1)]

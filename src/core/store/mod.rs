@@ -103,7 +103,7 @@ pub use limits::StoreMutant;
 pub use machine::Store;
 pub use messages::{
     CommandOutcome, CommandTicket, Compare, ComparedValue, Comparison, Contents, EntryField, EventKind,
-    ItemRequest, KeyEntry, KeyEvent, KeyRange, OperationOutcome, Put, PutFailure, PutLease, QueuePurpose,
+    ItemRequest, KeyEntry, KeyEvent, KeyRange, LockKind, OperationOutcome, Put, PutFailure, PutLease,
     RangeQuery, ReadAt, Sort, SortDirection, StoreAnswer, StoreCommand, StoreOperation, StoreQuery,
     StoreRefusal, StoreStatus, WatchQuery, WatchToken, WorkOffer, lock_key,
 };

@@ -21,19 +21,19 @@ use bytes::Bytes;
 
 use super::history::StoreHistory;
 use super::versions::KeyHistory;
-use super::{KeyRange, LeaseId, QueuePurpose, Revision, lock_key};
+use super::{KeyRange, LeaseId, LockKind, Revision, lock_key};
 
 /// The key prefix of all places in lock queues.
-const AREA: &[u8] = b"\0queue/";
+const QUEUES_PREFIX: &[u8] = b"\0queue/";
 
 /// Separates the name from the lease id. A name may contain this byte, but a lease id cannot, so its last occurrence in
 /// a key is the separator.
 const END: u8 = 0;
 
-impl QueuePurpose {
+impl LockKind {
     const ALL: [Self; 6] = [Self::Any, Self::Lock, Self::Election, Self::Reader, Self::Writer, Self::Permit];
 
-    /// Returns the purposes (kinds of lock) that the given [semantics version](super::SEMANTICS) supports.
+    /// Returns the kinds of lock that the given [semantics version](super::SEMANTICS) supports.
     pub(super) fn of(semantics: u16) -> impl Iterator<Item = Self> {
         Self::ALL.into_iter().take(match semantics {
             1 => 1,
@@ -42,7 +42,7 @@ impl QueuePurpose {
         })
     }
 
-    const fn area(self) -> &'static [u8] {
+    const fn prefix(self) -> &'static [u8] {
         match self {
             Self::Any => b"\0queue/any/",
             Self::Lock => b"\0queue/lock/",
@@ -53,19 +53,19 @@ impl QueuePurpose {
         }
     }
 
-    /// Returns the purpose with the given name, such as `lock`.
+    /// Returns the lock kind with the given name, such as `lock`.
     pub fn named(name: &str) -> Option<Self> {
-        let is_it = |area: &[u8]| area[AREA.len()..].strip_suffix(b"/") == Some(name.as_bytes());
-        Self::ALL.into_iter().find(|purpose| is_it(purpose.area()))
+        let is_it = |prefix: &[u8]| prefix[QUEUES_PREFIX.len()..].strip_suffix(b"/") == Some(name.as_bytes());
+        Self::ALL.into_iter().find(|lock_kind| is_it(lock_kind.prefix()))
     }
 
-    /// Returns whether a lease can use one place in the queue for both purposes. The relation is symmetric.
+    /// Returns whether a lease can use one place in the queue for both lock kinds. The relation is symmetric.
     pub(super) fn covers(self, other: Self) -> bool {
-        let either = |purpose| matches!(purpose, Self::Any | Self::Lock | Self::Election);
+        let either = |lock_kind| matches!(lock_kind, Self::Any | Self::Lock | Self::Election);
         self == other || [self, other].contains(&Self::Any) && either(self) && either(other)
     }
 
-    /// Returns the purposes that conflict with this one. For example, `Writer` conflicts with `Reader`.
+    /// Returns the lock kinds that conflict with this one. For example, `Writer` conflicts with `Reader`.
     pub(super) fn exclusive(self) -> impl Iterator<Item = Self> {
         Self::ALL.into_iter().filter(move |other| match (self, other) {
             // Even a waiting writer blocks the readers behind it, so a stream of readers cannot starve it.
@@ -83,13 +83,13 @@ pub(super) fn permits(value: &[u8]) -> Option<u64> {
 
 /// Returns whether a key is in the range that is reserved for lock queues.
 pub(super) fn is_place(key: &[u8]) -> bool {
-    key.starts_with(AREA)
+    key.starts_with(QUEUES_PREFIX)
 }
 
 /// The parts of a place's key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct QueuePlace<'a> {
-    pub(super) purpose: QueuePurpose,
+    pub(super) lock_kind: LockKind,
     pub(super) name: &'a [u8],
     /// The lease's id, in hexadecimal digits.
     lease: &'a [u8],
@@ -101,10 +101,10 @@ impl<'a> QueuePlace<'a> {
         if !is_place(key) {
             return None;
         }
-        let purpose = QueuePurpose::ALL.into_iter().find(|purpose| key.starts_with(purpose.area()))?;
-        let rest = &key[purpose.area().len()..];
+        let lock_kind = LockKind::ALL.into_iter().find(|lock_kind| key.starts_with(lock_kind.prefix()))?;
+        let rest = &key[lock_kind.prefix().len()..];
         let end = rest.iter().rposition(|byte| *byte == END)?;
-        Some(Self { purpose, name: &rest[..end], lease: &rest[end + 1..] })
+        Some(Self { lock_kind, name: &rest[..end], lease: &rest[end + 1..] })
     }
 
     /// Returns the ordinary key that this place has in version 1.
@@ -115,91 +115,91 @@ impl<'a> QueuePlace<'a> {
 
 /// Returns the key of a lease's place in the queue of a lock or an election. This key format applies to
 /// version 2 of the [semantics](super::SEMANTICS) and later.
-pub fn place_key(purpose: QueuePurpose, name: &[u8], lease: LeaseId) -> Bytes {
-    [purpose.area(), name, &[END], format!("{lease:x}").as_bytes()].concat().into()
+pub fn place_key(lock_kind: LockKind, name: &[u8], lease: LeaseId) -> Bytes {
+    [lock_kind.prefix(), name, &[END], format!("{lease:x}").as_bytes()].concat().into()
 }
 
 /// Converts the key of a place from the version 1 format to the format of the reserved range. Returns `None`
 /// if `key` is not a place, that is, if it does not end with the id of its lease.
 pub(super) fn place_of_version_1(key: &[u8], value: &[u8], lease: LeaseId) -> Option<Bytes> {
     let name = key.strip_suffix(format!("/{lease:x}").as_bytes()).filter(|_| lease != 0)?;
-    Some(place_key(purpose_of_version_1(value), name, lease))
+    Some(place_key(lock_kind_of_version_1(value), name, lease))
 }
 
-/// Infers the purpose of a version 1 client's request from the value that it sends. Locks never have a value,
+/// Infers the lock kind of a version 1 client's request from the value that it sends. Locks never have a value,
 /// so a request with a value is for an election.
-pub(super) const fn purpose_of_version_1(value: &[u8]) -> QueuePurpose {
-    if value.is_empty() { QueuePurpose::Any } else { QueuePurpose::Election }
+pub(super) const fn lock_kind_of_version_1(value: &[u8]) -> LockKind {
+    if value.is_empty() { LockKind::Any } else { LockKind::Election }
 }
 
 /// Orders places from oldest to newest: by the revision that created them, and then by key.
 pub(super) type PlaceAge = (Revision, Bytes);
 
-/// The places in the queue of one lock name, grouped by purpose and sorted oldest first.
+/// The places in the queue of one lock name, grouped by lock kind and sorted oldest first.
 #[derive(Clone, Debug)]
 pub(super) struct QueuePlaces {
-    by_purpose: [BTreeSet<PlaceAge>; QueuePurpose::ALL.len()],
+    by_lock_kind: [BTreeSet<PlaceAge>; LockKind::ALL.len()],
     /// The semaphore's permit count, which is the same in all its places. Meaningless if it has no places.
     permits: u64,
 }
 
 impl QueuePlaces {
-    /// Collects the places in the queue of `name` that have one of `purposes`.
+    /// Collects the places in the queue of `name` that have one of `lock_kinds`.
     pub(super) fn of(
         history: &StoreHistory,
         semantics: u16,
         name: &[u8],
-        purposes: impl IntoIterator<Item = QueuePurpose>,
+        lock_kinds: impl IntoIterator<Item = LockKind>,
     ) -> Self {
         // `permits` starts at 1 instead of 0, because `barrier` subtracts one from it.
-        let mut places = Self { by_purpose: Default::default(), permits: 1 };
-        for purpose in purposes {
+        let mut places = Self { by_lock_kind: Default::default(), permits: 1 };
+        for lock_kind in lock_kinds {
             if semantics > 1 {
-                let prefix = [purpose.area(), name, &[END]].concat();
+                let prefix = [lock_kind.prefix(), name, &[END]].concat();
                 let start = prefix.len();
                 // Skip keys with a further separator. They belong to a longer name that contains a zero byte.
                 let slots = history.under(prefix).filter(|slot| !slot.key[start..].contains(&END));
-                slots.for_each(|slot| places.insert(purpose, slot));
-            } else if purpose == QueuePurpose::Any {
-                // In semantics version 1, every key under `name/` counts as a place, and its purpose is `Any`.
-                history.under([name, b"/"].concat()).for_each(|slot| places.insert(purpose, slot));
+                slots.for_each(|slot| places.insert(lock_kind, slot));
+            } else if lock_kind == LockKind::Any {
+                // In semantics version 1, every key under `name/` counts as a place, and its lock kind is `Any`.
+                history.under([name, b"/"].concat()).for_each(|slot| places.insert(lock_kind, slot));
             }
         }
         places
     }
 
-    pub(super) fn insert(&mut self, purpose: QueuePurpose, slot: &KeyHistory) {
-        if purpose == QueuePurpose::Permit {
+    pub(super) fn insert(&mut self, lock_kind: LockKind, slot: &KeyHistory) {
+        if lock_kind == LockKind::Permit {
             self.permits = permits(slot.latest.value()).unwrap_or(1);
         }
-        self.by_purpose[purpose as usize].insert((slot.latest.origin().create_revision, slot.read_key()));
+        self.by_lock_kind[lock_kind as usize].insert((slot.latest.origin().create_revision, slot.read_key()));
     }
 
-    pub(super) fn remove(&mut self, purpose: QueuePurpose, slot: &KeyHistory, created: Revision) {
-        self.by_purpose[purpose as usize].remove(&(created, slot.read_key()));
+    pub(super) fn remove(&mut self, lock_kind: LockKind, slot: &KeyHistory, created: Revision) {
+        self.by_lock_kind[lock_kind as usize].remove(&(created, slot.read_key()));
     }
 
     /// Returns the number of the semaphore's permits, if anybody uses the semaphore.
     pub(super) fn permits(&self) -> Option<u64> {
-        (!self.by_purpose[QueuePurpose::Permit as usize].is_empty()).then_some(self.permits)
+        (!self.by_lock_kind[LockKind::Permit as usize].is_empty()).then_some(self.permits)
     }
 
-    /// Returns the *barrier*: the oldest place in the queue that blocks all later requests for `purpose`. If
-    /// the barrier was itself requested for `purpose`, it is the last place that holds the lock.
-    pub(super) fn barrier(&self, purpose: QueuePurpose) -> Option<&PlaceAge> {
+    /// Returns the *barrier*: the oldest place in the queue that blocks all later requests for `lock_kind`. If
+    /// the barrier was itself requested for `lock_kind`, it is the last place that holds the lock.
+    pub(super) fn barrier(&self, lock_kind: LockKind) -> Option<&PlaceAge> {
         // A semaphore's barrier is the place that takes the last permit. For other kinds of lock, the barrier
-        // is the oldest place that conflicts with `purpose`.
-        let before = if purpose == QueuePurpose::Permit { self.permits as usize - 1 } else { 0 };
-        purpose.exclusive().filter_map(|other| self.by_purpose[other as usize].iter().nth(before)).min()
+        // is the oldest place that conflicts with `lock_kind`.
+        let before = if lock_kind == LockKind::Permit { self.permits as usize - 1 } else { 0 };
+        lock_kind.exclusive().filter_map(|other| self.by_lock_kind[other as usize].iter().nth(before)).min()
     }
 
     /// Returns the places that hold the lock: those that no older place excludes. `unfair` enables a planted
     /// bug, which returns the newest place instead.
     pub(super) fn holders(&self, unfair: bool) -> impl Iterator<Item = &PlaceAge> {
-        let newest = self.by_purpose.iter().filter_map(BTreeSet::last).max().filter(|_| unfair);
-        let holding = QueuePurpose::ALL.into_iter().filter(move |_| !unfair).flat_map(|purpose| {
-            let barrier = self.barrier(purpose);
-            let places = self.by_purpose[purpose as usize].iter();
+        let newest = self.by_lock_kind.iter().filter_map(BTreeSet::last).max().filter(|_| unfair);
+        let holding = LockKind::ALL.into_iter().filter(move |_| !unfair).flat_map(|lock_kind| {
+            let barrier = self.barrier(lock_kind);
+            let places = self.by_lock_kind[lock_kind as usize].iter();
             // The places are sorted oldest first, so the walk ends at the first one that waits.
             places.take_while(move |place| barrier.is_none_or(|barrier| *place <= barrier))
         });
@@ -208,13 +208,13 @@ impl QueuePlaces {
 }
 
 /// Returns the key of a lease's place in a lock's or election's queue. The key's format depends on `semantics`.
-pub(super) fn key_of(semantics: u16, purpose: QueuePurpose, name: &[u8], lease: LeaseId) -> Bytes {
-    if semantics == 1 { lock_key(name, lease) } else { place_key(purpose, name, lease) }
+pub(super) fn key_of(semantics: u16, lock_kind: LockKind, name: &[u8], lease: LeaseId) -> Bytes {
+    if semantics == 1 { lock_key(name, lease) } else { place_key(lock_kind, name, lease) }
 }
 
 /// Returns the key ranges that store the queues of the lock and the election called `name`.
 pub(super) fn places_of(name: &[u8]) -> Vec<KeyRange> {
-    let prefix = |purpose: QueuePurpose| KeyRange::prefix([purpose.area(), name, &[END]].concat().into());
+    let prefix = |lock_kind: LockKind| KeyRange::prefix([lock_kind.prefix(), name, &[END]].concat().into());
     // The ranges are in the order of their keys.
-    [QueuePurpose::Any, QueuePurpose::Election, QueuePurpose::Lock].into_iter().map(prefix).collect()
+    [LockKind::Any, LockKind::Election, LockKind::Lock].into_iter().map(prefix).collect()
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use coterie_core::base::time::Instant;
 use coterie_core::replica::asks::{DENIED_FROM, MemberResult, ReplicaError};
 use coterie_core::store::{
-    CommandOutcome, Dating, LeaseId, LeaseTerms, Put, PutLease, QueuePurpose, StoreAnswer, StoreCommand,
+    CommandOutcome, Dating, LeaseId, LeaseTerms, LockKind, Put, PutLease, StoreAnswer, StoreCommand,
     StoreQuery, StoreRefusal,
 };
 
@@ -166,11 +166,11 @@ pub(super) fn first_release_acquire(
     lease: LeaseId,
     wait: bool,
 ) -> Option<StoreCommand> {
-    let value = match acquire.purpose {
+    let value = match acquire.lock_kind {
         // A request with a value counts as an election, which would not exclude other locks after an upgrade.
-        QueuePurpose::Lock => Bytes::new(),
-        QueuePurpose::Any | QueuePurpose::Election => acquire.value.clone(),
-        QueuePurpose::Reader | QueuePurpose::Writer | QueuePurpose::Permit => return None,
+        LockKind::Lock => Bytes::new(),
+        LockKind::Any | LockKind::Election => acquire.value.clone(),
+        LockKind::Reader | LockKind::Writer | LockKind::Permit => return None,
     };
     Some(StoreCommand::Acquire { name: acquire.name.clone(), lease, value, wait })
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::base::time::Instant;
-use coterie_core::store::{CommandOutcome, LeaseId, QueuePurpose, Revision, StoreCommand, StoreRefusal};
+use coterie_core::store::{CommandOutcome, LeaseId, LockKind, Revision, StoreCommand, StoreRefusal};
 
 use super::calls::{CallHandler, CallResult, ClientInner};
 use super::compat::{first_release_acquire, is_unsupported};
@@ -20,7 +20,7 @@ use crate::system::locked;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AcquireOptions {
     /// The kind of lock, permit or election.
-    pub purpose: QueuePurpose,
+    pub lock_kind: LockKind,
     /// The name of the lock, election or semaphore.
     pub name: Bytes,
     /// The value of the holder's key. For a semaphore, this is the number of permits.
@@ -206,7 +206,7 @@ impl Acquisition {
     }
 
     fn queue(self: &Arc<Self>, lease: LeaseId) {
-        let AcquireOptions { purpose, name, value, .. } = self.acquire.clone();
+        let AcquireOptions { lock_kind, name, value, .. } = self.acquire.clone();
         let mut progress = locked(&self.progress);
         // The acquisition was cancelled while the lease was being requested, so give the lease back unused.
         if progress.done.is_none() {
@@ -222,7 +222,7 @@ impl Acquisition {
         let has_fallback = fallback.is_some();
         let fallback = fallback.filter(|_| self.inner.is_of_first_release());
         let is_fallback = fallback.is_some();
-        let command = fallback.unwrap_or(StoreCommand::AcquireFor { purpose, name, lease, value, wait });
+        let command = fallback.unwrap_or(StoreCommand::AcquireFor { lock_kind, name, lease, value, wait });
         let this = Arc::clone(self);
         self.inner.command(&command, self.deadline, move |answer| {
             if is_unsupported(&answer) && !has_fallback {

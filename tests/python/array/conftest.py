@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 
 from coterie.array import Array
-from coterie.array._core.cluster.plan import Plan
+from coterie.array._distributed.plan import Plan
 
 
 @pytest.fixture(autouse=True)

@@ -1,4 +1,4 @@
-"""Plans for clusters, run in this process. `test_random_programs.py` has random ones, and `tests/engines` real clusters."""
+"""Plans for clusters, run in this process. `test_random_programs.py` has random ones, and `tests/servers` real clusters."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from in_process import InProcess
 
 import coterie
 import coterie.array as da
-from coterie._engine.graph import calls
+from coterie._distributed.graph import calls
 from coterie.array._core import calls as block_calls, ranks
-from coterie.array._core.cluster import plan, running, steps
+from coterie.array._distributed import plan, running, steps
 
 zarr = pytest.importorskip("zarr")
 VALUES = np.random.default_rng(0).random((64, 64))

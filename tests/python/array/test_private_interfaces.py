@@ -35,7 +35,7 @@ from coterie._base.borrowed import (
     xarray as borrowed_xarray,
     zarr as borrowed_zarr,
 )
-from coterie._engine.scope import is_instance
+from coterie._distributed.scope import is_instance
 from coterie.array._sources import stored
 
 # ── Releases ──

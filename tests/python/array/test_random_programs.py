@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 import coterie.array as da
-from coterie.array._core.cluster import plan, running, steps as cluster_steps
+from coterie.array._distributed import plan, running, steps as cluster_steps
 
 PROGRAMS = int(os.environ.get("COTERIE_ARRAY_EXAMPLES", "0"))
 

@@ -11,7 +11,7 @@ from in_process import InProcess
 
 import coterie.array as da
 from coterie.array._core import calls
-from coterie.array._core.cluster import plan, running, steps
+from coterie.array._distributed import plan, running, steps
 from coterie.array._routines import ranking, scans
 
 RANDOM = np.random.default_rng(0)

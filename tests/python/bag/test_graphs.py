@@ -23,9 +23,9 @@ from in_process import InProcess
 
 import coterie
 from coterie import ConfigError, bag
-from coterie._engine import graph
-from coterie._engine.engines import open_engine
-from coterie.bag import Bag, _bundles, _cluster, _plans, _tasks
+from coterie._distributed import graph
+from coterie._distributed.engines import open_engine
+from coterie.bag import Bag, _bundles, _distributed, _plans, _tasks
 
 SYNC: Any = {"scheduler": "sync"}
 
@@ -104,7 +104,7 @@ def test_a_random_chain_gives_what_it_gives_on_one_machine(
 ) -> None:
     if seed % 2:  # the paths of large data
         monkeypatch.setattr(_bundles, "FAN_OUT", 2)
-        monkeypatch.setattr(_cluster, "_BUNDLED", 400)
+        monkeypatch.setattr(_distributed, "_BUNDLED", 400)
         monkeypatch.setattr(_plans, "_FAN_OUT", 8)
     assert chain(seed, engine=engine) == chain(seed, **SYNC)
 

@@ -1,4 +1,4 @@
-"""Bags and items that are computed in one call run their shared steps once. `tests/engines/test_bags_client.py` has a client."""
+"""Bags and items that are computed in one call run their shared steps once. `tests/servers/test_bags_client.py` has a client."""
 
 from __future__ import annotations
 

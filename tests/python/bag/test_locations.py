@@ -1,4 +1,4 @@
-"""Each format and compression works at each kind of location. `tests/engines/test_bags_remote.py` has those with servers."""
+"""Each format and compression works at each kind of location. `tests/servers/test_bags_remote.py` has those with servers."""
 
 from __future__ import annotations
 

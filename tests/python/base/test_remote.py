@@ -1,4 +1,4 @@
-"""Remote reads retry temporary failures a bounded number of times. `tests/engines/test_bags_retries.py` has real clients."""
+"""Remote reads retry temporary failures a bounded number of times. `tests/servers/test_bags_retries.py` has real clients."""
 
 from __future__ import annotations
 

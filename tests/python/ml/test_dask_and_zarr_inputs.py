@@ -302,7 +302,7 @@ def test_ctrl_c_before_the_wait_cancels_the_tasks(client, tmp_path, monkeypatch,
     if moment == "sent":
         monkeypatch.setattr(client, "get", lambda *args, **options: interrupt(send(*args, **options)))
     else:
-        monkeypatch.setattr("coterie._engine.graph.new_bar", interrupt)
+        monkeypatch.setattr("coterie._distributed.graph.new_bar", interrupt)
     X = da.from_array(TABLE, chunks=(10, -1)).map_blocks(held_back, dtype=float)
     jobs = {"fit": lambda: ml.KMeans(2, engine=client).fit(X), "sum": lambda: X.sum().compute(engine=client)}
     try:

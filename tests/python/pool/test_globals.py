@@ -65,4 +65,6 @@ def test_a_plain_pool_imports_nothing_for_notebooks_clusters_or_threads():
         "-c", "import coterie, sys\nwith coterie.Pool(1) as pool: pool.map(abs, [1])\nprint(*sys.modules)"
     )
     assert "coterie._pool.backends.processes" in modules
-    assert re.findall(r"notebook|generators|_engine|_cluster|backends.threads|cloudpickle", modules) == []
+    assert (
+        re.findall(r"notebook|generators|_distributed|_cluster|backends.threads|cloudpickle", modules) == []
+    )

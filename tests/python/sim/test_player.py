@@ -1,4 +1,4 @@
-"""What the player is told of a simulation. tests/engines/test_player_page.py drives it in a browser."""
+"""What the player is told of a simulation. tests/servers/test_player_page.py drives it in a browser."""
 
 from __future__ import annotations
 

@@ -40,7 +40,7 @@ def example(name):
 
 def test_each_example_is_listed():
     files = {path.stem.removeprefix("test_") for path in ROOT.glob("examples/application_faults/*.py")}
-    # The last one needs Django, so tests/engines runs it.
+    # The last one needs Django, so tests/servers runs it.
     assert files == {*REPORTS, "unlocked_row"}
     assert len(files) == 13
 

@@ -1,6 +1,6 @@
 """The private interfaces of Dask's client and workers.
 
-Those of its scheduler are in `_engine/dask_plugin.py`, which is sent as source text and so cannot import this module.
+Those of its scheduler are in `_distributed/dask_plugin.py`, which is sent as source text and so cannot import this module.
 """
 
 # ruff: noqa: SLF001 - Dask has no public names for these attributes

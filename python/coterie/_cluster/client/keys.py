@@ -14,7 +14,7 @@ from coterie.exceptions import ConfigError
 Bounds = tuple[Key, Key | None, bool]
 
 
-def home_of(kind: str, name: str) -> str:
+def prefix_of(kind: str, name: str) -> str:
     """Return the prefix of all keys of a queue, a barrier or the like."""
     # A slash in the name is quoted, so that the keys of "a/b" are not among those of "a".
     return f"coterie/{kind}/{quote(text('name', name), safe='')}/"

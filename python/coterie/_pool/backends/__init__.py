@@ -2,7 +2,7 @@
 
 - `processes.ProcessBackend`: in processes on this machine.
 - `threads.ThreadBackend`: in threads of this process.
-- `coterie._engine.pool_backend.ClusterBackend`: on Dask or Ray.
+- `coterie._distributed.pool_backend.ClusterBackend`: on Dask or Ray.
 """
 
 from __future__ import annotations

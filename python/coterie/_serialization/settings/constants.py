@@ -18,7 +18,7 @@ from coterie._serialization.fingerprints import ATOMS
 from coterie._serialization.namespaces import WorkerNamespace
 from coterie._serialization.settings.assignments import read_assignments
 from coterie._serialization.settings.descriptions import Describer, Description, Scope, read_parts
-from coterie._serialization.settings.merging import MISSING, Merge, Path, Twins, follow_path
+from coterie._serialization.settings.merging import MISSING, Merge, ObjectPairs, Path, follow_path
 
 # How far below a module's globals objects are looked for, and the length of the longest container that is searched.
 _DEPTH_MAX = 4
@@ -118,16 +118,16 @@ class _ShallowMerge(Merge):
     def add(
         self, wanted: Description, own: Any, earlier: Description | None = None, path: Path = ()
     ) -> object:
-        is_changed = bool(path) and not wanted.equals(self._twins.describer.describe(own))
+        is_changed = bool(path) and not wanted.equals(self._object_pairs.describer.describe(own))
         return super().add(wanted, MISSING if is_changed else own, earlier, path)
 
 
 def _find_own(wanted: Description, home: Path, paths: list[tuple[Description, Path]]) -> object:
     """Return this worker's object, with the changes that the script has made to it; a copy if there is none."""
-    twins = Twins(Describer(Scope()))
+    object_pairs = ObjectPairs(Describer(Scope()))
     for description, path in paths:
-        twins.pair_unchanged(description, follow_path(path))
-    merge = _ShallowMerge(twins)
+        object_pairs.pair_unchanged(description, follow_path(path))
+    merge = _ShallowMerge(object_pairs)
     own = merge.add(wanted, follow_path(home))
     if merge.obstacles:
         raise pickle.UnpicklingError(

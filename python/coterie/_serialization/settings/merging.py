@@ -30,7 +30,7 @@ MISSING: Any = type("Missing", (), {"__hash__": lambda _: 0})()
 Path = tuple[Any, ...]
 
 
-class Twins:
+class ObjectPairs:
     """Pairs the described objects with those of this process, one to one."""
 
     def __init__(self, describer: Describer) -> None:
@@ -71,8 +71,8 @@ class Twins:
 class Merge:
     """A set of changes, of which none is made before `commit`."""
 
-    def __init__(self, twins: Twins) -> None:
-        self._twins = twins
+    def __init__(self, object_pairs: ObjectPairs) -> None:
+        self._object_pairs = object_pairs
         self._merged: dict[int, object] = {}
         self._edits: list[Callable[[], object]] = []
         #: The values that differ and cannot be copied.
@@ -94,7 +94,7 @@ class Merge:
         """Make the changes."""
         for edit in self._edits:
             edit()
-        self._twins.objects |= self._merged
+        self._object_pairs.objects |= self._merged
 
     def add(
         self, wanted: Description, own: Any, earlier: Description | None = None, path: Path = ()
@@ -109,12 +109,12 @@ class Merge:
             return MISSING
         if wanted.address in self._merged:
             return self._merged[wanted.address]
-        twin = self._twins.objects.get(wanted.address, MISSING)
-        target = own if twin is MISSING else twin
+        counterpart = self._object_pairs.objects.get(wanted.address, MISSING)
+        target = own if counterpart is MISSING else counterpart
         is_alike = wanted.kind == name_kind(target)
         if wanted.digest is None and target is own and self.is_replaced(path):
             return self._load(wanted, own, path)
-        may_change = is_alike and (twin is not MISSING or self._twins.is_free(own))
+        may_change = is_alike and (counterpart is not MISSING or self._object_pairs.is_free(own))
         if wanted.parts is not None:
             target = target if may_change else self._load(wanted, MISSING, path)
             if target is MISSING:
@@ -128,11 +128,11 @@ class Merge:
 
     def _remember(self, wanted: Description, own: object) -> None:
         if wanted.address and wanted.kind == name_kind(own):
-            self._twins.taken.add(id(own))
+            self._object_pairs.taken.add(id(own))
             self._merged[wanted.address] = own
 
     def _is_current(self, wanted: Description, own: object, path: Path) -> bool:
-        if wanted.equals(self._twins.describer.describe(own)):
+        if wanted.equals(self._object_pairs.describer.describe(own)):
             return True
         # The source does not tell whether a function has changed a mutable object, so copy it if that is possible.
         return (wanted.pickled is None or not is_refillable(own)) and self.keeps_own(path)
@@ -151,7 +151,7 @@ class Merge:
         if copy is own:
             return own
         # The order of a set inside a value differs between processes, so compare again in this one.
-        describe = self._twins.describer.describe
+        describe = self._object_pairs.describer.describe
         if may_change and describe(copy).equals(describe(own)):
             return own
         self.changes.append(path)

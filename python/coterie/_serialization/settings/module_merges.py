@@ -12,7 +12,7 @@ from coterie._base.inspection.objects import read_namespace
 from coterie._serialization import introspection
 from coterie._serialization.settings.assignments import CALL, Dotted, read_assignments, split_module
 from coterie._serialization.settings.descriptions import CACHED_PROPERTY, DEFINITIONS, Description, name_kind
-from coterie._serialization.settings.merging import MISSING, Merge, Path, Twins
+from coterie._serialization.settings.merging import MISSING, Merge, ObjectPairs, Path
 from coterie._serialization.settings.setups import Setup, overlaps
 from coterie._serialization.settings.snapshots import Snapshot
 
@@ -21,9 +21,9 @@ class ModuleMerge(Merge):
     """The changes to one module."""
 
     def __init__(
-        self, twins: Twins, module: str, snapshot: Snapshot, kept: set[Path], withheld: set[int]
+        self, object_pairs: ObjectPairs, module: str, snapshot: Snapshot, kept: set[Path], withheld: set[int]
     ) -> None:
-        super().__init__(twins)
+        super().__init__(object_pairs)
         self._module = module
         self._snapshot = snapshot
         self._kept = kept
@@ -73,7 +73,7 @@ class ModuleMerge(Merge):
     ) -> None:
         if not wanted.options or (earlier and earlier.options and not wanted.compare_options(earlier)):
             return
-        different = wanted.compare_options(self._twins.describer.describe(own))
+        different = wanted.compare_options(self._object_pairs.describer.describe(own))
         if different and not self.keeps_own(path):
             # Using a client may change its numbers and texts, but it does not replace what the client connects to.
             is_replaced = any(isinstance(each, tuple) for each in different.values())
@@ -108,7 +108,9 @@ class ModuleMerge(Merge):
             return False
         if wanted.parts is not None:
             return False  # each part has its own answer
-        if wanted.equals(self._twins.describer.describe(own)) or not self._snapshot.is_own(self._module):
+        if wanted.equals(self._object_pairs.describer.describe(own)) or not self._snapshot.is_own(
+            self._module
+        ):
             return False
         source = read_assignments(self._module)
         name = next((key for key in reversed(path) if source.has_origin(key)), path[0])

@@ -24,7 +24,7 @@ from coterie._serialization.settings.descriptions import (
     name_kind,
     read_parts,
 )
-from coterie._serialization.settings.merging import Path, Twins, is_refillable
+from coterie._serialization.settings.merging import ObjectPairs, Path, is_refillable
 from coterie.exceptions import ConfigError
 
 #: The argument `settings`: whether to find the settings automatically, or their names.
@@ -144,7 +144,7 @@ def locate_unnamed(named: dict[str, Description], modules: Iterable[str]) -> dic
     return addresses
 
 
-def pair_unnamed(addresses: Mapping[Path, int], twins: Twins) -> None:
+def pair_unnamed(addresses: Mapping[Path, int], object_pairs: ObjectPairs) -> None:
     """Pair each address of `locate_unnamed` with the object that this process has in its place."""
     places: dict[int, tuple[object, set[int]]] = {}
     members: dict[int, dict[Any, Any]] = {}
@@ -157,9 +157,9 @@ def pair_unnamed(addresses: Mapping[Path, int], twins: Twins) -> None:
         if type(value) not in ATOMS:
             places.setdefault(id(value), (value, set()))[1].add(address)
     for own, candidates in places.values():
-        twins.taken.add(id(own))
+        object_pairs.taken.add(id(own))
         if len(candidates) == 1:  # otherwise the program has rebound one of the object's names
-            twins.pair(candidates.pop(), own)
+            object_pairs.pair(candidates.pop(), own)
 
 
 def _read_members(owner: Any) -> dict[Any, Any]:

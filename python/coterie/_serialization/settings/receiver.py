@@ -20,7 +20,7 @@ from coterie._serialization.settings.descriptions import (
     read_parts,
 )
 from coterie._serialization.settings.libraries import ACCESSORS, awaits_configuration, set_up_django
-from coterie._serialization.settings.merging import MISSING, Path, Twins
+from coterie._serialization.settings.merging import MISSING, ObjectPairs, Path
 from coterie._serialization.settings.module_merges import ModuleMerge
 from coterie._serialization.settings.named import pair_unnamed
 from coterie._serialization.settings.snapshots import Snapshot
@@ -274,16 +274,16 @@ class Receiver:
         self, names: list[str], kept: _Paths, describer: Describer
     ) -> Iterator[tuple[str, ModuleMerge]]:
         modules = self._snapshot.modules
-        twins = Twins(describer)
-        pair_unnamed(self._snapshot.unnamed, twins)
+        object_pairs = ObjectPairs(describer)
+        pair_unnamed(self._snapshot.unnamed, object_pairs)
         for name in self._find_imported():
             # Pair the module itself, even if a variable of an earlier one holds it, as after a circular import.
-            twins.objects[modules[name].address] = sys.modules[name]
-            twins.pair_unchanged(modules[name], sys.modules[name], self._applied.get(name))
+            object_pairs.objects[modules[name].address] = sys.modules[name]
+            object_pairs.pair_unchanged(modules[name], sys.modules[name], self._applied.get(name))
         for name in names:
             initialized = {(each,) for each in self._initialized.get(name, ())}
             merge = ModuleMerge(
-                twins, name, self._snapshot, kept.get(name, set()) | initialized, self._withheld
+                object_pairs, name, self._snapshot, kept.get(name, set()) | initialized, self._withheld
             )
             merge.add(modules[name], sys.modules[name], self._find_earlier(name))
             yield name, merge

@@ -19,7 +19,7 @@ from coterie._base.borrowed import dask as borrowed_dask
 
 if TYPE_CHECKING:
     from coterie._coterie import ArrayNode
-    from coterie._engine.graph import Engine
+    from coterie._distributed.graph import Engine
     from coterie.array._core.base import Array
     from coterie.array._core.context import ComputeContext
     from coterie.array._core.expressions import BlockFunction

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from coterie._base.borrowed import dask as borrowed_dask, xarray as borrowed_xarray
-from coterie._engine.scope import is_instance
+from coterie._distributed.scope import is_instance
 from coterie.array._core import adapters, foreign
 from coterie.array._core.base import Array, map_arrays
 from coterie.array._core.context import ComputeContext

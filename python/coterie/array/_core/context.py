@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from coterie._base.system import at_fork
 from coterie._base.versions import Version
-from coterie._engine import choice
+from coterie._distributed import choice
 from coterie._pool import cpus
 from coterie._pool.progress import Bar, Watcher
 from coterie.array._core import adapters
@@ -25,7 +25,7 @@ from coterie.array._sources.stored import REMOTE_THREADS
 if TYPE_CHECKING:
     from concurrent.futures import Future
 
-    from coterie._engine.graph import Engine
+    from coterie._distributed.graph import Engine
 
 _T = TypeVar("_T")
 _R = TypeVar("_R")

@@ -13,7 +13,7 @@ from typing import Any, ClassVar, NamedTuple, Self, get_args
 import numpy as np
 
 from coterie._coterie import ArrayBlock, ArrayNode, array_steps
-from coterie.array._core.homes import Home
+from coterie.array._core.default_engines import DefaultEngine
 from coterie.array._core.types import NDArray, Span, ViewAxis
 from coterie.array._sources.readers import Reader
 from coterie.exceptions import InternalError
@@ -57,7 +57,7 @@ class BlockFunction:
     #: The delayed objects among the function's arguments, as `_dask.graphs.Argument`.
     delayed: Sequence[Any] = ()
     #: The default cluster for computing the function's result.
-    home: Home | None = None
+    home: DefaultEngine | None = None
     #: Set only if the function reads from an object store or a web server. The engine tests whether this attribute
     #: exists, and then uses more threads.
     is_remote: bool

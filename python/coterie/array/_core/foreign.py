@@ -21,7 +21,7 @@ import numpy as np
 from coterie._base.borrowed import dask as borrowed_dask
 from coterie._base.exports import import_on_use
 from coterie._coterie import ArrayNode
-from coterie._engine.scope import is_future, is_instance
+from coterie._distributed.scope import is_future, is_instance
 from coterie.array._core import adapters, calls
 from coterie.array._core.base import Array, map_arrays
 from coterie.array._core.expressions import (

@@ -16,10 +16,19 @@ from coterie._base.contexts import contextmanager
 from coterie._base.sizes import parse_bytes
 from coterie._base.warning import warn_caller
 from coterie._coterie import ArrayBlock, ArrayNode, array_compute
-from coterie._engine import choice
+from coterie._distributed import choice
 from coterie._pool import progress as bars
 from coterie._pool.progress import Watcher
-from coterie.array._core import adapters, calls, containers, foreign, homes, misfits, sharing, spilling
+from coterie.array._core import (
+    adapters,
+    calls,
+    containers,
+    default_engines,
+    foreign,
+    misfits,
+    sharing,
+    spilling,
+)
 from coterie.array._core.base import (
     Array,
     arrays_in,
@@ -44,7 +53,7 @@ from coterie.array._sources.selected_reads import narrow_reads
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
-    from coterie._engine.graph import Engine
+    from coterie._distributed.graph import Engine
 
 __all__ = ["compute", "persist"]
 
@@ -251,7 +260,7 @@ def _new_context(
     # A computation inside a user's function uses a cluster only if its own arguments name one.
     if this_thread.deep and scheduler is None:
         scheduler = "sync"
-    chosen = choice.choose(engine, scheduler, lambda: _home_of(arrays))
+    chosen = choice.choose(engine, scheduler, lambda: _default_engine_of(arrays))
     opened = None if chosen is None else choice.opened(chosen)
     options = {"retries": retries, "resources": resources}
     choice.scheduling(opened, options)  # validates them
@@ -269,7 +278,7 @@ def _new_context(
 
 def _following(context: ComputeContext, arrays: Sequence[object]) -> ComputeContext:
     """Return the context for a step. If the request has left the engine open, it is that of the step's inputs."""
-    if context.engine is not None or context.is_pinned or (home := _home_of(arrays)) is None:
+    if context.engine is not None or context.is_pinned or (home := _default_engine_of(arrays)) is None:
         return context
     return replace(context, engine=choice.opened(home))
 
@@ -284,9 +293,9 @@ def cluster_for(arrays: Sequence[object], settings: _Settings) -> Engine | None:
     return context_for(arrays, engine=settings.get("engine"), scheduler=settings.get("scheduler")).cluster
 
 
-def homes_of(arrays: Iterable[object]) -> list[homes.Home]:
-    """Return the `Home` objects in the expressions of these arrays. Each of them names an engine."""
-    if not homes.alive:  # most programs have no cluster, and need not search their expressions
+def default_engines_of(arrays: Iterable[object]) -> list[default_engines.DefaultEngine]:
+    """Return the `DefaultEngine` objects in the expressions of these arrays. Each of them names an engine."""
+    if not default_engines.alive:  # most programs have no cluster, and need not search their expressions
         return []
     # `AwaitsBlocks` chooses its own engine, after its inputs are resolved.
     inputs = [resolved_inputs(array, (AwaitsBlocks,)) for array in arrays if isinstance(array, Array)]
@@ -294,8 +303,8 @@ def homes_of(arrays: Iterable[object]) -> list[homes.Home]:
     return [one.home for one in functions_in(operations_of(*nodes)) if one.home is not None]
 
 
-def _home_of(arrays: Sequence[object]) -> object:
-    return next((home.engine for home in homes_of(arrays)), None)
+def _default_engine_of(arrays: Sequence[object]) -> object:
+    return next((home.engine for home in default_engines_of(arrays)), None)
 
 
 @contextmanager
@@ -337,7 +346,7 @@ def _run_expressions(context: ComputeContext, arrays: list[Array]) -> list[NDArr
     nodes = prepare(arrays, context.engine)
     dtypes = [one.dtype for one in arrays]
     if context.engine is not None:
-        from coterie.array._core.cluster import running as cluster  # only clusters need it
+        from coterie.array._distributed import running as cluster  # only clusters need it
 
         blocks = cluster.compute(nodes, context.engine, context.cluster_progress)
     elif any(state_of(one).is_mapped for one in arrays):
@@ -482,7 +491,7 @@ def _in_memory(context: ComputeContext, arrays: list[Array]) -> list[Array]:
 
 
 def _persist_remotely(context: ComputeContext, arrays: list[Array], engine: Engine) -> list[Array]:
-    from coterie.array._core.cluster import running as cluster  # only clusters need it
+    from coterie.array._distributed import running as cluster  # only clusters need it
 
     unmasked = _without_masks(arrays)
     with _activated(context):
@@ -509,6 +518,6 @@ def warn_of_pull(arrays: Sequence[Array], reason: str) -> None:
 
 def _warn_of_pull(context: ComputeContext, arrays: Sequence[Array], reason: str) -> None:
     if context.cluster is not None:
-        from coterie.array._core.cluster import running as cluster  # only clusters need it
+        from coterie.array._distributed import running as cluster  # only clusters need it
 
         cluster.warn_of_pull(sum(array.nbytes for array in arrays), reason, context.cluster)

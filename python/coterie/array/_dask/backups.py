@@ -8,8 +8,8 @@ from collections.abc import Hashable, Sequence
 from typing import Any
 
 from coterie._base.borrowed import dask as borrowed_dask
+from coterie.array._core.default_engines import DefaultEngine
 from coterie.array._core.expressions import Block, BlockFunction, Region
-from coterie.array._core.homes import Home
 from coterie.array._core.types import NDArray
 from coterie.exceptions import UnavailableError
 
@@ -89,7 +89,7 @@ class WithBackup(BlockFunction):
         self._read_backup = read_backup
 
     @property
-    def home(self) -> Home | None:  # type: ignore[override]
+    def home(self) -> DefaultEngine | None:  # type: ignore[override]
         return None if self._backup.is_needed else self._remote.home
 
     @property

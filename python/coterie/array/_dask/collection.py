@@ -16,8 +16,8 @@ import numpy as np
 
 from coterie._base.borrowed import dask as borrowed_dask, distributed as borrowed_distributed
 from coterie._base.former import keep_pickled_paths
-from coterie._engine import layers
-from coterie._engine.scope import is_future
+from coterie._distributed import layers
+from coterie._distributed.scope import is_future
 from coterie.array._core import running
 from coterie.array._core.base import Array
 from coterie.array._core.expressions import Block

@@ -16,7 +16,7 @@ from coterie._base.borrowed import dask as borrowed_dask
 from coterie._base.system import at_fork
 from coterie._base.warning import warn_caller
 from coterie._coterie import ArrayNode
-from coterie._engine.dask_graphs import in_order, keys_of as keys_of  # noqa: PLC0414 - `inputs` uses it too
+from coterie._distributed.dask_graphs import in_order, keys_of as keys_of  # noqa: PLC0414 - `inputs` uses it too
 from coterie.array._core.adapters import DaskInput
 from coterie.array._core.base import state_of
 from coterie.array._core.expressions import (
@@ -309,7 +309,7 @@ def prepare(nodes: Sequence[ArrayNode], engine: Any = None) -> list[ArrayNode]:
             bound[slot] = call._replace(function=call.function.bound(run))
     # Otherwise workers compute each chunk on its own, which is right only if the chunks share no task.
     if engine is not None and graph.has_shared_tasks:
-        from coterie.array._core.cluster.running import dask_sources  # it loads the pool
+        from coterie.array._distributed.running import dask_sources  # it loads the pool
 
         bound |= dask_sources({slot: operations[slot] for slot in firsts.values()}, run.remaining(), engine)
     return with_replaced(operations, results, bound)

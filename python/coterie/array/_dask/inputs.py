@@ -13,8 +13,8 @@ import numpy as np
 
 from coterie._base.borrowed import dask as borrowed_dask, dask_dataframe
 from coterie._coterie import ArrayNode
-from coterie._engine import layers
-from coterie._engine.scope import default_client, is_dask_worker, is_future, is_instance
+from coterie._distributed import layers
+from coterie._distributed.scope import default_client, is_dask_worker, is_future, is_instance
 from coterie.array._core import calls, chunking
 from coterie.array._core.adapters import DaskInput
 from coterie.array._core.base import Array, from_node
@@ -203,7 +203,7 @@ def from_futures(futures: Sequence[Future], chunks: Sequence[Shape], dtype: DTyp
     is_known = all(length > 0 for parts in chunks for length in parts) and not calls.is_open(dtype)
     if not is_known or dtype.hasobject or futures[0].client.asynchronous:
         return None
-    from coterie.array._core.cluster import running as cluster  # it loads the pool
+    from coterie.array._distributed import running as cluster  # it loads the pool
 
     grid = [chunking.cuts(parts) for parts in chunks]
     check = functools.partial(_checked, dtype, "a future")

@@ -16,7 +16,7 @@ from coterie.array._core.base import Array
 from coterie.array._dask import requests as dask_requests, schedulers as dask_schedulers, tasks as dask_tasks
 
 if TYPE_CHECKING:
-    from coterie._engine.graph import Task
+    from coterie._distributed.graph import Task
 
 # Maps the task key of each `_Writes` layer to the layer's function. Searching a graph for the layers would
 # not work, because Dask drops them when it merges graphs.
@@ -44,7 +44,7 @@ class _Writes(dask_tasks.ArrayLayer):
         return {self.name: (_Finished(self._task), key)}
 
     def from_planned(self, tasks: Mapping[Hashable, Task]) -> Mapping[Hashable, Task]:
-        from coterie._engine.graph import Task  # it loads the pool
+        from coterie._distributed.graph import Task  # it loads the pool
 
         own = [tasks[key] for array in self.arrays for key in dask_tasks.chunk_keys(array)]
         return {self.name: Task("store", len, own)}

@@ -10,8 +10,8 @@ import warnings
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from coterie._engine import layers
-from coterie._engine.dask_requests import Needs
+from coterie._distributed import layers
+from coterie._distributed.dask_requests import Needs
 from coterie.array._core.calls import node
 from coterie.array._core.expressions import BlockFunction, Opaque, functions_in, operations_of
 from coterie.array._core.nested import nested_in
@@ -20,7 +20,7 @@ from coterie.array._dask import graphs as dask_graphs, tasks as dask_tasks
 from coterie.array._dask.tasks import ArrayLayer, WholeTask
 
 if TYPE_CHECKING:
-    from coterie._engine.graph import Task
+    from coterie._distributed.graph import Task
 
 #: Arrays that Dask's own tasks process further are computed whole only up to this many bytes. Larger ones must stream.
 WHOLE_MAX = 128 << 20
@@ -95,7 +95,7 @@ class _JointTasks(layers.Layer):
         if dask_tasks.persisted_inputs(self._arrays):
             tasks = self._planned if all(map(dask_tasks.is_with_default_client, self._arrays)) else None
             if tasks is not None:
-                from coterie._engine import dask as dask_engine
+                from coterie._distributed import dask as dask_engine
 
                 standalone = dask_engine.standalone(tasks)
                 return dask_tasks.futures_in(self._arrays) | dict(standalone)

@@ -16,10 +16,11 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from coterie._engine.dask_requests import Join, JoinableLayer
-from coterie._engine.scope import default_client, has_default_client, is_future, is_instance
+from coterie._distributed.dask_requests import Join, JoinableLayer
+from coterie._distributed.scope import default_client, has_default_client, is_future, is_instance
 from coterie.array._core import calls, chunking, running
 from coterie.array._core.base import Array, is_same, is_unresolved, state_of
+from coterie.array._core.default_engines import Persisted
 from coterie.array._core.expressions import (
     Block,
     Call,
@@ -32,7 +33,6 @@ from coterie.array._core.expressions import (
     inputs_of,
     operations_of,
 )
-from coterie.array._core.homes import Persisted
 from coterie.array._core.masks import parts_of
 from coterie.array._core.resolver import boxed
 from coterie.array._core.types import NDArray
@@ -45,7 +45,7 @@ from coterie.exceptions import ConfigError
 if TYPE_CHECKING:
     from distributed import Future
 
-    from coterie._engine.graph import Task
+    from coterie._distributed.graph import Task
 
 #: The elements of an array, and the bounds of its chunks along each axis.
 Whole = tuple[NDArray, list[list[int]]]
@@ -126,7 +126,7 @@ class ChunkTasks(ArrayLayer):
         x = self.array
         tasks = futures_in([x])
         if is_with_default_client(x) and (planned := plan([x])) is not None:
-            from coterie._engine.dask import standalone
+            from coterie._distributed.dask import standalone
 
             return tasks | dict(standalone(planned))
         if x.npartitions == 1:
@@ -225,7 +225,7 @@ def _shares_reads(x: Array) -> bool:
 
 def plan(arrays: Sequence[Array], *, may_write: bool = False) -> dict[Hashable, Task] | None:
     """Return the task of each chunk for Dask's workers; None if this process has to compute the arrays."""
-    from coterie.array._core.cluster import running as cluster  # it loads the pool
+    from coterie.array._distributed import running as cluster  # it loads the pool
 
     if is_unresolved(list(arrays)) or not all(map(_is_on_dask, persisted_inputs(arrays))):
         return None
@@ -234,12 +234,12 @@ def plan(arrays: Sequence[Array], *, may_write: bool = False) -> dict[Hashable, 
 
 
 def _is_on_dask(home: Persisted) -> bool:
-    return is_instance(home.engine, "coterie._engine.dask.DaskCluster")
+    return is_instance(home.engine, "coterie._distributed.dask.DaskCluster")
 
 
 def persisted_inputs(arrays: Sequence[Array]) -> list[Persisted]:
     """Return the inputs of arrays that are persisted on a cluster."""
-    return [home for home in running.homes_of(arrays) if isinstance(home, Persisted)]
+    return [home for home in running.default_engines_of(arrays) if isinstance(home, Persisted)]
 
 
 def _futures(home: Persisted) -> Sequence[Future]:

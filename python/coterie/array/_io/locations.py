@@ -17,9 +17,9 @@ from typing import Any, NamedTuple
 from coterie._base.borrowed import dask as borrowed_dask, xarray as borrowed_xarray, zarr as borrowed_zarr
 from coterie.array._core.base import Array
 from coterie.array._core.calls import node
+from coterie.array._core.default_engines import Persisted
 from coterie.array._core.expressions import functions_in, operations_of
-from coterie.array._core.homes import Persisted
-from coterie.array._core.running import homes_of
+from coterie.array._core.running import default_engines_of
 from coterie.array._core.unresolved import resolved_inputs
 from coterie.array._dask import graphs as dask_graphs
 from coterie.array._sources.stored import inner_store, is_from, unwrapped
@@ -83,7 +83,7 @@ def refuse_to_replace(
     path within the store.
     """
     # `client.persist` returns at once, so the workers may still be reading the source of a persisted input.
-    for home in homes_of(_own_arrays(x)):
+    for home in default_engines_of(_own_arrays(x)):
         if isinstance(home, Persisted) and home.futures:
             import distributed
 

@@ -20,6 +20,7 @@ from coterie._base.system import files, paths
 from coterie.array._core import chunking, foreign, running
 from coterie.array._core.base import Array, try_counting
 from coterie.array._core.calls import node
+from coterie.array._core.default_engines import DefaultEngine
 from coterie.array._core.expressions import (
     Block,
     Call,
@@ -30,7 +31,6 @@ from coterie.array._core.expressions import (
     inputs_of,
     operations_of,
 )
-from coterie.array._core.homes import Home
 from coterie.array._core.masks import is_masked, refuse_mask
 from coterie.array._core.types import DType, NDArray
 from coterie.array._core.unresolved import AwaitsElements, Part, promise, resolved_inputs
@@ -127,7 +127,7 @@ def store(
     # If the write is lazy, it will run on the cluster that is given in `settings`.
     is_named = settings.get("engine") is not None or settings.get("scheduler") is not None
     cluster = running.cluster_for([], settings) if is_named and not compute else None
-    home = None if cluster is None else Home(cluster)
+    home = None if cluster is None else DefaultEngine(cluster)
 
     def writing(arrays: Sequence[Array]) -> tuple[Array, ...]:
         reads = return_stored and not compute
@@ -345,7 +345,7 @@ class _Writer:
     def __reduce__(self) -> tuple[object, ...]:
         return _Writer, (Portable(self.target), Portable(self.lock), self.region, self.reads, self.shares)
 
-    def writing(self, source: Array, stays_here: bool, home: Home | None) -> Array:
+    def writing(self, source: Array, stays_here: bool, home: DefaultEngine | None) -> Array:
         """Return an array that writes `source` when it is computed."""
         target = self.target
         # A netCDF variable stores masked elements as its own missing value. Refuse any other target that does

@@ -23,8 +23,8 @@ from coterie.array._core.base import (
     state_of,
 )
 from coterie.array._core.calls import node
+from coterie.array._core.default_engines import DefaultEngine
 from coterie.array._core.expressions import Block, BlockFunction, BlockSpan, Opaque, Region
-from coterie.array._core.homes import Home
 from coterie.array._core.masks import MASKED, has_mask, is_masked, with_mask
 from coterie.array._core.selection import selection_of
 from coterie.array._core.threads import inside, this_thread
@@ -248,7 +248,7 @@ def call_blocks(
     is_users: bool = False,
     traced: object = None,
     stays_here: bool = False,
-    home: Home | None = None,
+    home: DefaultEngine | None = None,
     is_xarrays: bool = False,
 ) -> Array:
     """Return an array that a function computes block by block: ``function(block, blocks, **kwargs)``.
@@ -477,7 +477,7 @@ def _collected(
             adapted.stays_here = True
             dummies.compute()
         else:
-            from coterie.array._core.cluster import running as cluster  # only clusters need it
+            from coterie.array._distributed import running as cluster  # only clusters need it
 
             for block, result in cluster.each_block(call, name, inputs, dtypes, blocks, engine):
                 results[block] = result

@@ -73,7 +73,7 @@ _bindings: dict[int, _Binding] = {}
 _lifts: list[None] = []
 
 
-class Switch:
+class RealOrSimulated:
     """Calls one of two functions. Like a built-in function, it does not become a method in a class."""
 
     def __init__(self, real: Any, simulated: Callable[..., object]) -> None:
@@ -89,7 +89,7 @@ class Switch:
 def _class_switch(real: Any, simulated: Callable[[], object]) -> Any:
     """Return a replacement for a class or its factory, which also works in annotations and in `isinstance`."""
     if not isinstance(real, type):
-        return Switch(real, simulated)
+        return RealOrSimulated(real, simulated)
 
     class Meta(type):
         def __call__(cls) -> object:
@@ -301,16 +301,21 @@ def _refuse_proactor(real: Callable[..., object]) -> Callable[..., object]:
     return select
 
 
-def _in_test_only(real: Callable[..., object], result: object) -> Switch:
+def _in_test_only(real: Callable[..., object], result: object) -> RealOrSimulated:
     """Return a replacement that does nothing in actors, which get no signals."""
-    return Switch(real, lambda *args, **named: result if _caller().process.host else real(*args, **named))
+    return RealOrSimulated(
+        real, lambda *args, **named: result if _caller().process.host else real(*args, **named)
+    )
 
 
-def _clocks(name: str, start: Callable[[], int]) -> list[Switch]:
+def _clocks(name: str, start: Callable[[], int]) -> list[RealOrSimulated]:
     def read() -> int:
         return start() * SECOND + current.simulation.scheduler.now
 
-    return [Switch(getattr(time, name), lambda: read() / SECOND), Switch(getattr(time, f"{name}_ns"), read)]
+    return [
+        RealOrSimulated(getattr(time, name), lambda: read() / SECOND),
+        RealOrSimulated(getattr(time, f"{name}_ns"), read),
+    ]
 
 
 def _time_for_date() -> float:
@@ -318,8 +323,8 @@ def _time_for_date() -> float:
     return time.time()
 
 
-def _with_default_time(real: Callable[[float], object]) -> Switch:
-    return Switch(real, lambda seconds=None: real(_time_for_date() if seconds is None else seconds))
+def _with_default_time(real: Callable[[float], object]) -> RealOrSimulated:
+    return RealOrSimulated(real, lambda seconds=None: real(_time_for_date() if seconds is None else seconds))
 
 
 def _strftime(pattern: str, moment: Any = None, /) -> str:
@@ -350,7 +355,7 @@ class _DateClock:
         if _lifts or (travels is not None and travels.escape_hatch.is_travelling()):
             return self._real.__get__(instance, owner)
         # A switch is right also if a module keeps it, as in `default_factory=datetime.now`.
-        return Switch(self._real.__get__(instance, owner), functools.partial(self._simulated, owner))
+        return RealOrSimulated(self._real.__get__(instance, owner), functools.partial(self._simulated, owner))
 
 
 @contextlib.contextmanager
@@ -376,12 +381,12 @@ _SWITCHES = [
     *_clocks("monotonic", lambda: _UPTIME),
     *_clocks("perf_counter", lambda: _UPTIME),
     *(_with_default_time(convert) for convert in (time.gmtime, time.localtime, time.ctime)),
-    Switch(time.strftime, _strftime),
-    Switch(time.sleep, _sleep),
-    Switch(asyncio.new_event_loop, _Loop),
-    Switch(os.urandom, lambda size: current.simulation.random_bytes(size)),  # noqa: PLW0108 - it changes with each run
-    Switch(os._exit, _exit),
-    *(Switch(fork, _fork) for fork in trees.FORKS),
+    RealOrSimulated(time.strftime, _strftime),
+    RealOrSimulated(time.sleep, _sleep),
+    RealOrSimulated(asyncio.new_event_loop, _Loop),
+    RealOrSimulated(os.urandom, lambda size: current.simulation.random_bytes(size)),  # noqa: PLW0108 - it changes with each run
+    RealOrSimulated(os._exit, _exit),
+    *(RealOrSimulated(fork, _fork) for fork in trees.FORKS),
     _in_test_only(signal.signal, signal.SIG_DFL),
     _in_test_only(signal.set_wakeup_fd, -1),
     _class_switch(_new_lock, _Lock),
@@ -459,7 +464,9 @@ def lifted() -> Iterator[None]:
 def extended_to(names: Iterable[str]) -> contextlib.AbstractContextManager[None]:
     """Apply the present replacements to further modules during a ``with`` block."""
     switches = {
-        id(it.original): it.replacement for it in _bindings.values() if type(it.replacement) is Switch
+        id(it.original): it.replacement
+        for it in _bindings.values()
+        if type(it.replacement) is RealOrSimulated
     }
     return replacing(uses_of(switches | _REPLACEMENTS, names))
 

@@ -201,7 +201,7 @@ impl Replica {
         leases: &[(LeaseId, u64)],
         out: &mut Outbox<Self>,
     ) {
-        self.close_halves(now, leases, true);
+        self.note_connection_closed(now, leases, true);
         if other != self.id() {
             for part in leases.chunks(ASKS_MAX) {
                 out.send(other, ReplicaMessage::HalfClosed(part.to_vec()));
@@ -211,7 +211,7 @@ impl Replica {
 
     /// Records that the holder of each lease has closed one of its two connections. Once both are closed, the
     /// holder counts as disconnected.
-    pub(super) fn close_halves(&mut self, now: Instant, leases: &[(LeaseId, u64)], here: bool) {
+    pub(super) fn note_connection_closed(&mut self, now: Instant, leases: &[(LeaseId, u64)], here: bool) {
         self.update_leadership(now);
         for lease in leases.iter().copied() {
             if self.leases.close_half(lease, here) || mutant!(self, OneConnectionEndsALease) {

@@ -1,4 +1,4 @@
-"""The data and the server of `coterie dashboard`. `tests/engines/test_dashboard_page.py` has the page."""
+"""The data and the server of `coterie dashboard`. `tests/servers/test_dashboard_page.py` has the page."""
 
 from __future__ import annotations
 

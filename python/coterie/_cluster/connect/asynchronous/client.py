@@ -23,7 +23,7 @@ from coterie._cluster.client.asynchronous.watches import Watch
 from coterie._cluster.client.bases import Reentrance
 from coterie._cluster.client.connections import Connection, Origin, connection_of, opening, origin_of
 from coterie._cluster.client.holders import PLACES, lock_infos
-from coterie._cluster.client.keys import encoded, home_of, watched_keys
+from coterie._cluster.client.keys import encoded, prefix_of, watched_keys
 from coterie._cluster.client.loops import Core
 from coterie._cluster.client.tasks import Shared, adapt_core, at_loop_end, first_revision, has_loop_ended
 from coterie._cluster.client.values import Key, LockInfo, Status
@@ -664,7 +664,7 @@ class Client(BaseClient):
         """
         if kind not in _RECIPES:
             raise refused("kind", kind, " or ".join(map(repr, _RECIPES)))
-        await self.kv.delete(prefix=home_of(kind, name))
+        await self.kv.delete(prefix=prefix_of(kind, name))
 
     async def status(self, *, timeout: float | None = None) -> Status:
         """Return the status of the cluster, as seen from the member to which the client is connected."""

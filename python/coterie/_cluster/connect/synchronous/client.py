@@ -18,7 +18,7 @@ from coterie._cluster.client.bases import Reentrance
 from coterie._cluster.client.connections import Connection, Origin, connection_of, opening, origin_of
 from coterie._cluster.client.cores import Core
 from coterie._cluster.client.holders import PLACES, lock_infos
-from coterie._cluster.client.keys import encoded, home_of, watched_keys
+from coterie._cluster.client.keys import encoded, prefix_of, watched_keys
 from coterie._cluster.client.synchronous.contexts import BaseClient
 from coterie._cluster.client.synchronous.elections import Election
 from coterie._cluster.client.synchronous.leases import KeyLease, open_lease
@@ -650,7 +650,7 @@ class Client(BaseClient):
         """
         if kind not in _RECIPES:
             raise refused("kind", kind, " or ".join(map(repr, _RECIPES)))
-        self.kv.delete(prefix=home_of(kind, name))
+        self.kv.delete(prefix=prefix_of(kind, name))
 
     def status(self, *, timeout: float | None = None) -> Status:
         """Return the status of the cluster, as seen from the member to which the client is connected."""

@@ -11,7 +11,7 @@ import json
 
 from coterie._cluster.client.arguments import refused, whole_number
 from coterie._cluster.client.cores import STEPS_MAX
-from coterie._cluster.client.keys import home_of
+from coterie._cluster.client.keys import prefix_of
 from coterie._cluster.client.values import Entries, Entry, Event
 from coterie._cluster.recipes.following.copies import View
 from coterie.exceptions import ConfigError
@@ -25,7 +25,7 @@ class Arrivals(View):
 
     def __init__(self, name: str, parties: int) -> None:
         self.name = name
-        self.prefix = home_of("barrier", name).encode()
+        self.prefix = prefix_of("barrier", name).encode()
         self.parties = whole_number("parties", parties, 1)
         if parties > _PARTIES_MAX:
             raise refused("parties", parties, f"{_PARTIES_MAX} at most")

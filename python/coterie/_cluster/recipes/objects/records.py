@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from coterie._cluster.client.keys import home_of
+from coterie._cluster.client.keys import prefix_of
 from coterie._cluster.client.values import Entry
 
 #: The maximum size of one part of a stored state, in bytes. Requests are limited to 1.5 MiB, or to 1 MB on some
@@ -21,7 +21,7 @@ class LogKeys:
     """The keys of a shared object. `kind` is "object" or "counter"."""
 
     def __init__(self, kind: str, name: str) -> None:
-        self.home = home_of(kind, name)
+        self.home = prefix_of(kind, name)
         #: The prefix of the calls, and of the next two keys. Each process follows it.
         self.prefix = f"{self.home}log/".encode()
         #: The header of the latest snapshot.

@@ -17,7 +17,7 @@ from typing import NamedTuple, TypeVar
 
 from coterie._cluster.client.arguments import refused, seconds, text, whole_number
 from coterie._cluster.client.cores import Compare, OfferKind, Step
-from coterie._cluster.client.keys import home_of
+from coterie._cluster.client.keys import prefix_of
 from coterie._cluster.client.values import Entries, Entry, Event, RawEntry, RawEvent, Value
 from coterie._cluster.recipes.following.copies import View
 from coterie.exceptions import QuotaError, RequestError
@@ -168,14 +168,19 @@ class Layout:
     """The keys of a queue, and the steps of transactions that add and delete items."""
 
     def __init__(self, name: str) -> None:
-        self.home = home_of("queue", name).encode()
+        self.home = prefix_of("queue", name).encode()  # the name of `prefix` in pickles
         #: `live` is the key prefix that consumers watch. It covers both item keys and consumer keys.
-        self.live = self.home + b"live/"
-        self.failed = self.home + b"failed/"
+        self.live = self.prefix + b"live/"
+        self.failed = self.prefix + b"failed/"
         self.items = self.live + b"item/"
         self.consumers = self.live + b"consumer/"
         #: `coterie.tasks` keeps the traceback of a failed item under this prefix.
-        self.traces = self.home + b"trace/"
+        self.traces = self.prefix + b"trace/"
+
+    @property
+    def prefix(self) -> bytes:
+        """The prefix of all keys of the queue."""
+        return self.home
 
     def consumer(self, consumer: str) -> bytes:
         """Return the key that exists while a consumer lives."""
@@ -207,7 +212,7 @@ class Layout:
 
     def addition(self, item: StoredItem) -> list[Step]:
         """Return the steps that add an item and its ticket, a second key that `choosers` explains."""
-        return [("put", item.key, item.record()), ("put", self.home + b"ticket/" + item.name, b"")]
+        return [("put", item.key, item.record()), ("put", self.prefix + b"ticket/" + item.name, b"")]
 
     def revival(self, failure: StoredItem, item: StoredItem) -> list[Step]:
         """Return the steps that replace a failure with an item."""
@@ -219,7 +224,7 @@ class Layout:
 
     def removal(self, item: StoredItem) -> list[Step]:
         """Return the steps that delete an item and its ticket."""
-        return [("delete", item.key, False), ("delete", self.home + b"ticket/" + item.name, False)]
+        return [("delete", item.key, False), ("delete", self.prefix + b"ticket/" + item.name, False)]
 
     def last_freeing(self, batch: list[RawEvent]) -> int:
         """Return the revision of the last event in `batch` that may have freed an item, or 0.

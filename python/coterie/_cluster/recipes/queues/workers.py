@@ -92,7 +92,9 @@ class BatchTaker:
         core.cork(True)
         try:
             for reply in replies:
-                core.take_item(consumer.keys.home, request, (consumer.context.timeout, self._replies, reply))
+                core.take_item(
+                    consumer.keys.prefix, request, (consumer.context.timeout, self._replies, reply)
+                )
         finally:
             core.cork(False)
         while count:

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 from coterie._cluster.client.connections import origin_of
 from coterie._cluster.client.holds import checked_ttl
-from coterie._cluster.client.keys import home_of
+from coterie._cluster.client.keys import prefix_of
 from coterie._cluster.client.values import Entries, Entry, Event
 from coterie._cluster.recipes.following.copies import AnyContext, LocalCopy, Uncopied
 from coterie.exceptions import ConfigError, CoterieError, StoppedError, UnknownNodeError, _refusal_of
@@ -86,7 +86,7 @@ class ServiceCopy(LocalCopy):
     resume: Callable[..., None]
 
     def __init__(self, context: AnyContext, name: str, ttl: float) -> None:
-        super().__init__(context, home_of("service", name).encode())
+        super().__init__(context, prefix_of("service", name).encode())
         self.name = name
         self.ttl = checked_ttl(ttl)
         self.check_interval = min(self.ttl / 10, _CHECK_INTERVAL)

@@ -14,7 +14,7 @@ from typing import Any, Self
 from coterie.testing._actors.databases import statements
 from coterie.testing._actors.databases.sqlite_locks import Locks, note_end, wait_for_lock
 from coterie.testing._actors.events import Event, site_of
-from coterie.testing._actors.patches import Replacement, Switch, uses_of
+from coterie.testing._actors.patches import RealOrSimulated, Replacement, uses_of
 from coterie.testing._actors.scheduler import NEVER, Ended, Process
 from coterie.testing._actors.simulation import Simulation, current
 
@@ -382,5 +382,5 @@ def _connect(real: Callable[..., Any], *args: Any, **named: Any) -> Any:
 def replacements() -> Iterator[Replacement]:
     """Replace `sqlite3.connect`."""
     return uses_of(
-        {id(sqlite3.connect): Switch(sqlite3.connect, functools.partial(_connect, sqlite3.connect))}
+        {id(sqlite3.connect): RealOrSimulated(sqlite3.connect, functools.partial(_connect, sqlite3.connect))}
     )

@@ -16,7 +16,7 @@ from coterie._cluster.client.arguments import refused, seconds
 from coterie._cluster.client.asynchronous.contexts import BaseClient, Context, context_of
 from coterie._cluster.client.asynchronous.locks import RecipeLock
 from coterie._cluster.client.cores import OUTAGES
-from coterie._cluster.client.keys import home_of
+from coterie._cluster.client.keys import prefix_of
 from coterie._cluster.client.rules import NO_RECORDS
 from coterie._cluster.client.tasks import OPERATORS_WAIT, owner, sleep, try_spawn
 from coterie._cluster.recipes.caches import results
@@ -51,7 +51,7 @@ def cached(
     client: BaseClient, name: str, ttl: float, stale: float, budget: int | str, ignore: Iterable[str]
 ) -> Callable[[_Function], Any]:
     """Return the decorator for `Client.cached`."""
-    home = home_of("cached", name)
+    home = prefix_of("cached", name)
     ignore = results.checked_names(ignore)
     budgets = PerProcess(functools.partial(Budget, budget))
     ttl = seconds("ttl", ttl)

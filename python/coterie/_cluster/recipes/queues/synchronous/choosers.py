@@ -39,7 +39,7 @@ class Chooser:
     """Lets the members choose a consumer's items. While they reject such requests, it uses a local copy."""
 
     def __init__(self, context: Context, keys: Layout, tries: int, ttl: float) -> None:
-        self.members = MemberChooser(context, keys.home, tries, ttl)
+        self.members = MemberChooser(context, keys.prefix, tries, ttl)
         #: The chooser that has answered last. Items are given back through it.
         self.current: MemberChooser | CopyChooser = self.members
         self._new_copy = functools.partial(CopyChooser, context, keys, tries, ttl)
@@ -71,17 +71,17 @@ class Chooser:
 class MemberChooser:
     """Sends queue commands to the cluster's members, which choose the next item."""
 
-    def __init__(self, context: Context, home: bytes, tries: int, ttl: float) -> None:
+    def __init__(self, context: Context, prefix: bytes, tries: int, ttl: float) -> None:
         self.core = context.core
         self.timeout = context.timeout
-        self._home = home
+        self._prefix = prefix
         self._tries = tries
         self._ttl = ttl
 
     def take(self, consumer: str, _revision: int, *, isolates: bool) -> Offer:
         """Take the first free item, as of `_revision` or later. `consumer` is "" if the store is too full for a lease."""
         request = self.new_request(consumer, isolates=isolates)
-        return Offer.of(self.core.take_item(self._home, request, self.timeout))
+        return Offer.of(self.core.take_item(self._prefix, request, self.timeout))
 
     def new_request(self, consumer: str, *, isolates: bool) -> tuple[str, int, int, int, bool]:
         """Return the argument of `Core.take_item` for the present time."""
@@ -91,13 +91,13 @@ class MemberChooser:
     def give_back(self, item: StoredItem, *, has_failed: bool) -> int | None:
         """Store an item's new header, and return the revision; None if the item has changed since `item.revision`."""
         succeeded, _, revision = self.core.return_item(
-            self._home, item.name, item.revision, item.header(), has_failed, self.timeout
+            self._prefix, item.name, item.revision, item.header(), has_failed, self.timeout
         )
         return revision if succeeded else None
 
     def held(self, consumer: str) -> list[Entry]:
         """Return a consumer's items once this client's earlier requests are applied. Values may be left out."""
-        entries, *_ = self.core.held_items(self._home, consumer, self.timeout)
+        entries, *_ = self.core.held_items(self._prefix, consumer, self.timeout)
         return [Entry(*entry) for entry in entries]
 
 

@@ -1,0 +1,157 @@
+"""The rule for where arrays, bags and estimators are computed."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import weakref
+from collections.abc import Callable, Iterator, Mapping
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+
+from coterie._base.contexts import contextmanager
+from coterie._base.former import keep_pickled_paths
+from coterie._base.system import at_fork
+from coterie._base.warning import warn_caller
+from coterie._distributed.scope import chosen, default_client, is_client, is_dask_worker, task_options
+from coterie.exceptions import ConfigError
+
+if TYPE_CHECKING:
+    from coterie._distributed.graph import Engine
+
+#: Dask's names for its local schedulers. The schedulers in `ALONE` use only the calling thread.
+ALONE = ("sync", "synchronous", "single-threaded")
+LOCAL = (*ALONE, "threads", "threading", "processes", "multiprocessing")
+
+_T = TypeVar("_T")
+_mentioned_clients: weakref.WeakSet[object] = weakref.WeakSet()
+
+
+class Chosen(NamedTuple):
+    """The setting of a `use_engine` block."""
+
+    engine: Engine | None
+    #: The argument that was passed to `use_engine`. If the engine is closed, this is used to reopen it.
+    name: object
+    #: The process that has entered the block.
+    process: int
+
+
+def choose(engine: object, scheduler: object, home: Callable[[], object]) -> Any:
+    """Return a computation's engine, in any form that `opened` accepts. None means this machine.
+
+    Explicit `engine` and `scheduler` arguments take precedence. Without them, the result is the cluster that `home`
+    finds among the inputs, or else the engine of the enclosing `use_engine` block.
+    """
+    if scheduler == "distributed" and engine is None:
+        scheduler = default_client() or scheduler
+    # `scheduler` may be a client, or the client's `get` method.
+    if is_client(client := getattr(scheduler, "__self__", scheduler)):
+        if engine is not None:
+            raise ConfigError("scheduler= and engine= both say where to compute; give only one")
+        return client
+    return engine if engine is not None or scheduler in LOCAL else home() or default_engine()
+
+
+def warn_of_unused_client(is_used: Callable[[], bool] = lambda: False) -> None:
+    """Tell the program, once for each client, that a computation in this process leaves Dask's default client unused."""
+    client = default_client()
+    if client is None or client in _mentioned_clients or chosen.get() is not None or is_dask_worker():
+        return
+    import dask.config
+
+    if dask.config.get("scheduler", None) in LOCAL or is_used():
+        return
+    _mentioned_clients.add(client)
+    warn_caller(
+        "a distributed.Client is active, but this is computed on this machine. To use its cluster, pass engine=client, "
+        'or enter `with coterie.use_engine(client):`. To stay here without this warning, pass scheduler="threads"'
+    )
+
+
+def _forget_client() -> None:
+    if (client := default_client()) is not None:
+        _mentioned_clients.add(client)
+
+
+# A forked child cannot use its parent's client.
+at_fork(after_in_child=_forget_client)
+
+
+def opened(engine: object, processes: int | None = None) -> Engine:
+    """Call `engines.open_engine`, importing its module only on first use because it loads slowly."""
+    from coterie._distributed.engines import open_engine
+
+    return open_engine(engine, processes)
+
+
+@contextmanager
+def use_engine(engine: object) -> Iterator[None]:
+    """Compute all arrays, bags and estimators inside a ``with`` block on a Dask or Ray cluster.
+
+    The setting applies to the thread or asyncio task that enters the block. It includes the arrays inside
+    xarray objects, and :func:`coterie.mapreduce`. It does not apply to pools.
+
+    Parameters
+    ----------
+    engine : str, distributed.Client, Pool or None
+        The cluster, in any form that ``engine=`` accepts. None means this machine. An explicit ``engine=``
+        inside the block takes precedence.
+
+    Notes
+    -----
+    A connection to an address stays open for the next computation, but one that a pool opened closes with the pool. A
+    process can be connected to only one Ray cluster, and a forked process cannot use Ray if its parent is connected.
+
+    If `engine` is a pool on a cluster, arrays and estimators use only its cluster, and warn if the pool has
+    `initializer`, `seed` or `resources`. A bag runs as calls of such a pool, so its shuffles and `persist` pass
+    through the client.
+
+    A worker that can import one of your modules uses its own copy. Modules that only a task imports are not sent. If
+    one function assigns both a global that is sent and one that cannot be, such as a flag and a connection, neither
+    is sent. A pool's initializer overrides the values that are sent.
+
+    Examples
+    --------
+    >>> import coterie, coterie.array as da
+    >>> with coterie.use_engine(None):  # or "dask://host:8786"
+    ...     int(da.arange(5).sum().compute())
+    10
+    """
+    with _setting(chosen, Chosen(None if engine is None else opened(engine), engine, os.getpid())):
+        yield
+
+
+def default_engine() -> Engine | None:
+    """Return the engine of the `use_engine` block in which this code runs."""
+    block = chosen.get()
+    # A forked worker inherits the context variable, but does not count as being inside the `use_engine` block.
+    if not isinstance(block, Chosen) or block.process != os.getpid():
+        return None
+    return block.engine if block.engine is None or block.engine.is_open else opened(block.name)
+
+
+def scheduling(engine: object, settings: Mapping[str, object]) -> contextlib.AbstractContextManager[None]:
+    """Validate the `retries` and `resources` settings. Return a context manager that applies them to tasks."""
+    options = {name: settings[name] for name in ("retries", "resources") if settings.get(name)}
+    if not options:
+        return contextlib.nullcontext()
+    if getattr(engine, "is_local", True):
+        raise ConfigError(f"{min(options)}= applies only to a cluster: pass its address as engine=")
+    if type(retries := options.get("retries", 0)) is not int or retries < 0:
+        raise ConfigError(f"retries must be a whole number, at least 0, not {retries!r}")
+    if not isinstance(resources := options.get("resources", {}), Mapping):
+        raise ConfigError(f"resources must be a dict such as {{'GPU': 1}}, not {resources!r}")
+    return _setting(task_options, {**task_options.get(), **options})
+
+
+@contextmanager
+def _setting(variable: ContextVar[_T], value: _T) -> Iterator[None]:
+    token = variable.set(value)
+    try:
+        yield
+    finally:
+        variable.reset(token)
+
+
+keep_pickled_paths(__name__)
