@@ -9,6 +9,12 @@
 # `_draining` runs jobs in the process of a test. `_framework` has what workers and drains do for Django, and the modules
 # `_django…` are the backend for `django.tasks`.
 # `_logs` sets up the logging of both kinds of process.
+#
+# Terms
+# - A *task* is a registered function, a *job* is one enqueued call of it, and a *try* is one run of a job.
+# - `Try` is the worker's record of a try in progress. `Attempt` is the part of it that is sent to the job's process.
+# - To *settle* a try is to store its end: the job is done, has failed, or is due again.
+# - A *slot* is a process's capacity for one job at a time.
 
 from typing import TYPE_CHECKING
 

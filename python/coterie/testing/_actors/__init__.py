@@ -1,4 +1,15 @@
-"""Tests of applications: ordinary functions run as actors, one at a time, against a simulated cluster."""
+"""Tests of applications: ordinary functions run as actors, one at a time, against a simulated cluster.
+
+Terms
+-----
+- A *step* is a numbered point at which a fault can strike a thread, such as a request to the cluster or a sleep.
+- A *part* is a further such point between two steps, such as a database statement.
+- A *turn* is a stretch in which one simulated thread runs, while all others wait.
+- A *switch* is a forced context switch: a thread lets the others run first.
+- A *rival* of a thread is another thread that could run instead.
+- A *twin* is a simulated process's own copy of a client, a lock or a queue that was opened outside of that process.
+- A *bystander* is a real thread or an asyncio task from before the test.
+"""
 
 # A module imports only from the rows below its own.
 #
