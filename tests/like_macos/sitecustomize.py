@@ -102,7 +102,18 @@ def add_dynamic_linker():
     ctypes.CDLL._dyld_get_image_name = staticmethod(get_image_name)
 
 
+def add_sysctl():
+    """Supply the function with which macOS counts free pages."""
+
+    def read_counter(name, count, *_):
+        count.contents.value = os.sysconf("SC_AVPHYS_PAGES") if name == b"vm.page_free_count" else 0
+        return 0
+
+    ctypes.CDLL.sysctlbyname = staticmethod(read_counter)
+
+
 replace_platform()
 hide_linux_directories()
 remove_linux_names()
 add_dynamic_linker()
+add_sysctl()

@@ -435,7 +435,7 @@ def test_a_slow_encrypted_client_gets_the_last_bytes_of_a_backend_that_stays_con
                 plain = socket.socket()
                 plain.settimeout(TIMEOUT)
                 plain.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
-                if not IS_WINDOWS:  # where this option is read-only
+                if sys.platform == "linux":  # Windows and macOS refuse this option here
                     plain.setsockopt(
                         socket.IPPROTO_TCP, socket.TCP_MAXSEG, 536
                     )  # keeps the proxy's buffer small

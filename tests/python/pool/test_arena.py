@@ -368,11 +368,12 @@ def _slowly_first(array: Any) -> float:
 def peak() -> int:
     import resource  # noqa: PLC0415 - Windows lacks it
 
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * KIB
+    unit = 1 if sys.platform == "darwin" else KIB
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit
 
 
 @pytest.mark.slow
-@pytest.mark.unix("tools")
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_an_idle_pool_gives_its_memory_back() -> None:
     with Pool(1) as pool:
         pending = pool.map_async(filled, range(32))

@@ -100,11 +100,14 @@ def test_numeric_libraries_share_the_cpus_among_the_workers(
     for name in [name for name in os.environ if name.endswith(("_NUM_THREADS", "_MAXIMUM_THREADS"))]:
         monkeypatch.delenv(name)
     before = blas_threads(0)
+    if not before and sys.platform == "darwin":
+        pytest.skip("NumPy uses Accelerate, whose threads threadpoolctl cannot count")
     assert before
+    cpu_count = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count()
     context = multiprocessing.get_context(method)
     with Pool(2, context=context) as pool:
         assert pool.apply(os.getenv, ("OMP_NUM_THREADS",)) is not None
-        assert pool.apply(blas_threads, (0,)) == {max(1, len(os.sched_getaffinity(0)) // 2)}
+        assert pool.apply(blas_threads, (0,)) == {max(1, cpu_count // 2)}
     with Pool(2, context=context, blas_threads=3) as pool:
         assert pool.apply(os.getenv, ("OMP_NUM_THREADS",)) == "3"
     with Pool(2, context=context, blas_threads=0) as pool:

@@ -30,6 +30,25 @@ if sys.platform == "win32":
         # The second figure is what this process may still commit.
         return int(min(status.available_physical, status.available_commit))
 
+elif sys.platform == "darwin":
+    import ctypes
+    import os
+
+    # Unused pages, and those that the system can reclaim: purgeable memory and the file cache.
+    _PAGE_COUNTS = (b"vm.page_free_count", b"vm.page_purgeable_count", b"vm.page_pageable_external_count")
+
+    def free_memory() -> int:
+        """Return how many bytes this process may still take."""
+        return sum(map(_count_pages, _PAGE_COUNTS)) * os.sysconf("SC_PAGE_SIZE")
+
+    def _count_pages(name: bytes) -> int:
+        """Read a counter of the kernel. One that cannot be read, as in a sandbox, counts as zero."""
+        count = ctypes.c_uint64()  # a counter of 32 bits fills the lower half
+        size = ctypes.c_size_t(ctypes.sizeof(count))
+        read = ctypes.CDLL(None).sysctlbyname
+        status = read(name, ctypes.pointer(count), ctypes.pointer(size), None, ctypes.c_size_t(0))
+        return count.value if status == 0 else 0
+
 else:
     import os
     from contextlib import suppress

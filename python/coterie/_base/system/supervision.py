@@ -42,6 +42,8 @@ else:
 
     # Seconds between checks of whether the command is still running. Losing the lock ends the wait at once.
     _POLL_INTERVAL = 0.02
+    # Whether a signal to a group fails with EPERM if all its processes have exited, but have not yet been reaped.
+    _REFUSES_ZOMBIES = sys.platform == "darwin"
     # A shell script that reads a process id, and kills that process when stdin closes. If this process gets
     # SIGKILL, its lock is released, so this script must stop the command.
     _GUARD = 'read target && { read _; kill -s KILL -- "$target"; } 2>/dev/null'
@@ -156,7 +158,12 @@ else:
 
     def _signal(target: int, number: int) -> bool:
         """Send a signal to a process or a group, and return whether it exists."""
-        with contextlib.suppress(ProcessLookupError):
+        try:
             os.kill(target, number)
-            return True
-        return False
+        except ProcessLookupError:
+            return False
+        except PermissionError:
+            if target < 0 and _REFUSES_ZOMBIES:
+                return False
+            raise
+        return True
