@@ -7,7 +7,6 @@ import pytest
 from systems import IS_WINDOWS
 
 import coterie.array as da
-from coterie._base.system.free_memory import free_memory
 
 
 def test_spilled_chunks_come_back_from_any_offset_and_leave_no_file(tmp_path, monkeypatch) -> None:
@@ -38,10 +37,6 @@ def test_a_whole_array_beyond_the_limit_is_mapped_from_a_file(tmp_path, monkeypa
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     assert last.compute(**settings).tolist() == [299_999]
     assert not list(tmp_path.iterdir())
-
-
-def test_the_free_memory_is_known() -> None:
-    assert 1 << 20 < free_memory() < 1 << 50
 
 
 @pytest.mark.skipif(not IS_WINDOWS, reason="other systems replace a mapped file")

@@ -18,6 +18,7 @@ import pytest
 import coterie
 from coterie._base import former
 from coterie._cluster.connect.following import connect_following
+from coterie._distributed import tasks as cluster_tasks
 
 RECORDED = Path(__file__).parents[2] / "data" / "release-0.6.0"
 RECORDED_PATHS = (RECORDED / "pickled-paths.txt").read_text().split()
@@ -126,3 +127,8 @@ def test_the_guard_sees_a_missing_target(monkeypatch: pytest.MonkeyPatch) -> Non
     module = former.FormerModules().create_module(former.FormerModules().find_spec("coterie._removed"))
     with pytest.raises(ModuleNotFoundError, match="_missing"):
         hasattr(module, "no_such_name")
+
+
+def test_the_entry_point_of_tasks_on_a_cluster_has_the_path_that_all_releases_use() -> None:
+    assert cluster_tasks.ENTRY == "coterie._engine.graph:enter"
+    assert load(cluster_tasks.ENTRY) is cluster_tasks.enter

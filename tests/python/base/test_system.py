@@ -17,6 +17,7 @@ from waiting import eventually
 
 import coterie
 from coterie._base.system import files, processes, sockets
+from coterie._base.system.free_memory import free_memory
 
 # Text mode would change the line endings, and stop reading at Ctrl-Z.
 BINARY = b"one\r\ntwo\n\x1athree"
@@ -164,3 +165,7 @@ def test_lock_files_tell_all_names_apart(tmp_path):
         assert not any(other.lock(name).acquire(blocking=False) for name in names)
         for lock in locks:
             lock.release()
+
+
+def test_the_free_memory_is_known() -> None:
+    assert 1 << 20 < free_memory() < 1 << 50

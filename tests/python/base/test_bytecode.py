@@ -1,4 +1,4 @@
-"""The pool reads the names in bytecode as `dis` does."""
+"""Coterie reads the names in bytecode as `dis` does."""
 
 import pytest
 
