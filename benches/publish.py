@@ -1,4 +1,4 @@
-"""Runs the comparisons with other tools, and writes the tables of the docs and the README, and the README's chart.
+"""Runs the comparisons with other tools, and writes the tables of the docs and the README, and a chart of the latter.
 
     python benches/publish.py [--resume] [TABLE…]
 
@@ -58,14 +58,14 @@ TABLES = {
 #: The tables that show only their extremes and their losses. Their mean covers all workloads.
 ABRIDGED = {"cliffs", "arrays", "functions", "Zarr", "netCDF", "cluster arrays", "balancers"}
 #: The rows of the README: a title, a table, a peer, and a pattern. Several matching workloads count by their
-#: geometric mean.
+#: geometric mean. A title names each option of Coterie's that differs from the default.
 HEADLINES = [
     ("14 programs on a pool", "programs", "multiprocessing", ""),
     ("20 array programs in memory", "fused programs", "the fastest of JAX, Dask and NumPy", ""),
     ("21 xarray workflows on Zarr files", "Zarr", "Dask with flox", ""),
     ("counting words in files", "bags", "dask.bag", "word count"),
-    ("a backlog of jobs on 1 member", "tasks", "dramatiq", "backlog, in one process"),
-    ("500 jobs that wait, on 1 member", "tasks", "dramatiq", "500 jobs"),
+    ("a backlog of jobs on 1 member, `--concurrency 8`", "tasks", "dramatiq", "backlog, in eight processes"),
+    ("jobs that wait, on 1 member, `--concurrency 500 --processes 1`", "tasks", "dramatiq", "500 jobs"),
     ("durable writes on 3 members, 256 in flight", "members", "etcd", "put, 256 in flight"),
     ("8 clients contend for a lock on 3 members", "members", "etcd", "one lock"),
     ("16 consumers of a queue on 1 member", "recipes", "Redis stream", "16 consumers, jobs of 0 ms, one"),
@@ -196,7 +196,7 @@ def chart(rows: Sequence[Headline]) -> str:
         end = origin + scale * math.log(ratio)
         color = "#2563eb" if ratio >= 1 else "#dc2626"
         parts += [
-            label(f"{title} ({peer})", 16, top - 6),
+            label(f"{title} ({peer})".replace("`", ""), 16, top - 6),
             f'<rect x="{min(origin, end):.1f}" y="{top}" width="{abs(end - origin):.1f}" height="12" fill="{color}"/>',
             f'<path d="M{origin:.1f} {top - 2}v16" stroke="#4b5563"/>',
             label(f"{rounded(ratio, 2)}×", max(origin, end) + 6, top + 11, character_width=7.2),
