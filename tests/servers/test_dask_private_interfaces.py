@@ -121,7 +121,7 @@ def test_a_client_takes_the_message_task_erred(client):
 
 
 def test_the_command_in_the_manual_removes_the_plugin():
-    page = (Path(__file__).parents[2] / "docs" / "clusters.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[2] / "docs" / "special-cases.md").read_text(encoding="utf-8")
     name = re.search(r'client\.unregister_scheduler_plugin\("(.+)"\)', page)[1]
     assert name == Handlers.name
     total = bag.from_sequence(range(4), npartitions=2).sum()

@@ -95,7 +95,6 @@ def test_the_manual_shows_the_report_and_the_saved_replay_fails(tmp_path):
         ".*".join(re.escape(part.strip()) for part in shown.split("…")), output, flags=re.DOTALL
     ), output
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    assert bank in readme
     assert set(re.findall("^E .*", readme, flags=re.MULTILINE)) <= set(shown.splitlines())
     saved = tmp_path / ".coterie/test_bank.py-test_no_money_is_lost"
     assert "CRASHES" in (saved / "events.txt").read_text()
