@@ -98,7 +98,12 @@ def redirect_imports(source: str, moved: dict[str, str]) -> str:
         if not isinstance(statement, ast.ImportFrom):
             continue
         private = [alias for alias in statement.names if _is_private(statement, alias)]
-        missing = [alias for alias in private if not _exists(statement.module, alias.name)]
+        # A moved module may still exist as a stand-in for old pickles, where a patch has no effect.
+        missing = [
+            alias
+            for alias in private
+            if f"{statement.module}.{alias.name}" in moved or not _exists(statement.module, alias.name)
+        ]
         if not missing:
             continue
         imports = [

@@ -22,7 +22,7 @@ type BackupEntry = (u64, Vec<u8>, Vec<u8>, u64, u64, u64);
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(crate) struct BackupKeys {
     revision: u64,
-    keys: Mutex<store::BackupKeys>,
+    keys: Mutex<store::BackupKeyMap>,
 }
 
 #[shielded]
@@ -31,7 +31,7 @@ impl BackupKeys {
     #[new]
     fn new(py: Python<'_>, content: &Bound<'_, PyBytes>) -> PyResult<Self> {
         let content = Bytes::from_owner(PyBackedBytes::from(content.clone()));
-        let (revision, keys) = py.detach(|| store::BackupKeys::decode(&content)).map_err(errors::config)?;
+        let (revision, keys) = py.detach(|| store::BackupKeyMap::decode(&content)).map_err(errors::config)?;
         Ok(Self { revision, keys: Mutex::new(keys) })
     }
 
@@ -83,7 +83,7 @@ impl BackupKeys {
 }
 
 impl BackupKeys {
-    fn locked(&self, py: Python<'_>) -> MutexGuard<'_, store::BackupKeys> {
+    fn locked(&self, py: Python<'_>) -> MutexGuard<'_, store::BackupKeyMap> {
         self.keys.lock_py_attached(py).unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -203,7 +203,7 @@ pub fn combine_backups(base: &Bytes, differential: &Bytes) -> Result<Vec<u8>, Ba
     let read =
         |(_, content)| BackupDifference::from_bytes(differential.slice_ref(content), super::VERSION).ok();
     let difference = content.and_then(read).ok_or((false, DAMAGED))?;
-    let (_, mut keys) = BackupKeys::decode(base).map_err(|what| (true, what))?;
+    let (_, mut keys) = BackupKeyMap::decode(base).map_err(|what| (true, what))?;
     // Read the base backup before comparing its checksum. Otherwise a damaged base would be reported as the
     // wrong backup.
     if difference.base != xxh3_64(base) {
@@ -220,9 +220,9 @@ pub fn combine_backups(base: &Bytes, differential: &Bytes) -> Result<Vec<u8>, Ba
 
 /// The keys of a full backup, to which later changes can be applied. They take about as much memory as in a store.
 #[derive(Debug, Default)]
-pub struct BackupKeys(BTreeMap<KeyBytes, KeyVersion>);
+pub struct BackupKeyMap(BTreeMap<KeyBytes, KeyVersion>);
 
-impl BackupKeys {
+impl BackupKeyMap {
     /// Returns the revision and the keys of a full backup.
     pub fn decode(backup: &Bytes) -> Result<(Revision, Self), &'static str> {
         // The store checks all that a restore checks. It is dropped first, so that the keys can reuse its memory.
@@ -407,7 +407,7 @@ mod tests {
     #[test]
     fn backups_round_trip_and_invalid_entries_are_refused() {
         let sound = backup(&store());
-        let (revision, mut keys) = BackupKeys::decode(&sound).expect("a backup");
+        let (revision, mut keys) = BackupKeyMap::decode(&sound).expect("a backup");
         assert_eq!(keys.encode(revision).expect("possible keys").flatten().collect::<Bytes>(), sound);
         let first = keys.get(b"k0").expect("a key");
         assert!(keys.put(&KeyEntry { version: 0, ..first.clone() }).is_err());
