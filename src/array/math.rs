@@ -14,8 +14,9 @@ const ROUND: f64 = 6_755_399_441_055_744.0; // 1.5 · 2^52
 
 /// Whether [`sin_cos`] supports an argument.
 #[inline(always)]
+#[expect(clippy::neg_cmp_op_on_partial_ord, reason = "nan fits, and this is a single comparison")]
 pub(super) fn fits_sin_cos(x: f64) -> bool {
-    (x.abs() <= 1e9) | x.is_nan()
+    !(x.abs() > 1e9)
 }
 
 /// Returns the sine and the cosine.

@@ -36,6 +36,8 @@ static CURRENT_THREAD_STATE: OnceLock<CurrentThreadState> = OnceLock::new();
 static PAUSES_THREADS: AtomicBool = AtomicBool::new(false);
 /// The number of forks for which the threads are paused.
 static FORKING: AtomicU32 = AtomicU32::new(0);
+/// The number of forks that have led to this process.
+static GENERATION: AtomicU32 = AtomicU32::new(0);
 /// The threads that may be using the interpreter.
 static BUSY: ThreadCount = ThreadCount::new();
 
@@ -64,6 +66,13 @@ pub(super) fn forks_watch(in_child: Py<PyAny>, pauses_threads: bool) -> PyResult
         system::at_fork(before_fork, after_in_parent, after_in_child);
     }
     Ok(())
+}
+
+/// Return a number that is greater in a forked child. Unlike the process id, it takes no system call.
+#[shielded]
+#[pyfunction]
+pub(super) fn forks_generation() -> PyResult<u32> {
+    Ok(GENERATION.load(SeqCst))
 }
 
 /// Note whether this thread is in a fork that runs Python's hooks.
@@ -146,6 +155,7 @@ extern "C" fn after_in_parent() {
 }
 
 extern "C" fn after_in_child() {
+    GENERATION.fetch_add(1, SeqCst);
     HAS_PAUSED.set(false);
     PAUSES_THREADS.store(false, SeqCst);
     if !HAS_HOOKS.take() && !interpreter::is_ending() {

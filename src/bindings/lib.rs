@@ -62,7 +62,7 @@ mod _coterie {
     #[pymodule_export]
     use super::cluster::simulated::PySimulatedCluster;
     #[pymodule_export]
-    use super::forks::{forks_note_hooks, forks_sleep, forks_watch};
+    use super::forks::{forks_generation, forks_note_hooks, forks_sleep, forks_watch};
     #[pymodule_export]
     use super::pool::{
         PoolCore, PoolEncoder, PoolFunction, PoolJob, PoolListener, PoolMap, PoolWorkerChannel,

@@ -21,8 +21,9 @@ fn polynomial<const N: usize>(x: f32, coefficients: [f32; N]) -> f32 {
 
 /// Whether [`sin_cos`] supports an argument.
 #[inline(always)]
+#[expect(clippy::neg_cmp_op_on_partial_ord, reason = "nan fits, and this is a single comparison")]
 pub(crate) fn fits_sin_cos(x: f32) -> bool {
-    (x.abs() <= 131_072.0) | x.is_nan()
+    !(x.abs() > 131_072.0)
 }
 
 /// Returns the sine and the cosine.

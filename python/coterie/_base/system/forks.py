@@ -15,6 +15,7 @@ from os import getpid
 from typing import TYPE_CHECKING
 
 from coterie import _coterie
+from coterie._coterie import forks_generation
 
 if TYPE_CHECKING:
     import threading
@@ -23,8 +24,8 @@ if TYPE_CHECKING:
 _POLL_INTERVAL = 0.05
 
 _child_hooks: list[_ChildHook] = []
-# The process in which the hooks have last run.
-_noticed = [getpid()]
+# The generation in which the hooks have last run.
+_noticed = [forks_generation()]
 # The process from which uWSGI will fork its workers. The server provides this module before it loads an application.
 _preforking = getpid() if getattr(sys.modules.get("uwsgi"), "worker_id", lambda: None)() == 0 else None
 
@@ -40,8 +41,8 @@ def at_fork(**hooks: Callable[[], object]) -> None:
 
 def notice() -> None:
     """Run the hooks, if this process is a forked child in which they have not run."""
-    if _noticed[0] != getpid():
-        _noticed[0] = getpid()
+    if _noticed[0] != forks_generation():
+        _noticed[0] = forks_generation()
         for hook in _child_hooks:
             hook()
 
@@ -74,11 +75,11 @@ class _ChildHook:
 
     def __init__(self, function: Callable[[], object]) -> None:
         self._function = function
-        self._process = getpid()
+        self._generation = forks_generation()
 
     def __call__(self) -> None:
-        if self._process != getpid():
-            self._process = _noticed[0] = getpid()
+        if self._generation != forks_generation():
+            self._generation = _noticed[0] = forks_generation()
             self._function()
 
 

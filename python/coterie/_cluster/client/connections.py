@@ -11,6 +11,7 @@ from os import getpid
 from typing import Any, Generic, NoReturn, Protocol, Self, TypeVar, cast
 
 from coterie._base.system import at_fork, forks
+from coterie._coterie import forks_generation
 
 _T = TypeVar("_T")
 
@@ -203,11 +204,11 @@ class Connection(Generic[_Core]):
 
 def _in_this_process(connection: Connection[Any], name: str, method: Callable[..., _T]) -> Callable[..., _T]:
     """Return a function that calls a core's method, or in a forked child that of the child's own core."""
-    process = getpid()
+    generation = forks_generation()
     reference = weakref.ref(connection)  # the connection stores the function
 
     def call(*args: object, **named: object) -> _T:
-        if process == getpid() or (inherited := reference()) is None:
+        if generation == forks_generation() or (inherited := reference()) is None:
             return method(*args, **named)
         return cast("_T", getattr(inherited.opened(), name)(*args, **named))
 
