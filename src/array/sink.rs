@@ -18,6 +18,8 @@ use super::memory::{Block, Buffer, ElementMemory, copy_box, strides};
 use super::merge::{Merger, Unmerged};
 use super::table::{Planes, Table};
 
+/// Runs of at most this length are added without compensation, which would take longer than adding them.
+const SHORT_RUN: usize = 8;
 /// Columns of fewer elements are added row by row, as NumPy does, and so get its bits.
 const LONG_COLUMN: usize = 1 << 10;
 
@@ -266,7 +268,7 @@ impl Folding {
         let rows = outer.map_or(1, |outer| outer.length);
         let step = (inner.index_step + outer.map_or(0, |outer| outer.index_step)) as i64;
         let reduce = match inner.is_reduced {
-            true if self.fold.is_exact() => Table::reduce_short_rows,
+            true if inner.length <= SHORT_RUN || self.fold.is_exact() => Table::reduce_short_rows,
             true => Table::reduce_rows,
             false if state.per_result > LONG_COLUMN || self.fold.is_exact() => Table::reduce_long_columns,
             false => Table::reduce_columns,

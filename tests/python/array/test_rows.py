@@ -86,6 +86,12 @@ def test_a_normalization_takes_one_pass_whatever_the_chunks_and_threads(shape, p
     np.testing.assert_array_equal(program(da.from_array(a, 17)).compute(threads=3), result)
 
 
+@pytest.mark.parametrize("name", ["sum", "prod", "var", "max"])
+def test_small_squares_are_reduced_as_in_numpy(name):
+    a = numbers((5, 3, 70, 3))
+    np.testing.assert_allclose(getattr(da.asarray(a), name)((1, 3)), getattr(a, name)((1, 3)))
+
+
 READERS = {
     "a slice": lambda x: softmax(x)[1::2, 1:],
     "a slice and the whole": lambda x: softmax(x) + softmax(x)[:, ::-1],
