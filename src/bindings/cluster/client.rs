@@ -253,8 +253,6 @@ impl Drop for ClientCore {
         );
         // The warning is skipped if the interpreter is shutting down.
         interpreter::try_attach(|py| {
-            // Python hides a `ResourceWarning` by default.
-            tracing::warn!(target: "coterie::client", "{message}");
             let Ok(message) = CString::new(message) else { return };
             if let Err(error) = PyErr::warn(py, &py.get_type::<PyResourceWarning>(), &message, 1) {
                 // A warnings filter has turned the warning into an exception, which a destructor cannot raise.

@@ -291,7 +291,7 @@ def test_many_waiters_for_one_lock_all_get_it(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-def test_a_client_that_is_dropped_while_it_leads_says_so(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_client_that_is_dropped_while_it_leads_says_so() -> None:
     def lead(*, closes: bool = False) -> None:
         client = coterie.connect("memory:")
         assert client.election("cleaner").campaign("worker")
@@ -301,7 +301,6 @@ def test_a_client_that_is_dropped_while_it_leads_says_so(caplog: pytest.LogCaptu
     with pytest.warns(ResourceWarning, match="dropped while it held .cleaner."):
         lead()
         gc.collect()
-    eventually(lambda: "dropped while it held 'cleaner'" in caplog.text)
     with warnings.catch_warnings(record=True) as heard:
         warnings.simplefilter("always")
         lead(closes=True)
