@@ -1,10 +1,10 @@
 //! Running a program tile by tile, in buffers that stay in the CPU's cache.
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::ops::Range;
 use std::slice;
 
+use coterie_core::base::maps::SmallMap;
 use smallvec::{SmallVec, smallvec};
 
 use super::boxes::Bounds;
@@ -96,7 +96,7 @@ pub(super) struct TileProgram<'a> {
     values: Vec<Operand>,
     /// For each input that is an assembled array, one program per part, created when a tile first overlaps the part.
     /// A nested program is the only part of its input.
-    parts: Vec<BTreeMap<usize, Self>>,
+    parts: Vec<SmallMap<usize, Self>>,
     /// For each result that is a scalar, a buffer filled with copies of the scalar.
     spread: Vec<Option<Buffer>>,
     /// For each input that repeats its rows, the offset and the shape of the tile that was loaded last.
@@ -143,7 +143,7 @@ impl<'a> TileProgram<'a> {
             loaded: program.leaves.iter().map(|leaf| leaf.repeats_rows().then(Default::default)).collect(),
             lookahead: Lookahead::new(program.leaves.len()),
             column: Tile { start: vec![0; program.within.len()], lengths: vec![1; program.within.len()] },
-            parts: program.leaves.iter().map(|_| BTreeMap::new()).collect(),
+            parts: program.leaves.iter().map(|_| SmallMap::new()).collect(),
             spread: program.results.iter().map(|_| None).collect(),
         })
     }
@@ -353,7 +353,7 @@ impl<'a> TileProgram<'a> {
             }),
             LeafSource::Nested(program, loops) => {
                 let new = || Self::new(program).expect("no memory for the buffers of a tile");
-                self.parts[leaf].entry(0).or_insert_with(new).reduce_rows(tile, loops, to);
+                self.parts[leaf].get_or_insert_with(0, new).reduce_rows(tile, loops, to);
             }
             LeafSource::Parts(parts, index) => {
                 let range = |axis: usize| tile.start[axis]..tile.start[axis] + tile.lengths[axis];
@@ -368,7 +368,7 @@ impl<'a> TileProgram<'a> {
                         Self::with_capacity(&parts[number], self.capacity)
                             .expect("no memory for the buffers of a tile")
                     };
-                    let frame = frames.entry(number).or_insert_with(new);
+                    let frame = frames.get_or_insert_with(number, new);
                     frame.run(&inner, None, sites);
                     let elements = frame.result(0, inner.count());
                     let outer = dense_steps(&tile.lengths, size);

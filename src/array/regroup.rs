@@ -2,7 +2,7 @@
 
 #![forbid(unsafe_code)]
 
-use std::collections::BTreeSet;
+use coterie_core::base::maps::LookupSet;
 
 use super::expression::{Expression, ExpressionNode, Op};
 use super::rewrite;
@@ -20,7 +20,7 @@ pub(super) fn regroup(roots: &[Expression], order: &[Expression]) -> Vec<Express
     if !order.iter().any(|node| matches!(node.op, Op::Fold(..)) && !node.shape.is_empty()) {
         return roots.to_vec();
     }
-    let transposed: BTreeSet<_> =
+    let transposed: LookupSet<_> =
         order.iter().filter(|node| is_transposed(node)).map(|node| &node.shape).collect();
     rewrite::rewritten(roots, order, |_, node| {
         let input = node.inputs.first().filter(|input| input.size() >= LARGE)?;

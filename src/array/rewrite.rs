@@ -2,8 +2,10 @@
 
 #![forbid(unsafe_code)]
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
+
+use coterie_core::base::maps::{LookupMap, LookupSet};
 
 use super::expression::{Expression, ExpressionNode, Op};
 use super::view::Axis;
@@ -16,7 +18,7 @@ pub fn order(roots: &[Expression]) -> Vec<Expression> {
 /// Like [`order`], but does not visit the nodes for which `skips` returns true.
 pub(super) fn order_without(roots: &[Expression], skips: impl Fn(&Expression) -> bool) -> Vec<Expression> {
     let mut sorted = Vec::new();
-    let mut known = BTreeSet::new();
+    let mut known = LookupSet::new();
     let mut stack: Vec<(Expression, bool)> = roots.iter().map(|root| (Arc::clone(root), false)).collect();
     while let Some((node, is_ready)) = stack.pop() {
         if is_ready {
@@ -32,7 +34,7 @@ pub(super) fn order_without(roots: &[Expression], skips: impl Fn(&Expression) ->
 
 /// Returns `root` with some of its nodes replaced. `others` lists the replacements as `(old, new)` pairs.
 pub fn replaced(root: &Expression, others: &[(Expression, Expression)]) -> Expression {
-    let others: BTreeMap<_, _> = others.iter().map(|(old, new)| (Arc::as_ptr(old), new)).collect();
+    let others: LookupMap<_, _> = others.iter().map(|(old, new)| (Arc::as_ptr(old), new)).collect();
     let roots = std::slice::from_ref(root);
     rewritten(roots, &order(roots), |old, _| others.get(&Arc::as_ptr(old)).copied().cloned()).remove(0)
 }
@@ -44,7 +46,7 @@ pub(super) fn rewritten(
     order: &[Expression],
     mut change: impl FnMut(&Expression, &Expression) -> Option<Expression>,
 ) -> Vec<Expression> {
-    let mut known: BTreeMap<*const ExpressionNode, Expression> = BTreeMap::new();
+    let mut known: LookupMap<*const ExpressionNode, Expression> = LookupMap::new();
     for node in order {
         let inputs: Vec<_> =
             node.inputs.iter().map(|input| Arc::clone(&known[&Arc::as_ptr(input)])).collect();
@@ -67,7 +69,7 @@ pub(super) fn deduplicated(roots: &[Expression]) -> Vec<Expression> {
         Fold(&'static str, Vec<bool>),
     }
     let mut known = BTreeMap::new();
-    let results: BTreeSet<_> = roots.iter().map(Arc::as_ptr).collect();
+    let results: LookupSet<_> = roots.iter().map(Arc::as_ptr).collect();
     rewritten(roots, &order(roots), |old, node| {
         let operation = match &node.op {
             // Roots are never merged, because each final result needs its own memory.

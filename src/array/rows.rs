@@ -11,8 +11,10 @@
 
 #![forbid(unsafe_code)]
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
+
+use coterie_core::base::maps::LookupMap;
 
 use super::compile::{ValueKey, value_key};
 use super::expression::{AxisSpan, Expression, ExpressionNode, FinishedResults, Op};
@@ -182,7 +184,7 @@ fn shapes_with_whole_rows<'a>(roots: &[Expression], order: &'a [Expression]) -> 
 
 /// The results of [`Broadcasts::fuse`] for a node, a view and a shape. Each entry keeps its node alive.
 #[derive(Default)]
-struct Broadcasts(BTreeMap<(ValueKey, Vec<usize>), (Expression, Option<Expression>)>);
+struct Broadcasts(LookupMap<(ValueKey, Vec<usize>), (Expression, Option<Expression>)>);
 
 impl Broadcasts {
     /// Returns a view of `node` that computes the reductions of its own rows, or `None` if it reads none.

@@ -8,6 +8,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use coterie_core::base::maps::{LookupMap, SmallMap};
+
 use super::boxes::{Bounds, Cuts, bounding, box_count, count, region};
 use super::cache::Demand;
 use super::chunks::{ChunkId, ChunkRead};
@@ -94,13 +96,13 @@ pub(super) struct Schedule {
     /// The number of tasks that have been rehearsed.
     tasks: usize,
     /// The statistics for `explain`, keyed by whether the array is a source and by its name.
-    tallies: Option<BTreeMap<(bool, String), Tally>>,
+    tallies: Option<SmallMap<(bool, String), Tally>>,
 }
 
 impl Schedule {
     /// Returns a schedule that also collects statistics for `explain`.
     pub(super) fn for_explaining() -> Self {
-        Self { tallies: Some(BTreeMap::new()), ..Self::default() }
+        Self { tallies: Some(SmallMap::new()), ..Self::default() }
     }
 
     /// Orders the tasks of a batch, and counts how often they read each chunk.
@@ -184,7 +186,7 @@ impl Schedule {
         let size = array.node.dtype.size();
         let bytes = elements * size;
         let key = || (call.is_source(), call.name.clone());
-        let tally = self.tallies.as_mut().map(|all| all.entry(key()).or_default());
+        let tally = self.tallies.as_mut().map(|all| all.get_or_default(key()));
         if let Some(demand) = self.demands.get_mut(&id) {
             demand.reads += 1;
             let before = count(&demand.region);
@@ -224,7 +226,7 @@ impl Schedule {
     /// Returns lines that say how many chunks of each source are fetched, and how many blocks of each function are
     /// computed.
     pub(super) fn describe(&self) -> impl Iterator<Item = String> {
-        self.tallies.iter().flatten().rev().map(|((is_source, name), tally)| {
+        self.tallies.iter().flat_map(SmallMap::iter).rev().map(|((is_source, name), tally)| {
             let (verb, noun) = if *is_source { ("fetches", "chunk") } else { ("computes", "block") };
             let chunks = counted(tally.chunks, noun);
             let mut clauses =
@@ -263,7 +265,7 @@ struct Fit {
 struct Heads {
     queue: BTreeSet<Fit>,
     /// Maps each queued pass to its entry in `queue` and its actual number of missing chunks (never `usize::MAX`).
-    fits: BTreeMap<usize, (Fit, usize)>,
+    fits: LookupMap<usize, (Fit, usize)>,
     /// For each chunk that is not scheduled yet, the passes whose next task needs it.
     waiting: BTreeMap<ChunkId, Vec<usize>>,
     clock: usize,

@@ -12,6 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::{mem, slice};
 
+use coterie_core::base::maps::{LookupMap, LookupSet};
+
 use super::boxes::{Cuts, Region, box_count, whole};
 use super::budget::{ComputeBudget, Reserved, machine_memory};
 use super::cache::ChunkCache;
@@ -94,7 +96,7 @@ struct Solver<'a> {
     plan: &'a Plan,
     runner: Runner<'a>,
     done: FinishedResults,
-    reserved: BTreeMap<*const ExpressionNode, Reserved>,
+    reserved: LookupMap<*const ExpressionNode, Reserved>,
     /// Whether this is a dry run, which only writes the schedule for a second solver to follow.
     is_rehearsal: bool,
     schedule: Schedule,
@@ -109,7 +111,7 @@ struct Solver<'a> {
     /// The size in bytes of each final result that still needs memory.
     results: BTreeMap<*const ExpressionNode, usize>,
     /// The expressions whose results are stored in files.
-    in_files: BTreeSet<*const ExpressionNode>,
+    in_files: LookupSet<*const ExpressionNode>,
 }
 
 impl<'a> Solver<'a> {
@@ -129,7 +131,7 @@ impl<'a> Solver<'a> {
                 cache,
             },
             done: FinishedResults::new(),
-            reserved: BTreeMap::new(),
+            reserved: LookupMap::new(),
             is_rehearsal,
             schedule,
             grids: Grids::default(),
@@ -138,7 +140,7 @@ impl<'a> Solver<'a> {
             arrays: ChunkedArrays::new(),
             notes: None,
             results: plan.roots.iter().filter(|_| !settings.spills_results).map(result).collect(),
-            in_files: BTreeSet::new(),
+            in_files: LookupSet::new(),
         }
     }
 
@@ -152,8 +154,8 @@ impl<'a> Solver<'a> {
             self.level(results)?;
             // Free the results that no later level reads.
             let is_read = |node: &*const ExpressionNode| plan.last_read.get(node) > Some(&(level + 1));
-            self.done.retain(|node, _| is_read(node));
-            self.reserved.retain(|node, _| is_read(node));
+            self.done.retain(is_read);
+            self.reserved.retain(is_read);
         }
         Ok(self)
     }

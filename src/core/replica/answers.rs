@@ -1,11 +1,10 @@
 //! Sends answers to clients, and replies to the members that forwarded requests.
 
-use std::collections::BTreeMap;
-
 use super::{
     EntryOutcome, ForwardReply, LeaseReply, MemberAnswer, Replica, ReplicaError, ReplicaMessage, RequestToken,
 };
 use crate::base::id::{NodeId, RequestId};
+use crate::base::maps::SmallMap;
 use crate::base::protocol::Outbox;
 use crate::base::time::Instant;
 use crate::raft::Term;
@@ -61,8 +60,8 @@ pub(super) struct AnswerTracker {
     /// The number of pending commands that the leader has proposed itself.
     pub(super) own: usize,
     /// Queued replies to other members. They are sent when the current input batch ends.
-    replies: BTreeMap<NodeId, ForwardReplies>,
-    lease_replies: BTreeMap<NodeId, LeaseReplies>,
+    replies: SmallMap<NodeId, ForwardReplies>,
+    lease_replies: SmallMap<NodeId, LeaseReplies>,
 }
 
 impl AnswerTracker {
@@ -87,7 +86,7 @@ impl AnswerTracker {
             }
             CommandSource::Peer(node, token) => {
                 if let Some(reply) = peer_reply(completion) {
-                    self.replies.entry(node).or_default().push((token, reply));
+                    self.replies.get_or_default(node).push((token, reply));
                 }
             }
         }
@@ -104,7 +103,7 @@ impl AnswerTracker {
         };
         match to {
             CommandSource::Client(id) => out.answer(id, answer),
-            CommandSource::Peer(id, token) => self.lease_replies.entry(id).or_default().push((token, reply)),
+            CommandSource::Peer(id, token) => self.lease_replies.get_or_default(id).push((token, reply)),
             CommandSource::Own(_) | CommandSource::Gone => {}
         }
     }

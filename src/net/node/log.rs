@@ -2,9 +2,10 @@
 //! also kept in memory for `coterie logs`.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
+use coterie_core::base::maps::SmallMap;
 use coterie_core::base::time::Instant;
 
 use super::clock;
@@ -36,7 +37,7 @@ pub(super) struct MemberLog {
     records: RefCell<[VecDeque<MemberRecord>; 4]>,
     next: Cell<u64>,
     /// When [`MemberLog::once`] last logged each text.
-    recent: RefCell<BTreeMap<String, Instant>>,
+    recent: RefCell<SmallMap<String, Instant>>,
 }
 
 /// The maximum number of records kept per level, and the maximum number of texts in `recent`.

@@ -1,7 +1,6 @@
 //! A model written in Python. Its states are interned as numbers, and the results of its `step` method are cached.
 
-use std::collections::BTreeMap;
-
+use coterie_core::base::maps::LookupMap;
 use coterie_core::verification::check::linearizability::{Model, StateNumber, ValueNumber};
 use pyo3::prelude::*;
 use pyo3::types::{PyString, PyTuple};
@@ -33,10 +32,10 @@ pub(super) struct PythonModel {
     unknown: Py<PyAny>,
     states: InternedValues,
     actions: Vec<ModelAction>,
-    by_content: BTreeMap<ModelInput, u32>,
+    by_content: LookupMap<ModelInput, u32>,
     /// Cached results of `step`. Maps a state and an action to the next state, or to `None` if the model refuses the
     /// action.
-    step_cache: BTreeMap<(StateNumber, u32), Option<StateNumber>>,
+    step_cache: LookupMap<(StateNumber, u32), Option<StateNumber>>,
     raised: Option<PyErr>,
 }
 
@@ -56,8 +55,8 @@ impl PythonModel {
             // The initial state gets the number 0, with which the search begins.
             states: InternedValues::new(&model.call_method0("initial")?)?,
             actions: Vec::new(),
-            by_content: BTreeMap::new(),
-            step_cache: BTreeMap::new(),
+            by_content: LookupMap::new(),
+            step_cache: LookupMap::new(),
             raised: None,
         })
     }

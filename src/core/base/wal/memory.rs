@@ -1,11 +1,12 @@
 //! A simulated directory in memory, which loses data in a crash as a real disk does.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
 use super::segment::{SECTOR, sectors};
 use super::{DirectoryAccess, FileAction, FileError, FileErrorReason, HighWater};
+use crate::base::maps::{LookupSet, SmallMap};
 
 /// An in-memory directory that simulates disk faults. It tracks which data is durable and which is not synced
 /// yet.
@@ -14,11 +15,11 @@ use super::{DirectoryAccess, FileAction, FileError, FileErrorReason, HighWater};
 /// generator will do: `memory.crash(|bound| random.below(bound))`.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryFiles {
-    files: BTreeMap<FileId, MemoryFile>,
+    files: SmallMap<FileId, MemoryFile>,
     /// The directory entries that survive a power failure.
-    durable: BTreeMap<String, FileId>,
+    durable: SmallMap<String, FileId>,
     /// The current directory entries.
-    names: BTreeMap<String, FileId>,
+    names: SmallMap<String, FileId>,
     /// The directory's changes since its last sync: `(name, Some(file))` for a creation, and `(name, None)`
     /// for a removal.
     name_changes: Vec<(String, Option<FileId>)>,
@@ -28,8 +29,8 @@ pub struct MemoryFiles {
     last_file_id: u64,
     preallocates: bool,
     capacity: Option<u64>,
-    failing: BTreeSet<FileAction>,
-    ignored: BTreeSet<FileAction>,
+    failing: LookupSet<FileAction>,
+    ignored: LookupSet<FileAction>,
     operations: u64,
     halts_at: Option<u64>,
 }
@@ -123,7 +124,7 @@ impl MemoryFiles {
     pub fn lose_end(&mut self, mut below: impl FnMut(u64) -> u64) {
         let Some((name, id)) = self.names.last_key_value() else { return };
         let name = name.clone();
-        let file = self.files.entry(*id).or_default();
+        let file = self.files.get_or_default(*id);
         let from = if below(4) == 0 { 0 } else { below(file.bytes.len() as u64 + 1) };
         match below(4) {
             0 => {
@@ -192,7 +193,7 @@ impl MemoryFiles {
     /// Cancels [`MemoryFiles::halt_after`] and [`MemoryFiles::fail_next`].
     pub fn resume(&mut self) {
         self.halts_at = None;
-        self.failing.clear();
+        self.failing = LookupSet::new();
     }
 
     /// Returns the number of operations that were tried so far.

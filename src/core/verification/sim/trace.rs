@@ -264,6 +264,26 @@ pub(super) struct TraceEvent {
 }
 
 impl TraceEvent {
+    /// Returns the row of this event, without text.
+    #[inline]
+    pub(super) const fn row(self, at: Instant, step: u64) -> Row {
+        let Self { verb, node, peer, fingerprint, sent, message } = self;
+        Row {
+            at,
+            step,
+            node,
+            verb,
+            peer,
+            fingerprint,
+            sent,
+            part: None,
+            text: String::new(),
+            message,
+            value: None,
+            deadline: None,
+        }
+    }
+
     /// Returns this event with the id of the message that it is about.
     #[inline]
     pub(super) const fn of_message(self, id: u32) -> Self {
@@ -349,6 +369,19 @@ impl Trace {
     #[inline]
     pub(super) const fn keeps(&self, verb: TraceVerb) -> bool {
         self.effects || verb.is_input() || matches!(verb, Lost | Begin | End | Become)
+    }
+
+    /// Adds the row of an event. `subject` is formatted only if the row needs text.
+    pub(super) fn record(
+        &mut self,
+        at: Instant,
+        step: u64,
+        event: TraceEvent,
+        subject: &dyn std::fmt::Debug,
+    ) {
+        let has_text = self.recording || matches!(event.verb, Begin | End);
+        let text = if has_text { format!("{subject:?}") } else { String::new() };
+        self.push(Row { text, ..event.row(at, step) });
     }
 
     #[inline]

@@ -5,7 +5,7 @@ mod injection;
 mod lifecycle;
 mod run;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::clock::Clock;
@@ -21,6 +21,7 @@ use super::statistics::WorldStatistics;
 use super::trace::{Fingerprint, Trace, TraceDigest, TraceVerb};
 use crate::base::describe::Describe as _;
 use crate::base::id::{NodeId, RequestId};
+use crate::base::maps::{LookupMap, SmallMap};
 use crate::base::protocol::{Outbox, PeerLink, Protocol};
 use crate::base::random::{GOLDEN, Random, mix};
 use crate::base::time::Instant;
@@ -47,7 +48,7 @@ pub struct World<
     plan: FaultPlan,
     /// The active faults, keyed by their index in the plan. A target such as "the current leader" is resolved
     /// when the fault begins, and the result is stored here.
-    active: BTreeMap<usize, FaultKind>,
+    active: SmallMap<usize, FaultKind>,
     sync: Draw,
     apply: Draw,
     /// The poll interval minus one. A process polls at each time `t` with `t & poll_mask == phases[node] & poll_mask`.
@@ -63,7 +64,7 @@ pub struct World<
     host_requests: u64,
     /// The id of the last message. It wraps around, long after any trace has dropped the earlier message.
     last_message: u32,
-    answers: BTreeMap<RequestId, Result<P::Answer, P::Error>>,
+    answers: LookupMap<RequestId, Result<P::Answer, P::Error>>,
     outbox: Outbox<P>,
     digest: TraceDigest,
     pub(super) trace: Trace,
@@ -217,7 +218,7 @@ where
             clocks: (0..members).map(|index| clock(&settings, index)).collect(),
             links: LinkTable::new(&settings.network, members as usize, stream(seed, RandomStream::Links, 0)),
             plan: FaultPlan::none(),
-            active: BTreeMap::new(),
+            active: SmallMap::new(),
             sync: settings.disk.sync.into(),
             apply: settings.apply.into(),
             poll_mask,
@@ -232,7 +233,7 @@ where
             requests: Vec::new(),
             host_requests: 0,
             last_message: 0,
-            answers: BTreeMap::new(),
+            answers: LookupMap::new(),
             outbox: Outbox::new(),
             digest: TraceDigest::default(),
             trace: Trace::new(settings.trace_rows, settings.record),

@@ -4,11 +4,11 @@
 //! are applied under the *initial* quota. The data directory records that quota, and a new member adopts it
 //! from the peer that sends it the log.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::base::id::NodeId;
+use coterie_core::base::maps::SmallMap;
 use coterie_core::base::time::Instant;
 use coterie_core::raft::RaftRole;
 use coterie_core::replica::{ReplicaRequest, StateMachine};
@@ -34,7 +34,7 @@ pub(super) struct QuotaState {
     /// Until when `history_bytes` is suspended for a read of several pages.
     long_read_until: Instant,
     /// The initial quota of each peer: the one in force at the start of its log.
-    pub(super) initial: BTreeMap<NodeId, u64>,
+    pub(super) initial: SmallMap<NodeId, u64>,
 }
 
 impl Driver {

@@ -171,7 +171,8 @@ impl<M: Model> Judge<M> {
         // Split objects into parts only if every operation affects a single part. One operation on a whole object, such
         // as a read of all members of a set, ties the parts together.
         if operations.iter().all(|operation| model.part(operation.action).is_some()) {
-            operations.sort_unstable_by_key(|it| (it.object, model.part(it.action), it.call));
+            // With cached keys, all models share the code of the sort.
+            operations.sort_by_cached_key(|it| (it.object, model.part(it.action), it.call));
             // Each part counts as an object of its own.
             let mut object = 0;
             let mut before = None;
@@ -185,7 +186,7 @@ impl<M: Model> Judge<M> {
             let key = |operation: &Operation<_>| (operation.object, operation.call);
             // The history of a single object is usually sorted already.
             if !operations.is_sorted_by_key(key) {
-                operations.sort_unstable_by_key(key);
+                operations.sort_by_cached_key(key);
             }
         }
         Self {

@@ -72,6 +72,14 @@ struct Foresight {
 /// The number of upcoming reads that the search considers.
 const LOOK_AHEAD: usize = 8;
 
+/// Returns the indexes of `times`, from the earliest time to the latest. All models share this sort of integers.
+fn sorted_indexes(times: impl Iterator<Item = u32>) -> std::vec::IntoIter<u32> {
+    let mut keys: Vec<u64> = times.zip(0..).map(|(time, index)| u64::from(time) << 32 | index).collect();
+    keys.sort_unstable();
+    let indexes: Vec<u32> = keys.iter().map(|&key| key as u32).collect();
+    indexes.into_iter()
+}
+
 impl<A: Copy + Ord> HistoryPlan<A> {
     /// Prepares `operations`, which are in the order of their calls. Returns `None` if the lists of pending
     /// operations would need more than `pending_max` entries.
@@ -96,7 +104,8 @@ impl<A: Copy + Ord> HistoryPlan<A> {
             }
         }
         // From here on, the index of an operation in `known` is also the number of its event.
-        known.sort_unstable_by_key(|operation| operation.end);
+        let by_end = sorted_indexes(known.iter().map(|operation| operation.end));
+        let known: Vec<_> = by_end.map(|index| known[index as usize]).collect();
         let mut plan = Self {
             pending: Vec::with_capacity(known.len()),
             others: Vec::new(),
@@ -172,9 +181,7 @@ impl<A: Copy + Ord> HistoryPlan<A> {
     /// Finds the operations that are pending at each event, and assigns the slots. Returns false if the lists
     /// would exceed `pending_max` entries.
     fn overlap(&mut self, pending_max: usize) -> bool {
-        let mut order: Vec<u32> = (0..self.known.len() as u32).collect();
-        order.sort_unstable_by_key(|&index| self.known[index as usize].call);
-        let mut calls = order.into_iter().peekable();
+        let mut calls = sorted_indexes(self.known.iter().map(|operation| operation.call)).peekable();
         // The pending operations in the order of their answers: [0] impure, [1] pure.
         let mut waiting: [Vec<u32>; 2] = [Vec::new(), Vec::new()];
         let mut free: [Vec<u32>; 2] = [Vec::new(), Vec::new()];

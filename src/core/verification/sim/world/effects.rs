@@ -246,7 +246,7 @@ where
             && self.processes[node].part.replace(part) != Some(part)
         {
             // Record the role change only in the trace. The digest already covers the event that announced it.
-            let row = self.row(TraceVerb::Become.at(node, None, part.term));
+            let row = TraceVerb::Become.at(node, None, part.term).row(self.now(), self.step);
             self.trace.push(Row { part: Some(part), ..row });
         }
         let process = &mut self.processes[node];
@@ -332,11 +332,16 @@ where
     #[inline]
     pub(super) fn judge(&mut self, node: usize, verdict: Checked) {
         if let Err(violation) = verdict {
-            let seed = self.seed;
-            let step = self.step;
-            let at = self.now();
-            let node = self.processes[node].id;
-            self.failure.get_or_insert(WorldFailure { seed, step, at, node, violation });
+            self.fail(node, violation);
         }
+    }
+
+    #[cold]
+    fn fail(&mut self, node: usize, violation: Violation) {
+        let seed = self.seed;
+        let step = self.step;
+        let at = self.now();
+        let node = self.processes[node].id;
+        self.failure.get_or_insert(WorldFailure { seed, step, at, node, violation });
     }
 }

@@ -11,7 +11,7 @@ use crate::verification::sim::host::{SimulatedHost, WorldLoad, WorldWatch};
 use crate::verification::sim::medium::{Damage, Medium};
 use crate::verification::sim::process::TimerState;
 use crate::verification::sim::subject::TraceSubject;
-use crate::verification::sim::trace::{Fingerprint, Row, TraceEvent, TraceVerb};
+use crate::verification::sim::trace::{Fingerprint, TraceEvent, TraceVerb};
 
 impl<P, H, W, L, M> World<P, H, W, L, M>
 where
@@ -265,18 +265,22 @@ where
     #[inline]
     pub(super) fn record_row(&mut self, event: TraceEvent, subject: &dyn Debug) {
         if self.trace.keeps(event.verb) {
-            let has_text = self.trace.recording || matches!(event.verb, TraceVerb::Begin | TraceVerb::End);
-            let text = if has_text { format!("{subject:?}") } else { String::new() };
-            self.trace.push(Row { text, ..self.row(event) });
+            self.trace.record(self.now(), self.step, event, subject);
         }
     }
 
     /// In a recording, stores the value of `subject` in the last row.
     #[inline]
     pub(super) fn record_value(&mut self, subject: TraceSubject<'_, P>) {
-        if self.trace.recording
-            && let Some(value) = P::value(subject)
-        {
+        if self.trace.recording {
+            self.store_value(subject);
+        }
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn store_value(&mut self, subject: TraceSubject<'_, P>) {
+        if let Some(value) = P::value(subject) {
             self.trace.set_value(&value);
         }
     }
@@ -288,28 +292,6 @@ where
             if at == Instant::NEVER { at } else { Instant::from_nanos(self.clocks[node].when(self.now, at)) };
         if let Some(row) = self.trace.last_mut() {
             row.deadline = Some(due);
-        }
-    }
-
-    /// Returns a trace row for the current time and step.
-    #[inline]
-    pub(super) const fn row(&self, event: TraceEvent) -> Row {
-        let TraceEvent { verb, node, peer, fingerprint, sent, message } = event;
-        let at = self.now();
-        let step = self.step;
-        Row {
-            at,
-            step,
-            node,
-            verb,
-            peer,
-            fingerprint,
-            sent,
-            part: None,
-            text: String::new(),
-            message,
-            value: None,
-            deadline: None,
         }
     }
 
