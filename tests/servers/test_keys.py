@@ -1,4 +1,4 @@
-"""Keys, transactions and watches work with other engines as they do with members."""
+"""Keys, transactions and watches work with other backends as they do with members."""
 
 from __future__ import annotations
 
@@ -341,7 +341,7 @@ def test_requests_that_redis_does_not_support_are_refused(client: coterie.client
             coterie.RequestError, match="supports keys, watches, locks and elections, but not"
         ):
             ask()
-    with pytest.raises(TypeError, match="must be bytes or str, not int"):
+    with pytest.raises(TypeError, match="must be bytes or str, not int; encode it first"):
         client.kv.put("a", 5)  # type: ignore[arg-type]
 
 

@@ -56,7 +56,9 @@ def value_bytes(value: object) -> bytes:
         return value.encode()
     if isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value)
-    raise TypeError(f"a value must be bytes or str, not {type(value).__name__}")
+    raise TypeError(
+        f"a value must be bytes or str, not {type(value).__name__}; encode it first, for example with json.dumps"
+    )
 
 
 class Backend(StoppableCore):

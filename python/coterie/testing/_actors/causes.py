@@ -129,7 +129,7 @@ def _clause(rows: Sequence[Row], index: int) -> str:
         # What a process has read dies with it.
         writes = [each for each in deeds if each[0].is_write]
         since = _after(*writes[-1]) if writes else _last_statement(row, rows[:index])
-        return f"{row.thread} {verb}{since}{_left_undone(row, later)}"
+        return f"{row.thread} {verb}{since}{_left_undone(row, later, since)}"
     is_task = verb == _LATE
     span = range(index + 1, len(rows) if is_task else _end_of_fault(rows, index))
     stale = _stale_reads(rows, row.thread, span, is_task=is_task)
@@ -188,8 +188,10 @@ def _at(row: Row) -> str:
     return f" at {place_of(row.site)}" if row.site else ""
 
 
-def _left_undone(crash: Row, later: Sequence[Row]) -> str:
+def _left_undone(crash: Row, later: Sequence[Row], since: str) -> str:
     actor = crash.thread.partition("/")[0]
     if any(row.thread.partition("/")[0] == actor and row.deeds for row in later):
         return ", and was started again"
-    return f", and never finished {place_of(crash.site) or 'its work'}"
+    place = place_of(crash.site)
+    is_new_place = place and not since.endswith(place)
+    return f", and never finished {place if is_new_place else 'its work'}"

@@ -49,7 +49,10 @@ pub(super) fn bytes(value: &Arg<'_>) -> PyResult<Bytes> {
         let copy = value.call_method0("tobytes")?;
         return Ok(Bytes::copy_from_slice(copy.cast::<PyBytes>()?.as_bytes()));
     }
-    Err(PyTypeError::new_err(format!("a value must be bytes or str, not {}", value.get_type().name()?)))
+    let name = value.get_type().name()?;
+    Err(PyTypeError::new_err(format!(
+        "a value must be bytes or str, not {name}; encode it first, for example with json.dumps"
+    )))
 }
 
 /// Returns a range that covers just `key` or, if `prefix` is true, all keys that start with `key`.
