@@ -106,4 +106,5 @@ def test_the_example_runs_on_postgres(server, tmp_path):
 
 
 def test_a_django_site_runs_on_postgres(server, tmp_path):
+    pytest.importorskip("django", minversion="6.0")  # the site has tasks
     run_site(tmp_path, SITE_POSTGRES_PORT=str(server.port))

@@ -23,7 +23,7 @@ from coterie._distributed.graph import Engine, Shared, Task
 pytestmark = [pytest.mark.filterwarnings("ignore"), pytest.mark.timeout(120)]
 
 
-@pytest.fixture(scope="module", params=["pool", "dask", "ray"])
+@pytest.fixture(scope="module", params=["pool", "dask", pytest.param("ray", marks=pytest.mark.alone)])
 def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
     if request.param == "pool":
         with coterie.Pool(2, retries=1) as pool:

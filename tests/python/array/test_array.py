@@ -347,12 +347,12 @@ def test_the_memory_limit_is_enforced() -> None:
     ):
         (x + 1).compute(memory_limit="1 GiB")
     program = """
-import resource, numpy as np, coterie.array as da
+import resource, sys, numpy as np, coterie.array as da
 x = da.random.default_rng(0).random((12_000, 12_000), chunks=1000)
 before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
 results = da.compute(((x - x.mean(axis=0)) / x.std(axis=0)).max(), (x + x.T).sum(), memory_limit="50 MiB")
 blocks = x.rechunk((12_000, 100)).map_blocks(np.sort, axis=0, dtype=float).sum().compute(memory_limit="50 MiB")
-print((resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) >> 10)
+print((resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) >> (20 if sys.platform == "darwin" else 10))
 """
     assert int(output_of("-c", program)) < 150, "MiB for 1.1 GB of data"
 

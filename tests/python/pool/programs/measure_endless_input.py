@@ -6,7 +6,7 @@ import coterie
 
 
 def peak():
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss >> (20 if sys.platform == "darwin" else 10)
 
 
 with coterie.Pool(2, backend=sys.argv[1]) as pool:
