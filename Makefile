@@ -83,3 +83,8 @@ test-mutants: export ONLY = mutants
 test-mutants: test-units test-rust-slow ;
 test-engines-alone: export MARKED = ci and alone
 test-engines-alone: engines ;
+engines: export SERVER_TESTS ?= $(ENGINE_TESTS)
+engines: test-servers ;
+set-up-engines: set-up-servers ;
+test-engines-ci: test-servers-ci ;
+chaos-engines: chaos-servers ;

@@ -35,6 +35,7 @@ from environments import (
     Shell,
     Variables,
     built_wheel,
+    quick_test_profile,
 )
 
 nox.needs_version = ">=2026.12.24"
@@ -55,11 +56,11 @@ QUICK_TESTS = MAIN.having("test", package="either")
 TESTS = MAIN.having("test", package="wheel")
 LINTERS = MAIN.having("build", "test", "check")
 TOOLS = LINTERS.having(package="wheel")
-WITH_ENGINES = TESTS.having("engines")
+WITH_SERVERS = TESTS.having("servers")
 CROSS = MAIN.having("build", "cross")
 # CI uses the newest Python. Ray, h5py and numexpr have no wheels for it, so their tests need an earlier one.
 EARLIER_PYTHON = "3.14"
-ENGINES = Environment(".venv-engines", EARLIER_PYTHON, ("test", "engines"))
+SERVERS = Environment(".venv-servers", EARLIER_PYTHON, ("test", "servers"))
 DOWNSTREAM = Environment(".venv-downstream", EARLIER_PYTHON, ("downstream",))
 
 DEV_BUILD = f"--quiet --locked --features {FEATURES}"
@@ -157,16 +158,16 @@ def set_up_tests(_: Shell) -> None:
     """Install the tests' packages into .venv."""
 
 
-@check(MAIN.having("test", "engines"))
-def set_up_engines(shell: Shell) -> None:
+@check(MAIN.having("test", "servers"))
+def set_up_servers(shell: Shell) -> None:
     """Install the servers of tests/servers, and their clients. SERVERS=backends leaves out most."""
-    shell.run("scripts/engines.sh", shell.environment.interpreter)
+    shell.run("scripts/servers.sh", shell.environment.interpreter)
 
 
 @check(LINTERS, "ci", parallel=True)
 def set_up_ci(shell: Shell) -> None:
     """Install what CI needs, while the wheel is built."""
-    shell.enter(ENGINES).run("scripts/engines.sh", env={"SERVERS": "backends"})
+    shell.enter(SERVERS).run("scripts/servers.sh", env={"SERVERS": "backends"})
     shell.enter(DOWNSTREAM)
 
 
@@ -175,7 +176,7 @@ def build_tests(shell: Shell) -> None:
     """Compile the Rust tests."""
     shell.check_requirements()
     shell.session.log("Compiling the crates and their tests takes some minutes.")
-    shell.run(f"cargo test {DEV_BUILD} {RUST_TESTS} --no-run")
+    shell.run(f"cargo test {DEV_BUILD} {quick_test_profile()} {RUST_TESTS} --no-run")
     if IS_LINUX:
         shell.run(f"cargo build {PRELOAD}")
 
@@ -224,8 +225,8 @@ def add_pins(shell: Shell) -> None:
 # Checks that can share the machine. Nox starts them in this order, so the long ones come first.
 
 
-@check(ENGINES.having(package="wheel"), "ci", after=["set-up-ci"], parallel=True)
-def test_engines_ci(shell: Shell) -> None:
+@check(SERVERS.having(package="wheel"), "ci", after=["set-up-ci"], parallel=True)
+def test_servers_ci(shell: Shell) -> None:
     """The tests with Redis, etcd, ZooKeeper and Dask that have the marker `ci`."""
     # Ray's head fails unless its agents start within 15 seconds, which no setting changes. Beside linters they may not.
     pytest(shell, "-m 'ci and not alone' tests/servers", is_quiet=True)
@@ -344,7 +345,7 @@ def try_wheel(shell: Shell, python: str | Path) -> None:
 @check(MAIN, "test", "test-all", after=["build-tests"])
 def test_rust(shell: Shell) -> None:
     """The Rust tests: pure cores, planted bugs, members on real sockets and disks."""
-    shell.run_tests(f"cargo test {DEV_BUILD} {RUST_TESTS}")
+    shell.run_tests(f"cargo test {DEV_BUILD} {quick_test_profile()} {RUST_TESTS}")
 
 
 @check(QUICK_TESTS, "test", "test-all")
@@ -451,8 +452,8 @@ def coverage(shell: Shell) -> None:
     """All Python tests, also those with servers. Lists the lines that none reaches, and fails below 90%."""
     # Only the processes of pytest are measured, so lines that run only in workers and commands count as missed.
     pytest(shell, f"{WORKERS} --cov --cov-report= tests/python")
-    with_servers = shell.enter(ENGINES.having(package="wheel"))
-    set_up_engines(with_servers)
+    with_servers = shell.enter(SERVERS.having(package="wheel"))
+    set_up_servers(with_servers)
     pytest(with_servers, "--cov --cov-append --cov-report= tests/servers")
     pytest(with_servers, f"{WORKERS} --cov --cov-append --cov-report= -m requires tests/python")
     shell.run("python -m coverage report --fail-under=90")
@@ -461,14 +462,14 @@ def coverage(shell: Shell) -> None:
 # Real servers and packages
 
 
-@check(WITH_ENGINES)
-def engines(shell: Shell) -> None:
-    """The tests with real servers, Dask and Ray. MARKED="not ci" or ENGINE_TESTS=FILE selects a part."""
-    set_up_engines(shell)
-    pytest(shell, "--durations 10 -m", setting("MARKED"), *settings("ENGINE_TESTS", "tests/servers"))
+@check(WITH_SERVERS)
+def test_servers(shell: Shell) -> None:
+    """The tests with real servers, Dask and Ray. MARKED="not ci" or SERVER_TESTS=FILE selects a part."""
+    set_up_servers(shell)
+    pytest(shell, "--durations 10 -m", setting("MARKED"), *settings("SERVER_TESTS", "tests/servers"))
 
 
-@check(WITH_ENGINES)
+@check(WITH_SERVERS)
 def test_optional_packages(shell: Shell) -> None:
     """The tests of packages that the quick tests may lack."""
     pytest(shell, f"{WORKERS} -m requires tests/python")
@@ -645,7 +646,7 @@ def test_newest(shell: Shell) -> None:
 @check(MAIN, "nightly", after=["build"])
 def test_lowest(shell: Shell) -> None:
     """The main job of each extra, with the lowest Python and packages that pyproject.toml allows."""
-    shell.run("scripts/engines.sh", env={"SERVERS": "postgres"})
+    shell.run("scripts/servers.sh", env={"SERVERS": "postgres"})
     lowest = shell.enter(Environment(".venv-lowest", PYTHONS[0], is_pinned=False), is_new=True)
     # They are installed together, so that bounds that conflict fail here.
     versions = lowest_versions("array", "cron", "dask", "etcd", "metrics", "ml", "ray", "redis", "zookeeper")
@@ -849,10 +850,10 @@ def chaos(shell: Shell) -> None:
     pytest(shell, f"-s -o faulthandler_timeout=0 {CHAOS_TESTS}", env=variables)
 
 
-@check(WITH_ENGINES)
-def chaos_engines(shell: Shell) -> None:
+@check(WITH_SERVERS)
+def chaos_servers(shell: Shell) -> None:
     """Redis, etcd and ZooKeeper fail for SECONDS seconds each, and no lock is held twice."""
-    set_up_engines(shell)
+    set_up_servers(shell)
     variables = {"COTERIE_CHAOS_SECONDS": setting("SECONDS", 1800)}
     pytest(shell, "-s -o faulthandler_timeout=0 tests/servers/test_chaos.py", env=variables)
 
@@ -888,10 +889,10 @@ def search_cluster(shell: Shell) -> None:
 # Benchmarks and releases
 
 
-@check(ENGINES.having("bench", package="wheel"))
+@check(SERVERS.having("bench", package="wheel"))
 def set_up_bench(shell: Shell) -> None:
-    """Install the peers of the benchmarks into .venv-engines."""
-    set_up_engines(shell)
+    """Install the peers of the benchmarks into .venv-servers."""
+    set_up_servers(shell)
     shell.run("scripts/proxy-tools.sh true")
     # These get a directory of their own, because arq needs an older client of Redis than Coterie does.
     install = (
@@ -900,7 +901,7 @@ def set_up_bench(shell: Shell) -> None:
     shell.run(install, Path(shell.environment.directory, "task-peers"), env={"PIP_CONSTRAINT": None})
 
 
-@check(ENGINES, after=["set-up-bench"])
+@check(SERVERS, after=["set-up-bench"])
 def bench(shell: Shell) -> None:
     """Compare speed with other tools, and write the docs' tables. TABLES="pool rings" or --resume runs a part."""
     shell.run(

@@ -361,7 +361,7 @@ def redis_server(*options: str) -> Iterator[tuple[Any, int]]:
     """Run a Redis server, and yield a client and the port."""
     import redis  # noqa: PLC0415 - only some parts need it
 
-    program = shutil.which("redis-server") or ".venv/engines/bin/redis-server"
+    program = shutil.which("redis-server") or ".venv/servers/bin/redis-server"
     port = free_ports(1)[0]
     with tempfile.TemporaryDirectory() as folder:
         command = [

@@ -34,7 +34,7 @@ TABLES = {
     "recipes": "bench_kit.py --only object,mirror,queue,transaction",
     "tasks": "bench_tasks.py",
     "local": "bench_local.py",
-    "backends": "bench_engines.py",
+    "backends": "bench_backends.py",
     "pool": "bench_pool.py --quick --only 'map of small ints;map of dataclasses;map of array rows;map of items;"
     "imap;apply;1 MB in and out;import,;Executor: submit'",
     "programs": "bench_programs.py",

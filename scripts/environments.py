@@ -105,6 +105,13 @@ def is_wheel_current() -> bool:
     return has_record(DIST / ".built", digest_of_sources())
 
 
+def quick_test_profile() -> str:
+    """Return cargo's options for the quick tests: those that reuse the wheel's build, unless a debug build exists."""
+    if is_wheel_current() and (TARGET / "release").exists() and not (TARGET / "debug").exists():
+        return "--release --config tests/after-wheel.toml"
+    return ""
+
+
 def built_wheel() -> Path:
     (wheel,) = DIST.resolve().glob("*.whl")
     return wheel

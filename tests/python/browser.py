@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from waiting import TIMEOUT, eventually
 
-LIBRARIES = Path(__file__).parents[2] / ".venv/engines/unpacked/usr/lib"
+LIBRARIES = Path(__file__).parents[2] / ".venv/servers/unpacked/usr/lib"
 FLAGS = (
     "--headless --disable-gpu --disable-quic --no-first-run --disable-background-networking "
     "--disable-component-update --disable-sync --disable-dev-shm-usage --remote-debugging-pipe"
@@ -64,7 +64,7 @@ class Browser:
 def open_browser(directory: Path) -> Iterator[Browser]:
     program = shutil.which("chromium", path=f"{LIBRARIES / 'chromium'}{os.pathsep}{os.environ['PATH']}")
     if program is None:
-        pytest.skip("there is no chromium: `make engines` installs it")
+        pytest.skip("there is no chromium: `make test-servers` installs it")
     flags = [*FLAGS.split(), f"--user-data-dir={directory}", *["--no-sandbox"] * (os.geteuid() == 0)]
     environment = os.environ | {"HOME": str(directory)}
     if Path(program).is_relative_to(LIBRARIES):

@@ -43,9 +43,15 @@ def public_modules() -> list[ModuleType]:
     return [coterie, *(importlib.import_module(name) for name in sorted(public))]
 
 
-def pytest_collection_finish() -> None:
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
     """Hide the million objects of the collected tests from the garbage collector, which takes seconds to visit them."""
-    gc.freeze()
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
@@ -107,8 +113,8 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         metafunc.parametrize("public_module", modules, ids=[module.__name__ for module in modules])
 
 
-class Engine(NamedTuple):
-    """The address and the settings with which clients connect to an engine."""
+class Backend(NamedTuple):
+    """The address and the settings with which clients connect to a backend."""
 
     url: str
     settings: dict[str, Any]
@@ -122,12 +128,12 @@ def cluster() -> Iterator[coterie.Cluster]:
 
 
 @pytest.fixture(params=["memory", "cluster", SIMULATION])
-def engine(request: pytest.FixtureRequest) -> Engine:
-    """Each engine in turn, because clients promise the same over all engines."""
+def backend(request: pytest.FixtureRequest) -> Backend:
+    """Each backend in turn, because clients promise the same over all backends."""
     if request.param in ("memory", SIMULATION):
-        return Engine(f"memory:{uuid.uuid4()}", {})
+        return Backend(f"memory:{uuid.uuid4()}", {})
     cluster: coterie.Cluster = request.getfixturevalue("cluster")
-    return Engine(cluster.url, {"secret": cluster.secret})
+    return Backend(cluster.url, {"secret": cluster.secret})
 
 
 @pytest.fixture

@@ -59,7 +59,7 @@ def replay_arguments(report):
 
 def pytest_pyfunc_call(pyfuncitem):
     parameters = getattr(pyfuncitem, "callspec", None) and pyfuncitem.callspec.params
-    if not parameters or SIMULATION not in map(parameters.get, ("engine", "url")):
+    if not parameters or SIMULATION not in map(parameters.get, ("backend", "url")):
         return None
     if pyfuncitem.get_closest_marker("unsimulated"):
         pytest.skip("it needs real processes or servers")

@@ -19,7 +19,7 @@ from programs import output_of, run_python
 ROOT = Path(__file__).parents[2]
 RELEASES = tomllib.loads((ROOT / "tests/released/releases.toml").read_text(encoding="utf-8"))["commits"]
 # These are in no tier, because other checks run the same tests.
-COVERED_ELSEWHERE = {"test-cpython", "test-optional-packages"}
+COVERED_ELSEWHERE = {"test-cpython", "test-optional-packages", "test-servers"}
 
 
 def targets_in(makefile):
@@ -164,6 +164,18 @@ def test_the_quick_tests_keep_what_is_installed_while_the_wheel_is_current(insta
     monkeypatch.setattr(environments.Shell, "install_source", lambda *_: chosen.append("source"))
     environments.Shell(Mock(), environments.Environment("venv", package="either")).prepare()
     assert chosen == [installed]
+
+
+@pytest.mark.usefixtures("project")
+def test_the_rust_tests_reuse_the_build_of_a_current_wheel_until_there_is_a_debug_build(monkeypatch):
+    monkeypatch.setattr(environments, "TARGET", Path("target"))
+    Path("target/release").mkdir(parents=True)
+    assert environments.quick_test_profile() == ""
+    Path("dist").mkdir()
+    Path("dist/.built").write_text(environments.digest_of_sources())
+    assert environments.quick_test_profile().startswith("--release")
+    Path("target/debug").mkdir()
+    assert environments.quick_test_profile() == ""
 
 
 @pytest.mark.usefixtures("project")

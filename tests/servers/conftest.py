@@ -1,4 +1,4 @@
-"""Real servers, on free ports of loopback, that end with the tests. `make engines` installs them."""
+"""Real servers, on free ports of loopback, that end with the tests. `make test-servers` installs them."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ from waiting import suspend
 from coterie._distributed.engines import open_engine
 from proxy import Proxy
 
-# Where `make engines` puts programs.
-PROGRAMS = Path(__file__).parents[2] / ".venv/engines"
+# Where `make test-servers` puts programs.
+PROGRAMS = Path(__file__).parents[2] / ".venv/servers"
 
 
 def free_port() -> int:
@@ -51,7 +51,7 @@ class Server:
         path = [PROGRAMS / "bin", PROGRAMS / "unpacked/usr/bin", os.environ["PATH"]]
         program = shutil.which(self.program, path=os.pathsep.join(map(str, path)))
         if program is None:
-            pytest.skip(f"there is no {self.program}: `make engines` installs it")
+            pytest.skip(f"there is no {self.program}: `make test-servers` installs it")
         self._program, self._directory, self._port = program, directory, free_port()
         self.url = f"{self.scheme}://127.0.0.1:{self._port}"
         # With certificates, the server has a second port for TLS.
@@ -237,7 +237,7 @@ class Zookeeper(Server):
         directories = [PROGRAMS / "unpacked/usr/share/java", Path("/usr/share/java")]
         jars = next((directory for directory in directories if (directory / "zookeeper.jar").exists()), None)
         if jars is None:
-            pytest.skip("there is no zookeeper.jar: `make engines` installs it")
+            pytest.skip("there is no zookeeper.jar: `make test-servers` installs it")
         settings = {
             "dataDir": self._directory / "zookeeper",
             "clientPort": self._port,

@@ -1,4 +1,4 @@
-"""Real database servers on free ports of loopback. `make engines` installs them."""
+"""Real database servers on free ports of loopback. `make test-servers` installs them."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from typing import Any, Self
 import pytest
 from ports import free_ports
 
-psycopg = pytest.importorskip("psycopg", reason="`make engines` installs it")
-PROGRAMS = Path(__file__).parents[2] / ".venv/engines"
+psycopg = pytest.importorskip("psycopg", reason="`make test-servers` installs it")
+PROGRAMS = Path(__file__).parents[2] / ".venv/servers"
 # MariaDB's driver is built for each interpreter.
 sys.path.append(str(PROGRAMS / sys.implementation.cache_tag))
 
@@ -31,7 +31,7 @@ class Postgres:
             "postgres", path=os.pathsep.join([str(PROGRAMS / "postgres/bin"), os.environ["PATH"]])
         )
         if program is None:
-            pytest.skip("there is no postgres: `make engines` installs it")
+            pytest.skip("there is no postgres: `make test-servers` installs it")
         self._programs, self.port = Path(program).resolve().parent, free_ports(1)[0]
         self._folder = Path(tempfile.mkdtemp(prefix="coterie-postgres-"))
         self._owner: dict[str, Any] = {}
@@ -103,7 +103,7 @@ def _start(
     """Start a server of Debian's, unpacked or installed, and wait until it takes connections."""
     path = [str(PROGRAMS / "unpacked/usr/sbin"), os.environ["PATH"], "/usr/sbin"]
     if (program := shutil.which(name, path=os.pathsep.join(path))) is None:
-        pytest.skip(f"there is no {name}: `make engines` installs it")
+        pytest.skip(f"there is no {name}: `make test-servers` installs it")
     libraries = os.pathsep.join(map(str, PROGRAMS.glob("unpacked/usr/lib/*-linux-gnu")))
     with (folder / "log").open("w") as log:
         process = subprocess.Popen(
@@ -151,7 +151,7 @@ class Mariadb:
     """A MariaDB server without accounts, which needs no installation of its system tables."""
 
     def __init__(self, folder: Path) -> None:
-        self._driver = pytest.importorskip("mariadb", reason="`make engines` installs it")
+        self._driver = pytest.importorskip("mariadb", reason="`make test-servers` installs it")
         self.port, self._folder = free_ports(1)[0], folder
         (folder / "data/test").mkdir(parents=True)
         self.start()

@@ -15,7 +15,7 @@ from waiting import eventually, suspend
 
 import coterie
 
-PROGRAMS = Path(__file__).parents[2] / ".venv/engines"
+PROGRAMS = Path(__file__).parents[2] / ".venv/servers"
 
 
 class EtcdCluster:
@@ -26,7 +26,7 @@ class EtcdCluster:
         path = [PROGRAMS / "bin", PROGRAMS / "unpacked/usr/bin", os.environ["PATH"]]
         self._program = shutil.which("etcd", path=os.pathsep.join(map(str, path)))
         if self._program is None:
-            pytest.skip("there is no etcd: `make engines` installs it")
+            pytest.skip("there is no etcd: `make test-servers` installs it")
         self._directory = directory
         self.ports = free_ports(3)
         self._peers = [f"http://127.0.0.1:{port}" for port in free_ports(3)]

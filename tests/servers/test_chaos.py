@@ -1,6 +1,6 @@
 """While servers and processes are killed and paused and connections fail, no lock is held twice.
 
-`make chaos-engines SECONDS=600` runs this for longer. COTERIE_CHAOS_SEED=N takes the faults of that seed.
+`make chaos-servers SECONDS=600` runs this for longer. COTERIE_CHAOS_SEED=N takes the faults of that seed.
 """
 
 from __future__ import annotations

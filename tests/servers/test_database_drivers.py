@@ -16,8 +16,8 @@ import coterie
 import coterie.aio
 from coterie.client import Client
 
-sqlalchemy = pytest.importorskip("sqlalchemy", reason="`make engines` installs it")
-psycopg2 = pytest.importorskip("psycopg2", reason="`make engines` installs it")
+sqlalchemy = pytest.importorskip("sqlalchemy", reason="`make test-servers` installs it")
+psycopg2 = pytest.importorskip("psycopg2", reason="`make test-servers` installs it")
 orm = pytest.importorskip("sqlalchemy.orm")
 
 DRIVERS = ["psycopg", "psycopg2", "mariadb"]
@@ -400,7 +400,7 @@ def test_mariadb_undoes_only_the_statement_that_fails(
 
 
 def test_pg8000_and_engines_are_refused(client: Client, postgres: Postgres, stock: Database) -> None:
-    pg8000 = pytest.importorskip("pg8000", reason="`make engines` installs it")
+    pg8000 = pytest.importorskip("pg8000", reason="`make test-servers` installs it")
     engine = sqlalchemy.create_engine(f"postgresql+pg8000://test@127.0.0.1:{postgres.port}/postgres")
     with (
         pg8000.connect("test", host="127.0.0.1", port=postgres.port, database="postgres") as plain,

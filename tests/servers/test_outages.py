@@ -138,7 +138,7 @@ def test_clients_go_on_with_a_server_that_has_lost_its_data(mortal: Server) -> N
         for number in range(50):
             one.kv["a"] = b"%d" % number
             other.kv["b"] = b"%d" % number
-        with other.lock("used"):  # some engines use its lease again
+        with other.lock("used"):  # some backends use its lease again
             pass
         held = one.lock("job", ttl=15)
         held.acquire()

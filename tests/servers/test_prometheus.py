@@ -23,7 +23,7 @@ from coterie import metrics
 
 ROOT = Path(__file__).parents[2]
 MONITORING = ROOT / "examples" / "monitoring"
-PROGRAMS = ROOT / ".venv/engines/unpacked/usr/bin"
+PROGRAMS = ROOT / ".venv/servers/unpacked/usr/bin"
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ def prometheus(tmp_path: Path) -> Iterator[Any]:
     """Start a real Prometheus with the example's alerts, which fire without delay."""
     program = shutil.which("prometheus", path=f"{PROGRAMS}{os.pathsep}{os.environ['PATH']}")
     if program is None:
-        pytest.skip("there is no prometheus: `make engines` installs it")
+        pytest.skip("there is no prometheus: `make test-servers` installs it")
     with contextlib.ExitStack() as stack:
 
         def start(target: str) -> str:

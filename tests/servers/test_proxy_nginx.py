@@ -30,7 +30,7 @@ from waiting import TIMEOUT, eventually
 
 from coterie.balance import Proxy
 
-UNPACKED = Path(__file__).parents[2] / ".venv/engines/unpacked"
+UNPACKED = Path(__file__).parents[2] / ".venv/servers/unpacked"
 SEEDS = int(os.environ.get("COTERIE_PROXY_SEEDS", "300"))
 NGINX = """daemon off; master_process off; pid nginx.pid; error_log stderr crit; events {}
 http { access_log off; client_max_body_size 0; %s
@@ -205,7 +205,7 @@ def running(words: list[Any], port: int, **options: Any) -> Iterator[None]:
 def test_generated_exchanges_end_as_they_do_through_nginx(tmp_path: Path, buffers: bool) -> None:
     nginx = shutil.which("nginx", path=f"{UNPACKED}/usr/sbin:{os.environ['PATH']}:/usr/sbin")
     if nginx is None:
-        pytest.skip("there is no nginx: `make engines` installs it")
+        pytest.skip("there is no nginx: `make test-servers` installs it")
     current, [port] = list[Exchange](), free_ports(1)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         threading.Thread(target=serve, args=(listener, current), daemon=True).start()
@@ -245,7 +245,7 @@ class Address(BaseHTTPRequestHandler):
 def test_sessions_stay_while_the_addresses_of_a_name_change(tmp_path: Path, sticky: str) -> None:
     library = next(UNPACKED.glob("usr/lib/*/libnss_wrapper.so"), None)
     if library is None:
-        pytest.skip("there is no nss_wrapper: `make engines` installs it")
+        pytest.skip("there is no nss_wrapper: `make test-servers` installs it")
     port, backend = free_ports(2)
     hosts, cookies, changes = tmp_path / "hosts", {}, itertools.count(1)
 

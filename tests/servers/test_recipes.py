@@ -1,4 +1,4 @@
-"""What is built from keys works on other engines, or is refused, as promises.toml says."""
+"""What is built from keys works on other backends, or is refused, as promises.toml says."""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ from coterie import ConfigError
 from coterie.ring import Jump, Ketama, Maglev, MemcacheHasher
 
 ROOT = Path(__file__).parents[2]
-PROGRAMS = ROOT / ".venv/engines"
+PROGRAMS = ROOT / ".venv/servers"
 KEYS = [f"user:{number}" for number in range(200)]
 
 Servers = dict[str, subprocess.Popen[bytes]]
@@ -36,7 +36,7 @@ def start(any_port: Callable[[], int], tmp_path: Path) -> Iterator[Callable[...,
     def start_three(name: str, *arguments: str) -> Servers:
         path = [PROGRAMS / "bin", PROGRAMS / "unpacked/usr/bin", os.environ["PATH"]]
         if (program := shutil.which(name, path=os.pathsep.join(map(str, path)))) is None:
-            pytest.skip(f"there is no {name}: `make engines` installs it")
+            pytest.skip(f"there is no {name}: `make test-servers` installs it")
         libraries = os.pathsep.join(map(str, PROGRAMS.glob("unpacked/usr/lib/*-linux-gnu")))
         environment = os.environ | ({"LD_LIBRARY_PATH": libraries} if "unpacked" in program else {})
         servers = {}

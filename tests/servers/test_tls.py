@@ -1,4 +1,4 @@
-"""Connections to other engines' servers with TLS, with certificates on both sides."""
+"""Connections to other backends' servers with TLS, with certificates on both sides."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ from waiting import eventually
 import coterie
 import coterie.aio
 
-psycopg = pytest.importorskip("psycopg", reason="`make engines` installs it")
+psycopg = pytest.importorskip("psycopg", reason="`make test-servers` installs it")
 
 
 @pytest.fixture(scope="module")

@@ -21,7 +21,7 @@ def tls_files(tls: object) -> tuple[str, ...]:
         return ()
     if not isinstance(tls, (tuple, list)) or len(tls) != 3 or any(isinstance(file, bytes) for file in tls):
         raise ConfigError(
-            "tls= must be the paths of three files: the certificate, its key, and the authority. The client libraries of other engines do not accept bytes"
+            "tls= must be the paths of three files: the certificate, its key, and the authority. The client libraries of other backends do not accept bytes"
         )
     files = tuple(map(os.fspath, tls))
     # Load the files now, so that bad files fail in `connect` rather than in the first request.

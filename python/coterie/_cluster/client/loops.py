@@ -426,7 +426,7 @@ def _in_thread(call: Callable[_P, _T], *arguments: _P.args, **named: _P.kwargs) 
         with contextlib.suppress(RuntimeError):  # the loop has ended
             loop.call_soon_threadsafe(settle, set_outcome)
 
-    threading.Thread(target=run, name="coterie-engine", daemon=True).start()
+    threading.Thread(target=run, name="coterie-backend", daemon=True).start()
     return future
 
 

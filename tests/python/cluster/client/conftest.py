@@ -1,4 +1,4 @@
-"""Clients of each engine in turn."""
+"""Clients of each backend in turn."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ def prefix() -> str:
 
 
 @pytest.fixture
-def connect(engine) -> Iterator[Connect]:
+def connect(backend) -> Iterator[Connect]:
     """A function that connects clients to one cluster, and closes them when the test ends."""
     clients: list[Client] = []
 
     def connect() -> Client:
-        clients.append(coterie.connect(engine.url, timeout=TIMEOUT, **engine.settings))
+        clients.append(coterie.connect(backend.url, timeout=TIMEOUT, **backend.settings))
         return clients[-1]
 
     connect()  # a cluster in memory lives as long as a client is connected to it

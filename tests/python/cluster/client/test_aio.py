@@ -14,16 +14,16 @@ from waiting import TIMEOUT
 
 import coterie.aio
 
-Engine = Any  # the class is in conftest.py, which tests cannot import
+Backend = Any  # the class is in conftest.py, which tests cannot import
 
 
-def looped(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[[Engine], None]:
+def looped(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[[Backend], None]:
     """Run a test in an event loop of its own, with two clients of one cluster and a name that is new."""
 
     @wraps(test)
-    def run(engine: Engine) -> None:
+    def run(backend: Backend) -> None:
         async def main() -> None:
-            async with connected(engine) as (one, other):
+            async with connected(backend) as (one, other):
                 await asyncio.wait_for(test(one, other, f"test-{uuid.uuid4()}/"), 60)
 
         asyncio.run(main())
@@ -33,9 +33,9 @@ def looped(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[[Engine],
 
 
 @asynccontextmanager
-async def connected(engine: Engine) -> AsyncIterator[tuple[coterie.aio.Client, coterie.aio.Client]]:
-    one = coterie.aio.connect(engine.url, timeout=TIMEOUT, **engine.settings)
-    other = coterie.aio.connect(engine.url, timeout=TIMEOUT, **engine.settings)
+async def connected(backend: Backend) -> AsyncIterator[tuple[coterie.aio.Client, coterie.aio.Client]]:
+    one = coterie.aio.connect(backend.url, timeout=TIMEOUT, **backend.settings)
+    other = coterie.aio.connect(backend.url, timeout=TIMEOUT, **backend.settings)
     async with one, other:
         yield one, other
 

@@ -1,4 +1,4 @@
-"""Elections and their observers, with every engine."""
+"""Elections and their observers, with every backend."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Keys, values and ranges, with every engine."""
+"""Keys, values and ranges, with every backend."""
 
 from __future__ import annotations
 

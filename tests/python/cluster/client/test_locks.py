@@ -1,4 +1,4 @@
-"""Locks, reentrant locks and fences, with every engine."""
+"""Locks, reentrant locks and fences, with every backend."""
 
 from __future__ import annotations
 

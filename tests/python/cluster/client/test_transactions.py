@@ -1,4 +1,4 @@
-"""Transactions of the store, with every engine."""
+"""Transactions of the store, with every backend."""
 
 from __future__ import annotations
 

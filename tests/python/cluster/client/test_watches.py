@@ -1,4 +1,4 @@
-"""Watches, with every engine."""
+"""Watches, with every backend."""
 
 from __future__ import annotations
 

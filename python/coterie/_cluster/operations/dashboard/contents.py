@@ -53,15 +53,15 @@ class Contents:
         """Return the queues whose names begin with `search`."""
         parts = {"backlog": b"live/item/", "consumers": b"live/consumer/", "failures": b"failed/"}
         return self._recipes(
-            "queue", search, lambda home: {it: self._count(home + parts[it]) for it in parts}
+            "queue", search, lambda prefix: {it: self._count(prefix + parts[it]) for it in parts}
         )
 
     def services(self, search: bytes) -> Row:
         """Return the services whose names begin with `search`."""
 
-        def describe(home: bytes) -> Row:
-            addresses = sorted(shown(entry.value) for entry in self._range(home, limit=_EXAMPLES))
-            return {"addresses": addresses, "count": self._count(home)}
+        def describe(prefix: bytes) -> Row:
+            addresses = sorted(shown(entry.value) for entry in self._range(prefix, limit=_EXAMPLES))
+            return {"addresses": addresses, "count": self._count(prefix)}
 
         return self._recipes("service", search, describe)
 

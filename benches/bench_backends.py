@@ -1,8 +1,8 @@
 """Compares Coterie's locks with those of each backend's own client, in acquire-release pairs per second.
 
-    python benches/bench_engines.py [--rounds 5] [--only Redis,shared]
+    python benches/bench_backends.py [--rounds 5] [--only Redis,shared]
 
-This starts a redis-server, an etcd and a ZooKeeper (`make engines` installs them). The figures are medians of
+This starts a redis-server, an etcd and a ZooKeeper (`make test-servers` installs them). The figures are medians of
 the rounds.
 """
 
@@ -103,10 +103,10 @@ def of_flock(path: Path) -> Callable[[], None]:
 @contextmanager
 def serving(program: str, *options: str) -> Iterator[None]:
     """Run a server with a temporary data directory while the context is open."""
-    engines = Path(".venv/engines").resolve()
-    path = shutil.which(program, path=f"{engines}/bin:{engines}/unpacked/usr/bin:{os.environ['PATH']}")
+    servers = Path(".venv/servers").resolve()
+    path = shutil.which(program, path=f"{servers}/bin:{servers}/unpacked/usr/bin:{os.environ['PATH']}")
     if path is None:
-        raise SystemExit(f"there is no {program}: `make engines` installs it")
+        raise SystemExit(f"there is no {program}: `make test-servers` installs it")
     with tempfile.TemporaryDirectory() as directory:
         server = subprocess.Popen(
             [path, *options], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, cwd=directory
@@ -151,7 +151,7 @@ def on_zookeeper(ends: ExitStack, directory: str) -> Contest:
     config.write_text(
         f"dataDir={directory}/zookeeper\nclientPort={port}\nclientPortAddress=127.0.0.1\nadmin.enableServer=false\n"
     )
-    directories = map(Path.resolve, map(Path, (".venv/engines/unpacked/usr/share/java", "/usr/share/java")))
+    directories = map(Path.resolve, map(Path, (".venv/servers/unpacked/usr/share/java", "/usr/share/java")))
     jars = next(each for each in directories if (each / "zookeeper.jar").exists())
     server = "org.apache.zookeeper.server.ZooKeeperServerMain"
     ends.enter_context(serving("java", "-cp", f"{jars}/*", server, str(config)))
