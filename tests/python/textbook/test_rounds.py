@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import gc
 import pickle
 import time
 import weakref
@@ -362,6 +363,7 @@ def test_a_round_adds_no_attribute_and_keeps_no_node_alive():
     paxos([value], [SimpleNamespace(), Acceptor()])
     reference = weakref.ref(value)
     del value
+    gc.collect()  # the objects of a round refer to each other
     for _ in range(300):
         paxos([2], [SimpleNamespace()])
     assert (reference(), paxos([2], [own])) == (None, 1)
