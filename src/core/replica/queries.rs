@@ -6,7 +6,6 @@ use bytes::Bytes;
 
 use super::{Consistency, RequestToken};
 use crate::base::id::RequestId;
-use crate::base::maps::SmallMap;
 use crate::base::time::Instant;
 use crate::raft::Index;
 
@@ -118,14 +117,14 @@ impl PendingQueries {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct ReadBarrier<T> {
     /// The requests that are waiting for a read index, keyed by the id of the Raft read request.
-    pub(super) asked: SmallMap<RequestId, Vec<T>>,
+    pub(super) asked: BTreeMap<RequestId, Vec<T>>,
     /// The requests that are waiting for the application to catch up, keyed by their read index.
     unapplied: BTreeMap<Index, Vec<T>>,
 }
 
 impl<T> Default for ReadBarrier<T> {
     fn default() -> Self {
-        Self { asked: SmallMap::new(), unapplied: BTreeMap::new() }
+        Self { asked: BTreeMap::new(), unapplied: BTreeMap::new() }
     }
 }
 

@@ -9,13 +9,14 @@
 //!   a  ops
 //! ```
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use coterie_macros::Wire;
 
 use super::KeyRange;
 use super::callers::UserId;
 use super::places::{QueuePlace, is_place};
-use crate::base::maps::SmallMap;
 
 /// The key that holds the roles. It is in the key range reserved for lock queues, for two reasons. First, no release
 /// lets clients store their own data there. Second, requests that read, watch or delete all keys skip that range.
@@ -58,7 +59,7 @@ impl Right {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Roles {
     pub(super) is_on: bool,
-    users: SmallMap<UserId, UserRights>,
+    users: BTreeMap<UserId, UserRights>,
     /// The empty set of rights, for users that no rule mentions.
     nothing: UserRights,
 }
@@ -82,14 +83,14 @@ impl Roles {
     pub(super) fn parse(value: &[u8]) -> Option<Self> {
         let mut lines = std::str::from_utf8(value).ok()?.split('\n');
         let is_on = lines.next().filter(|state| ["on", "off"].contains(state))? == "on";
-        let mut users = SmallMap::<UserId, UserRights>::new();
+        let mut users = BTreeMap::<UserId, UserRights>::new();
         for line in lines {
             let (letters, rest) = line.split_once(' ')?;
             // The name comes last, so it may contain spaces.
             let (digits, name) = rest.split_once(' ')?;
             let byte = |at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
             let prefix: Bytes = (0..digits.len()).step_by(2).map(byte).collect::<Option<Vec<u8>>>()?.into();
-            let user = users.get_or_default(UserId::of(name.as_bytes()));
+            let user = users.entry(UserId::of(name.as_bytes())).or_default();
             for letter in letters.chars() {
                 match letter {
                     'r' => user.read.0.push(prefix.clone()),

@@ -6,12 +6,11 @@
 //! waiting read costs only a few bytes. Delaying an answer is safe, because the store only gets newer while
 //! the caller waits.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::base::maps::SmallMap;
 use coterie_core::base::protocol::Application;
 use coterie_core::base::time::Instant;
 use coterie_core::base::wire::Encode;
@@ -50,7 +49,7 @@ const PROGRESS_WATCHES_MIN: usize = 128;
 /// The queries and watches that wait for their turn.
 #[derive(Default)]
 pub(super) struct ReadLanes {
-    lanes: SmallMap<LaneKey, ReadLane>,
+    lanes: BTreeMap<LaneKey, ReadLane>,
     /// The keys of all lanes, in the order of their turns.
     turns: VecDeque<LaneKey>,
     /// The latest large answer. Identical answers share its memory, which helps when many clients watch one key.
@@ -231,7 +230,7 @@ impl Driver {
         let address = connection.as_ref().map_or(0, |connection| Arc::as_ptr(connection).addr());
         let key = (address, !matches!(job, ReadJob::Query(_)));
         let ReadLanes { lanes, turns, .. } = &mut self.work.reads;
-        let lane = lanes.get_or_insert_with(key, || {
+        let lane = lanes.entry(key).or_insert_with(|| {
             turns.push_back(key);
             ReadLane { connection, jobs: VecDeque::new() }
         });
