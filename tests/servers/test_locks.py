@@ -65,7 +65,7 @@ def members() -> Iterator[coterie.Cluster]:
 
 @pytest.fixture(params=[SIMULATION if scheme == "memory" else scheme for scheme in COLUMNS])
 def url(request: pytest.FixtureRequest, servers: Callable[[str], Server], tmp_path: Path) -> Iterator[str]:
-    """The address of each engine in turn."""
+    """The address of each backend in turn."""
     if request.param == "coterie":
         yield request.getfixturevalue("members").url
     elif request.param == SIMULATION:

@@ -4,8 +4,8 @@ import sys
 import warnings
 
 
-def warn_caller(message: str) -> None:
-    """Issue a `RuntimeWarning` for the line of the program that has called Coterie."""
+def warn_caller(message: str, category: type[Warning] = RuntimeWarning) -> None:
+    """Issue a warning for the line of the program that has called Coterie."""
     frame = sys._getframe()  # noqa: SLF001 - documented, despite its name
     level = 1
     while frame.f_back and str(frame.f_globals.get("__name__")).partition(".")[0] in (
@@ -14,4 +14,4 @@ def warn_caller(message: str) -> None:
     ):
         frame = frame.f_back
         level += 1
-    warnings.warn(message, RuntimeWarning, stacklevel=level)
+    warnings.warn(message, category, stacklevel=level)

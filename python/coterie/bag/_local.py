@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import functools
 import itertools
-import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, cast
 
+from coterie._base.warning import warn_caller
 from coterie.bag import _tasks as tasks
 from coterie.bag._plans import rounds
 from coterie.bag._tasks import REASONS, Expression, Held, Piece, Slot, Spill, Stored, Task, call, map_leaves
@@ -72,14 +72,14 @@ class Run:
     def warn(self) -> None:
         """Emit the workers' warnings, and report the number of skipped elements, if any."""
         for message in self._warnings:
-            warnings.warn(message, stacklevel=4)
+            warn_caller(message, UserWarning)
         if count := sum(skipped for skipped, _ in self._skipped.values()):
             reasons = [reason for _, some in self._skipped.values() for reason in some]
             subject = "1 element was" if count == 1 else f"{count} elements were"
             lines = [f"{subject} skipped:", *reasons[:REASONS]]
             if count > REASONS:
                 lines.append("…")
-            warnings.warn("\n".join(lines), stacklevel=4)
+            warn_caller("\n".join(lines), UserWarning)
 
     def _finish(self, expressions: Sequence[Expression]) -> None:
         """Run the tasks whose results these expressions need, each after its own dependencies."""

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import itertools
-import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack
 
 from coterie._base.contexts import contextmanager
 from coterie._base.sizes import parse_bytes
+from coterie._base.warning import warn_caller
 from coterie._distributed import choice
 from coterie.bag import _tasks as tasks
 from coterie.bag._local import Run
@@ -155,15 +155,15 @@ def _opened(engine: Any, processes: int | None) -> Engine | Pool:
             "workers on this machine with scheduler='processes'"
         )
     if processes is not None and "://" in engine:
-        warnings.warn(f"all workers of {engine} are used: leave out the number of processes", stacklevel=7)
+        warn_caller(f"all workers of {engine} are used: leave out the number of processes", UserWarning)
     if isinstance(engine, Pool):
         if (cluster := runtime_of(engine).backend.cluster) is None:
             return engine
         if cluster.own_settings:
-            warnings.warn(
+            warn_caller(
                 "only a pool's own tasks get its initializer, seed and resources, so the data of shuffles and of persist "
                 "go through this process: pass the cluster's address as engine= to keep them on the workers",
-                stacklevel=7,
+                UserWarning,
             )
             return engine
     opened = choice.opened(engine, processes)

@@ -9,7 +9,6 @@ import os
 import posixpath
 import re
 import shutil
-import warnings
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
@@ -18,6 +17,7 @@ from typing import IO, TYPE_CHECKING, Any
 from coterie._base.contexts import contextmanager
 from coterie._base.interrupts import Uninterrupted
 from coterie._base.system.paths import is_held_open, with_slashes
+from coterie._base.warning import warn_caller
 from coterie.bag._compression import compressing
 from coterie.bag._lazy import Item, compute
 from coterie.bag._running import Settings
@@ -88,10 +88,10 @@ class Output:
                 "ones: remove them first"
             )
         if is_directory and (foreign := sorted(filter(_PARTS_OF_OTHERS.fullmatch, others))):
-            warnings.warn(
+            warn_caller(
                 f"{directory} also has {foreign[0]}, which will be read together with the new files: remove the parts of "
                 "earlier output, or write to another directory",
-                stacklevel=4,
+                UserWarning,
             )
         return [pattern.replace("*", number) for number in numbers]
 

@@ -172,7 +172,10 @@ class Paxos(Group, Playable):
                 call_if_defined(self._lineup[receiver], "receive_proposal", snapshot(value), number)
         chosen = self._members.propose(numbered)
         if chosen is None:
-            raise UnavailableError("no value was chosen: fewer than a majority of the nodes are running")
+            raise UnavailableError(
+                "no value was chosen: fewer than a majority of the nodes are running; "
+                "the proposal may still be chosen after a restart"
+            )
         self._chosen = chosen
         self._assigned = ()
         list.__setitem__(self._decided, slice(None), [self._chosen_value()])  # without the list's warning

@@ -769,8 +769,9 @@ def test_no_join_takes_a_key_that_is_not_equal_to_itself(how: Any) -> None:
 
 def test_an_element_is_skipped_once_however_often_it_is_computed() -> None:
     numbers = bag.from_sequence(["1", "x", "2"], npartitions=2).map(int).skip_errors(ValueError)
-    with pytest.warns(UserWarning, match="1 element was skipped"):
+    with pytest.warns(UserWarning, match="1 element was skipped") as caught:
         assert bag.compute(numbers.sum(), numbers.count(), scheduler="sync") == (3, 2)
+    assert caught.pop(UserWarning).filename == __file__
 
 
 @pytest.mark.slow
