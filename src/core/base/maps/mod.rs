@@ -2,7 +2,7 @@
 //!
 //! | Entries | Map |
 //! |---|---|
-//! | few, such as one for each member | [`SmallMap`] |
+//! | few, such as one for each member, but not for each client or request | [`SmallMap`] |
 //! | many, which are only looked up | [`LookupMap`], [`LookupSet`] |
 //! | many, which are also listed, or whose keys come from the network | `BTreeMap`, `BTreeSet` |
 
