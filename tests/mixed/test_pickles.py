@@ -134,6 +134,8 @@ def use(thing):  # noqa: C901, PLR0911 - a case for each kind of object
             return [*method([[2.0, 2.0], [7.0, 8.0]]).round(6).flat]
         case "coterie.ring", name if name not in ("Laws", "MemcacheHasher"):
             return [thing.get(f"key {number}") for number in range(30)]
+        case "coterie.balance", "Route":
+            return repr(thing).replace(", backups=None", "")  # a field of 0.8.0
         case "coterie.check", "History":
             return check.linearizable(thing, "register").is_linearizable
         case "coterie.sim", "Trace":
@@ -166,8 +168,13 @@ def load_each(pickles):
 @both_picklers
 def test_objects_give_the_same_results_in_the_release(in_release, dumps):
     objects = samples.recorded_objects() | samples.bags() | samples.errors()
-    # The release lacks the first class, and the others never reach a user.
-    lacking = ("coterie.sim.Value(", "EntryTooLargeError", "_LockUnansweredError")
+    # The release lacks the first two classes, and the others never reach a user.
+    lacking = (
+        "coterie.sim.Value(",
+        "coterie.AmbiguousClusterError(",
+        "EntryTooLargeError",
+        "_LockUnansweredError",
+    )
     # These could not be pickled before 0.8.0.
     later = {"DistributedSystem", "Node", "Paxos", "PaxosAcceptor", "PaxosMessage"}
     names = [name for name in objects if not name.startswith(lacking) and name not in later]
@@ -201,8 +208,10 @@ ignore_conversions = pytest.mark.filterwarnings("ignore:sort gave elements of dt
 
 @ignore_conversions
 def test_the_release_computes_our_lazy_arrays(in_release):
-    # The release calls a function once for each output, so it lacks what shares the calls.
-    pickles = {name: data for name, data in pickle_arrays(None).items() if "np.modf" not in name}
+    # The release calls a function once for each output, so it lacks what shares the calls. Its engine also
+    # refuses the inverse hyperbolic functions, which the last two use.
+    lacking = ("apply_gufunc(np.modf", "acosh", "asinh", "atanh", "stats.skewtest", "stats.normaltest")
+    pickles = {name: data for name, data in pickle_arrays(None).items() if not name.startswith(lacking)}
     assert_close(in_release(compute_each, pickles), compute_each(pickles))
 
 

@@ -149,7 +149,7 @@ def test_a_raster_is_written_chunk_by_chunk(compute: bool, tmp_path: Path) -> No
         np.testing.assert_array_equal(read, files[2].elements)
 
 
-@pytest.mark.slow
+@pytest.mark.requires(package="icechunk")
 def test_icechunk_writes_appends_and_replaces_a_region(tmp_path) -> None:
     icechunk = pytest.importorskip("icechunk")
     to_icechunk = pytest.importorskip("icechunk.xarray").to_icechunk
@@ -170,7 +170,7 @@ def test_icechunk_writes_appends_and_replaces_a_region(tmp_path) -> None:
     xr.testing.assert_equal(xr.open_zarr(store, consolidated=False, chunked_array_type="coterie"), plain)
 
 
-@pytest.mark.slow
+@pytest.mark.requires(package="icechunk")
 def test_a_source_in_an_icechunk_session_is_not_overwritten_in_silence() -> None:
     icechunk = pytest.importorskip("icechunk")
     to_icechunk = pytest.importorskip("icechunk.xarray").to_icechunk

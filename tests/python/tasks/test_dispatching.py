@@ -135,8 +135,7 @@ def test_a_process_that_dies_before_its_first_job_is_replaced_after_a_pause(shop
 
 def test_an_error_while_a_result_is_stored_stops_an_idle_worker(shop):
     shop.write("""
-        import contextlib
-import logging
+        import logging
         logging.getLogger("coterie.tasks").addFilter(lambda record: "is done" not in record.msg or 1 / 0)
         tasks.task(abs)
     """)

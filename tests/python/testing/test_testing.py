@@ -524,7 +524,7 @@ def test_a_protocol_that_is_over_at_once_meets_faults_too(project: Project) -> N
     )
     done = project.pytest()
     assert done.returncode == 1, done.stdout
-    assert re.search(r" 0\.000\d+ n\d (lost|crash) ", done.stdout), "the early fault is shown"
+    assert re.search(r" 0\.000\d+ n\d (lost|crash)\b", done.stdout), "the early fault is shown"
 
 
 @pytest.mark.slow
