@@ -43,15 +43,9 @@ def public_modules() -> list[ModuleType]:
     return [coterie, *(importlib.import_module(name) for name in sorted(public))]
 
 
-@pytest.hookimpl(wrapper=True)
-def pytest_collection():
+def pytest_collection_finish() -> None:
     """Hide the million objects of the collected tests from the garbage collector, which takes seconds to visit them."""
-    gc.disable()
-    try:
-        return (yield)
-    finally:
-        gc.freeze()
-        gc.enable()
+    gc.freeze()
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
