@@ -12,7 +12,7 @@ use coterie_core::store::{
     CommandOutcome, Compare, ComparedValue, Comparison, Deferrable, EntryField, EventKind, HistoryExcess,
     ItemRequest, KeyEntry, KeyRange, LeaseTerms, LockKind, OperationOutcome, Put, PutLease, RangeQuery,
     ReadAt, SEMANTICS, Sort, SortDirection, Store, StoreAnswer, StoreCommand, StoreLimits, StoreOperation,
-    StoreQuery, StoreRefusal, WatchQuery, lock_key, place_key,
+    StoreQuery, StoreRefusal, WatchQuery, contender_key, lock_key,
 };
 use proptest::collection::vec;
 use proptest::option;
@@ -31,7 +31,7 @@ fn key() -> impl Strategy<Value = Bytes> {
         2 => (0u8..3).prop_map(|n| bytes(&format!("k1{}", char::from(b'a' + n)))),
         3 => (0u64..3, 1u64..5).prop_map(|(name, lease)| lock_key(format!("l{name}").as_bytes(), lease)),
         1 => Just(bytes("l0/sub/x")),
-        1 => (lock_kind(), lease()).prop_map(|(lock_kind, lease)| place_key(lock_kind, b"l0", lease)),
+        1 => (lock_kind(), lease()).prop_map(|(lock_kind, lease)| contender_key(lock_kind, b"l0", lease)),
         1 => Just(Bytes::new()),
         1 => vec(254u8.., 0..3).prop_map(Bytes::from),
     ]
@@ -166,8 +166,9 @@ fn watch() -> impl Strategy<Value = WatchQuery> {
         4 => keys(),
         1 => name().prop_map(|name| KeyRange::prefix([&name[..], b"/"].concat().into())),
     ];
-    (keys, 0u64..60, any::<bool>(), any::<bool>(), any::<bool>())
-        .prop_map(|(keys, from, previous, wait, places)| WatchQuery { keys, from, previous, wait, places })
+    (keys, 0u64..60, any::<bool>(), any::<bool>(), any::<bool>()).prop_map(
+        |(keys, from, previous, wait, contenders)| WatchQuery { keys, from, previous, wait, contenders },
+    )
 }
 
 pub(crate) fn query() -> impl Strategy<Value = StoreQuery> {
@@ -584,8 +585,13 @@ impl Log {
     /// Returns the events of a watch on `key` from revision `from`: each revision with its value, or `None`
     /// for a deletion.
     fn events_of(&self, key: &str, from: u64) -> Vec<(u64, Option<String>)> {
-        let watch =
-            WatchQuery { keys: KeyRange::One(bytes(key)), from, previous: false, wait: false, places: true };
+        let watch = WatchQuery {
+            keys: KeyRange::One(bytes(key)),
+            from,
+            previous: false,
+            wait: false,
+            contenders: true,
+        };
         let CommandOutcome::Events { events, .. } = self.store.query(&StoreQuery::Watch(watch)).reply else {
             panic!("history should reach back to {from}")
         };
@@ -830,7 +836,7 @@ fn an_idle_watch_advances_past_a_compaction() {
         from: 1,
         previous: false,
         wait: true,
-        places: false,
+        contenders: false,
     };
     log.store.watch(7, quiet);
     for n in 0..20 {
@@ -932,7 +938,7 @@ fn jepsen_a_watch_from_revision_0_starts_at_the_next_revision() {
     let mut log = Log::default();
     log.put("k", "before");
     let watch =
-        WatchQuery { keys: KeyRange::One(bytes("k")), from: 0, previous: true, wait: true, places: true };
+        WatchQuery { keys: KeyRange::One(bytes("k")), from: 0, previous: true, wait: true, contenders: true };
     assert_eq!(log.store.watch(1, watch.clone()), Deferrable::Later);
     log.put("other", "");
     assert_eq!(log.store.take_watched(), []);
@@ -956,7 +962,7 @@ fn the_events_of_one_revision_are_never_split_by_the_answer_limit() {
         (0..20).map(|n| StoreOperation::Put(Put::new(bytes(&format!("k{n:02}")), bytes("value")))).collect();
     log.run(StoreCommand::Transaction { compares: Vec::new(), success: steps, failure: Vec::new() });
     log.put("k99", "");
-    let watch = WatchQuery { keys: KeyRange::all(), from: 2, previous: false, wait: false, places: true };
+    let watch = WatchQuery { keys: KeyRange::all(), from: 2, previous: false, wait: false, contenders: true };
     let first = log.store.query(&StoreQuery::Watch(watch.clone())).reply;
     let CommandOutcome::Events { events, next: 3 } = first else { panic!("{first:?}") };
     assert_eq!(events.len(), 20);
@@ -1137,8 +1143,13 @@ fn examples_of_commands() -> Vec<(&'static str, StoreCommand)> {
 }
 
 fn examples_of_queries() -> Vec<(&'static str, StoreQuery)> {
-    let watch =
-        WatchQuery { keys: KeyRange::prefix(bytes("k")), from: 4, previous: true, wait: true, places: true };
+    let watch = WatchQuery {
+        keys: KeyRange::prefix(bytes("k")),
+        from: 4,
+        previous: true,
+        wait: true,
+        contenders: true,
+    };
     vec![
         ("range", StoreQuery::Range(RangeQuery::of(KeyRange::all()))),
         ("holder", StoreQuery::Holder(bytes("lock"))),

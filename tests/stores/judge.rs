@@ -20,7 +20,7 @@ use coterie_core::replica::{
 };
 use coterie_core::store::{
     self, CommandOutcome, LeaseId, LockKind, OperationOutcome, RangeQuery, ReadAt, Revision, Store,
-    StoreAnswer, StoreCommand, StoreQuery, StoreRefusal, place_key,
+    StoreAnswer, StoreCommand, StoreQuery, StoreRefusal, contender_key,
 };
 use coterie_core::verification::check::{ProgressChecker, Violation};
 use coterie_core::verification::sim::standard::replicated::{
@@ -29,7 +29,7 @@ use coterie_core::verification::sim::standard::replicated::{
 use coterie_core::verification::sim::{Fault, FaultKind, ProcessView, SimulatedHost, WorldWatch};
 
 use super::clients::NAMED;
-use super::plain::{excludes, permits, read_place};
+use super::plain::{excludes, permits, read_contender};
 use super::{Plain, Scenario, limits};
 
 /// Checks each answer and each member's state against the log and the guarantees for clients.
@@ -360,7 +360,7 @@ impl Judge {
         let CommandOutcome::Locked { key, token } = reply else { return Ok(()) };
         // Without its lease suffix, the key has the lock's name and, from version 2 on, the lock kind.
         let name = key.rsplitn(2, |byte| [b'/', 0].contains(byte)).nth(1).unwrap_or_default();
-        let lock_kind = read_place(key).map(|(lock_kind, ..)| lock_kind);
+        let lock_kind = read_contender(key).map(|(lock_kind, ..)| lock_kind);
         if matches!(lock_kind, Some(LockKind::Reader | LockKind::Permit)) {
             return Ok(());
         }
@@ -584,14 +584,14 @@ impl Judge {
     /// Returns the lock kind of a section, according to the key of its queue entry. A lease that already has an
     /// entry keeps it, whatever lock kind it requests.
     fn lock_kind_of(&self, section: &Section) -> LockKind {
-        if let Some((lock_kind, ..)) = read_place(&section.key) {
+        if let Some((lock_kind, ..)) = read_contender(&section.key) {
             return lock_kind;
         }
         // The key is from version 1 of the semantics. The switch to version 2 turned queue entries with a
         // value into elections, which do not exclude locks.
-        let key = place_key(LockKind::Election, &section.name, section.lease);
-        let place = self.plain.state().get(&key);
-        let is_election = place.is_some_and(|place| place.create_revision == section.token);
+        let key = contender_key(LockKind::Election, &section.name, section.lease);
+        let contender = self.plain.state().get(&key);
+        let is_election = contender.is_some_and(|contender| contender.create_revision == section.token);
         if is_election { LockKind::Election } else { LockKind::Any }
     }
 
@@ -601,11 +601,11 @@ impl Judge {
     fn check_exclusion(&mut self, at: Instant, index: Index, section: Section) -> Result<(), Violation> {
         let existing = self.plain.state().get(&section.key);
         // A late answer to a repeated command may be about a queue entry that no longer exists.
-        let Some(place) = existing.filter(|entry| entry.create_revision == section.token) else {
+        let Some(contender) = existing.filter(|entry| entry.create_revision == section.token) else {
             return Ok(());
         };
         let shares = section.lock_kind == LockKind::Permit;
-        let mut room = if shares { permits(&place.value).unwrap_or(0) } else { 1 };
+        let mut room = if shares { permits(&contender.value).unwrap_or(0) } else { 1 };
         let first = self.plain.semantics() == 1;
         let excludes = |other: &Section| {
             other.name == section.name && (first || excludes(other.lock_kind, section.lock_kind))
@@ -728,8 +728,8 @@ impl Judge {
                 self.counts.events += events.len() as u64;
                 Ok(())
             }
-            // A member of the first release refuses watches without `places`.
-            CommandOutcome::Refused(StoreRefusal::Malformed) if !watch.places => Ok(()),
+            // A member of the first release refuses watches without `contenders`.
+            CommandOutcome::Refused(StoreRefusal::Malformed) if !watch.contenders => Ok(()),
             CommandOutcome::Refused(StoreRefusal::Compacted { revision: first })
                 if watch.from < *first && *first <= self.plain.compacted() =>
             {

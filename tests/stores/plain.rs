@@ -1,7 +1,7 @@
 //! A simple, slow model of the store, which keeps a map of all keys for every revision. It implements the
 //! documentation of [`StoreCommand`], independently of the store's code.
 //!
-//! A *place* is a lease's entry in the queue of a lock, election or semaphore.
+//! A *contender* is a lease's entry in the queue of a lock, election or semaphore.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +12,7 @@ use coterie_core::store::{
     CommandOutcome, CommandTicket, Compare, ComparedValue, Comparison, Contents, EntryField, EventKind,
     KeyEntry, KeyEvent, KeyRange, LeaseId, LeaseTerms, LockKind, OperationOutcome, Put, PutLease, RangeQuery,
     ReadAt, Revision, SortDirection, StoreAnswer, StoreCommand, StoreLimits, StoreOperation, StoreQuery,
-    StoreRefusal, WatchQuery, lock_key, place_key,
+    StoreRefusal, WatchQuery, contender_key, lock_key,
 };
 
 /// All keys at one revision.
@@ -327,10 +327,10 @@ impl Plain {
     fn commit(&mut self, mut next: State) {
         let before = self.state();
         let revision = self.revision + 1;
-        // Deleting a place also deletes the ordinary key that it had in version 1.
+        // Deleting a contender also deletes the ordinary key that it had in version 1.
         let gone: Vec<_> = before.iter().filter(|(key, _)| !next.contains_key(*key)).collect();
         for (key, entry) in gone {
-            let Some((_, name, lease)) = read_place(key).filter(|_| self.semantics > 1) else { continue };
+            let Some((_, name, lease)) = read_contender(key).filter(|_| self.semantics > 1) else { continue };
             let ordinary = [name, b"/", lease].concat();
             let is_match = |other: &KeyEntry| {
                 other.create_revision == entry.create_revision && other.mod_revision < revision
@@ -375,14 +375,14 @@ impl Plain {
         let (mut still, mut woken) = (Vec::new(), Vec::new());
         for wait in &self.waits {
             let reply = match state.get(&wait.key) {
-                Some(entry) if self.holds_place(&wait.name, entry, state) => {
+                Some(entry) if self.is_holder(&wait.name, entry, state) => {
                     CommandOutcome::Locked { key: wait.key.clone(), token: entry.create_revision }
                 }
                 Some(_) => {
                     still.push(wait.clone());
                     continue;
                 }
-                // The place is gone. If its lease is still there, the place was released or deleted.
+                // The contender is gone. If its lease is still there, the contender was released or deleted.
                 None if self.lease(wait.lease).is_some() => CommandOutcome::Released { was_queued: true },
                 None => CommandOutcome::Refused(StoreRefusal::LeaseNotFound),
             };
@@ -482,7 +482,7 @@ impl Plain {
                 if key.is_empty() {
                     return Err(StoreRefusal::EmptyKey);
                 }
-                if self.semantics > 1 && key.starts_with(AREA) {
+                if self.semantics > 1 && key.starts_with(QUEUES_PREFIX) {
                     return Err(StoreRefusal::ReservedKey);
                 }
                 if matches!(*lease, PutLease::With(lease) if lease != 0 && self.lease(lease).is_none()) {
@@ -649,20 +649,20 @@ impl Plain {
     ) -> Vec<KeyEvent> {
         let mut visible = Vec::new();
         for event in self.events.range(from..before.max(from)).flat_map(|(_, events)| {
-            let places = events.iter().filter(|event| event.entry.key.starts_with(AREA));
-            let others = events.iter().filter(|event| !event.entry.key.starts_with(AREA));
-            others.chain(places)
+            let contenders = events.iter().filter(|event| event.entry.key.starts_with(QUEUES_PREFIX));
+            let others = events.iter().filter(|event| !event.entry.key.starts_with(QUEUES_PREFIX));
+            others.chain(contenders)
         }) {
             let mut event = KeyEvent { previous: event.previous.clone().filter(&known), ..event.clone() };
             if self.selects(&watch.keys, &event.entry) {
                 visible.push(event);
-            } else if let Some((lock_kind, name, lease)) = read_place(&event.entry.key)
+            } else if let Some((lock_kind, name, lease)) = read_contender(&event.entry.key)
                 && OF_VERSION_2.contains(&lock_kind)
-                && watch.places
+                && watch.contenders
                 && self.semantics > 1
                 && watch.keys == KeyRange::prefix([name, b"/"].concat().into())
             {
-                // A client that watches an election as in version 1 sees its places under their version 1
+                // A client that watches an election as in version 1 sees its contenders under their version 1
                 // keys.
                 let key: Bytes = [name, b"/", lease].concat().into();
                 event.entry.key.clone_from(&key);
@@ -680,11 +680,12 @@ impl Plain {
 
     /// Returns whether a query of these keys returns this entry.
     pub fn selects(&self, keys: &KeyRange, entry: &KeyEntry) -> bool {
-        let asks_for_places = match keys {
+        let asks_for_contenders = match keys {
             KeyRange::One(_) => true,
-            KeyRange::Between(start, _) | KeyRange::From(start) => start.starts_with(AREA),
+            KeyRange::Between(start, _) | KeyRange::From(start) => start.starts_with(QUEUES_PREFIX),
         };
-        keys.contains(&entry.key) && (self.semantics == 1 || asks_for_places || !entry.key.starts_with(AREA))
+        keys.contains(&entry.key)
+            && (self.semantics == 1 || asks_for_contenders || !entry.key.starts_with(QUEUES_PREFIX))
     }
 
     /// Returns whether the history still contains this version of the key.
@@ -750,13 +751,13 @@ impl Plain {
         keys
     }
 
-    /// Returns the key of a lease's place in a queue.
+    /// Returns the key of a lease's contender in a queue.
     fn key(&self, lock_kind: LockKind, name: &[u8], lease: LeaseId) -> Bytes {
-        if self.semantics == 1 { lock_key(name, lease) } else { place_key(lock_kind, name, lease) }
+        if self.semantics == 1 { lock_key(name, lease) } else { contender_key(lock_kind, name, lease) }
     }
 
-    /// Returns all places under a name, each with its lock kind.
-    fn places<'a>(
+    /// Returns all contenders under a name, each with its lock kind.
+    fn contenders<'a>(
         &self,
         name: &'a [u8],
         state: &'a State,
@@ -766,21 +767,21 @@ impl Plain {
             if first {
                 return entry.key.starts_with(&under).then_some((LockKind::Any, entry));
             }
-            let (lock_kind, of, _) = read_place(&entry.key)?;
+            let (lock_kind, of, _) = read_contender(&entry.key)?;
             (of == name).then_some((lock_kind, entry))
         })
     }
 
-    /// Returns the token of the place that blocks `place`, or `None` if `place` holds the lock.
-    fn ahead(&self, name: &[u8], place: &KeyEntry, state: &State) -> Option<Revision> {
-        let lock_kind = self.lock_kind_of(&place.key);
+    /// Returns the token of the contender that blocks `contender`, or `None` if `contender` holds the lock.
+    fn ahead(&self, name: &[u8], contender: &KeyEntry, state: &State) -> Option<Revision> {
+        let lock_kind = self.lock_kind_of(&contender.key);
         let age = |entry: &KeyEntry| (entry.create_revision, entry.key.clone());
-        let excluding = self.places(name, state).filter(|(other, _)| excludes(*other, lock_kind));
+        let excluding = self.contenders(name, state).filter(|(other, _)| excludes(*other, lock_kind));
         let mut older: Vec<_> =
-            excluding.map(|(_, entry)| age(entry)).filter(|of| *of < age(place)).collect();
+            excluding.map(|(_, entry)| age(entry)).filter(|of| *of < age(contender)).collect();
         older.sort();
-        let room = if lock_kind == LockKind::Permit { permits(&place.value).unwrap_or(0) } else { 1 };
-        // A place holds the lock if fewer than `room` older places exclude it.
+        let room = if lock_kind == LockKind::Permit { permits(&contender.value).unwrap_or(0) } else { 1 };
+        // A contender holds the lock if fewer than `room` older contenders exclude it.
         older.get(room as usize - 1).map(|(token, _)| *token)
     }
 
@@ -788,20 +789,20 @@ impl Plain {
         if self.semantics == 1 {
             LockKind::Any
         } else {
-            read_place(key).map_or(LockKind::Any, |(lock_kind, ..)| lock_kind)
+            read_contender(key).map_or(LockKind::Any, |(lock_kind, ..)| lock_kind)
         }
     }
 
-    /// Returns whether no earlier place excludes this one.
-    fn holds_place(&self, name: &[u8], entry: &KeyEntry, state: &State) -> bool {
+    /// Returns whether no earlier contender excludes this one.
+    fn is_holder(&self, name: &[u8], entry: &KeyEntry, state: &State) -> bool {
         self.ahead(name, entry, state).is_none()
     }
 
-    /// Returns the place of the leader. In version 1, and for clients of that version, locks are elections.
+    /// Returns the contender of the leader. In version 1, and for clients of that version, locks are elections.
     pub fn leader<'a>(&self, name: &'a [u8], state: &'a State) -> Option<&'a KeyEntry> {
         let may_lead = |lock_kind| [LockKind::Any, LockKind::Election].contains(&lock_kind);
-        let mut places = self.places(name, state).filter(|(lock_kind, _)| may_lead(*lock_kind));
-        places.find(|(_, entry)| self.holds_place(name, entry, state)).map(|(_, entry)| entry)
+        let mut contenders = self.contenders(name, state).filter(|(lock_kind, _)| may_lead(*lock_kind));
+        contenders.find(|(_, entry)| self.is_holder(name, entry, state)).map(|(_, entry)| entry)
     }
 
     fn acquire(
@@ -814,7 +815,7 @@ impl Plain {
         next: &mut State,
     ) -> Result<Option<CommandOutcome>, StoreRefusal> {
         self.lease(lease).ok_or(StoreRefusal::LeaseNotFound)?;
-        // A lease keeps an existing place whose lock kind is the same or, through `Any`, may be the same.
+        // A lease keeps an existing contender whose lock kind is the same or, through `Any`, may be the same.
         let may_be_same = |other: &LockKind| {
             *other == lock_kind || [*other, lock_kind].contains(&LockKind::Any) && excludes(*other, lock_kind)
         };
@@ -824,15 +825,15 @@ impl Plain {
             existing.find(|key| next.contains_key(key)).unwrap_or_else(|| self.key(lock_kind, name, lease));
         if lock_kind == LockKind::Permit {
             let wanted = permits(value).ok_or(StoreRefusal::Malformed)?;
-            let mut users = self.places(name, next).filter(|(other, _)| *other == lock_kind);
+            let mut users = self.contenders(name, next).filter(|(other, _)| *other == lock_kind);
             let present = users.next().and_then(|(_, entry)| permits(&entry.value));
             if let Some(permits) = present.filter(|present| *present != wanted) {
                 return Err(StoreRefusal::Permits { permits });
             }
         }
         let new = KeyEntry { value: value.clone(), create_revision: self.revision + 1, ..deletion(&key, 0) };
-        let place = next.get(&key).cloned().unwrap_or(new);
-        let ahead = self.ahead(name, &place, next);
+        let contender = next.get(&key).cloned().unwrap_or(new);
+        let ahead = self.ahead(name, &contender, next);
         if let (None, false, Some(token)) = (next.get(&key), wait, ahead) {
             return Ok(Some(CommandOutcome::Held { token }));
         }
@@ -842,7 +843,7 @@ impl Plain {
             self.set(&Put { lease: PutLease::With(lease), ..Put::new(key.clone(), value.clone()) }, next);
         }
         match ahead {
-            None => Ok(Some(CommandOutcome::Locked { key, token: place.create_revision })),
+            None => Ok(Some(CommandOutcome::Locked { key, token: contender.create_revision })),
             Some(token) if !wait => Ok(Some(CommandOutcome::Held { token })),
             Some(_) => {
                 self.waits.push(Wait { name: name.clone(), key, lease, ticket: index });
@@ -851,8 +852,8 @@ impl Plain {
         }
     }
 
-    /// Switches to newer semantics, which all members support. On leaving version 1, each place gets a key in
-    /// the queue area in addition to its ordinary key.
+    /// Switches to newer semantics, which all members support. On leaving version 1, each contender gets a key in
+    /// the reserved range in addition to its ordinary key.
     pub fn upgrade(&mut self, semantics: u16) {
         if self.semantics > 1 || semantics <= self.semantics {
             self.semantics = self.semantics.max(semantics);
@@ -864,20 +865,20 @@ impl Plain {
             let name = key.strip_suffix(format!("/{:x}", entry.lease).as_bytes());
             if let Some(name) = name.filter(|_| entry.lease != 0) {
                 let lock_kind = if entry.value.is_empty() { LockKind::Any } else { LockKind::Election };
-                let key = place_key(lock_kind, name, entry.lease);
+                let key = contender_key(lock_kind, name, entry.lease);
                 next.insert(key.clone(), KeyEntry { key, mod_revision: self.revision + 1, ..entry.clone() });
             }
         }
         for wait in &mut self.waits {
-            let keys = LOCK_KINDS.map(|lock_kind| place_key(lock_kind, &wait.name, wait.lease));
+            let keys = LOCK_KINDS.map(|lock_kind| contender_key(lock_kind, &wait.name, wait.lease));
             if let Some(key) = keys.into_iter().find(|key| next.contains_key(key)) {
                 wait.key = key;
             }
         }
         self.semantics = semantics;
-        // A key without a lease is no longer a place, so commands that wait for one stop waiting.
+        // A key without a lease is no longer a contender, so commands that wait for one stop waiting.
         let waits = std::mem::take(&mut self.waits).into_iter();
-        let (waits, gone): (Vec<_>, Vec<_>) = waits.partition(|wait| wait.key.starts_with(AREA));
+        let (waits, gone): (Vec<_>, Vec<_>) = waits.partition(|wait| wait.key.starts_with(QUEUES_PREFIX));
         self.waits = waits;
         self.commit(next);
         self.wake();
@@ -916,7 +917,7 @@ const OF_VERSION_2: [LockKind; 3] = [LockKind::Any, LockKind::Lock, LockKind::El
 const LOCK_KINDS: [LockKind; 6] =
     [LockKind::Any, LockKind::Lock, LockKind::Election, LockKind::Reader, LockKind::Writer, LockKind::Permit];
 
-/// Returns whether places for these two lock kinds exclude each other.
+/// Returns whether contenders for these two lock kinds exclude each other.
 pub(super) fn excludes(one: LockKind, other: LockKind) -> bool {
     use LockKind::{Any, Election, Lock, Reader, Writer};
     match (one, other) {
@@ -926,17 +927,17 @@ pub(super) fn excludes(one: LockKind, other: LockKind) -> bool {
     }
 }
 
-/// Parses the number of permits from the value of a semaphore's place.
+/// Parses the number of permits from the value of a semaphore's contender.
 pub(super) fn permits(value: &[u8]) -> Option<u64> {
     std::str::from_utf8(value).ok()?.parse().ok().filter(|permits| *permits > 0)
 }
 
-/// The prefix of all places, from version 2 of the semantics on.
-const AREA: &[u8] = b"\0queue/";
+/// The prefix of all contenders, from version 2 of the semantics on.
+const QUEUES_PREFIX: &[u8] = b"\0queue/";
 
-/// Parses the key of a place into its lock kind, its name, and its lease in hexadecimal digits.
-pub(super) fn read_place(key: &[u8]) -> Option<(LockKind, &[u8], &[u8])> {
-    let rest = key.strip_prefix(AREA)?;
+/// Parses the key of a contender into its lock kind, its name, and its lease in hexadecimal digits.
+pub(super) fn read_contender(key: &[u8]) -> Option<(LockKind, &[u8], &[u8])> {
+    let rest = key.strip_prefix(QUEUES_PREFIX)?;
     let kinds: [(&[u8], _); 6] = [
         (b"any/", LockKind::Any),
         (b"lock/", LockKind::Lock),

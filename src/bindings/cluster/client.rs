@@ -602,14 +602,14 @@ impl ClientCore {
             .map(drop)
     }
 
-    /// Acquire the primitive that ``purpose`` names: a ``lock``, an ``election``, a ``permit`` of a
+    /// Acquire the primitive that ``lock_kind`` names: a ``lock``, an ``election``, a ``permit`` of a
     /// semaphore, or a read-write lock as ``reader`` or ``writer``. A ``lease`` is a lock that is lost only
     /// when a member reports the loss.
     ///
     /// Different primitives of the same name are independent. A blocking call waits at most ``wait`` seconds
     /// (None: forever; 0: do not join the queue), and returns the held lock, or None. A call for an event
     /// loop returns a handle that can cancel the acquisition.
-    #[pyo3(signature = (name, value, ttl, wait, how, *, purpose = "lock"))]
+    #[pyo3(signature = (name, value, ttl, wait, how, *, lock_kind = "lock"))]
     fn acquire(
         &self,
         name: &Arg<'_>,
@@ -617,14 +617,14 @@ impl ClientCore {
         ttl: f64,
         wait: Option<f64>,
         how: CallMode<'_>,
-        purpose: &str,
+        lock_kind: &str,
     ) -> PyResult<Py<PyAny>> {
         let client = self.usable()?;
         let py = how.py;
-        let outlasts_outages = purpose == "lease";
+        let outlasts_outages = lock_kind == "lease";
         let acquire = AcquireOptions {
-            lock_kind: LockKind::named(if outlasts_outages { "lock" } else { purpose })
-                .ok_or_else(|| PyValueError::new_err(format!("no purpose of a lock: {purpose:?}")))?,
+            lock_kind: LockKind::named(if outlasts_outages { "lock" } else { lock_kind })
+                .ok_or_else(|| PyValueError::new_err(format!("there is no lock kind {lock_kind:?}")))?,
             name: text(name)?,
             value: bytes(value)?,
             ttl: duration(ttl),

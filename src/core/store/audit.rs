@@ -17,7 +17,7 @@ use ring::digest::{SHA256, digest};
 use smallvec::SmallVec;
 
 use super::callers::CallerHeader;
-use super::places::QueuePlace;
+use super::contenders::Contender;
 use super::roles::ROLES_KEY;
 use super::versions::KeyHistory;
 use super::{CommandOutcome, Put, Revision, StoreCommand, StoreOperation, StoreRefusal};
@@ -198,8 +198,8 @@ impl AuditHead {
 #[inline]
 fn change_of(slot: &KeyHistory) -> (&'static str, &[u8]) {
     let is_deleted = slot.latest.is_deletion();
-    match QueuePlace::read(&slot.key) {
-        Some(place) => (if is_deleted { "release" } else { "acquire" }, place.name),
+    match Contender::read(&slot.key) {
+        Some(contender) => (if is_deleted { "release" } else { "acquire" }, contender.name),
         None if *slot.key == *ROLES_KEY => ("roles", slot.latest.value()),
         None => (if is_deleted { "delete" } else { "put" }, &slot.key),
     }

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::places::is_place;
+use super::contenders::is_contender_key;
 use super::roles::{ROLES_KEY, Right, Roles, UserRights};
 use super::{
     CommandOutcome, KeyRange, LeaseId, Put, PutLease, RangeQuery, Refusable, Store, StoreCommand,
@@ -194,7 +194,7 @@ impl Store {
         let is_range = self.served.is_limited && watch.from > 0 && !matches!(watch.keys, KeyRange::One(_));
         let Some(slot) = is_range.then(|| self.history.slot_of(ROLES_KEY)).flatten() else { return Ok(()) };
         let now = self.limits_of(self.served);
-        let is_of_queue = watch.places && now.is_none_or(|user| sees_queue(user, watch));
+        let is_of_queue = watch.contenders && now.is_none_or(|user| sees_queue(user, watch));
         if slot.latest.mod_revision < watch.from || is_of_queue {
             return Ok(());
         }
@@ -257,7 +257,7 @@ impl Store {
     }
 
     fn check_put(&self, user: &UserRights, put: &Put) -> Result<(), Denial> {
-        require(!is_place(&put.key), Right::Administer, &put.key)?;
+        require(!is_contender_key(&put.key), Right::Administer, &put.key)?;
         require(user.write.contain(&put.key), Right::Write, &put.key)?;
         require(!put.previous || user.read.contain(&put.key), Right::Read, &put.key)?;
         // Lease ids are easy to guess, so only the user who created a lease may use it.
@@ -279,9 +279,9 @@ fn require(is_allowed: bool, right: Right, key: &Bytes) -> Result<(), Denial> {
 }
 
 fn check_change(user: &UserRights, keys: &KeyRange, previous: bool) -> Result<(), Denial> {
-    // Only administrators may delete a place (a key in a lock's queue), because its holder would lose the lock.
-    // Only the range's start is checked, because a deletion that starts at an ordinary key skips all places.
-    require(!is_place(keys.start()), Right::Administer, keys.start())?;
+    // Only administrators may delete a contender (a key in a lock's queue), because its holder would lose the lock.
+    // Only the range's start is checked, because a deletion that starts at an ordinary key skips all contenders.
+    require(!is_contender_key(keys.start()), Right::Administer, keys.start())?;
     // A read skips forbidden keys, but a deletion is denied if its range has any. Otherwise the caller would
     // believe that the whole range was deleted.
     require(user.write.cover(keys), Right::Write, keys.start())?;
@@ -296,14 +296,14 @@ fn check_range(user: &UserRights, range: &RangeQuery) -> Result<(), Denial> {
 
 /// Returns whether `watch` targets the queue of a lock or an election, and the user may see that queue.
 fn sees_queue(user: &UserRights, watch: &WatchQuery) -> bool {
-    watch.places && watch.keys.start().strip_suffix(b"/").is_some_and(|name| user.sees_queue(name))
+    watch.contenders && watch.keys.start().strip_suffix(b"/").is_some_and(|name| user.sees_queue(name))
 }
 
 /// Checks that the user may read at least some of the keys. Forbidden keys are left out of the answer. If the
 /// whole range is forbidden, the read is denied, because an empty answer would be misleading.
 fn check_reading(user: &UserRights, keys: &KeyRange) -> Result<(), Denial> {
     let start = keys.start();
-    if is_place(start) {
+    if is_contender_key(start) {
         return require(!matches!(keys, KeyRange::One(_)) || user.sees(start), Right::Administer, start);
     }
     require(user.read.overlap(keys), Right::Read, start)

@@ -16,10 +16,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::contenders::Contender;
 use super::leases::TTL_MAX;
 use super::log_clock::LogClock;
 use super::order::KeyId;
-use super::places::QueuePlace;
 use super::versions::KeyVersion;
 use super::{
     AGREED_TIME_FROM, CommandOutcome, DEADLINES_FROM, KeyRange, LeaseChange, LeaseId, LeaseTerms,
@@ -201,7 +201,8 @@ impl Store {
         }
         if let KeyRange::One(key) = keys {
             let is_overdue = |key: &[u8]| self.deadline_of(key).is_some_and(|deadline| deadline <= time);
-            return is_overdue(key) || self.migrated_place(key).is_some_and(|place| is_overdue(&place));
+            return is_overdue(key)
+                || self.migrated_contender(key).is_some_and(|contender| is_overdue(&contender));
         }
         let own = self.deadlines.due_between(self.deadlines.clock.time(), time);
         let own = own.map(|(.., key_id)| &self.history.slot(*key_id).key[..]);
@@ -210,7 +211,7 @@ impl Store {
         let mut overdue = own.chain(leased.map(|key| &key[..]));
         let is_read = |key: &[u8]| {
             keys.contains(key)
-                || QueuePlace::read(key).is_some_and(|place| keys.contains(&place.ordinary_key()))
+                || Contender::read(key).is_some_and(|contender| keys.contains(&contender.ordinary_key()))
         };
         overdue.by_ref().take(COMPARED_MAX).any(is_read) || overdue.next().is_some()
     }

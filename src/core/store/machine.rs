@@ -11,12 +11,12 @@ use bytes::Bytes;
 
 use super::audit::AuditTrail;
 use super::callers::{CallerHeader, ServedUser};
+use super::contenders::lock_kind_of_version_1;
 use super::deadlines::Deadlines;
 use super::history::{StoreHistory, fold};
 use super::leases::{self, LEASE_WEIGHT, StoreLeases};
 use super::locks::LockQueues;
 use super::order::KeyId;
-use super::places::lock_kind_of_version_1;
 use super::roles::Roles;
 use super::watches::WaitingWatches;
 use super::work::WorkIndex;
@@ -245,7 +245,7 @@ impl Store {
             if let Deferrable::Now(answer) = &response {
                 self.audit.note_answer(&answer.reply, command.as_ref());
             }
-            // A command that waits for a lock also gets an audit line, because it has created its place in the queue.
+            // A command that waits for a lock also gets an audit line, because it has joined the queue.
             self.audit.finish(self.revision(), caller.as_ref());
         }
         response
@@ -333,7 +333,7 @@ impl Store {
         let malformed = || Deferrable::Now(self.answer(Err(StoreRefusal::Malformed)));
         let response = match StoreQuery::from_bytes(query.slice_ref(rest.unwrap_or(query)), super::VERSION) {
             // A store that simulates the first release refuses this watch, because that release cannot decode it.
-            Ok(StoreQuery::Watch(watch)) if !watch.places && self.known == 1 => malformed(),
+            Ok(StoreQuery::Watch(watch)) if !watch.contenders && self.known == 1 => malformed(),
             Ok(StoreQuery::Watch(watch)) => self.watch(token, watch),
             Ok(query) => Deferrable::Now(self.query(&query)),
             Err(_) => malformed(),

@@ -292,18 +292,18 @@ pub enum StoreCommand {
         /// The earliest revision that can still be read afterwards.
         revision: Revision,
     },
-    /// Joins the queue of a lock or an election. The lease gets a *place* in the queue, which is stored as a
-    /// key. The oldest place holds the lock. In [semantics version](super::SEMANTICS) 1, a place is an
+    /// Joins the queue of a lock or an election. The lease becomes a *contender*, which is stored as a
+    /// key. The oldest contender holds the lock. In [semantics version](super::SEMANTICS) 1, a contender is an
     /// ordinary key: `name/` followed by the lease id in hexadecimal. Answered with
-    /// [`CommandOutcome::Locked`] once this place holds the lock.
+    /// [`CommandOutcome::Locked`] once this contender holds the lock.
     #[tag(9)]
     Acquire {
         /// The name of the lock or election.
         name: Bytes,
-        /// The lease that owns the place in the queue. The lease must exist. When it ends, the place is deleted and the
+        /// The lease that owns the contender. The lease must exist. When it ends, the contender is deleted and the
         /// command stops waiting.
         lease: LeaseId,
-        /// The value of the place's key. In an election, this is the value that the leader publishes.
+        /// The value of the contender's key. In an election, this is the value that the leader publishes.
         value: Bytes,
         /// Whether to wait in the queue. If this is false and another lease holds the lock, nothing changes
         /// and the answer is [`CommandOutcome::Held`].
@@ -513,10 +513,10 @@ pub struct WatchQuery {
     /// continue. When the watched keys are idle, a client can use this to move on to a newer revision before
     /// its old one is compacted.
     pub wait: bool,
-    /// Whether to also return events for places (the keys in lock and election queues). Clients observe an
+    /// Whether to also return events for contenders (the keys in lock and election queues). Clients observe an
     /// election by watching `name/`, so these events report the key as `name/lease`. That is the key's format
     /// in [semantics version](super::SEMANTICS) 1.
-    pub places: bool,
+    pub contenders: bool,
 }
 
 /// A change of a key.
@@ -575,7 +575,7 @@ pub struct Contents {
     pub versions: Vec<KeyEntry>,
     /// Each lease with its keys.
     pub leases: Vec<(LeaseId, LeaseTerms, Vec<Bytes>)>,
-    /// The waiting commands, grouped by their place in a queue. Each tuple holds the place's key, its lease and the
+    /// The waiting commands, grouped by contender. Each tuple holds the contender's key, its lease and the
     /// commands.
     pub waits: Vec<(Bytes, LeaseId, Vec<CommandTicket>)>,
 }
@@ -671,7 +671,7 @@ pub enum CommandOutcome {
     /// The lease holds the lock or leads the election.
     #[tag(8)]
     Locked {
-        /// The key of the lease's place in the queue.
+        /// The key of the lease's contender in the queue.
         key: Bytes,
         /// The fencing token, which is the revision that created `key`. It is greater than the tokens of all previous
         /// holders.
@@ -686,7 +686,7 @@ pub enum CommandOutcome {
     /// The lease is no longer in the queue.
     #[tag(10)]
     Released {
-        /// Whether this lease had a place in the queue.
+        /// Whether this lease was in the queue.
         was_queued: bool,
     },
     /// The time to live and the keys of a lease.
@@ -1013,17 +1013,17 @@ impl RangeQuery {
 
 /// The flag for `WatchQuery::wait`. The last byte of an encoded watch holds this flag and `NO_PLACES`.
 const WAIT: u8 = 1;
-/// The flag for a watch that leaves out the places (queue keys) of locks and elections. Semantics version 1
+/// The flag for a watch that leaves out the contenders (queue keys) of locks and elections. Semantics version 1
 /// lacks this flag, so its watches always report those keys.
 const NO_PLACES: u8 = 2;
 
 impl Encode for WatchQuery {
     fn encode(&self, out: &mut Vec<u8>) {
-        let Self { keys, from, previous, wait, places } = self;
+        let Self { keys, from, previous, wait, contenders } = self;
         keys.encode(out);
         from.encode(out);
         previous.encode(out);
-        out.push(if *wait { WAIT } else { 0 } | if *places { 0 } else { NO_PLACES });
+        out.push(if *wait { WAIT } else { 0 } | if *contenders { 0 } else { NO_PLACES });
     }
 }
 
@@ -1038,7 +1038,7 @@ impl Decode for WatchQuery {
         if how > WAIT | NO_PLACES {
             return Err(input.malformed("how to watch before this"));
         }
-        Ok(Self { keys, from, previous, wait: how & WAIT != 0, places: how & NO_PLACES == 0 })
+        Ok(Self { keys, from, previous, wait: how & WAIT != 0, contenders: how & NO_PLACES == 0 })
     }
 }
 
@@ -1074,7 +1074,7 @@ impl StoreAnswer {
     }
 }
 
-/// Returns the key of a lease's place in a lock's queue. This key format applies only to
+/// Returns the key of a lease's contender in a lock's queue. This key format applies only to
 /// [semantics version](super::SEMANTICS) 1.
 pub fn lock_key(name: &[u8], lease: LeaseId) -> Bytes {
     [name, format!("/{lease:x}").as_bytes()].concat().into()

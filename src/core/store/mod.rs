@@ -4,7 +4,7 @@
 //! ```text
 //!                       ┌── history: each key's versions, by revision ◄── watches, reads of past revisions
 //!   command ──► Store ──┼── leases: when one ends, its keys are deleted in one revision
-//!                       └── locks: the oldest place in a queue holds the lock until it is deleted
+//!                       └── locks: the oldest contender in a queue holds the lock until it is deleted
 //! ```
 //!
 //! **Revisions.** An empty store is at revision 1. A log entry that changes at least one key increases the
@@ -20,7 +20,7 @@
 //! **Semantics.** A committed command has the same effect on every member, whatever release the member runs.
 //! If a release changes the effect of commands, its new semantics are activated by an *upgrade* entry in the
 //! log. The leader proposes that entry once all members support the new version. Snapshots record the
-//! version. In version 1 the *places* (the keys that form the queue of a lock or an election) are stored
+//! version. In version 1 the *contenders* (the keys that form the queue of a lock or an election) are stored
 //! among the ordinary keys. In version 2, keys, locks and elections have separate namespaces. Version 3 adds
 //! read-write locks and semaphores. From version 4 on, commands name their [`Caller`], so that roles can
 //! restrict callers and an audit trail can record them.
@@ -56,6 +56,7 @@ macro_rules! mutant {
 mod audit;
 mod backup;
 mod callers;
+mod contenders;
 mod deadlines;
 mod history;
 mod leases;
@@ -65,7 +66,6 @@ mod log_clock;
 mod machine;
 mod messages;
 mod order;
-mod places;
 mod quota;
 mod replicated;
 mod roles;
@@ -96,6 +96,7 @@ type Refusable<T = CommandOutcome> = Result<T, StoreRefusal>;
 pub use audit::{AuditHead, AuditLines, write_json_text};
 pub use backup::{BackupKeyMap, BackupPages, RESTORED_BY, combine_backups, differential_backup};
 pub use callers::{CALLER_BYTES_MAX, CALLERS_FROM, Caller, LeaseOwners};
+pub use contenders::contender_key;
 pub use deadlines::Dating;
 pub use limits::StoreLimits;
 #[cfg(feature = "mutants")]
@@ -107,7 +108,6 @@ pub use messages::{
     RangeQuery, ReadAt, Sort, SortDirection, StoreAnswer, StoreCommand, StoreOperation, StoreQuery,
     StoreRefusal, StoreStatus, WatchQuery, WatchToken, WorkOffer, lock_key,
 };
-pub use places::place_key;
 pub use roles::{ROLES_KEY, Right};
 pub use snapshot::PinnedSnapshot;
 

@@ -100,7 +100,7 @@ impl StateMachine for Store {
             if self.semantics() == 1 {
                 // From version 2 on, the leader compacts the history based on its age and size.
                 self.limits.revisions_max = 0;
-                self.move_places(semantics);
+                self.move_contenders(semantics);
             }
             self.locks.semantics = semantics;
         }

@@ -16,7 +16,7 @@ use coterie_macros::Wire;
 
 use super::KeyRange;
 use super::callers::UserId;
-use super::places::{QueuePlace, is_place};
+use super::contenders::{Contender, is_contender_key};
 
 /// The key that holds the roles. It is in the key range reserved for lock queues, for two reasons. First, no release
 /// lets clients store their own data there. Second, requests that read, watch or delete all keys skip that range.
@@ -121,8 +121,8 @@ impl Roles {
 impl UserRights {
     /// Returns whether the user may read a key. Handles both ordinary keys and the keys of lock queues.
     pub(super) fn sees(&self, key: &[u8]) -> bool {
-        if is_place(key) {
-            QueuePlace::read(key).is_some_and(|place| self.sees_queue(place.name))
+        if is_contender_key(key) {
+            Contender::read(key).is_some_and(|contender| self.sees_queue(contender.name))
         } else {
             self.read.contain(key)
         }
@@ -147,7 +147,7 @@ impl Prefixes {
     /// Returns whether a single prefix covers all keys of a range. No prefix covers the keys of lock queues.
     pub(super) fn cover(&self, keys: &KeyRange) -> bool {
         let start = keys.start();
-        let Some(prefix) = self.prefix_of(start).filter(|_| !is_place(start)) else { return false };
+        let Some(prefix) = self.prefix_of(start).filter(|_| !is_contender_key(start)) else { return false };
         match keys {
             KeyRange::One(_) => true,
             keys => match (KeyRange::prefix(prefix.clone()), keys) {

@@ -51,7 +51,7 @@ pub struct PinnedSnapshot {
     done: bool,
 }
 
-/// The commands waiting at one place in a lock's queue: `((lock name, place key), (lease, commands))`.
+/// The waiting commands of one contender in a lock's queue: `((lock name, contender key), (lease, commands))`.
 type StoredWait = ((Bytes, Bytes), (LeaseId, Vec<CommandTicket>));
 
 impl SnapshotPieces for Store {

@@ -184,7 +184,7 @@ impl Store {
             let Some((watch, user)) = self.watches.waiting.remove(&token) else { continue };
             let answer = self.query_events(&watch, user, from);
             match &answer.reply {
-                // The watch keeps waiting, because the changed key is hidden from it. The key is either a place in a
+                // The watch keeps waiting, because the changed key is hidden from it. It is either a contender in a
                 // lock's queue, which this watch leaves out, or a key that the caller may not see.
                 CommandOutcome::Events { events, next } if events.is_empty() => {
                     self.watches.add(token, WatchQuery { from: *next, ..watch }, user);

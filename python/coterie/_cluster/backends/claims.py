@@ -56,11 +56,11 @@ class Claims(Server):
         wait: float | None,
         timeout: float,
         *,
-        purpose: str = "lock",
+        lock_kind: str = "lock",
         stop: threading.Event | None = None,
     ) -> RenewedHold | None:
         until = inf if wait is None else now() + wait
-        claim = self._claim(encoded(name), value_bytes(value), ttl, elects=self.elects(purpose))
+        claim = self._claim(encoded(name), value_bytes(value), ttl, elects=self.elects(lock_kind))
         answered = False
         try:
             while True:

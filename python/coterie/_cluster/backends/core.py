@@ -98,13 +98,13 @@ class Backend(StoppableCore):
     def expire(self, _key: Key, _ttl: float | None, _timeout: float, /) -> bool:
         self.refuse(EXPIRING_KEYS)
 
-    def elects(self, purpose: str) -> bool:
-        """Return True if `purpose` is an election and False if it is a lock. Refuse any other purpose."""
-        if purpose == "lease":
+    def elects(self, lock_kind: str) -> bool:
+        """Return True if `lock_kind` is an election and False if it is a lock. Refuse any other kind."""
+        if lock_kind == "lease":
             self.refuse("leases that outlast outages")
-        if purpose not in ("lock", "election"):
+        if lock_kind not in ("lock", "election"):
             self.refuse("read-write locks and semaphores")
-        return purpose == "election"
+        return lock_kind == "election"
 
     def refuse(self, feature: str) -> NoReturn:
         """Raise an exception that names an unsupported feature."""

@@ -227,10 +227,10 @@ class FilesCore(Backend):
         wait: float | None,
         timeout: float,
         *,
-        purpose: str = "lock",
+        lock_kind: str = "lock",
         stop: threading.Event | None = None,
     ) -> _FileHold | None:
-        elects = self.elects(purpose)
+        elects = self.elects(lock_kind)
         path = _path(self._directory, encoded(name), elects)
         value = value_bytes(value)
         try:

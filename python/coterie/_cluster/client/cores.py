@@ -206,7 +206,7 @@ class Core(Protocol):
         timeout: float,
         /,
         *,
-        purpose: str = "lock",
+        lock_kind: str = "lock",
     ) -> Hold | None:
         """Acquire a lock; return None if it was held elsewhere for `wait` seconds.
 
@@ -285,7 +285,7 @@ class StoppableCore(Core, Protocol):
         timeout: float,
         /,
         *,
-        purpose: str = "lock",
+        lock_kind: str = "lock",
         stop: threading.Event | None = None,
     ) -> Hold | None:
         """Acquire a lock; return None if it was held elsewhere for `wait` seconds, or if `stop` was set."""

@@ -10,11 +10,11 @@ from coterie._base.system import at_fork
 from coterie._base.warning import warn_caller
 from coterie._cluster.client.connections import Connection
 from coterie._cluster.client.cores import HoldState
-from coterie._cluster.client.holders import PURPOSES
+from coterie._cluster.client.holders import LOCK_KINDS
 from coterie._cluster.client.holds import shown
 from coterie._cluster.client.values import Key
 
-# The store, the name and the purpose of a lock.
+# The store, the name and the kind of a lock.
 _LockId = tuple[object, Key, str]
 
 # The client of this process that has last acquired each lock. The references are weak, because a client that is
@@ -33,27 +33,27 @@ class HeldLocks:
         # The thread is recorded, too, because a new thread may get the identifier of one that has ended.
         self._holds: dict[_LockId, tuple[object, threading.Thread, HoldState]] = {}
 
-    def add(self, name: Key, purpose: str, owner: object, hold: HoldState) -> None:
+    def add(self, name: Key, lock_kind: str, owner: object, hold: HoldState) -> None:
         """Record an acquisition."""
         if simulated.current.process is None:  # a simulation reports its deadlocks itself
-            lock = self._store, name, purpose
+            lock = self._store, name, lock_kind
             self._holds[lock] = owner, threading.current_thread(), hold
             _holders[lock] = self._reference
 
-    def remove(self, name: Key, purpose: str, hold: HoldState) -> None:
+    def remove(self, name: Key, lock_kind: str, hold: HoldState) -> None:
         """Forget an acquisition, before it is released."""
-        lock = self._store, name, purpose
+        lock = self._store, name, lock_kind
         entry = self._holds.get(lock)
         if entry is not None and entry[2] is hold:
             self._holds.pop(lock, None)
             _holders.pop(lock, None)
 
-    def warn_if_held(self, name: Key, purpose: str, owner: object) -> None:
+    def warn_if_held(self, name: Key, lock_kind: str, owner: object) -> None:
         """Warn if `owner` holds a lock that blocks this request, through any client of the same store."""
         if not _holders:
             return
-        for rival in PURPOSES[purpose][1]:
-            lock = self._store, name, rival
+        for blocker in LOCK_KINDS[lock_kind][1]:
+            lock = self._store, name, blocker
             if lock in _holders and _is_held_by(lock, owner):
                 warn_caller(
                     f"this call waits for the lock {shown(name)}, which the same thread or task already holds, so it "

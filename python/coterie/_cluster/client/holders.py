@@ -11,12 +11,12 @@ from collections.abc import Iterable
 
 from coterie._cluster.client.values import Entry, LockInfo, LockKind
 
-#: The prefix of all lock keys. See `src/core/store/places.rs` for their layout and for how the holder is chosen.
-PLACES = b"\0queue/"
+#: The prefix of all lock keys. See `src/core/store/contenders.rs` for their layout and for how the holder is chosen.
+QUEUES_PREFIX = b"\0queue/"
 #: Each `client.lease()` holds a lock whose name has this prefix.
 LEASES = b"coterie/lease/"
-#: Each lock key names a purpose, such as "reader". This maps a purpose to (kind of lock, purposes that block it).
-PURPOSES: dict[str, tuple[LockKind, tuple[str, ...]]] = {
+#: The lock kinds that keys name. Each has the `kind` that `LockInfo` reports, and the lock kinds that block it.
+LOCK_KINDS: dict[str, tuple[LockKind, tuple[str, ...]]] = {
     "lock": ("lock", ("lock", "any")),
     "any": ("lock", ("lock", "election", "any")),
     "election": ("election", ("election", "any")),
@@ -25,7 +25,7 @@ PURPOSES: dict[str, tuple[LockKind, tuple[str, ...]]] = {
     "permit": ("semaphore", ("permit",)),
 }
 # A name may contain zero bytes, so the pattern treats the last zero byte as the end of the name.
-_PLACE = re.compile(b"%s(%s)/(.*)\0" % (PLACES, "|".join(PURPOSES).encode()), re.DOTALL)
+_CONTENDER_KEY = re.compile(b"%s(%s)/(.*)\0" % (QUEUES_PREFIX, "|".join(LOCK_KINDS).encode()), re.DOTALL)
 _LABEL = re.compile(rb"(\d{1,10}\.\d+) (\d{1,10}) (.*)")
 
 
@@ -42,18 +42,18 @@ class Labels:
 
 def lock_infos(entries: Iterable[Entry], prefix: bytes = b"") -> list[LockInfo]:
     """Return the holders and waiters of the locks whose names begin with `prefix`, by name and then by age."""
-    places = sorted(
+    contenders = sorted(
         (match[2], entry.create_revision, match[1].decode(), entry)
         for entry in entries
-        if (match := _PLACE.match(entry.key)) and match[2].startswith(prefix)
+        if (match := _CONTENDER_KEY.match(entry.key)) and match[2].startswith(prefix)
     )
     infos = []
     older = Counter[tuple[bytes, str]]()
-    for name, token, purpose, entry in places:
-        kind, rivals = PURPOSES[purpose]
-        permits = int(entry.value) if purpose == "permit" else 1
-        holds = sum(older[name, rival] for rival in rivals) < permits
-        older[name, purpose] += 1
+    for name, token, lock_kind, entry in contenders:
+        kind, blockers = LOCK_KINDS[lock_kind]
+        permits = int(entry.value) if lock_kind == "permit" else 1
+        holds = sum(older[name, blocker] for blocker in blockers) < permits
+        older[name, lock_kind] += 1
         info = LockInfo(name, kind, holds, token, None, None, None, entry.key)
         if kind != "election" and (label := _LABEL.fullmatch(entry.value)):
             info = info._replace(host=os.fsdecode(label[3]), pid=int(label[2]), since=float(label[1]))

@@ -138,12 +138,12 @@ class ClientCore(_Requests):
         self._detach.atexit = False
 
     async def acquire(
-        self, name: Key, value: Value, ttl: float, wait: float | None, timeout: float, purpose: str = "lock"
+        self, name: Key, value: Value, ttl: float, wait: float | None, timeout: float, lock_kind: str = "lock"
     ) -> _CompiledHold | None:
         """Acquire a lock, or return None after `wait` seconds. Canceling the task removes it from the lock's queue."""
         to = self.expect()
         future = to[1]
-        queueing = self.compiled.acquire(name, value, ttl, wait, (timeout, *to), purpose=purpose)
+        queueing = self.compiled.acquire(name, value, ttl, wait, (timeout, *to), lock_kind=lock_kind)
         try:
             if wait is not None and wait > 0:
                 # Use `asyncio.wait`, because `wait_for` would cancel the future on timeout. The result is
@@ -296,13 +296,13 @@ class BackendCore(_Requests):
             raise
 
     async def acquire(
-        self, name: Key, value: Value, ttl: float, wait: float | None, timeout: float, purpose: str = "lock"
+        self, name: Key, value: Value, ttl: float, wait: float | None, timeout: float, lock_kind: str = "lock"
     ) -> _BackendHold | None:
         """Acquire a lock, or return None after `wait` seconds. A canceled task soon leaves the queue."""
         stop = threading.Event()
 
         def acquire() -> cores.Hold | None:
-            hold = self._backend.acquire(name, value, ttl, wait, timeout, purpose=purpose, stop=stop)
+            hold = self._backend.acquire(name, value, ttl, wait, timeout, lock_kind=lock_kind, stop=stop)
             if hold is not None and stop.is_set():
                 hold.release(timeout)  # the lock was granted just before the cancellation
                 return None

@@ -233,17 +233,17 @@ class SimulatedCore:
         return None if to else self.wait(answer)
 
     def acquire(
-        self, name: Any, value: Any, ttl: float, wait: float | None, how: Any, *, purpose: str = "lock"
+        self, name: Any, value: Any, ttl: float, wait: float | None, how: Any, *, lock_kind: str = "lock"
     ) -> Any:
         __tracebackhide__ = True
         timeout, to = _split(how)
         self.simulation.plan.note_ttl(ttl)
         answer, pending = self.send(
             "acquire",
-            (name, purpose),
+            (name, lock_kind),
             to,
             lambda target: self._compiled.acquire(
-                name, value, ttl, wait, (timeout, *target), purpose=purpose
+                name, value, ttl, wait, (timeout, *target), lock_kind=lock_kind
             ),
             wrap=functools.partial(
                 SimulatedHold, self, self.simulation, self.thread().process, encoded(name), ttl

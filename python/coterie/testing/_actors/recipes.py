@@ -38,7 +38,7 @@ def _semaphore(lock: Any) -> Recipe:
 
 def _half_of_rwlock(lock: Any) -> Recipe:
     whole = methodcaller("rwlock", lock.name, **_settings(lock))
-    half = methodcaller("reading" if lock._purpose == "reader" else "writing")
+    half = methodcaller("reading" if lock._lock_kind == "reader" else "writing")
     return Recipe(lock._core, lambda client: half(whole(client)))
 
 

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 
 use super::Store;
-use crate::store::places::is_place;
+use crate::store::contenders::is_contender_key;
 use crate::store::work::{CONSUMERS, FAILED, ITEMS, ItemRecord, LIVE, TICKETS, WorkIndex, queue_of};
 use crate::store::{
     CLAIMS_FROM, CommandOutcome, ItemRequest, KeyRange, Put, Refusable, Revision, StoreRefusal, WorkOffer,
@@ -117,7 +117,11 @@ impl Store {
 
     /// Returns the key prefix of a queue's items and consumers. Refuses a queue in the reserved key range.
     fn live_prefix(queue: &[u8]) -> Refusable<Bytes> {
-        if is_place(queue) { Err(StoreRefusal::ReservedKey) } else { Ok([queue, LIVE].concat().into()) }
+        if is_contender_key(queue) {
+            Err(StoreRefusal::ReservedKey)
+        } else {
+            Ok([queue, LIVE].concat().into())
+        }
     }
 
     /// Builds the index of a queue, unless the queue already has an index or has no items.

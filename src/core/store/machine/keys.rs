@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::Store;
+use crate::store::contenders::{Contender, is_contender_key};
 use crate::store::leases::{LEASE_WEIGHT, move_key};
 use crate::store::order::KeyId;
-use crate::store::places::{QueuePlace, is_place};
 use crate::store::roles::Roles;
 use crate::store::versions::{KeyHistory, KeyVersion};
 use crate::store::{
@@ -104,9 +104,9 @@ impl Store {
         if put.key.is_empty() {
             return Err(StoreRefusal::EmptyKey);
         }
-        // The keys of lock queues (places) are reserved. A client that could set one could jump the queue
+        // The keys of lock queues (contenders) are reserved. A client that could set one could jump the queue
         // or forge a lock holder. Semantics version 1 reserves no keys.
-        if self.semantics() > 1 && is_place(&put.key) {
+        if self.semantics() > 1 && is_contender_key(&put.key) {
             return self.admit_roles(put);
         }
         match put.lease {
@@ -237,7 +237,7 @@ impl Store {
         }
         let changes_roles = slots.clone().any(|slot| *slot.key == *ROLES_KEY);
         // A lock passes to its next holder in the same revision that frees it. It does not matter what
-        // removed the old holder's place: a release, the end of its lease, or a plain deletion.
+        // removed the old holder's contender: a release, the end of its lease, or a plain deletion.
         let ended = self.locks.changed(slots, mutant!(self, UnfairQueue));
         if changes_roles {
             self.read_roles();
@@ -248,10 +248,10 @@ impl Store {
             for &key_id in &self.changed_keys {
                 let key = &self.history.slot(key_id).key;
                 self.watches.changed(key, revision);
-                // Semantics version 1 stored each place in a lock's queue under an ordinary key, and clients
+                // Semantics version 1 stored each contender in a lock's queue under an ordinary key, and clients
                 // of the first release still watch that key. So notify the watches on that key too.
-                if let Some(place) = QueuePlace::read(key).filter(|_| self.locks.semantics > 1) {
-                    self.watches.changed(&place.ordinary_key(), revision);
+                if let Some(contender) = Contender::read(key).filter(|_| self.locks.semantics > 1) {
+                    self.watches.changed(&contender.ordinary_key(), revision);
                 }
             }
         }

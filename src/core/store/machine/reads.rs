@@ -4,9 +4,9 @@ use bytes::Bytes;
 
 use super::Store;
 use super::migration::as_ordinary_key;
+use crate::store::contenders::is_contender_key;
 use crate::store::history::Match;
 use crate::store::order::KeyId;
-use crate::store::places::is_place;
 use crate::store::versions::{KeyHistory, KeyVersion};
 use crate::store::{
     CommandOutcome, EntryField, KeyEvent, KeyRange, OperationOutcome, RangeQuery, ReadAt, Refusable,
@@ -14,13 +14,13 @@ use crate::store::{
 };
 
 impl Store {
-    /// Returns a filter for the slots that are visible to a query of `keys`. The keys of lock queues (places)
+    /// Returns a filter for the slots that are visible to a query of `keys`. The keys of lock queues (contenders)
     /// are visible only if the queried range starts in the reserved key range.
     fn shows(&self, keys: &KeyRange) -> impl Fn(&KeyHistory) -> bool + use<> {
         // In semantics version 1, lock queues consist of ordinary keys, so nothing is hidden. A single-key query
         // can always see a queue key, because a lock's holder uses its queue key in transaction conditions.
-        let all = self.semantics() == 1 || matches!(keys, KeyRange::One(_)) || is_place(keys.start());
-        move |slot| all || !is_place(&slot.key)
+        let all = self.semantics() == 1 || matches!(keys, KeyRange::One(_)) || is_contender_key(keys.start());
+        move |slot| all || !is_contender_key(&slot.key)
     }
 
     /// Like [`Store::shows`], but also hides the slots that the current caller may not read.
@@ -146,9 +146,9 @@ impl Store {
             return Err(StoreRefusal::Compacted { revision: self.compacted() });
         }
         let (mut events, mut next) = self.events(&watch.keys, from, watch.previous);
-        for keys in self.places_watched(watch) {
-            let (places, stopped_at) = self.events(&keys, from, watch.previous);
-            events.extend(places.into_iter().map(as_ordinary_key));
+        for keys in self.contenders_watched(watch) {
+            let (contenders, stopped_at) = self.events(&keys, from, watch.previous);
+            events.extend(contenders.into_iter().map(as_ordinary_key));
             next = next.min(stopped_at);
         }
         if self.semantics() > 1 {

@@ -62,7 +62,7 @@ class Election(BaseElection[Core, Hold]):
         hold = None
         with contextlib.suppress(_LockUnansweredError):
             hold = await self._core.acquire(
-                self._name, value, self._ttl, wait, self._timeout, purpose="election"
+                self._name, value, self._ttl, wait, self._timeout, lock_kind="election"
             )
         if hold is None:
             return None

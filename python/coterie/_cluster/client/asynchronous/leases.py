@@ -111,10 +111,10 @@ async def open_lease(
     """
     # Acquire a lock with a unique name. The lock keeps the lease alive, and reports if the lease is lost.
     name = f"coterie/lease/{uuid.uuid4().hex}"
-    purpose = "lease" if outlasts_outages else "lock"
+    lock_kind = "lease" if outlasts_outages else "lock"
     hold = None
     with contextlib.suppress(_LockUnansweredError):
-        hold = await core.acquire(name, b"", checked_ttl(ttl), timeout, timeout, purpose=purpose)
+        hold = await core.acquire(name, b"", checked_ttl(ttl), timeout, timeout, lock_kind=lock_kind)
     if hold is None:
         why = core.trouble() or "the cluster is slow"
         raise UnavailableError(f"no lease within {timeout:g} seconds: {why}")

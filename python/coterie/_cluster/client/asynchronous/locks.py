@@ -44,8 +44,8 @@ class _Lock(BaseLock[Core, Hold]):
     """The methods that `Lock` and `RLock` have in common."""
 
     _owner = staticmethod(owner)
-    # `_purpose` is the kind of lock to request. `_value` is stored in the lock's key unless the client uses `Labels`.
-    _purpose = "lock"
+    # `_lock_kind` is the kind of lock to request. `_value` is stored in the lock's key unless the client uses `Labels`.
+    _lock_kind = "lock"
     _value = b""
     # The acquisition counts of an `RLock`; None if the lock is not reentrant.
     _state: Reentrance[Lock] | None = None
@@ -94,12 +94,12 @@ class _Lock(BaseLock[Core, Hold]):
         """
         wait = lock_timeout(timeout, blocking=blocking)
         if wait is None and self._held_locks is not None:
-            self._held_locks.warn_if_held(self._name, self._purpose, owner())
+            self._held_locks.warn_if_held(self._name, self._lock_kind, owner())
         value = self._value if self._labels is None else self._labels.new()
         hold = silence = None
         try:
             hold = await self._core.acquire(
-                self._name, value, self._ttl, wait, self._timeout, purpose=self._purpose
+                self._name, value, self._ttl, wait, self._timeout, lock_kind=self._lock_kind
             )
         except _LockUnansweredError as error:
             silence = str(error)
@@ -110,7 +110,7 @@ class _Lock(BaseLock[Core, Hold]):
             return False
         self._holds.add(owner(), hold)
         if self._held_locks is not None:
-            self._held_locks.add(self._name, self._purpose, owner(), hold)
+            self._held_locks.add(self._name, self._lock_kind, owner(), hold)
         return True
 
     async def release(self) -> None:
@@ -128,7 +128,7 @@ class _Lock(BaseLock[Core, Hold]):
         if (hold := self._holds.take(owner())) is None:
             raise RuntimeError("release unlocked lock")
         if self._held_locks is not None:
-            self._held_locks.remove(self._name, self._purpose, hold)
+            self._held_locks.remove(self._name, self._lock_kind, hold)
         if await hold.release(self._timeout) is False:
             raise lost_error(self._name, hold.token)
 
@@ -233,7 +233,7 @@ class Semaphore(Lock):
     True
     """
 
-    _purpose = "permit"
+    _lock_kind = "permit"
 
     def __init__(
         self, core: Core, name: Key, permits: int, ttl: float, timeout: float | None, request_seconds: float
@@ -266,13 +266,13 @@ class Semaphore(Lock):
 class ReadLock(Lock):
     """The lock of an `RWLock`'s readers."""
 
-    _purpose = "reader"
+    _lock_kind = "reader"
 
 
 class WriteLock(Lock):
     """The lock of an `RWLock`'s writers."""
 
-    _purpose = "writer"
+    _lock_kind = "writer"
 
 
 @public("coterie.aio")

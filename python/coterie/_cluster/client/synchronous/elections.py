@@ -59,7 +59,7 @@ class Election(BaseElection[Core, Hold]):
         wait = wait_timeout(timeout)
         hold = None
         with contextlib.suppress(_LockUnansweredError):
-            hold = self._core.acquire(self._name, value, self._ttl, wait, self._timeout, purpose="election")
+            hold = self._core.acquire(self._name, value, self._ttl, wait, self._timeout, lock_kind="election")
         if hold is None:
             return None
         self._holds.add(owner(), hold)

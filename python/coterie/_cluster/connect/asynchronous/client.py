@@ -22,7 +22,7 @@ from coterie._cluster.client.asynchronous.roles import Roles
 from coterie._cluster.client.asynchronous.watches import Watch
 from coterie._cluster.client.bases import Reentrance
 from coterie._cluster.client.connections import Connection, Origin, connection_of, opening, origin_of
-from coterie._cluster.client.holders import PLACES, lock_infos
+from coterie._cluster.client.holders import QUEUES_PREFIX, lock_infos
 from coterie._cluster.client.keys import encoded, prefix_of, watched_keys
 from coterie._cluster.client.loops import Core
 from coterie._cluster.client.tasks import Shared, adapt_core, at_loop_end, first_revision, has_loop_ended
@@ -382,7 +382,7 @@ class Client(BaseClient):
             raise RequestError(
                 "only Coterie's members list their locks: connect to coterie://, or use this backend's own tools"
             )
-        return lock_infos(await self.kv.range(PLACES, timeout=timeout), encoded(prefix))
+        return lock_infos(await self.kv.range(QUEUES_PREFIX, timeout=timeout), encoded(prefix))
 
     def election(self, name: Key, *, ttl: float = 10.0) -> Election:
         """Return a cluster-wide leader election. `ttl` is as for `lock`."""

@@ -17,7 +17,7 @@ from coterie._cluster.client.arguments import File, refused, text, whole_number
 from coterie._cluster.client.bases import Reentrance
 from coterie._cluster.client.connections import Connection, Origin, connection_of, opening, origin_of
 from coterie._cluster.client.cores import Core
-from coterie._cluster.client.holders import PLACES, lock_infos
+from coterie._cluster.client.holders import QUEUES_PREFIX, lock_infos
 from coterie._cluster.client.keys import encoded, prefix_of, watched_keys
 from coterie._cluster.client.synchronous.contexts import BaseClient
 from coterie._cluster.client.synchronous.elections import Election
@@ -374,7 +374,7 @@ class Client(BaseClient):
             raise RequestError(
                 "only Coterie's members list their locks: connect to coterie://, or use this backend's own tools"
             )
-        return lock_infos(self.kv.range(PLACES, timeout=timeout), encoded(prefix))
+        return lock_infos(self.kv.range(QUEUES_PREFIX, timeout=timeout), encoded(prefix))
 
     def election(self, name: Key, *, ttl: float = 10.0) -> Election:
         """Return a cluster-wide leader election. `ttl` is as for `lock`."""

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 from urllib.parse import quote, unquote_to_bytes
 
-from coterie._cluster.client.holders import LEASES, PLACES, PURPOSES, lock_infos
+from coterie._cluster.client.holders import LEASES, LOCK_KINDS, QUEUES_PREFIX, lock_infos
 from coterie._cluster.client.keys import prefix_end
 from coterie._cluster.client.synchronous.keyvalue import KeyValue
 from coterie._cluster.client.values import Entry
@@ -36,18 +36,22 @@ class Contents:
 
     def locks(self, search: bytes) -> Row:
         """Return the locks, semaphores and elections whose names begin with `search`."""
-        purposes: dict[bytes, list[str]] = {}
-        for purpose in PURPOSES:
-            area = b"%s%s/" % (PLACES, purpose.encode())
+        lock_kinds: dict[bytes, list[str]] = {}
+        for lock_kind in LOCK_KINDS:
+            kind_prefix = b"%s%s/" % (QUEUES_PREFIX, lock_kind.encode())
 
-            def group(key: bytes, area: bytes = area) -> bytes:
-                return area + LEASES if key.startswith(area + LEASES) else key[: key.rindex(b"\0") + 1]
+            def group(key: bytes, kind_prefix: bytes = kind_prefix) -> bytes:
+                return (
+                    kind_prefix + LEASES
+                    if key.startswith(kind_prefix + LEASES)
+                    else key[: key.rindex(b"\0") + 1]
+                )
 
-            for prefix in self._groups(area + search, group, limit=ROWS + 2):
-                if prefix != area + LEASES:
-                    purposes.setdefault(prefix[len(area) : -1], []).append(purpose)
-        rows = [row for name in sorted(purposes)[:ROWS] for row in self._lock(name, purposes[name])]
-        return {"rows": rows, "more": len(purposes) > ROWS}
+            for prefix in self._groups(kind_prefix + search, group, limit=ROWS + 2):
+                if prefix != kind_prefix + LEASES:
+                    lock_kinds.setdefault(prefix[len(kind_prefix) : -1], []).append(lock_kind)
+        rows = [row for name in sorted(lock_kinds)[:ROWS] for row in self._lock(name, lock_kinds[name])]
+        return {"rows": rows, "more": len(lock_kinds) > ROWS}
 
     def queues(self, search: bytes) -> Row:
         """Return the queues whose names begin with `search`."""
@@ -79,20 +83,20 @@ class Contents:
         following = [*groups][ROWS][:_LINKED].hex() if len(groups) > ROWS else None
         return {"rows": rows, "path": path, "prefix": prefix.hex(), "start": start.hex(), "next": following}
 
-    def _lock(self, name: bytes, purposes: list[str]) -> list[Row]:
+    def _lock(self, name: bytes, lock_kinds: list[str]) -> list[Row]:
         """Return a row for each kind of lock with this name."""
-        places: dict[bytes, Entry] = {}
-        for purpose in purposes:
-            prefix = b"%s%s/%s\0" % (PLACES, purpose.encode(), name)
+        contenders: dict[bytes, Entry] = {}
+        for lock_kind in lock_kinds:
+            prefix = b"%s%s/%s\0" % (QUEUES_PREFIX, lock_kind.encode(), name)
             # The values of an election may be large, and only the leader's is shown.
-            entries = self._range(prefix, limit=_CLIENTS + 1, keys_only=purpose == "election")
+            entries = self._range(prefix, limit=_CLIENTS + 1, keys_only=lock_kind == "election")
             if len(entries) > _CLIENTS:  # the holder is unknown, because it may be among the unread entries
-                kind = _KINDS.get(purpose, PURPOSES[purpose][0])
+                kind = _KINDS.get(lock_kind, LOCK_KINDS[lock_kind][0])
                 return [{"name": shown(name), "kind": kind, "holders": [], "waiting": self._count(prefix)}]
-            places |= {entry.key: entry for entry in entries}
+            contenders |= {entry.key: entry for entry in entries}
         rows: dict[str, Row] = {}
         # Compare the name exactly, because a longer name that contains the separator also matches the prefix.
-        for info in (it for it in lock_infos(places.values()) if it.name == name):
+        for info in (it for it in lock_infos(contenders.values()) if it.name == name):
             kind = _KINDS.get(info.kind, info.kind)
             empty: Row = {"name": shown(name), "kind": kind, "holders": [], "holding": 0, "waiting": 0}
             row = rows.setdefault(kind, empty)
@@ -101,17 +105,19 @@ class Contents:
                 label: str = info.kind if info.kind in _KINDS else ""
                 if kind == "election":
                     label = "".join(shown(it.value) for it in self._range(info.key, limit=1))
-                holder = {"label": label, "token": info.token, "lease": f"{places[info.key].lease:x}"}
+                holder = {"label": label, "token": info.token, "lease": f"{contenders[info.key].lease:x}"}
                 host = info.host and shown(os.fsencode(info.host))
                 row["holders"].append(holder | {"host": host, "pid": info.pid, "since": info.since})
         return [*rows.values()]
 
     def _recipes(self, kind: str, search: bytes, describe: Callable[[bytes], Row]) -> Row:
         """Return a table of queues or services. `describe` gets the key prefix of each, and returns its columns."""
-        area = f"coterie/{kind}/".encode()
-        homes = self._groups(area + quote(search, safe="").encode(), lambda it: _through_slash(it, len(area)))
+        kind_prefix = f"coterie/{kind}/".encode()
+        homes = self._groups(
+            kind_prefix + quote(search, safe="").encode(), lambda it: _through_slash(it, len(kind_prefix))
+        )
         rows = [
-            {"name": shown(unquote_to_bytes(it[len(area) :].rstrip(b"/"))), **describe(it)}
+            {"name": shown(unquote_to_bytes(it[len(kind_prefix) :].rstrip(b"/"))), **describe(it)}
             for it in [*homes][:ROWS]
         ]
         return {"rows": rows, "more": len(homes) > ROWS}
