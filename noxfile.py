@@ -126,7 +126,7 @@ def pytest(
 # Building and installing
 
 
-@check(MAIN, "ci", parallel=True)
+@check(MAIN.having("build"), "ci", parallel=True)
 def build(shell: Shell) -> None:
     """Build the optimized wheel in dist/."""
     shell.build_wheel()
@@ -164,11 +164,12 @@ def set_up_servers(shell: Shell) -> None:
     shell.run("scripts/servers.sh", shell.environment.interpreter)
 
 
-@check(LINTERS, "ci", parallel=True)
+@check(MAIN, "ci", parallel=True)
 def set_up_ci(shell: Shell) -> None:
     """Install what CI needs, while the wheel is built."""
     shell.enter(SERVERS).run("scripts/servers.sh", env={"SERVERS": "backends"})
     shell.enter(DOWNSTREAM)
+    shell.enter(LINTERS)  # last, because the build needs the same environment first
 
 
 @check(MAIN, "test", "test-all", "ci", parallel=True)
@@ -179,6 +180,12 @@ def build_tests(shell: Shell) -> None:
     shell.run(f"cargo test {DEV_BUILD} {quick_test_profile()} {RUST_TESTS} --no-run")
     if IS_LINUX:
         shell.run(f"cargo build {PRELOAD}")
+
+
+@check(QUICK_TESTS, "test", "test-all", after=["set-up-tests"], parallel=True)
+def collect_tests(shell: Shell) -> None:
+    """Cache the bytecode of the Python tests and their packages, which each process of pytest would compile."""
+    shell.do_once("bytecode", "", lambda: shell.output(f"{PYTEST} --collect-only tests/python"))
 
 
 # Generated files

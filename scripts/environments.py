@@ -158,18 +158,26 @@ class Shell:
         if is_new:
             shutil.rmtree(environment.directory, ignore_errors=True)
         shell = Shell(self.session, environment)
-        # Checks that run side by side may need the same environment.
-        with FileLock(Path(environment.directory, ".lock")):
-            shell.prepare()
+        # Checks that run side by side may need the same environment. One that needs nothing in it, such as a build in
+        # Rust, must not wait while another installs packages.
+        with FileLock(Path(environment.directory, ".lock-creation")):
+            shell.create()
+        if environment.groups or environment.package:
+            with FileLock(Path(environment.directory, ".lock")):
+                shell.prepare()
         return shell
 
-    def prepare(self) -> None:
-        """Create the environment, and install its groups and the package."""
+    def create(self) -> None:
+        """Create the environment, unless it exists."""
         environment = self.environment
         if not environment.interpreter.exists():
             python = self.find_python(environment.python) if environment.python else sys.executable
             self.session.run(python, "-m", "venv", environment.directory, env=self._variables(None))
-        self._do_once("pip", "", lambda: self.install("pip>=25.1"))  # for --group
+        self.do_once("pip", "", lambda: self.install("pip>=25.1"))  # for --group
+
+    def prepare(self) -> None:
+        """Install the environment's groups and the package."""
+        environment = self.environment
         for group in environment.groups:
             self._install_group(group)
         if environment.package == "wheel" or (environment.package == "either" and self._prefers_wheel()):
@@ -197,7 +205,6 @@ class Shell:
         if has_record(DIST / ".built", sources):
             return
         self.check_requirements()
-        self._install_group("build")
         shutil.rmtree(DIST, ignore_errors=True)
         self.session.log("Building the wheel takes some minutes.")
         # This calls maturin and not pip, so that one cargo build serves the wheel and the stubs.
@@ -217,7 +224,7 @@ class Shell:
         self.check_requirements()
         self._install_group("build")
         metadata = digest_of([Path("pyproject.toml"), Path("Cargo.toml")])
-        self._do_once("package", f"source {metadata}", self._link_source)
+        self.do_once("package", f"source {metadata}", self._link_source)
         self.session.log("Compiling the crates takes some minutes the first time.")
         self.run(
             "cargo build --quiet --locked --workspace --exclude fuzz --lib --test member --features", features
@@ -241,7 +248,7 @@ class Shell:
 
     def _install_wheel(self) -> None:
         sources = (DIST / ".built").read_text(encoding="utf-8")
-        self._do_once("package", f"wheel {sources}", lambda: self._replace_package(built_wheel()))
+        self.do_once("package", f"wheel {sources}", lambda: self._replace_package(built_wheel()))
 
     def _replace_package(self, wheel: Path) -> None:
         self.run("python -m pip install --quiet --force-reinstall --no-deps", wheel)
@@ -254,9 +261,9 @@ class Shell:
         else:
             files = [Path("pyproject.toml")]
             options = ["--upgrade", "--upgrade-strategy=eager"]
-        self._do_once(f"group-{group}", digest_of(files), lambda: self.install(*options, "--group", group))
+        self.do_once(f"group-{group}", digest_of(files), lambda: self.install(*options, "--group", group))
 
-    def _do_once(self, name: str, version: str, action: Callable[[], None]) -> None:
+    def do_once(self, name: str, version: str, action: Callable[[], object]) -> None:
         """Call `action`, unless the environment has a record of it for this version."""
         record = self._record_of(name)
         if not has_record(record, version):

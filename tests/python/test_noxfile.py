@@ -8,6 +8,7 @@ import shlex
 import subprocess
 import sys
 import tomllib
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -140,6 +141,15 @@ def test_an_installation_that_was_interrupted_is_repeated():
     with pytest.raises(KeyboardInterrupt):
         installed_groups("test", run=KeyboardInterrupt)
     assert installed_groups("test") == ["test"]
+
+
+@pytest.mark.usefixtures("project")
+def test_a_check_that_needs_no_package_does_not_wait_for_an_installation():
+    installed_groups()
+    with ThreadPoolExecutor(1) as other_check:
+        # The other check enters the environment in the middle of pip's run.
+        installed_groups("test", run=lambda *_, **__: other_check.submit(installed_groups).result(timeout=30))
+    assert installed_groups("test") == []
 
 
 @pytest.mark.usefixtures("project")
