@@ -91,7 +91,7 @@ fn one_watch_request_gets_an_answer_for_each_change() {
     let from = put("elsewhere") + 1;
     let keys = KeyRange::prefix(Bytes::from_static(b"a/"));
     let watch = watching.send(MemberRequest::Watch {
-        watch: WatchQuery { keys, from, previous: false, wait: true, contenders: false }.to_bytes(),
+        watch: WatchQuery { keys, from, previous: false, wait: true, places: false }.to_bytes(),
     });
     let next = |watching: &mut Client| {
         let [AnswerEnvelope { id, reply }] = &watching.receive().expect("up")[..] else {

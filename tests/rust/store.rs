@@ -166,9 +166,8 @@ fn watch() -> impl Strategy<Value = WatchQuery> {
         4 => keys(),
         1 => name().prop_map(|name| KeyRange::prefix([&name[..], b"/"].concat().into())),
     ];
-    (keys, 0u64..60, any::<bool>(), any::<bool>(), any::<bool>()).prop_map(
-        |(keys, from, previous, wait, contenders)| WatchQuery { keys, from, previous, wait, contenders },
-    )
+    (keys, 0u64..60, any::<bool>(), any::<bool>(), any::<bool>())
+        .prop_map(|(keys, from, previous, wait, places)| WatchQuery { keys, from, previous, wait, places })
 }
 
 pub(crate) fn query() -> impl Strategy<Value = StoreQuery> {
@@ -585,13 +584,8 @@ impl Log {
     /// Returns the events of a watch on `key` from revision `from`: each revision with its value, or `None`
     /// for a deletion.
     fn events_of(&self, key: &str, from: u64) -> Vec<(u64, Option<String>)> {
-        let watch = WatchQuery {
-            keys: KeyRange::One(bytes(key)),
-            from,
-            previous: false,
-            wait: false,
-            contenders: true,
-        };
+        let watch =
+            WatchQuery { keys: KeyRange::One(bytes(key)), from, previous: false, wait: false, places: true };
         let CommandOutcome::Events { events, .. } = self.store.query(&StoreQuery::Watch(watch)).reply else {
             panic!("history should reach back to {from}")
         };
@@ -836,7 +830,7 @@ fn an_idle_watch_advances_past_a_compaction() {
         from: 1,
         previous: false,
         wait: true,
-        contenders: false,
+        places: false,
     };
     log.store.watch(7, quiet);
     for n in 0..20 {
@@ -938,7 +932,7 @@ fn jepsen_a_watch_from_revision_0_starts_at_the_next_revision() {
     let mut log = Log::default();
     log.put("k", "before");
     let watch =
-        WatchQuery { keys: KeyRange::One(bytes("k")), from: 0, previous: true, wait: true, contenders: true };
+        WatchQuery { keys: KeyRange::One(bytes("k")), from: 0, previous: true, wait: true, places: true };
     assert_eq!(log.store.watch(1, watch.clone()), Deferrable::Later);
     log.put("other", "");
     assert_eq!(log.store.take_watched(), []);
@@ -962,7 +956,7 @@ fn the_events_of_one_revision_are_never_split_by_the_answer_limit() {
         (0..20).map(|n| StoreOperation::Put(Put::new(bytes(&format!("k{n:02}")), bytes("value")))).collect();
     log.run(StoreCommand::Transaction { compares: Vec::new(), success: steps, failure: Vec::new() });
     log.put("k99", "");
-    let watch = WatchQuery { keys: KeyRange::all(), from: 2, previous: false, wait: false, contenders: true };
+    let watch = WatchQuery { keys: KeyRange::all(), from: 2, previous: false, wait: false, places: true };
     let first = log.store.query(&StoreQuery::Watch(watch.clone())).reply;
     let CommandOutcome::Events { events, next: 3 } = first else { panic!("{first:?}") };
     assert_eq!(events.len(), 20);
@@ -1143,13 +1137,8 @@ fn examples_of_commands() -> Vec<(&'static str, StoreCommand)> {
 }
 
 fn examples_of_queries() -> Vec<(&'static str, StoreQuery)> {
-    let watch = WatchQuery {
-        keys: KeyRange::prefix(bytes("k")),
-        from: 4,
-        previous: true,
-        wait: true,
-        contenders: true,
-    };
+    let watch =
+        WatchQuery { keys: KeyRange::prefix(bytes("k")), from: 4, previous: true, wait: true, places: true };
     vec![
         ("range", StoreQuery::Range(RangeQuery::of(KeyRange::all()))),
         ("holder", StoreQuery::Holder(bytes("lock"))),

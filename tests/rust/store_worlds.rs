@@ -420,7 +420,7 @@ fn a_watch_resumes_at_another_member() {
             from,
             previous: false,
             wait: true,
-            contenders: true,
+            places: true,
         })
     };
     let first = cluster.query(node, &watch(2));
@@ -449,7 +449,7 @@ fn a_waiting_query_times_out_and_is_removed() {
         from: 0,
         previous: false,
         wait: true,
-        contenders: true,
+        places: true,
     })
     .to_bytes();
     let deadline = cluster.world.now() + ms(50);

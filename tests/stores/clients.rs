@@ -139,7 +139,7 @@ struct Watching {
     /// revision from which to continue.
     checks: bool,
     /// Whether the client also watches the entries of lock queues, as clients of the first release do.
-    contenders: bool,
+    places: bool,
 }
 
 /// The kind of request that a client is waiting on.
@@ -204,7 +204,7 @@ impl Script {
             from: 0,
             previous: false,
             wait: false,
-            contenders: false,
+            places: false,
         };
         // Members that are down never answer, so the probes of the last round are dropped.
         self.probes.asked.clear();
@@ -434,7 +434,7 @@ impl StoreClient {
             from: watching.from,
             previous: self.random.below(2) == 0,
             wait: !watching.checks,
-            contenders: watching.contenders,
+            places: watching.places,
         };
         let query = StoreQuery::Watch(watch).to_bytes();
         let id =
@@ -663,8 +663,8 @@ impl StoreClient {
             0 => KeyRange::One(key_name(self.random.below(4))),
             drawn => KeyRange::prefix(PREFIXES[drawn as usize - 1].into()),
         };
-        let contenders = self.chance(2);
-        self.watch = Some(Watching { id: None, keys, from, checks: false, contenders });
+        let places = self.chance(2);
+        self.watch = Some(Watching { id: None, keys, from, checks: false, places });
     }
 
     /// Handles an answer. After a timeout, the outcome is unknown.
@@ -744,8 +744,8 @@ impl StoreClient {
                 true
             }
             Some((_, CommandOutcome::Refused(StoreRefusal::Malformed))) => {
-                // A member of the first release refuses watches without `contenders`.
-                watching.contenders = true;
+                // A member of the first release refuses watches without `places`.
+                watching.places = true;
                 true
             }
             _ => {

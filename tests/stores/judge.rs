@@ -728,8 +728,8 @@ impl Judge {
                 self.counts.events += events.len() as u64;
                 Ok(())
             }
-            // A member of the first release refuses watches without `contenders`.
-            CommandOutcome::Refused(StoreRefusal::Malformed) if !watch.contenders => Ok(()),
+            // A member of the first release refuses watches without `places`.
+            CommandOutcome::Refused(StoreRefusal::Malformed) if !watch.places => Ok(()),
             CommandOutcome::Refused(StoreRefusal::Compacted { revision: first })
                 if watch.from < *first && *first <= self.plain.compacted() =>
             {

@@ -658,7 +658,7 @@ impl Plain {
                 visible.push(event);
             } else if let Some((lock_kind, name, lease)) = read_contender(&event.entry.key)
                 && OF_VERSION_2.contains(&lock_kind)
-                && watch.contenders
+                && watch.places
                 && self.semantics > 1
                 && watch.keys == KeyRange::prefix([name, b"/"].concat().into())
             {

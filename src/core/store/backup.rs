@@ -352,7 +352,7 @@ mod tests {
         assert_eq!(read(&after, KeyRange::One("k1".into())), read(&before, KeyRange::One("k1".into())));
         for from in [1, before.revision() + 1, after.revision() - 1] {
             let watch =
-                WatchQuery { keys: KeyRange::all(), from, previous: false, wait: false, contenders: false };
+                WatchQuery { keys: KeyRange::all(), from, previous: false, wait: false, places: false };
             let reply = after.query(&StoreQuery::Watch(watch)).reply;
             let revision = after.revision();
             assert_eq!(reply, CommandOutcome::Refused(StoreRefusal::Compacted { revision }));

@@ -194,7 +194,7 @@ impl Store {
         let is_range = self.served.is_limited && watch.from > 0 && !matches!(watch.keys, KeyRange::One(_));
         let Some(slot) = is_range.then(|| self.history.slot_of(ROLES_KEY)).flatten() else { return Ok(()) };
         let now = self.limits_of(self.served);
-        let is_of_queue = watch.contenders && now.is_none_or(|user| sees_queue(user, watch));
+        let is_of_queue = watch.places && now.is_none_or(|user| sees_queue(user, watch));
         if slot.latest.mod_revision < watch.from || is_of_queue {
             return Ok(());
         }
@@ -296,7 +296,7 @@ fn check_range(user: &UserRights, range: &RangeQuery) -> Result<(), Denial> {
 
 /// Returns whether `watch` targets the queue of a lock or an election, and the user may see that queue.
 fn sees_queue(user: &UserRights, watch: &WatchQuery) -> bool {
-    watch.contenders && watch.keys.start().strip_suffix(b"/").is_some_and(|name| user.sees_queue(name))
+    watch.places && watch.keys.start().strip_suffix(b"/").is_some_and(|name| user.sees_queue(name))
 }
 
 /// Checks that the user may read at least some of the keys. Forbidden keys are left out of the answer. If the

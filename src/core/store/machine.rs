@@ -333,7 +333,7 @@ impl Store {
         let malformed = || Deferrable::Now(self.answer(Err(StoreRefusal::Malformed)));
         let response = match StoreQuery::from_bytes(query.slice_ref(rest.unwrap_or(query)), super::VERSION) {
             // A store that simulates the first release refuses this watch, because that release cannot decode it.
-            Ok(StoreQuery::Watch(watch)) if !watch.contenders && self.known == 1 => malformed(),
+            Ok(StoreQuery::Watch(watch)) if !watch.places && self.known == 1 => malformed(),
             Ok(StoreQuery::Watch(watch)) => self.watch(token, watch),
             Ok(query) => Deferrable::Now(self.query(&query)),
             Err(_) => malformed(),

@@ -516,7 +516,7 @@ pub struct WatchQuery {
     /// Whether to also return events for contenders (the keys in lock and election queues). Clients observe an
     /// election by watching `name/`, so these events report the key as `name/lease`. That is the key's format
     /// in [semantics version](super::SEMANTICS) 1.
-    pub contenders: bool,
+    pub places: bool,
 }
 
 /// A change of a key.
@@ -1019,11 +1019,11 @@ const NO_PLACES: u8 = 2;
 
 impl Encode for WatchQuery {
     fn encode(&self, out: &mut Vec<u8>) {
-        let Self { keys, from, previous, wait, contenders } = self;
+        let Self { keys, from, previous, wait, places } = self;
         keys.encode(out);
         from.encode(out);
         previous.encode(out);
-        out.push(if *wait { WAIT } else { 0 } | if *contenders { 0 } else { NO_PLACES });
+        out.push(if *wait { WAIT } else { 0 } | if *places { 0 } else { NO_PLACES });
     }
 }
 
@@ -1038,7 +1038,7 @@ impl Decode for WatchQuery {
         if how > WAIT | NO_PLACES {
             return Err(input.malformed("how to watch before this"));
         }
-        Ok(Self { keys, from, previous, wait: how & WAIT != 0, contenders: how & NO_PLACES == 0 })
+        Ok(Self { keys, from, previous, wait: how & WAIT != 0, places: how & NO_PLACES == 0 })
     }
 }
 

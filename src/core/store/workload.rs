@@ -126,8 +126,7 @@ mod tests {
         assert!(is_slow(&store, LogCommand::Expire { lease: 7, attachment: 1 }));
         assert!(is_slow(&store, LogCommand::Compact(store.revision())));
 
-        let watch =
-            WatchQuery { keys: KeyRange::all(), from: 2, previous: false, wait: true, contenders: false };
+        let watch = WatchQuery { keys: KeyRange::all(), from: 2, previous: false, wait: true, places: false };
         store.watch(1, watch);
         assert!(!store.is_slow_to_answer(1));
         store.operate(1 << 20, delete("many/"));

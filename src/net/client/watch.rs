@@ -73,14 +73,14 @@ const READY_BYTES_MAX: usize = 1 << 20;
 impl Client {
     /// Watches keys, starting at revision `from`, or at the current revision if `from` is `None`.
     pub fn watch(&self, keys: KeyRange, from: Option<Revision>, previous: bool) -> Arc<Watcher> {
-        self.begin_watch(WatchQuery { keys, from: 0, previous, wait: false, contenders: false }, from)
+        self.begin_watch(WatchQuery { keys, from: 0, previous, wait: false, places: false }, from)
     }
 
     /// Watches the queue of a lock or an election. The watch reports each change to the queue and to the keys
     /// under `name/`.
     pub fn watch_queue(&self, name: &[u8], from: Option<Revision>) -> Arc<Watcher> {
         let keys = KeyRange::prefix([name, b"/"].concat().into());
-        self.begin_watch(WatchQuery { keys, from: 0, previous: false, wait: false, contenders: true }, from)
+        self.begin_watch(WatchQuery { keys, from: 0, previous: false, wait: false, places: true }, from)
     }
 
     fn begin_watch(&self, query: WatchQuery, from: Option<Revision>) -> Arc<Watcher> {
@@ -216,15 +216,15 @@ impl Watcher {
 
     fn ask_or_subscribe(self: &Arc<Self>, wait: bool, subscribe: bool) {
         let from = locked(&self.progress).next;
-        // `contenders` requests events for lock and election queues. Coterie's first release always sends them.
-        let contenders = self.query.contenders || self.inner.is_of_first_release();
+        // `places` requests events for lock and election queues. Coterie's first release always sends them.
+        let places = self.query.places || self.inner.is_of_first_release();
         // The callback holds only a weak reference to the watch. If the watch is dropped, the current request
         // is its last one.
         let this: Weak<Self> = Arc::downgrade(self);
         // Given a start revision, any member can serve the watch, because every member eventually applies all events.
         // Without one, the watch needs the current revision, which only a quorum or a leader with a lease can confirm.
         let consistency = if from.is_some() { Consistency::Stale } else { Consistency::Lease };
-        let mut watch = WatchQuery { contenders, ..self.query.clone() };
+        let mut watch = WatchQuery { places, ..self.query.clone() };
         watch.from = from.unwrap_or(0);
         watch.wait = wait && from.is_some();
         if subscribe && from.is_some() && self.subscribe(&watch) {
@@ -237,8 +237,8 @@ impl Watcher {
         );
         self.inner.query(&StoreQuery::Watch(watch), consistency, deadline, move |answer| {
             let Some(this) = this.upgrade() else { return };
-            // Even Coterie's first release supports `contenders`. If such a request is refused, the error is real.
-            if is_unsupported(&answer) && !contenders {
+            // Even Coterie's first release supports requests with `places` set. If one is refused, the error is real.
+            if is_unsupported(&answer) && !places {
                 this.inner.assume_first_release();
                 this.ask(wait);
             } else if let Some(wait) = this.answered(wait, answer) {

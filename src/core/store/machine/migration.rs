@@ -14,7 +14,7 @@ impl Store {
     /// A version 1 client targets the queue by watching the prefix `name/`.
     pub(super) fn contenders_watched(&self, watch: &WatchQuery) -> Vec<KeyRange> {
         let start = watch.keys.start();
-        let name = start.strip_suffix(b"/").filter(|_| watch.contenders && self.semantics() > 1);
+        let name = start.strip_suffix(b"/").filter(|_| watch.places && self.semantics() > 1);
         name.filter(|_| KeyRange::prefix(start.clone()) == watch.keys).map_or(Vec::new(), contenders_of)
     }
 
@@ -33,7 +33,7 @@ impl Store {
         };
         let contenders: Vec<(Bytes, KeyVersion)> =
             self.present(&KeyRange::all()).filter_map(contender).collect();
-        for (key, version) in places {
+        for (key, version) in contenders {
             let lease = version.lease();
             self.history.restore_version(&key, version);
             move_key(&mut self.leases, &key, 0, lease);
