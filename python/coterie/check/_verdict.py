@@ -170,7 +170,9 @@ class Verdict:
             return f"Linearizable: an order explains {subject} ({name}){free}."
         if self.is_unknown:
             return f"Unknown whether {count} operations are linearizable ({name}): {self.reason}."
-        return _explanation(self, name, count, is_minimal=self._conflict().is_minimal)
+        explanation = _explanation(self, name, count, is_minimal=self._conflict().is_minimal)
+        unexplained = self.conflict[self.roles.index("last")]
+        return explanation + _hint_about_types(unexplained.result, records_of(self._history).columns["value"])
 
     def _all_overlap(self) -> bool:
         """Return whether all operations overlap each other, which suggests that the times are too coarse."""
@@ -248,6 +250,24 @@ def _explanation(verdict: Verdict, name: str, count: int, *, is_minimal: bool) -
         rest += " (There may be a smaller conflict: not everything was tried.)"
     lines.append(f"{order}{rest}")
     return "\n".join(lines)
+
+
+def _hint_about_types(result: object, values: Iterable[object]) -> str:
+    """Return a further line if no operation has this result as its value, but one has it with another type."""
+    text = _as_text(result)
+    if text is None:
+        return ""
+    similar = [value for value in values if _as_text(value) == text]
+    if not similar or result in similar:
+        return ""
+    return f"\nThe history has the value {similar[0]!r}, but not {result!r}. Record values and results with the same type."
+
+
+def _as_text(value: object) -> str | None:
+    """Return the text of a string, of bytes or of an integer, and None for anything else."""
+    if isinstance(value, bytes):
+        return value.decode(errors="surrogateescape")
+    return str(value) if isinstance(value, str | int) else None
 
 
 def _order(operations: Sequence[Operation], roles: Sequence[Role]) -> str:

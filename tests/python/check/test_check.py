@@ -997,3 +997,23 @@ def test_true_is_neither_a_length_nor_a_sum(model: str, name: str) -> None:
 
     assert outcome(True) == "linearizable"
     assert outcome(1) == "violation"
+
+
+def report_of_a_read(result: object, *written: object) -> str:
+    history = [
+        check.Operation("c1", "write", value, start=2 * number, end=2 * number + 1)
+        for number, value in enumerate(written)
+    ]
+    return str(check.linearizable([*history, check.Operation("c2", "read", result=result, start=8, end=9)]))
+
+
+@pytest.mark.parametrize(("value", "result"), [("1", b"1"), (1, b"1"), (1, "1"), (b"caf\xc3\xa9", "café")])
+def test_a_report_names_a_value_that_differs_from_the_result_only_in_its_type(value, result) -> None:
+    assert f"has the value {value!r}, but not {result!r}." in report_of_a_read(result, value)
+
+
+@pytest.mark.parametrize(("result", "written"), [(b"2", ["1"]), (b"1", [b"1", "1"]), (None, ["None"])])
+def test_a_report_does_not_blame_the_types_for_another_violation(result, written) -> None:
+    report = report_of_a_read(result, *written)
+    assert report.startswith("Not linearizable")
+    assert "same type" not in report
