@@ -150,7 +150,7 @@ def test_ctrl_c_ends_a_program_whose_executor_is_busy(last: str, tmp_path: Path)
     _, said = program.communicate(timeout=TIMEOUT)
     assert said.count("Traceback") == 1
     assert said.endswith("KeyboardInterrupt\n")
-    assert not any(Path("/proc", worker).exists() for worker in workers)
+    assert not any(is_running(int(worker)) for worker in workers)
 
 
 # In a notebook

@@ -1,6 +1,6 @@
 """The private interfaces of multiprocessing, `concurrent.futures`, `threading` and `atexit`.
 
-Any release of Python may change them. `tests/python/pool/test_private_interfaces.py` names each one that has changed. It also
+Any release of Python may change them. `tests/python/base/test_private_interfaces.py` names each one that has changed. It also
 covers the private attributes that `Pool`, `Executor`, `Future` and the results supply to their base classes, and
 those that `_base/system` needs only on Windows.
 

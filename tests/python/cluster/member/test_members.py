@@ -23,7 +23,7 @@ import pytest
 from ports import free_ports
 from programs import output_of, run_python
 from systems import is_private
-from waiting import TIMEOUT, eventually
+from waiting import TIMEOUT, eventually, is_running
 
 import coterie
 import coterie.aio
@@ -529,7 +529,7 @@ os.kill(os.getpid(), signal.SIGKILL)
     done = run_python("-c", program, timeout=TIMEOUT)
     pids = [int(pid) for pid in done.stdout.split()]
     assert len(pids) == 3
-    eventually(lambda: not any(Path(f"/proc/{pid}").exists() for pid in pids), "orphans")
+    eventually(lambda: not any(map(is_running, pids)), "orphans")
 
 
 @pytest.mark.slow

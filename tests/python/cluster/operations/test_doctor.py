@@ -42,6 +42,8 @@ class Members:
     """Members as an operator runs them: processes of `coterie member`, each behind the proxy."""
 
     def __init__(self, directory: Path, *options: str) -> None:
+        if sys.platform != "linux":
+            pytest.skip("the proxy and the preloaded library need Linux")
         self.directory, self._options, self._ends = directory, options, ExitStack()
         self.secret = directory / "secret"
         self.secret.write_bytes(b"s" * 32)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import uuid
 from collections.abc import Callable
 
 import pytest
@@ -26,7 +27,8 @@ def test_the_keys_of_a_lease_vanish_with_it_but_not_those_that_another_has_set(c
 
 
 @pytest.mark.slow
-def test_keys_vanish_when_the_process_of_their_lease_is_killed(cluster: coterie.Cluster, name: str) -> None:
+def test_keys_vanish_when_the_process_of_their_lease_is_killed(cluster: coterie.Cluster) -> None:
+    name = f"test-{uuid.uuid4()}"
     with cluster.connect() as client:
         code = f"""
             lease = client.lease(60)
