@@ -1,5 +1,8 @@
 """Where work runs, and how it gets there: task graphs on Dask, on Ray, and on a pool.
 
+Here, an *engine* is what the public argument `engine=` selects: a cluster or a pool. The code that evaluates arrays,
+in `src/array/`, is the *array engine*.
+
 - `choice.py`, `scope.py`: the rule that chooses an engine, and the state of a `use_engine` block. They load quickly.
 - `engines.py`: opens the engine for an address, a client or a pool.
 - `graph.py`, `tasks.py`: task graphs, and what is sent with each task.

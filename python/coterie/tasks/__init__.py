@@ -14,6 +14,8 @@
 # - A *task* is a registered function, a *job* is one enqueued call of it, and a *try* is one run of a job.
 # - `Try` is the worker's record of a try in progress. `Attempt` is the part of it that is sent to the job's process.
 # - To *settle* a try is to store its end: the job is done, has failed, or is due again.
+# - The *stage* of a try says how it ends if it is cut short now: as not started, as failed, or as given up.
+# - To *drain* is to run all jobs in the calling process, without waiting for their delays.
 # - A *slot* is a process's capacity for one job at a time.
 
 from typing import TYPE_CHECKING

@@ -4,6 +4,7 @@ Terms
 -----
 - A *step* is a numbered point at which a fault can strike a thread, such as a request to the cluster or a sleep.
 - A *part* is a further such point between two steps, such as a database statement.
+- An *effect* is what other actors or the clock can notice: a request, a sleep, or the use of something that is shared.
 - A *turn* is a stretch in which one simulated thread runs, while all others wait.
 - A *switch* is a forced context switch: a thread lets the others run first.
 - A *rival* of a thread is another thread that could run instead.
