@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from typing import Any
 
+from coterie._base.warning import warn_caller
 from coterie.sim import Player
 from coterie.textbook._by_hand import Exchange, commit_player, noted
 from coterie.textbook._playing import Playable
@@ -96,7 +97,12 @@ class Participant:
         self.committed: bool | None = None
 
     def receive(self, word: str) -> str | None:
-        """Receive a message, and return the answer."""
+        """Receive a message, and return the answer. Override this method to refuse, or to act on the decision."""
+        if type(self).receive is Participant.receive and callable(getattr(type(self), str(word), None)):
+            warn_caller(
+                f"{type(self).__name__}.{word} is not called, because every message goes to `receive`: "
+                "override receive(self, word), and call it from there"
+            )
         self.told.append(word)
         if word in {"commit", "abort"}:
             self.committed = word == "commit"

@@ -549,6 +549,29 @@ def test_a_participant_that_answers_too_late_aborts_the_transaction() -> None:
         assert commit(coordinator, [other, textbook.Participant()])
 
 
+class Refusing(textbook.Participant):
+    def prepare(self) -> str:
+        return "no"
+
+
+@pytest.mark.parametrize("commit", [coterie.two_phase_commit, coterie.three_phase_commit])
+def test_a_participant_warns_of_a_method_that_no_message_reaches(commit) -> None:
+    with pytest.warns(RuntimeWarning, match=r"Refusing.prepare is not called.*override receive"):
+        commit(textbook.Coordinator(), [Refusing()], timeout=None)
+
+
+@pytest.mark.filterwarnings("error")
+def test_a_participant_may_call_such_a_method_from_its_own_receive() -> None:
+    class Dispatching(Refusing):
+        def receive(self, word: str) -> str | None:
+            answer = super().receive(word)
+            return self.prepare() if word == "prepare" else answer
+
+    participant = Dispatching()
+    assert not coterie.two_phase_commit(textbook.Coordinator(), [participant])
+    assert participant.told == ["prepare", "abort"]
+
+
 def test_an_exception_that_aborts_a_transaction_is_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
     assert not coterie.two_phase_commit(textbook.Coordinator(), ["no participant"])
     assert "'no participant' has not received 'prepare': AttributeError" in caplog.text
