@@ -607,7 +607,7 @@ class World(_coterie.SimWorld):
 
     @property
     def nodes(self) -> dict[int, Any]:
-        """All members by id: a :class:`coterie.raft.Status` of a native node, a :class:`Process`, or None."""
+        """All members by id: a :class:`coterie.raft.Status` of a native node, a :class:`Process`, or None while it is down."""
         members = {node: self._node(node) for node in range(1, self.members + 1)}
         if not self._snapshots:
             return members

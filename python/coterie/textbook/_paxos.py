@@ -116,8 +116,8 @@ class Paxos(Group, Playable):
         Raises
         ------
         UnavailableError
-            `node` is down, or fewer than a majority of the nodes are running. In the second case, the node keeps
-            trying, so `value` may still be chosen later.
+            `node` is down, or it knows no chosen value and fewer than a majority of the nodes are running. In the
+            second case, the node keeps trying, so `value` may still be chosen later.
         UnknownNodeError
             `node` is not in :attr:`nodes`.
         """

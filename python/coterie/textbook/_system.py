@@ -40,7 +40,8 @@ class DistributedSystem(Playable):
         The primary. By default it is the first node.
     policy : callable, default :class:`coterie.balance.RoundRobin`
         Returns the balancer that distributes the requests, given the list of nodes. It is called again when the nodes
-        have changed. A class that takes weights gets those of the nodes, if all are positive numbers.
+        have changed. A class that takes weights gets those of the nodes, if all are positive numbers. A function
+        must pass the weights itself.
 
     Examples
     --------

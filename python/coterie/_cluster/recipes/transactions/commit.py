@@ -25,9 +25,9 @@ def two_phase_commit(
 ) -> bool:
     """Run a two-phase commit: either all participants commit, or all abort.
 
-    The coordinator sends "prepare" to each participant. If all participants answer "ready", it sends "commit"
-    to each. It sends "abort" instead if a participant gives any other answer, does not answer in time, or
-    cannot be reached.
+    The coordinator sends "prepare" to each participant. If all participants agree, by answering "ready", "yes" or
+    True, it sends "commit" to each. It sends "abort" instead if a participant gives any other answer, does not
+    answer in time, or cannot be reached.
 
     Parameters
     ----------
@@ -82,7 +82,7 @@ def three_phase_commit(
     """Run a three-phase commit: :func:`two_phase_commit` plus a phase that announces that all are ready.
 
     The coordinator sends "prepare", which participants answer with "ready"; then "query", which they answer
-    with "yes"; then "commit". A different or missing answer aborts the transaction.
+    with "yes"; then "commit". A refusal or a missing answer aborts the transaction.
 
     Parameters
     ----------
