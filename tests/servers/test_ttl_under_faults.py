@@ -85,9 +85,15 @@ class Cell:
         self.taken_at = time.monotonic()
         self.rival = Rival(rivals_client, self.holder.name, self.ttl)
 
-    def await_worst_moment(self):
-        """Wait until just before the first renewal, when a lease has the least time left."""
-        sleep_until(self.asked_at + self.ttl / 3 - 0.2)
+    @property
+    def worst_moment(self):
+        """Just before the first renewal, when a lease has the least time left."""
+        return self.asked_at + self.ttl / 3 - 0.2
+
+    @property
+    def end_of_outage(self):
+        """A fault that begins late must not end late: what delays this process also stops its relays."""
+        return self.worst_moment + promised_outage(self.ttl)
 
     def check_nothing_is_lost(self):
         # From now on, only a renewal after the fault can have kept the leases.
@@ -107,10 +113,9 @@ class Cell:
 
 
 def short_outage(cell):
-    cell.await_worst_moment()
-    ends_at = time.monotonic() + promised_outage(cell.ttl)
+    sleep_until(cell.worst_moment)
     with getattr(cell.holder, cell.fault)():
-        sleep_until(ends_at)
+        sleep_until(cell.end_of_outage)
     cell.check_nothing_is_lost()
 
 
@@ -126,7 +131,7 @@ def long_outage(cell):
 
 
 def killed_holder(cell):
-    cell.await_worst_moment()
+    sleep_until(cell.worst_moment)
     cell.holder.kill()
     cell.await_rival()
     expiry = cell.asked_at + cell.ttl
@@ -134,22 +139,22 @@ def killed_holder(cell):
         assert moment < expiry if cell.frees_at_once else expiry <= moment < expiry + cell.ttl
 
 
-def frozen_member(cluster, number):
-    cluster.pause(number)
-    time.sleep(promised_outage(TTL))
-    cluster.resume(number)
+def frozen_member(cell):
+    cell.cluster.pause(cell.leader)
+    sleep_until(cell.end_of_outage)
+    cell.cluster.resume(cell.leader)
 
 
-def restarted_member(cluster, number):
-    cluster.stop(number)
-    cluster.restart(number)
+def restarted_member(cell):
+    cell.cluster.stop(cell.leader)
+    cell.cluster.restart(cell.leader)
 
 
-def killed_member(cluster, number):
-    cluster.kill(number)
+def killed_member(cell):
+    cell.cluster.kill(cell.leader)
     # Behind a forwarder, the outage includes the member's start.
-    time.sleep(promised_outage(TTL) / 2)
-    cluster.restart(number)
+    sleep_until(cell.worst_moment + promised_outage(cell.ttl) / 2)
+    cell.cluster.restart(cell.leader)
 
 
 @pytest.fixture
@@ -179,8 +184,8 @@ def run_table(cluster_for, subtests):
                 outcomes = {cell: threads.submit(check, cell) for cell, check in checks.items()}
 
                 def hit_leader(cell):
-                    cell.await_worst_moment()
-                    member_fault(cell.cluster, cell.leader)
+                    sleep_until(cell.worst_moment)
+                    member_fault(cell)
 
                 if member_fault:
                     list(threads.map(hit_leader, last_cells.values()))
