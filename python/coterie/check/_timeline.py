@@ -39,8 +39,18 @@ def describe(operation: Operation) -> str:
     return " ".join(words)
 
 
+def text_of(value: object) -> str:
+    """Return the `repr` of a value. An integer is hexadecimal if it has more digits than Python will convert."""
+    try:
+        return repr(value)
+    except ValueError:
+        if isinstance(value, int):
+            return hex(value)
+        raise
+
+
 def _short(value: object) -> str:
-    text = repr(value)
+    text = text_of(value)
     return text if len(text) <= WORDS_MAX else f"{text[: WORDS_MAX - 1]}…"
 
 

@@ -267,7 +267,9 @@ def _as_text(value: object) -> str | None:
     """Return the text of a string, of bytes or of an integer, and None for anything else."""
     if isinstance(value, bytes):
         return value.decode(errors="surrogateescape")
-    return str(value) if isinstance(value, str | int) else None
+    if isinstance(value, int):
+        return _timeline.text_of(value)
+    return str(value) if isinstance(value, str) else None
 
 
 def _order(operations: Sequence[Operation], roles: Sequence[Role]) -> str:

@@ -1017,3 +1017,11 @@ def test_a_report_does_not_blame_the_types_for_another_violation(result, written
     report = report_of_a_read(result, *written)
     assert report.startswith("Not linearizable")
     assert "same type" not in report
+
+
+@pytest.mark.parametrize("is_the_result", [False, True])
+def test_a_report_shows_an_integer_that_is_too_long_for_repr(is_the_result) -> None:
+    huge = 16**5000
+    report = report_of_a_read(huge, 1) if is_the_result else report_of_a_read(1, 1, huge)
+    assert report.startswith("Not linearizable")
+    assert "0x10000" in report
