@@ -68,12 +68,13 @@ class _Child:
                 self._serve_one_by_one(store, context)
             else:
                 self._run(shared.serve(store, context.copy()))
+            worker.log_problems(check_now=True)  # no check may have been due after the last jobs
         worker.send("stopped", None)
 
     def _serve_one_by_one(self, store: JobStore, context: contextvars.Context) -> None:
         worker = self._worker
         worker.refuse_calls()
-        worker.send("ready", worker.plan.take_problems())
+        worker.send_ready()
         while (attempts := self._next_attempts()) is not None:
             [attempt] = attempts
             if framework.is_loaded():

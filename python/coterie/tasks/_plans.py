@@ -108,9 +108,11 @@ class Plan:
             yield
         self.logs.add_handlers()
 
-    def take_problems(self) -> list[str]:
+    def take_problems(self, *, check_now: bool = False) -> list[str]:
         """Return the warnings about settings that this process has not taken over, or has doubts about."""
-        return self._receiver.take_problems() + self._receiver.take_notices() if self._receiver else []
+        if self._receiver is None:
+            return []
+        return self._receiver.take_problems() + self._receiver.take_notices(check_now=check_now)
 
 
 def plan_for(

@@ -107,10 +107,18 @@ class WorkerConnection:
         ]
         self.send("progress", rows)
 
+    def send_ready(self) -> None:
+        """Send the message "ready"."""
+        self.send("ready", self.plan.take_problems(check_now=True))
+
+    def log_problems(self, *, check_now: bool = False) -> None:
+        """Log the new warnings about settings."""
+        for problem in self.plan.take_problems(check_now=check_now):
+            _log.warning("%s", problem)
+
     def send_after_output(self, progress: Sequence[Progress]) -> None:
         """Write what the jobs have printed, and the warnings about the modules that they have imported. Then send."""
-        for problem in self.plan.take_problems():
-            _log.warning("%s", problem)
+        self.log_problems()
         flush_streams()
         self.send_progress(progress)
 

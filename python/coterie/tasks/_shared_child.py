@@ -63,7 +63,7 @@ class SharedChild:
             self._loop.call_soon_threadsafe(stopped.set)
 
         self._worker.accept_calls(self._replies.get)
-        self._worker.send("ready", self._worker.plan.take_problems())
+        self._worker.send_ready()
         for function in (receive, self._send_progress):
             threading.Thread(target=_exit_on_error, args=[function], name="coterie-pipe", daemon=True).start()
         await stopped.wait()

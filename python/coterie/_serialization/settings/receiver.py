@@ -165,9 +165,14 @@ class Receiver:
         """Return a sentence for each module whose settings have been left out since the last call."""
         return [self._problems.pop(name) for name in list(self._problems)]
 
-    def take_notices(self) -> list[str]:
-        """Return a sentence for each new doubt about a value. Call this after each call or job."""
-        if self._watcher.is_due():
+    def take_notices(self, *, check_now: bool = False) -> list[str]:
+        """Return a sentence for each new doubt about a value. Call this after each call or job.
+
+        The values are checked only from time to time. `check_now` adds a check, which does not postpone the next.
+        """
+        if check_now:
+            self._check_calls()
+        elif self._watcher.is_due():
             with self._watcher.checking():
                 self._check_calls()
         notices = self._notices

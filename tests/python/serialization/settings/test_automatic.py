@@ -403,3 +403,40 @@ def test_workers_are_forked_with_a_warning_if_a_module_cannot_be_imported_twice(
     shop = "os.mkdir('once')\ndef look(): return 1"
     output, errors = run_program(tmp_path, runner, "from shop import look", "print(run(), run())", shop=shop)
     assert (output, "FileExistsError" in errors, "fork=True" in errors) == ("1 1\n", True, True)
+
+
+# After one check of this process, no other is due for hours, as if the check had been very slow.
+RARE_CHECKS = """
+from coterie._serialization.settings import watching
+watching._TIME_SHARE = 1e-9
+_pid = None
+def pid():
+    global _pid
+    if _pid is None:
+        _pid = os.getpid()
+    return _pid
+"""
+
+
+@pytest.mark.parametrize("options", ["concurrency=1", "concurrency=2, processes=1"])
+def test_a_process_warns_about_its_last_job_before_it_stops(tmp_path, options):
+    definitions = """
+import app
+jobs = []
+def look():
+    jobs.append(None)
+    time.sleep(0.2 * len(jobs))
+    if len(jobs) == 2:
+        app.pid()
+"""
+    main = f"app.pid(); task.enqueue(); task.enqueue(); tasks.work({options}, burst=True)"
+    _, errors = run_program(tmp_path, "jobs", definitions, main, app=RARE_CHECKS)
+    assert errors.count("Each worker creates its own app._pid") == 1
+
+
+def test_a_process_warns_right_after_its_first_job(tmp_path):
+    definitions = "import app\ndef look(): app.pid(); print('a job has run', file=sys.stderr)"
+    _, errors = run_program(
+        tmp_path, "jobs", definitions, "app.pid(); task.enqueue(); run()", app=RARE_CHECKS
+    )
+    assert "Each worker creates its own app._pid" in errors.split("a job has run")[1]
