@@ -11,7 +11,6 @@ from __future__ import annotations
 import argparse
 import fcntl
 import os
-import shutil
 import subprocess
 import tempfile
 import time
@@ -26,6 +25,7 @@ import redis
 import urllib3
 from figures import record
 from kazoo.client import KazooClient
+from server_programs import SERVERS, find_program
 
 import coterie
 from coterie._base.ports import free_ports
@@ -103,10 +103,7 @@ def of_flock(path: Path) -> Callable[[], None]:
 @contextmanager
 def serving(program: str, *options: str) -> Iterator[None]:
     """Run a server with a temporary data directory while the context is open."""
-    servers = Path(".venv/servers").resolve()
-    path = shutil.which(program, path=f"{servers}/bin:{servers}/unpacked/usr/bin:{os.environ['PATH']}")
-    if path is None:
-        raise SystemExit(f"there is no {program}: `make test-servers` installs it")
+    path = find_program(program)
     with tempfile.TemporaryDirectory() as directory:
         server = subprocess.Popen(
             [path, *options], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, cwd=directory
@@ -151,7 +148,7 @@ def on_zookeeper(ends: ExitStack, directory: str) -> Contest:
     config.write_text(
         f"dataDir={directory}/zookeeper\nclientPort={port}\nclientPortAddress=127.0.0.1\nadmin.enableServer=false\n"
     )
-    directories = map(Path.resolve, map(Path, (".venv/servers/unpacked/usr/share/java", "/usr/share/java")))
+    directories = [SERVERS / "unpacked/usr/share/java", Path("/usr/share/java")]
     jars = next(each for each in directories if (each / "zookeeper.jar").exists())
     server = "org.apache.zookeeper.server.ZooKeeperServerMain"
     ends.enter_context(serving("java", "-cp", f"{jars}/*", server, str(config)))

@@ -33,7 +33,6 @@ import math
 import multiprocessing
 import os
 import select
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -47,6 +46,7 @@ from typing import Any
 
 from figures import record
 from members.syncobj import SyncObjs
+from server_programs import find_program
 
 import coterie
 import coterie.aio
@@ -361,7 +361,7 @@ def redis_server(*options: str) -> Iterator[tuple[Any, int]]:
     """Run a Redis server, and yield a client and the port."""
     import redis  # noqa: PLC0415 - only some parts need it
 
-    program = shutil.which("redis-server") or ".venv/servers/bin/redis-server"
+    program = find_program("redis-server")
     port = free_ports(1)[0]
     with tempfile.TemporaryDirectory() as folder:
         command = [

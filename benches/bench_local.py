@@ -2,8 +2,8 @@
 
     python benches/bench_local.py [--rounds 5] [cpu] [script] [memory]
 
-Needs `redis-server`. The CPU time includes that of the process which serves the store. The targets are at most Redis's
-CPU time, twice diskcache's time for a script, and 250 MB for a host of 50 MB of pages.
+The CPU time includes that of the process which serves the store. The targets are at most Redis's CPU time,
+twice diskcache's time for a script, and 250 MB for a host of 50 MB of pages.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from diskcache import DjangoCache
 from django.conf import settings
 from django.core.cache.backends.base import BaseCache
 from django.core.cache.backends.redis import RedisCache
+from server_programs import find_program
 
 from coterie._cluster.connect.following import shared_client
 from coterie.django import Cache
@@ -55,9 +56,10 @@ def compare_cpu(directory: Path, rounds: int) -> None:
     url = f"local:{directory / 'store'}"
     socket = directory / "redis"
     options = ["--port", "0", "--appendonly", "yes", "--appendfsync", "always"]
+    options += ["--dir", str(directory), "--unixsocket", str(socket)]
     with (
         serving([sys.executable, "-c", HOST, url], directory / "store/wal") as host,
-        serving(["redis-server", *options, "--dir", directory, "--unixsocket", socket], socket) as redis,
+        serving([find_program("redis-server"), *options], socket) as redis,
     ):
         durable = {"DATABASE_TIMEOUT": 60, "OPTIONS": {"sqlite_synchronous": 2}}
         caches = [
