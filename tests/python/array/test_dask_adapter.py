@@ -63,7 +63,10 @@ def test_a_missing_target_of_a_patch_gives_a_warning_and_the_result(path) -> Non
 def test_inside_xarray_only_a_lossy_conversion_warns() -> None:
     def apply(function, dtype):
         manager = guess_chunkmanager("coterie")
-        return manager.map_blocks(function, days.dt.day.data, dtype=dtype).compute().tolist()
+        # In a free-threaded build, `pytest.warns` does not see the warnings of the engine's threads.
+        scheduler = "synchronous" if getattr(sys.flags, "context_aware_warnings", False) else None
+        mapped = manager.map_blocks(function, days.dt.day.data, dtype=dtype)
+        return mapped.compute(scheduler=scheduler).tolist()
 
     days = xr.DataArray(da.from_array(np.array(["2020-01-01", "2020-01-02"], "M8[ns]"), 1))
     with warnings.catch_warnings(action="error"):
