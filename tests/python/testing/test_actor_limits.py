@@ -3,11 +3,13 @@
 import datetime as dt
 import os
 import sqlite3
+import sys
 import time
 from contextlib import closing
 from importlib.metadata import version
 
 import pytest
+from programs import output_of, read_program
 from simulating import calm, replay_arguments, report_of
 
 import coterie
@@ -79,6 +81,15 @@ def test_a_file_lock_excludes_others_until_its_holder_ends(tmp_path, is_blocking
         world.run()
 
     test()
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.version_info >= (3, 12), reason="only Python 3.11 refuses a second `settrace` at a time")
+def test_threads_can_be_traced_after_an_actor_has_locked_a_file(tmp_path):
+    pytest.importorskip("fcntl")
+    program = tmp_path / "program.py"
+    program.write_text(read_program(__file__, "trace_after_flock.py"), encoding="utf-8")
+    assert output_of(program, cwd=tmp_path).splitlines()[-1] == "400000"
 
 
 @pytest.mark.slow

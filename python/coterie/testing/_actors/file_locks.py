@@ -42,12 +42,19 @@ def note_compiled_call(function: object) -> None:
 
 @functools.cache
 def _add_hook() -> None:
-    sys.addaudithook(_audit)
+    """Call `_on_flock` for its event, and run no Python code for any other.
+
+    Python code could switch threads during the event of `sys.settrace`, and Python 3.11 then refuses that call in
+    the other thread. So one built-in function assigns each event's arguments to an attribute, and another drops them.
+    """
+    events = type("Events", (), {"fcntl.flock": property(fset=_on_flock)})()
+    sys.addaudithook(functools.partial(setattr, events))
+    sys.addaudithook(vars(events).pop)
 
 
-def _audit(event: str, arguments: tuple[Any, ...]) -> None:
+def _on_flock(_events: object, arguments: tuple[Any, ...]) -> None:
     __tracebackhide__ = True
-    if event == "fcntl.flock" and current.thread is not None:
+    if current.thread is not None:
         _before_flock(*arguments)
 
 
