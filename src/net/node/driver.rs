@@ -470,7 +470,7 @@ impl Driver {
         // Held and queued requests never reached the replica, so they certainly had no effect.
         let held = std::mem::take(&mut self.work.held).into_iter().flat_map(|held| held.requests);
         let held = held.map(|(asker, _, ask)| MemberInput::Ask(asker, Duration::ZERO, ask));
-        for input in held.chain(self.shared.inbox.close()) {
+        for input in held.chain(self.shared.inbox.close(self.work.failure.as_ref())) {
             if let MemberInput::Ask(asker, ..) | MemberInput::Change(asker, ..) = input {
                 let why = self.work.failure.as_ref().map_or("closed".to_owned(), ToString::to_string);
                 self.reply(asker, Err(ReplicaError::Stopped(why.into())));

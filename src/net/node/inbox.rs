@@ -104,6 +104,7 @@ pub(super) struct Inbox {
 struct InboxQueue {
     inputs: Vec<MemberInput>,
     closed: bool,
+    failure: Option<MemberFailure>,
 }
 
 impl Inbox {
@@ -134,11 +135,17 @@ impl Inbox {
         std::mem::swap(&mut locked(&self.queue).inputs, into);
     }
 
-    /// Closes the queue and returns the remaining inputs.
-    pub(super) fn close(&self) -> Vec<MemberInput> {
+    /// Closes the queue, because of `failure` if there is one, and returns the remaining inputs.
+    pub(super) fn close(&self, failure: Option<&MemberFailure>) -> Vec<MemberInput> {
         let mut queue = locked(&self.queue);
         queue.closed = true;
+        queue.failure = failure.cloned();
         std::mem::take(&mut queue.inputs)
+    }
+
+    /// Returns the failure that has closed the queue. It is known before the member's thread has ended.
+    pub(super) fn failure(&self) -> Option<MemberFailure> {
+        locked(&self.queue).failure.clone()
     }
 
     /// Waits until there may be an input, or [`Inbox::wake`] was called.

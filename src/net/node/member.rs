@@ -148,7 +148,7 @@ impl Member {
         }
         let asked = MemberInput::Ask(RequestSource::Local(Box::new(respond)), timeout, ask);
         if let Err([input]) = self.shared.inbox.offer([asked]) {
-            input.refuse(self.failure().as_ref());
+            input.refuse(self.shared.inbox.failure().as_ref());
         }
     }
 

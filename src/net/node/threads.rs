@@ -58,7 +58,7 @@ pub(super) fn run_member(shared: &MemberShared, run: impl FnOnce() -> Result<(),
         Err(MemberFailure::internal(format!("the member's thread panicked: {text}")))
     });
     // Refuse any requests that are still queued. A panic in the driver leaves them unanswered.
-    for input in shared.inbox.close() {
+    for input in shared.inbox.close(outcome.as_ref().err()) {
         input.refuse(outcome.as_ref().err());
     }
     *locked(&shared.outcome) = Some(outcome);

@@ -712,13 +712,15 @@ def test_members_that_were_started_separately_report_that_they_form_no_cluster(t
             addresses[name] = member.address
             member.kv["whose"] = name
     settings = {"peers": addresses, "secret": secret, "timeout": TIMEOUT}
+    reason = r"cluster of its own.*so is .a. at.*client\.members\.add"
     with Member("a", listen=addresses["a"], data_dir=tmp_path / "a", **settings) as first:
         assert first.kv["whose"] == b"a"
-        with (
-            Member("b", listen=addresses["b"], data_dir=tmp_path / "b", **settings) as second,
-            pytest.raises(StoppedError, match=r"cluster of its own.*so is .a. at.*client\.members\.add"),
-        ):
-            second.kv["whose"]
+        # Requests before, during and after the member's end all get the reason.
+        for _ in range(10):
+            with Member("b", listen=addresses["b"], data_dir=tmp_path / "b", **settings) as second:
+                for _ in range(20):
+                    with pytest.raises(StoppedError, match=reason):
+                        second.kv["whose"]
         assert first.kv["whose"] == b"a", "what is there goes on"
 
 
