@@ -242,6 +242,10 @@ def test_servers_ci(shell: Shell) -> None:
 @check(TOOLS, "check", "ci", parallel=True)
 def typing(shell: Shell) -> None:
     """mypy --strict, pyright and stubtest, on the package and on a user's files."""
+    if shell.output("python -V").startswith("Python 3.11."):
+        shell.session.error(
+            "The types need the NumPy of Python 3.12 or later. Run `make clean`, and add PYTHON=python3.13"
+        )
     shell.run("mypy -p coterie")
     shell.run("mypy tests/typing noxfile.py", env={"MYPYPATH": "scripts"})
     shell.run("python -m mypy.stubtest coterie._coterie")
