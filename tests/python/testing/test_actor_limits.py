@@ -84,7 +84,9 @@ def test_a_file_lock_excludes_others_until_its_holder_ends(tmp_path, is_blocking
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.version_info >= (3, 12), reason="only Python 3.11 refuses a second `settrace` at a time")
+@pytest.mark.skipif(
+    sys.version_info >= (3, 12), reason="only Python 3.11 refuses a second `settrace` at a time"
+)
 def test_threads_can_be_traced_after_an_actor_has_locked_a_file(tmp_path):
     pytest.importorskip("fcntl")
     program = tmp_path / "program.py"
