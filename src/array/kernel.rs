@@ -4,8 +4,11 @@
 use std::f64::consts::PI;
 use std::{mem, slice};
 
+use libm::Libm;
+
 use super::dtype::DType::{self, Bool, F32, F64};
 use super::math::{self, single};
+use super::system::HAS_ACCURATE_SINE;
 
 /// An operand of a loop: an array of elements, or a scalar that is used for all results.
 #[derive(Clone, Copy, Debug)]
@@ -269,7 +272,11 @@ unsafe fn sin_cos_loop(call: LoopCall<'_>) {
     if unfit {
         for ((sine, cosine), x) in sine.iter_mut().zip(cosine.iter_mut()).zip(input) {
             let fits = is_modern && math::fits_sin_cos(*x);
-            (*sine, *cosine) = if fits { math::sin_cos(*x) } else { x.sin_cos() };
+            (*sine, *cosine) = match (fits, HAS_ACCURATE_SINE) {
+                (true, _) => math::sin_cos(*x),
+                (false, true) => x.sin_cos(),
+                (false, false) => libm::sincos(*x),
+            };
         }
     }
 }
@@ -350,8 +357,18 @@ fn function(name: &str, operand: DType) -> Option<Kernel> {
     macro_rules! of_both_types {
         ($T:ty, $math:ident) => {
             match name {
-                "sin" => inlined!(fitting, |x: $T| $math::fits_sin_cos(x), $math::sin_cos(x).0, x.sin()),
-                "cos" => inlined!(fitting, |x: $T| $math::fits_sin_cos(x), $math::sin_cos(x).1, x.cos()),
+                "sin" => inlined!(
+                    fitting,
+                    |x: $T| $math::fits_sin_cos(x),
+                    $math::sin_cos(x).0,
+                    if HAS_ACCURATE_SINE { x.sin() } else { Libm::<$T>::sin(x) }
+                ),
+                "cos" => inlined!(
+                    fitting,
+                    |x: $T| $math::fits_sin_cos(x),
+                    $math::sin_cos(x).1,
+                    if HAS_ACCURATE_SINE { x.cos() } else { Libm::<$T>::cos(x) }
+                ),
                 "exp" => inlined!(
                     checking,
                     |x: $T| $math::fits_exp(x),

@@ -1,5 +1,5 @@
-//! Everything that differs between Linux, macOS and Windows: the size of memory, and temporary files that are
-//! mapped into it.
+//! Everything that differs between Linux, macOS and Windows: the size of memory, temporary files that are
+//! mapped into it, and the quality of the C library's sine.
 
 #[cfg(unix)]
 mod unix;
@@ -18,6 +18,9 @@ pub(super) use native::{
     Mapping, advise_huge_pages, allow_holes, disk_space_free, disk_space_used, memory_size, page_size,
     punch_hole, reserve, write_all_at,
 };
+
+/// Whether the C library's sine and cosine are accurate for all arguments. Those of `MinGW` are wrong for large ones.
+pub(super) const HAS_ACCURATE_SINE: bool = !cfg!(all(windows, target_env = "gnu"));
 
 /// Returns the directory for large temporary files.
 pub(super) fn spill_directory() -> PathBuf {
