@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from waiting import eventually
 
 from faults import Faults, small_disk
 from judgement import Judgement, await_watches, judge, kept_below_log
@@ -125,6 +126,8 @@ def test_a_large_value_arrives_over_slow_lines_and_costs_no_lock_and_no_election
             assert lock.acquire()
             before = client.status().term
             leader = next(member.name for member in client.members if member.leads)
+            # The value must take the line that is cut. For an upload to a follower, see "Known weaknesses" in design.md.
+            eventually(lambda: client.status().name == leader)
 
             def interrupt() -> None:
                 time.sleep(4.3)
@@ -143,8 +146,8 @@ def test_a_large_value_arrives_over_slow_lines_and_costs_no_lock_and_no_election
                 assert client.status().term == before
             assert client.kv["large"] == value
             assert not lock.lost.is_set()
-        # Once from the client, at most once from its member to the leader, and once to each of the other members.
-        assert carried < 5 * len(value)
+        # Once from the client, and once to each of the other members.
+        assert carried < 4 * len(value)
     finally:
         group.close()
 
