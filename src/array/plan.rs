@@ -270,7 +270,7 @@ fn keep_repeated_nodes(nodes: &mut [Node], room: usize, may_add_blocks: bool) {
 
 /// Returns a bit mask of the axes along which `node` is assembled from several parts. `inner` is the combined
 /// mask of the node's inputs.
-fn joined_axes(node: &Expression, inner: u64) -> u64 {
+pub(super) fn joined_axes(node: &Expression, inner: u64) -> u64 {
     match &node.op {
         Op::View(axes) => {
             let joined = axes.iter().zip(0..).filter(|(_, at)| inner >> at & 1 == 1);

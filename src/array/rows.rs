@@ -20,7 +20,7 @@ use super::compile::{ValueKey, value_key};
 use super::expression::{AxisSpan, Expression, ExpressionNode, FinishedResults, Op};
 use super::grid::Grids;
 use super::need::needs;
-use super::plan::{ends_a_pass, is_elementwise, repeated_bytes};
+use super::plan::{ends_a_pass, is_elementwise, joined_axes, repeated_bytes};
 use super::regroup::{is_transposed, regroup};
 use super::rewrite;
 use super::view::{Axis, compose, identity};
@@ -103,12 +103,37 @@ fn reduce_by_columns(roots: &[Expression], order: &[Expression]) -> Vec<Expressi
 
 fn reduce_in_readers(roots: &[Expression], order: &[Expression]) -> Vec<Expression> {
     let results: Nodes = roots.iter().map(Arc::as_ptr).collect();
+    let stacked = with_stacked_rows(order);
     rewrite_readers_of_memory(roots, order, |old, node| {
         let Op::Fold(fold, _) = node.op else { return None };
         let pays = node.size() >= FEWEST_NESTED && *rows_of(node)?.shape.last()? <= LONGEST_NESTED;
-        (pays && !results.contains(&Arc::as_ptr(old)))
+        (pays && !results.contains(&Arc::as_ptr(old)) && !stacked.contains(&Arc::as_ptr(&old.inputs[0])))
             .then(|| node.with_op(Op::NestedFold(fold), &node.shape))
     })
+}
+
+/// Returns the nodes that read a stack along their rows. A pass of its own reads each part of the stack in long runs,
+/// whereas a tile of whole rows takes a few elements from every part.
+fn with_stacked_rows(order: &[Expression]) -> Nodes {
+    let mut masks = LookupMap::new();
+    let mut nodes = Nodes::new();
+    for node in order {
+        let inner = node.inputs.iter().fold(0, |mask, input| mask | masks[&Arc::as_ptr(input)]);
+        let is_stacked =
+            |dim: &usize| node.shape[*dim] > COLUMNS && node.inputs.iter().all(|part| part.shape[*dim] == 1);
+        let mask = match &node.op {
+            Op::Assemble(_) => {
+                (0..node.shape.len()).filter(is_stacked).fold(inner, |mask, dim| mask | 1 << dim)
+            }
+            op if is_elementwise(op) || matches!(op, Op::View(_)) => joined_axes(node, inner),
+            _ => 0,
+        };
+        masks.insert(Arc::as_ptr(node), mask);
+        if mask != 0 && mask.ilog2() as usize + 1 == node.shape.len() {
+            nodes.insert(Arc::as_ptr(node));
+        }
+    }
+    nodes
 }
 
 /// Like [`rewrite::rewritten`], for the nodes that are read whole and depend only on memory.
@@ -163,6 +188,9 @@ fn reduce_in_tiles(roots: &[Expression], order: &[Expression]) -> Vec<Expression
 fn shapes_with_whole_rows<'a>(roots: &[Expression], order: &'a [Expression]) -> BTreeSet<&'a [usize]> {
     let mut shapes: BTreeSet<_> = order.iter().filter_map(rows_of).map(|input| &input.shape[..]).collect();
     let needs = order.iter().any(|node| matches!(node.op, Op::Call(_))).then(|| needs(roots));
+    // Slow tiles still cost less than a second pass over chunks, or than running sums across the parts of a stack.
+    let allows_pass = needs.is_none() && !order.iter().any(|node| matches!(node.op, Op::Scan(..)));
+    let stacked = if allows_pass { with_stacked_rows(order) } else { Nodes::new() };
     let mut grids = Grids::default();
     for node in order {
         if !shapes.contains(&node.shape[..]) {
@@ -175,7 +203,8 @@ fn shapes_with_whole_rows<'a>(roots: &[Expression], order: &'a [Expression]) -> 
             grid.is_some_and(|grid| grid[last].len() > 2)
                 || needs.get(&Arc::as_ptr(node)).is_some_and(|region| region[last].len() < length)
         });
-        if is_divided || length > LONGEST_TRANSPOSED && is_transposed(node) {
+        let is_stacked = stacked.contains(&Arc::as_ptr(node));
+        if is_divided || is_stacked || length > LONGEST_TRANSPOSED && is_transposed(node) {
             shapes.remove(&node.shape[..]);
         }
     }

@@ -158,3 +158,12 @@ def test_an_iteration_stores_its_vectors_and_not_their_broadcasts():
     assert "KiB, with the results" in lazy.explain()
     a = numbers((20, 20))
     np.testing.assert_allclose(balance(da.asarray(a)), balance(a))
+
+
+@pytest.mark.parametrize("count", [12, 32])
+def test_a_stack_along_the_rows_is_reduced_part_by_part(count):
+    images = numbers((count, 256, 256), "f4")
+    stack = da.stack(list(da.from_array(images)), axis=-1)
+    lazy = da.nanmean(stack, axis=-1)
+    assert "reduced rows" not in lazy.explain()
+    np.testing.assert_allclose(lazy.compute(), images.mean(axis=0), atol=1e-6)
