@@ -4,16 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import shutil
+import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import pytest
+from archives import run_command
 from database_servers import Mariadb, Pgbouncer, Postgres, psycopg
+from programs import run_python
+from waiting import eventually
 
 import coterie
 import coterie.aio
+from coterie._cluster.recipes.transactions.synchronous.drivers import Part
 from coterie.client import Client
 
 sqlalchemy = pytest.importorskip("sqlalchemy", reason="`make test-servers` installs it")
@@ -209,6 +216,122 @@ def test_recovery_works_in_a_full_store_and_leaves_a_living_process_alone(sales,
     assert sales.sold() == [1]
 
 
+@pytest.mark.parametrize("sales", ["psycopg plain", "mariadb plain"], indirect=True)
+def test_a_restored_cluster_follows_stored_decisions_and_presumes_no_other(sales, tmp_path):
+    backup, restored = tmp_path / "backup", tmp_path / "restored"
+    with coterie.connect(url := f"local:{tmp_path / 'old'}", timeout=30) as old:
+        lose_the_connections(old, 1, sales.connect())
+        run_command("backup", url, backup)
+        lose_the_connections(old, 2, sales.connect())
+        lose_the_connections(old, 3, sales.connect(), step="roll_back")
+    run_command("restore", backup, "--name", "local", "--data-dir", restored)
+    with coterie.connect(f"local:{restored}", timeout=30) as client:
+        sell(client, 4, connection := sales.connect())
+        first, second, third = sorted(coterie.recover(client, connection))
+        assert [first.outcome, second.outcome, third.outcome] == ["committed", *["of another cluster"] * 2]
+        client.kv[f"coterie/transaction/{second.transaction}"] = "commit"
+        client.kv[f"coterie/transaction/{third.transaction}"] = "roll back"
+        assert sorted(recover(client, connection)) == ["committed", "rolled back"]
+    assert sales.sold() == [1, 2, 4]
+
+
+@pytest.mark.parametrize("sales", ["psycopg plain"], indirect=True)
+def test_deleting_the_name_protects_the_parts_of_a_copied_directory(sales, tmp_path):
+    def start(directory: str) -> coterie.Member:
+        return coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path / directory, timeout=30)
+
+    with start("original") as member:
+        sell(member, 1, sales.connect())
+    shutil.copytree(tmp_path / "original", tmp_path / "copy")
+    with start("original") as member:
+        lose_the_connections(member, 2, sales.connect())
+    with start("copy") as member:
+        del member.kv["coterie/transaction/cluster"]
+        assert [part.outcome for part in coterie.recover(member, sales.connect())] == ["of another cluster"]
+    with start("original") as member:
+        assert recover(member, sales.connect()) == ["committed"]
+
+
+@pytest.mark.parametrize("sales", ["psycopg plain"], indirect=True)
+def test_recovery_does_not_report_a_part_that_its_own_process_has_ended(sales):
+    def list_and_let_the_process_end() -> Any:
+        xids = inner.tpc_recover()
+        is_listed.set()
+        selling.result()
+        seller.close()
+        return xids
+
+    def commit_late() -> None:
+        assert is_listed.wait(30)
+        psycopg.Connection.tpc_commit(connection)
+
+    connection, inner, is_listed = sales.connect(), sales.connect(), threading.Event()
+    connection.tpc_commit = commit_late
+    with coterie.Cluster(1) as cluster, cluster.connect() as other, ThreadPoolExecutor() as threads:
+        seller = cluster.connect(timeout=30)
+        selling = threads.submit(sell, seller, 1, connection)
+        eventually(sales.prepared)
+        # Without `pgconn` and `info`, each listed part counts as one of this database.
+        late = OtherDriver(inner, tpc_recover=list_and_let_the_process_end, pgconn=None, info=None)
+        assert coterie.recover(other, late) == []
+    assert sales.sold() == [1]
+
+
+@pytest.mark.parametrize("sales", [f"{driver} plain" for driver in DRIVERS], indirect=True)
+def test_recovery_reports_a_part_that_was_ended_by_hand(client, sales, monkeypatch):
+    def end_after_an_operator(part: Any, xid: Any, *, commit: bool) -> bool:
+        eventually(lambda: end(type(part)(sales.connect()), xid, commit=False))
+        return end(part, xid, commit=commit)
+
+    lose_the_connections(client, 1, sales.connect())
+    end = Part.end
+    monkeypatch.setattr(Part, "end", end_after_an_operator)
+    assert recover(client, sales.connect()) == ["ended by hand"]
+    assert sales.sold() == []
+
+
+@pytest.mark.parametrize("sales", ["psycopg plain", "psycopg2 plain", "psycopg session"], indirect=True)
+def test_recovery_goes_on_after_a_part_that_it_may_not_end(client, postgres, stock, sales):
+    def as_clerk() -> Any:
+        connection = sales.connect()
+        run(connection, "SET ROLE clerk")
+        connection.commit()
+        return connection
+
+    with psycopg.connect(postgres.address, autocommit=True) as admin:
+        with contextlib.suppress(psycopg.errors.DuplicateObject):
+            admin.execute("CREATE ROLE clerk")
+        admin.execute("GRANT ALL ON sold TO clerk")
+    lose_the_connections(client, 1, sales.connect(), stock.connect())
+    lose_the_connections(client, 2, as_clerk())
+    (broken := stock.connect()).close()
+    with pytest.raises(Exception, match=r"(?s)permission denied.*in database 0.*'committed'.*closed"):
+        coterie.recover(client, as_clerk(), broken, stock.connect())
+    assert sales.prepared() == 1
+    sales.engine.dispose()
+    assert recover(client, sales.connect()) == ["committed"]
+    assert (stock.sold(), sales.sold()) == ([1], [1, 2])
+
+
+@pytest.mark.parametrize("sales", ["psycopg plain"], indirect=True)
+def test_lock_timeout_ends_a_deadlock_between_two_databases(client, stock, sales):
+    def sell_in_order(seconds: int, *connections: Any) -> None:
+        with coterie.transaction(client, *connections):
+            for connection in connections:
+                connection.execute(f"SET LOCAL lock_timeout = '{seconds}s'")
+            connections[0].execute("INSERT INTO sold VALUES (1)")
+            meeting.wait()
+            connections[1].execute("INSERT INTO sold VALUES (1)")
+
+    meeting = threading.Barrier(2, timeout=30)
+    with ThreadPoolExecutor() as threads:
+        winner = threads.submit(sell_in_order, 60, sales.connect(), stock.connect())
+        with pytest.raises(psycopg.errors.LockNotAvailable):
+            sell_in_order(1, stock.connect(), sales.connect())
+        winner.result()
+    assert stock.sold() == sales.sold() == [1]
+
+
 @pytest.mark.parametrize("sales", ON_POSTGRES, indirect=True)
 @pytest.mark.parametrize("statement", ["INSERT INTO sold VALUES (1)", "ROLLBACK"])
 def test_a_part_that_postgres_has_given_up_rolls_everything_back(
@@ -272,6 +395,35 @@ def test_a_failed_flush_rolls_everything_back_unless_a_savepoint_limits_it(
     assert stock.sold() == sales.sold() == []
     sell(client, 1, one, session, then=lambda: flush_a_duplicate(session.begin_nested))
     assert stock.sold() == sales.sold() == [1]
+
+
+@pytest.mark.parametrize("sales", SESSIONS, indirect=True)
+@pytest.mark.parametrize("hook", ["before_commit", "before_flush", "after_flush"])
+@pytest.mark.parametrize("order", [1, -1])
+def test_what_a_hook_adds_to_another_session_is_committed(client, stock, sales, hook, order):
+    commits = []
+    with orm.Session(stock.engine) as audit:
+        session = sales.connect()
+        sqlalchemy.event.listen(session, hook, lambda *_: audit.add(Sold(id=2)))
+        sqlalchemy.event.listen(audit, "before_commit", commits.append)
+        with coterie.transaction(client, *(session, audit)[::order]):
+            session.add(Sold(id=1))
+    assert (sales.sold(), stock.sold(), commits) == ([1], [2], [audit])
+
+
+@pytest.mark.parametrize("sales", SESSIONS[:1], indirect=True)
+def test_hooks_that_feed_each_other_forever_roll_everything_back(client, stock, sales):
+    numbers = iter(range(1, 1000))
+    with orm.Session(stock.engine) as one:
+        other = sales.connect()
+        sqlalchemy.event.listen(one, "before_flush", lambda *_: other.add(Sold(id=next(numbers))))
+        sqlalchemy.event.listen(other, "before_flush", lambda *_: one.add(Sold(id=next(numbers))))
+        with (
+            pytest.raises(coterie.RequestError, match="100 flushes"),
+            coterie.transaction(client, one, other),
+        ):
+            one.add(Sold(id=0))
+    assert stock.sold() == sales.sold() == []
 
 
 @pytest.mark.parametrize("sales", SESSIONS[:1], indirect=True)
@@ -399,6 +551,68 @@ def test_mariadb_undoes_only_the_statement_that_fails(
     assert stock.sold() == sales.sold() == [1]
 
 
+@pytest.mark.parametrize("sales", [f"mariadb {layer}" for layer in LAYERS], indirect=True)
+@pytest.mark.parametrize("is_caught", [False, True])
+def test_the_victim_of_a_deadlock_in_mariadb_retries_on_its_connection(client, stock, sales, is_caught):
+    def deadlock() -> None:
+        waiting = threads.submit(run, rival, "INSERT INTO sold VALUES (1)")
+        try:
+            run(victim, "INSERT INTO sold VALUES (2)")
+        except Exception:
+            if not is_caught:
+                raise
+            with contextlib.suppress(Exception):
+                run(victim, "INSERT INTO sold VALUES (0)")
+        finally:
+            waiting.result()
+
+    one, victim = stock.connect(), sales.connect()
+    with contextlib.closing(sales.plain()) as rival, ThreadPoolExecutor() as threads:
+        run(rival, "INSERT INTO sold SELECT seq FROM seq_2_to_100")  # the smaller transaction is the victim
+        with pytest.raises(Exception, match="ROLLBACK ONLY" if is_caught else "Deadlock") as caught:
+            sell(client, 1, one, victim, then=deadlock)
+        rival.rollback()
+    assert not hasattr(caught.value, "__notes__")
+    sell(client, 1, one, victim)
+    victim.commit()
+    assert stock.sold() == sales.sold() == [1]
+
+
+@pytest.mark.parametrize("sales", ["mariadb plain"], indirect=True)
+@pytest.mark.parametrize("reconnects", ["by itself", "on request", "never"])
+def test_a_note_warns_of_statements_after_a_reconnection(client, stock, sales, reconnects):
+    def lose_the_connection_and_go_on() -> None:
+        sales.connect().kill(other.connection_id)
+        with contextlib.suppress(other.Error):
+            run(other, "SELECT SLEEP(30)")
+        if reconnects == "on request":
+            with contextlib.suppress(other.Error):  # the first attempt in a transaction fails
+                other.reconnect()
+            other.reconnect()
+        with contextlib.suppress(other.Error):
+            run(other, "INSERT INTO sold VALUES (2)")
+
+    other = sales.connect()
+    other.auto_reconnect = reconnects == "by itself"
+    with pytest.raises(other.Error) as caught:
+        sell(client, 1, stock.connect(), other, then=lose_the_connection_and_go_on)
+    notes = " ".join(caught.value.__notes__)
+    assert stock.sold() == []
+    assert sales.sold() == ([] if reconnects == "never" else [2])
+    assert ("Nothing is committed" in notes) == (reconnects == "never")
+    assert ("database 1, whose driver may have reconnected" in notes) == (reconnects != "never")
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
+def test_connections_of_django_take_part(postgres: Postgres, driver: str) -> None:
+    pytest.importorskip("django", reason="`make test-servers` installs it")
+    # Django's settings belong to the process, so these tests get their own.
+    program = Path(__file__).with_name("programs") / "sell_with_django.py"
+    variables = {"COTERIE_TEST_PORT": str(postgres.port), "COTERIE_TEST_DRIVER": driver}
+    done = run_python("-m", "pytest", "--noconftest", "-p", "no:django", program, env=variables)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
 def test_pg8000_and_engines_are_refused(client: Client, postgres: Postgres, stock: Database) -> None:
     pg8000 = pytest.importorskip("pg8000", reason="`make test-servers` installs it")
     engine = sqlalchemy.create_engine(f"postgresql+pg8000://test@127.0.0.1:{postgres.port}/postgres")
@@ -418,7 +632,7 @@ def test_pg8000_and_engines_are_refused(client: Client, postgres: Postgres, stoc
 class OtherDriver:
     """A driver that Coterie does not know, with some methods replaced."""
 
-    def __init__(self, connection: Any, **methods: Callable[..., object]) -> None:
+    def __init__(self, connection: Any, **methods: object) -> None:
         self._connection = connection
         vars(self).update(methods)
 

@@ -527,4 +527,4 @@ def test_recovery_leaves_the_transactions_of_living_processes_alone(
     stop.set()
     for thread in threads:
         thread.join()
-    assert outcomes <= {"in progress", "ended by hand"}
+    assert outcomes <= {"in progress"}

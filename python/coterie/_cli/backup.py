@@ -54,8 +54,8 @@ If they differ, they log an error and wait, and `coterie doctor` reports separat
 never joins an existing cluster, even one from the same backup.
 
 All keys are restored, even if they exceed --quota. If the command warns that the store may be full, start the
-members with a larger --quota. The history before the restored revision and the archiver's own keys are not
-restored.
+members with a larger --quota. The history before the restored revision, the archiver's own keys and the
+cluster's name for transactions over databases are not restored.
 
 The command records each restore next to the backup (.NAME.restores) or in the archive (.restores), if it may
 write there. It uses that record to suggest --above for a later restore.

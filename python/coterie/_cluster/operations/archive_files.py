@@ -35,6 +35,7 @@ from coterie import _coterie
 from coterie._base.durable import make_directories, write_durably
 from coterie._base.system import files as local_files
 from coterie._cluster.member.reports import ARCHIVE
+from coterie._cluster.recipes.transactions.databases import CLUSTER_NAME_KEY
 from coterie.exceptions import ConfigError, CoterieError, StorageError
 
 #: The key that identifies the cluster of an archive.
@@ -42,8 +43,11 @@ IDENTITY_KEY = b"coterie/archive"
 #: The keys from which `coterie doctor` learns the archive's location, and whether the archive has a gap.
 LOCATION_KEY = f"{ARCHIVE}place".encode()
 GAP_KEY = f"{ARCHIVE}gap".encode()
-#: Keys that a restore leaves out, because the restored cluster is a new one and needs its own archive.
+#: The keys that the archiver writes.
 OWN_KEYS = (IDENTITY_KEY, LOCATION_KEY, GAP_KEY)
+#: Keys that a restore leaves out. The new cluster needs its own archive. It also needs its own name for transactions,
+#: because it lacks the decisions since the backup, and `recover` would take a missing decision for a rollback.
+UNRESTORED_KEYS = (*OWN_KEYS, CLUSTER_NAME_KEY.encode())
 
 _NAME = re.compile(r"(full|changes)-([0-9]{16,20})-([0-9]{16,20})-([0-9]{14})-([0-9a-f]{64})")
 _REMEDY = "copy it from another copy of the archive"
@@ -130,8 +134,8 @@ class KeyState:
         self._keys.put(key, value, (revision, created, version, deadline))
 
     def save(self, file: Path, revision: int) -> None:
-        """Remove the archiver's own keys, and write the full backup from which a new cluster begins."""
-        for key in OWN_KEYS:
+        """Remove the old cluster's own keys, and write the full backup from which a new cluster begins."""
+        for key in UNRESTORED_KEYS:
             self._keys.remove(key)
         self._keys.save(file, revision)
 

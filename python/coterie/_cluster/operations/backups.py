@@ -14,7 +14,7 @@ from coterie._base.durable import write_durably
 from coterie._cluster.client.values import members_of
 from coterie._cluster.connect.urls import member_addresses
 from coterie._cluster.member.dialer import Dialer
-from coterie._cluster.operations.archive_files import IDENTITY_KEY, KeyState, Location
+from coterie._cluster.operations.archive_files import UNRESTORED_KEYS, KeyState, Location
 from coterie.exceptions import AuthError, ConfigError, StorageError, UnavailableError
 
 # The amount that a restore adds to the revision: `RESTORED_BY` in `src/core/store/backup.rs`.
@@ -110,7 +110,7 @@ def verify(file: str) -> tuple[int, int]:
 def prepare_restore(file: str, base: str | None, above: int | None, scratch: Path) -> Path:
     """Return the full backup to restore from `file`: that file itself, or `scratch` after writing it."""
     content = Path(file).read_bytes() if base is None else _coterie.compare_backups(base, file, combines=True)
-    if above is not None or IDENTITY_KEY in content:
+    if above is not None or any(key in content for key in UNRESTORED_KEYS):
         try:
             state = KeyState(content)
         except ConfigError as error:

@@ -224,6 +224,26 @@ def test_a_key_that_has_expired_since_its_backup_is_never_seen(
     assert "1 key whose ttl has run out" in capsys.readouterr().out
 
 
+@pytest.mark.slow
+def test_each_kind_of_restore_leaves_out_the_name_for_transactions(tmp_path: Path) -> None:
+    full, differential = tmp_path / "full", tmp_path / "differential"
+    with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path / "a", secret=SECRET) as member:
+        member.kv["coterie/transaction/cluster"] = "old"
+        member.kv["coterie/transaction/old.1.0"] = "commit"
+    run_command("backup", tmp_path / "a", full)
+    run_command("backup", tmp_path / "a", differential, "--since", full)
+    with (
+        coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path / "a", secret=SECRET) as member,
+        archiving(member, tmp_path),
+    ):
+        eventually(lambda: files_of(tmp_path / "archive", "full"))
+    sources = [(full,), (differential, "--base", str(full)), (tmp_path / "archive",)]
+    for number, (source, *options) in enumerate(sources):
+        with restored(source, tmp_path / f"new {number}", *options) as member:
+            keys = [entry.key for entry in member.kv.range("coterie/transaction/")]
+        assert keys == [b"coterie/transaction/old.1.0"]
+
+
 def assert_equal_to_backup(archive: Path, backup: bytes) -> None:
     revision, entries = read_backup(backup)
     expected = {key: entry for key, entry in entries.items() if key not in ARCHIVER_KEYS}

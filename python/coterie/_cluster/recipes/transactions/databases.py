@@ -29,6 +29,11 @@ from typing import Literal, NamedTuple
 from coterie._base.exports import public
 from coterie.exceptions import UnknownOutcomeError
 
+#: The prefix of the keys that store decisions.
+HOME = "coterie/transaction/"
+#: The key of the cluster's random name, which is part of each transaction's name. A restore leaves it out.
+CLUSTER_NAME_KEY = f"{HOME}cluster"
+
 # How long a canceled task keeps working, in seconds. Cleanup then takes up to two more seconds. It calls the
 # databases once more, writes to the cluster, releases a lock, and waits twice for canceled calls to end.
 _GRACE = 3.0
@@ -58,9 +63,10 @@ class RecoveredPart(NamedTuple):
         - ``committed`` or ``rolled back``: `recover` finished the part according to the decision.
         - ``in progress``: the transaction's process is still running, or the cluster or MariaDB has not
           noticed its death yet. The part was left alone.
-        - ``of another cluster``: this cluster does not know the decision. The part was left alone.
-        - ``ended by hand``: someone else finished the part meanwhile, perhaps against the decision. Check the
-          data.
+        - ``of another cluster``: the decision is in another cluster, or was lost when this one was restored. The
+          part was left alone.
+        - ``ended by hand``: someone else finished the part just as `recover` was about to, perhaps against the
+          decision. Check the data.
 
     Examples
     --------

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import inspect
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, ClassVar, Literal
 
 from coterie.exceptions import ConfigError, RequestError
@@ -18,6 +19,10 @@ _TESTED = frozenset({"psycopg", "psycopg2", "mariadb"})
 IDLE = 0
 _IN_TRANSACTION = 2
 _FAILED = 3
+#: MariaDB's error XAER_NOTA.
+UNKNOWN_ID = 1397
+# PostgreSQL's error for an unknown id.
+_UNDEFINED_OBJECT = "42704"
 
 #: The id of a part as its driver lists it: a triple as in PEP 249, or a row of MariaDB's XA RECOVER.
 Xid = Sequence[Any]
@@ -32,6 +37,9 @@ class BasePart:
 
     #: Whether the database may hold this part as prepared.
     may_be_prepared = False
+    #: Whether statements of the block may have run on a new connection, and so outside the transaction.
+    may_have_reconnected = False
+    _may_be_new_connection: Callable[[], bool] = bool
     # These attributes differ between the threaded client and the asyncio client.
     _is_blocking: ClassVar[bool]
     roll_back: Callable[[], object]
@@ -61,6 +69,26 @@ class BasePart:
         """Return whether the part is known to be unable to commit."""
         return self.state != "open" or status_of(self.driver) == _FAILED
 
+    def may_mean_missing(self, error: Exception) -> bool:
+        """Return whether an error may be the database's answer that a prepared part does not exist."""
+        codes = {getattr(error, name, None) for name in ("sqlstate", "pgcode", "errno")}
+        return not self.is_tested or not codes.isdisjoint({_UNDEFINED_OBJECT, UNKNOWN_ID})
+
+    def _watch_connection(self) -> Callable[[], bool]:
+        """Return a function that tells whether the driver may have replaced its present connection."""
+        if not self._is_mariadb:
+            return lambda: not self.is_tested  # psycopg and psycopg2 never reconnect
+        if self.driver.auto_reconnect:
+            return lambda: True
+        first = self.driver.connection_id
+
+        def has_changed() -> bool:
+            with contextlib.suppress(Exception):  # a closed connection has no id
+                return bool(self.driver.connection_id != first)
+            return False
+
+        return has_changed
+
 
 class SqlalchemyHooks(BasePart):
     """Keeps a SQLAlchemy connection or session from ending its part early."""
@@ -68,6 +96,8 @@ class SqlalchemyHooks(BasePart):
     # The blocking connection or session behind the wrapper, and the connection that it uses.
     _plain: Any
     _connection: Any
+    # Keeps the session's `commit` from running the hooks that `_begin_commit` has run.
+    _skip_hooks: Callable[[], object] = bool
 
     def __init__(self, wrapper: Any) -> None:
         if not hasattr(wrapper, "in_transaction"):
@@ -79,6 +109,20 @@ class SqlalchemyHooks(BasePart):
         # Whether the program had already begun a transaction on the connection or session. If so, `finish`
         # rolls that transaction back only if it has become part of the distributed transaction.
         self._was_begun = wrapper.in_transaction()
+
+    def _can_flush(self) -> bool:
+        return (
+            self._is_session and self._plain.in_transaction() and not (self.has_failed() or self.has_ended())
+        )
+
+    def _begin_commit(self, session: Any) -> None:
+        """Run the first steps of `commit`: its hooks and a flush. The public `prepare` would choose its own ids."""
+        transaction = session.get_transaction()
+        active = transaction._state  # noqa: SLF001 - of SQLAlchemy
+        transaction._prepare_impl()  # noqa: SLF001 - of SQLAlchemy
+        # A prepared session refuses all work, but the hooks of another session may still use this one.
+        self._skip_hooks = partial(setattr, transaction, "_state", transaction._state)  # noqa: SLF001 - of SQLAlchemy
+        transaction._state = active  # noqa: SLF001 - of SQLAlchemy
 
     def _listen(self) -> None:
         import sqlalchemy.event
@@ -121,6 +165,67 @@ class SqlalchemyHooks(BasePart):
             )
 
 
+class DjangoBlock(BasePart):
+    """Keeps a Django connection in an ``atomic`` block, so that inner blocks are savepoints and `on_commit` waits."""
+
+    _atomic: Any = None
+    _callbacks: Sequence[tuple[object, Callable[[], object], bool]] = ()
+
+    def __init__(self, wrapper: Any) -> None:
+        from django.db import connections
+
+        self._check_kind(wrapper, is_asynchronous=False)
+        # `atomic` finds its connection by the alias. `django.db.connection` is a proxy, and equals its target.
+        if not hasattr(wrapper, "alias") or wrapper != connections[wrapper.alias]:
+            raise ConfigError(
+                f"{wrapper!r} is not a connection of this thread: pass django.db.connections[alias]"
+            )
+        self._wrapper = connections[wrapper.alias]
+
+    def _enter_atomic(self) -> None:
+        from django.db.transaction import atomic
+
+        alias = self._wrapper.alias
+        if not self._wrapper.get_autocommit():
+            raise RequestError(
+                f"Django's connection {alias!r} is in a transaction: call this outside `atomic` and with autocommit on. With ATOMIC_REQUESTS, mark the view with `non_atomic_requests`"
+            )
+        block = atomic(alias)
+        block.__enter__()
+        self._atomic = block
+        # Take the driver's connection only now, because Django's health check may just have replaced it.
+        self._use(self._wrapper.connection)
+
+    def has_failed(self) -> bool:
+        return super().has_failed() or self._wrapper.get_rollback()
+
+    def _exit_atomic(self) -> None:
+        """Leave the block. The part has ended, so Django's own commit or rollback sends nothing."""
+        if self._atomic is None:
+            return
+        if self.state == "committed":
+            # Hold the callbacks back, because they may use a connection that is still in its block.
+            self._callbacks, self._wrapper.run_on_commit = self._wrapper.run_on_commit, []
+        elif self.state == "closed":
+            self._wrapper.close()
+        elif self.state == "open":
+            # An unfinished call may still be using the connection, so make Django drop it without touching it.
+            self._wrapper.closed_in_transaction = True
+        self._wrapper.set_rollback(self.state != "committed")
+        self._atomic.__exit__(None, None, None)
+
+    def _call_back(self) -> None:
+        for _, callback, is_robust in self._callbacks:
+            self._wrapper.on_commit(callback, robust=is_robust)  # outside a block, this calls it at once
+
+
+def reconnected(parts: Sequence[BasePart]) -> str:
+    """Return a message that names the parts whose drivers may have reconnected; "" if there are none."""
+    if not (numbers := [str(number) for number, part in enumerate(parts) if part.may_have_reconnected]):
+        return ""
+    return f"The rollback has failed in database {' and '.join(numbers)}, whose driver may have reconnected. Statements after a reconnection run outside the transaction, and may be committed: check that database before you retry."
+
+
 def ended_early(parts: Sequence[BasePart]) -> str:
     """Return a message that names the parts that a statement in the block has ended; "" if there are none."""
     if not (ended := [str(number) for number, part in enumerate(parts) if part.has_ended()]):
@@ -152,6 +257,11 @@ def name_in(xid: Xid) -> str:
     """
     name = xid[3][: xid[1]] if len(xid) == 4 else xid[1]
     return name if isinstance(name, str) else name.decode(errors="replace")
+
+
+def xa_id(name: bytes | bytearray, number: bytes | bytearray) -> str:
+    """Return a part's id as MariaDB's XA statements take it."""
+    return f"X'{name.hex()}', X'{number.hex()}', {FORMAT}"
 
 
 def watch_part(connection: object) -> Callable[[], bool]:

@@ -10,7 +10,7 @@ import time
 import uuid
 import weakref
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Self
 
@@ -22,13 +22,15 @@ from coterie._cluster.client.synchronous.locks import RecipeLock
 from coterie._cluster.client.synchronous.transactions import Transaction
 from coterie._cluster.client.threads import Mutex, sleep, try_spawn
 from coterie._cluster.recipes.transactions.databases import (
+    CLUSTER_NAME_KEY,
+    HOME,
     LAST_STEP,
     Grace,
     PartOutcome,
     RecoveredPart,
     Threads,
 )
-from coterie._cluster.recipes.transactions.parts import Xid, check_can_prepare, ended_early
+from coterie._cluster.recipes.transactions.parts import Xid, check_can_prepare, ended_early, reconnected
 from coterie._cluster.recipes.transactions.synchronous.drivers import Part, part_of
 from coterie.exceptions import LockLostError, QuotaError, RequestError, UnavailableError, UnknownOutcomeError
 
@@ -37,13 +39,14 @@ _COMMIT = b"commit"
 _ROLL_BACK = b"roll back"
 _LEFT = b"commit, left to others"
 
-_HOME = "coterie/transaction/"
 # How many old decisions a write deletes. It must be less than `STEPS_MAX`.
 _DELETIONS = 100
 # Seconds before a separate write deletes old decisions. Usually the write of the next decision does so first.
 _DELETION_INTERVAL = 0.05
 # Seconds between two attempts to learn whether a decision was stored.
 _RETRY_INTERVAL = 0.2
+# How often the sessions are flushed before their hooks count as an endless loop. SQLAlchemy has the same limit.
+_FLUSHES_MAX = 100
 
 
 class _Coordinator:
@@ -81,7 +84,7 @@ class _Coordinator:
         """Let a write also delete old decisions."""
         with contextlib.suppress(IndexError):
             for _ in range(_DELETIONS):
-                write.delete(_HOME + self._ended.popleft())
+                write.delete(HOME + self._ended.popleft())
         return write
 
     def _delete(self, kv: KeyValue) -> None:
@@ -127,10 +130,9 @@ def _lock_of(context: Context, coordinator: str) -> RecipeLock:
 
 def _cluster_of(context: Context) -> str:
     """Return the cluster's random id, by which `recover` recognizes transactions that another cluster decides."""
-    key = f"{_HOME}cluster"
-    while (name := context.kv.get(key)) is None:
+    while (name := context.kv.get(CLUSTER_NAME_KEY)) is None:
         # If several clients race to create the name, one wins and all read that name.
-        context.kv.compare_and_swap(key, None, uuid.uuid4().hex[:12])
+        context.kv.compare_and_swap(CLUSTER_NAME_KEY, None, uuid.uuid4().hex[:12])
     return name.decode()
 
 
@@ -147,9 +149,9 @@ def transaction(client: BaseClient, *connections: object, timeout: float = 30.0)
         A client of the cluster that stores the decision.
     connections
         One connection for each database, which must not be in a transaction. You can pass connections of
-        psycopg, psycopg2 or mariadb, SQLAlchemy connections or sessions that use these drivers, or other
-        connections with the two-phase methods of PEP 249. pg8000 is refused. PostgreSQL needs
-        ``max_prepared_transactions`` greater than 0.
+        psycopg, psycopg2 or mariadb, SQLAlchemy connections or sessions that use these drivers, Django's
+        connections to PostgreSQL, or other connections with the two-phase methods of PEP 249. pg8000 is refused.
+        PostgreSQL needs ``max_prepared_transactions`` greater than 0.
     timeout
         Seconds to store the decision, or to find out whether it was stored. Giving up takes another half
         second.
@@ -196,7 +198,8 @@ def recover(client: BaseClient, *connections: object, timeout: float = 60.0) -> 
     """Commit or roll back the transactions that dead processes have left prepared, as the cluster decided.
 
     Any process can call this function at any time, even while the cluster's store is full. Concurrent calls
-    are safe.
+    are safe. If a database fails, or does not let this user end a part, the call handles all other parts, and then
+    raises the first exception.
 
     Parameters
     ----------
@@ -220,31 +223,17 @@ def recover(client: BaseClient, *connections: object, timeout: float = 60.0) -> 
     ...         print(part.transaction, part.outcome)
     """
     parts = _parts_of(client, connections)
-    context = context_of(client)
-    outcomes = []
-
-    def end_all() -> None:
-        for number, part in enumerate(parts):
-            try:
-                part.open()
-                for name, xid in part.prepared():
-                    outcomes.append(RecoveredPart(name, number, _end(context, part, name, xid)))
-            finally:
-                part.finish()
-
-    is_locked = False
+    recovery = _Recovery(context_of(client))
     try:
-        # Only one process runs recovery at a time, so a prepared transaction that vanishes was ended manually.
-        with context.lock("coterie/recovery", timeout):
-            is_locked = True
-            end_all()
+        with context_of(client).lock("coterie/recovery", timeout):
+            recovery.is_alone = True
+            return recovery.run(parts)
     except QuotaError:
-        if is_locked:
+        if recovery.is_alone:
             raise
-        # The store is full and cannot grant the recovery lock, so continue without it. Otherwise the
-        # databases would keep their own locks until the store has room again.
-        end_all()
-    return outcomes
+    # The store is full and cannot grant the recovery lock, so continue without it. Otherwise the
+    # databases would keep their own locks until the store has room again.
+    return recovery.run(parts)
 
 
 def _parts_of(client: BaseClient, connections: tuple[object, ...]) -> list[Part]:
@@ -255,37 +244,85 @@ def _parts_of(client: BaseClient, connections: tuple[object, ...]) -> list[Part]
     return [part_of(connection) for connection in connections]
 
 
-def _end(context: Context, part: Part, name: str, xid: Xid) -> PartOutcome:
-    """End a prepared part as it was decided, and return the outcome."""
-    cluster, coordinator, _ = name.split(".")
-    if cluster != _cluster_of(context):
-        return "of another cluster"
-    key = _HOME + name
-    decision = context.kv.get(key)
-    # Unless the decision is `_LEFT` or `_ROLL_BACK`, the coordinator may still be working on this part.
-    if decision not in (_LEFT, _ROLL_BACK):
-        if not _is_free(context, coordinator):
-            return "in progress"
-        # Read again: the coordinator may have decided after the first read, just before it died.
-        decision = context.kv.get(key)
-    is_committed = decision in (_COMMIT, _LEFT)
+class _Recovery:
+    """One call of `recover`."""
 
-    def is_listed() -> bool:
-        return any(tuple(each) == tuple(xid) for _, each in part.prepared())
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        #: Whether this call has the recovery lock, so that no other call ends parts meanwhile.
+        self.is_alone = False
+        self._recovered: list[RecoveredPart] = []
+        self._errors: list[Exception] = []
 
-    try:
-        if not part.end(xid, commit=is_committed):
-            return "in progress"
-    except Exception:
-        # Drivers report a missing part in different ways, so check whether the part still exists.
-        if is_listed():
-            raise
-        return "ended by hand"
-    if not part.is_tested and is_listed():
-        raise UnknownOutcomeError(
-            f"the driver has reported the end of {name}, but tpc_recover still lists it: recover with another driver"
-        )
-    return "committed" if is_committed else "rolled back"
+    def run(self, parts: list[Part]) -> list[RecoveredPart]:
+        """Recover all databases. Raise an error only at the end, so that it keeps no other part locked."""
+        for number, part in enumerate(parts):
+            with self._deferring_errors(f"database {number}"):
+                try:
+                    part.open()
+                    self._recover(part, number)
+                finally:
+                    part.finish()
+        if self._errors:
+            first, *others = self._errors
+            first.add_note(f"It went on with the rest. Results: {self._recovered}. Further errors: {others}.")
+            raise first
+        return self._recovered
+
+    @contextlib.contextmanager
+    def _deferring_errors(self, subject: str) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001 - `run` raises it
+            error.add_note(f"coterie.recover has failed for {subject}.")
+            self._errors.append(error)
+
+    def _recover(self, part: Part, number: int) -> None:
+        due = {name: self._outcome_due(name) for name, _ in part.prepared()}
+        # List the parts again, because a coordinator may have ended its own part before it exited.
+        for name, xid in part.prepared() if due else ():
+            outcome: PartOutcome | None = due.get(name, "in progress")
+            with self._deferring_errors(f"transaction {name} in database {number}"):
+                if outcome in {"committed", "rolled back"}:
+                    outcome = self._end(part, name, xid, commit=outcome == "committed")
+                if outcome is not None:
+                    self._recovered.append(RecoveredPart(name, number, outcome))
+
+    def _outcome_due(self, name: str) -> PartOutcome:
+        """Return how a transaction's parts must end, or why they must be left alone."""
+        kv = self._context.kv
+        cluster, coordinator, _ = name.split(".")
+        decision = kv.get(HOME + name)
+        # A missing decision means a rollback only in the cluster that would have stored it.
+        if decision is None and cluster.encode() != kv.get(CLUSTER_NAME_KEY):
+            return "of another cluster"
+        # Unless the decision is `_LEFT` or `_ROLL_BACK`, the coordinator may still be working on its parts.
+        if decision not in (_LEFT, _ROLL_BACK):
+            if not _is_free(self._context, coordinator):
+                return "in progress"
+            # Read again: the coordinator may have decided after the first read, just before it died.
+            decision = kv.get(HOME + name)
+        return "committed" if decision in (_COMMIT, _LEFT) else "rolled back"
+
+    def _end(self, part: Part, name: str, xid: Xid, *, commit: bool) -> PartOutcome | None:
+        """End a prepared part, and return the outcome; None if another recovery may have ended it."""
+
+        def is_listed() -> bool:
+            return any(tuple(each) == tuple(xid) for _, each in part.prepared())
+
+        try:
+            if not part.end(xid, commit=commit):
+                return "in progress"
+        except Exception as error:
+            # After any other error, this call may have ended the part itself, and lost only the response.
+            if not part.may_mean_missing(error) or is_listed():
+                raise
+            return "ended by hand" if self.is_alone else None
+        if not part.is_tested and is_listed():
+            raise UnknownOutcomeError(
+                f"the driver has reported the end of {name}, but tpc_recover still lists it: recover with another driver"
+            )
+        return "committed" if commit else "rolled back"
 
 
 def _is_free(context: Context, coordinator: str) -> bool:
@@ -359,9 +396,10 @@ class DatabaseTransaction:
     def _finish(self, error: BaseException | None) -> None:
         """Finish all parts. If `error` is propagating, ignore new exceptions, except Ctrl-C and cancellation."""
         failures = []
-        for part in self._parts:
+        steps = [part.finish for part in self._parts] + [part.run_callbacks for part in self._parts]
+        for step in steps:
             try:
-                part.finish()
+                step()
             except BaseException as failure:  # noqa: BLE001 - a session's hook may fail; raised below
                 failures.append(failure)
         for raised in failures:
@@ -408,9 +446,20 @@ class DatabaseTransaction:
             late.add_note("Everything was committed.")
             raise late
 
-    def _prepare(self) -> None:
+    def _flush(self) -> None:
+        """Flush all sessions until none has changes, because the hooks of one may add changes to another."""
         for part in self._parts:
-            part.flush()
+            part.run_hooks()
+        for _ in range(_FLUSHES_MAX):
+            flushed = [part.flush() for part in self._parts]
+            if not any(flushed):
+                return
+        raise RequestError(
+            f"everything was rolled back, because the sessions still have changes after {_FLUSHES_MAX} flushes: check whether their hooks keep adding objects to each other"
+        )
+
+    def _prepare(self) -> None:
+        self._flush()
         check_can_prepare(self._parts)
         # Set `may_be_prepared` first, because `prepare` may succeed in a database even if the response is lost.
         for part in self._parts:
@@ -425,7 +474,7 @@ class DatabaseTransaction:
 
     def _decide(self) -> bool:
         """Store the decision to commit, unless this process has lost its lock; return whether it is stored."""
-        key = _HOME + self.name
+        key = HOME + self.name
         lock = self._coordinator.lock
         # Require that no decision exists, because `_settle` stores a rollback if this request is delayed.
         decision = self._client.kv.transaction().put(key, _COMMIT).require(key, exists=False)
@@ -436,7 +485,7 @@ class DatabaseTransaction:
     def _settle(self, end: float) -> bool:
         """Return whether the in-flight decision to commit was stored. If it was not, store a rollback instead."""
         kv = self._client.kv
-        key = _HOME + self.name
+        key = HOME + self.name
         grace = self._grace
         cause = None
 
@@ -501,7 +550,13 @@ class DatabaseTransaction:
         if is_left := any(part.may_be_prepared for part in failures):
             self._hand_over(_ROLL_BACK)
         raised = self._grace.interruption or cause
-        if is_left:
+        if warning := reconnected(self._parts):
+            raised.add_note(warning)
+            if is_left:
+                raised.add_note(
+                    "A database may keep its prepared changes and their locks: call coterie.recover."
+                )
+        elif is_left:
             raised.add_note(
                 "Nothing is committed, but a database may keep its prepared changes and their locks: call coterie.recover."
             )
@@ -520,7 +575,7 @@ class DatabaseTransaction:
         """Let `recover` end the parts that are left, although this process is still running."""
         timeout = min(self._grace.left() or self._request_timeout, self._request_timeout)
         try:
-            self._client.kv.put(_HOME + self.name, decision, timeout=timeout)
+            self._client.kv.put(HOME + self.name, decision, timeout=timeout)
         except BaseException as error:  # noqa: BLE001 - the caller raises an interruption
             self._grace.notice(error)
             # Once the lock is free, `recover` carries out the stored decision, or rolls back if there is none.

@@ -12,22 +12,26 @@ from coterie._cluster.recipes.transactions import parts
 from coterie._cluster.recipes.transactions.parts import (
     FORMAT,
     IDLE,
+    UNKNOWN_ID,
     Xid,
     name_in,
     packages_of,
     status_of,
     watch_part,
+    xa_id,
 )
 from coterie.exceptions import RequestError
 
-# MariaDB's errors XAER_NOTA and XA_RBROLLBACK.
-_UNKNOWN_ID = 1397
+# MariaDB's error XA_RBROLLBACK.
 _ROLLED_BACK = 1402
 
 
 def part_of(connection: Any) -> Part:
-    """Return the part for a connection of a driver, or for a connection or session of SQLAlchemy."""
-    if "sqlalchemy" not in packages_of(connection):
+    """Return the part for a connection of a driver or of Django, or for a connection or session of SQLAlchemy."""
+    packages = packages_of(connection)
+    if "django" in packages:
+        return _DjangoPart(connection)
+    if "sqlalchemy" not in packages:
         return Part(connection)
     if hasattr(connection, "driver_connection"):  # from `Engine.raw_connection`
         return Part(connection.driver_connection)
@@ -42,16 +46,25 @@ class Part(parts.BasePart):
     def open(self) -> None:
         """Find the driver's connection, if a library wraps it."""
 
-    def flush(self) -> None:
-        """Send the changes that a library still holds back."""
+    def run_hooks(self) -> None:
+        """Run the hooks that a library runs before a commit."""
+
+    def flush(self) -> bool:
+        """Send the changes that a library still holds back, and return whether there were any."""
+        return False
 
     def finish(self) -> None:
         """Report the part's outcome to the library that wraps the driver."""
 
+    def run_callbacks(self) -> None:
+        """Run the callbacks that wait for the commit. All parts are finished."""
+
     def begin(self, name: str, number: int) -> None:
         """Begin the part. The number keeps the ids apart if two databases are on one server."""
         self.state = "open"  # set first, because an interrupted call may still have begun the part
+        self._xa_id = xa_id(name.encode(), str(number).encode())
         try:
+            self._may_be_new_connection = self._watch_connection()
             self.driver.tpc_begin(self.driver.xid(FORMAT, name, str(number)))
         except Exception:
             self.state = "new"  # the connection may be in the program's own transaction, which must be kept
@@ -70,13 +83,25 @@ class Part(parts.BasePart):
             self.state = "committed"
 
     def roll_back(self) -> None:
-        if self.state == "open":
+        if self.state != "open":
+            return
+        try:
+            (self._roll_back_mariadb if self._is_mariadb else self.driver.tpc_rollback)()
+        except BaseException:
+            self.may_have_reconnected = self._may_be_new_connection()
+            raise
+        self.state = "rolled back"
+
+    def _roll_back_mariadb(self) -> None:
+        try:
             self.driver.tpc_rollback()
-            self.state = "rolled back"
-            if self._is_mariadb:
-                # Reset the state. Otherwise version 1.1 of the MariaDB driver would consider the transaction
-                # still open, and refuse every later `commit`.
-                self.driver.tpc_state = 0
+        except Exception:  # noqa: BLE001 - any other cause also fails the statement below
+            # The victim of a deadlock refuses the XA END with which the driver begins.
+            with self.driver.cursor() as cursor:
+                cursor.execute(f"XA ROLLBACK {self._xa_id}")
+        # Reset the state. Otherwise version 1.1 of the MariaDB driver would consider the transaction
+        # still open, and refuse every later `commit`.
+        self.driver.tpc_state = 0
 
     def confirm(self, name: str) -> None:
         """Raise an exception if an untested driver has left a part of a transaction prepared."""
@@ -120,7 +145,7 @@ class Part(parts.BasePart):
         # Use SQL, because the driver can only end parts that it started itself. The server accepts this
         # statement only in autocommit mode.
         names = xid[3] if isinstance(xid[3], bytes | bytearray) else xid[3].encode()
-        statement = f"XA {'COMMIT' if commit else 'ROLLBACK'} X'{names[: xid[1]].hex()}', X'{names[xid[1] :].hex()}', {FORMAT}"
+        statement = f"XA {'COMMIT' if commit else 'ROLLBACK'} {xa_id(names[: xid[1]], names[xid[1] :])}"
         if self.driver.server_status & 1:  # changing the autocommit mode would commit the open transaction
             raise RequestError("recover needs connections that are not in a transaction: commit or roll back")
         with self.driver.cursor() as cursor:
@@ -130,7 +155,7 @@ class Part(parts.BasePart):
                 cursor.execute(statement)
             except Exception as error:
                 code = getattr(error, "errno", None)
-                if code == _UNKNOWN_ID and any(row == xid for _, row in self.prepared()):
+                if code == UNKNOWN_ID and any(row == xid for _, row in self.prepared()):
                     return False
                 if code != _ROLLED_BACK:  # MariaDB reports this for a part that changed nothing
                     raise
@@ -161,15 +186,20 @@ class _SqlalchemyPart(parts.SqlalchemyHooks, Part):
         super().begin(name, number)
         self._listen()
 
-    def flush(self) -> None:
-        if self._is_session and self._plain.in_transaction() and not (self.has_failed() or self.has_ended()):
-            # Run the first steps of `commit`: its hooks and the flush. The public `prepare` is not used, because it
-            # would choose its own ids.
-            self._run(lambda session: session.get_transaction()._prepare_impl())  # noqa: SLF001 - of SQLAlchemy
+    def run_hooks(self) -> None:
+        if self._can_flush():
+            self._run(self._begin_commit)
+
+    def flush(self) -> bool:
+        if not self._can_flush() or not (self._plain.new or self._plain.dirty or self._plain.deleted):
+            return False
+        self._wrapper.flush()
+        return True
 
     def finish(self) -> None:
         self._stop_listening()
         if self.state == "committed":
+            self._skip_hooks()
             self._wrapper.commit()  # nothing is left to send, but a session expires its objects
             return
         if self.state == "closed":
@@ -177,3 +207,21 @@ class _SqlalchemyPart(parts.SqlalchemyHooks, Part):
         # Do not roll back while the state is "open", because an unfinished call may still be using the connection.
         if self.state != "open" and not (self.state == "new" and self._was_begun):
             self._wrapper.rollback()
+
+
+class _DjangoPart(parts.DjangoBlock, Part):
+    """A connection of Django. Django sees an ``atomic`` block, and the driver a two-phase transaction."""
+
+    def open(self) -> None:
+        self._enter_atomic()
+
+    def prepare(self) -> None:
+        # Django's foreign keys are checked only now, and the program expects Django's `IntegrityError`.
+        with self._wrapper.wrap_database_errors:
+            super().prepare()
+
+    def finish(self) -> None:
+        self._exit_atomic()
+
+    def run_callbacks(self) -> None:
+        self._call_back()
