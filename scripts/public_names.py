@@ -48,7 +48,9 @@ def attributes(kind: type) -> list[str]:
         for name, member in vars(base).items():
             if name.startswith("_"):
                 continue
-            if callable(getattr(kind, name)) and not inspect.isclass(member):
+            # The parameters of hashlib's functions depend on the version of Python.
+            is_borrowed = getattr(getattr(kind, name), "__module__", None) == "_hashlib"
+            if callable(getattr(kind, name)) and not inspect.isclass(member) and not is_borrowed:
                 # The first parameter of a plain function is the object, whatever its name.
                 method = member.__get__(kind) if inspect.isfunction(member) else getattr(kind, name)
                 methods.setdefault(name, parameters(method))

@@ -25,6 +25,7 @@ from coterie.tasks import Tasks
 REFUSED = {
     "0.6.0": {"Coordinator", "Diagram", "LazyFrame", "Player", "bag 3", "bag to_dataframe"},
     "0.7.0": set(),
+    "0.8.0": set(),
 }
 
 both_picklers = pytest.mark.parametrize(

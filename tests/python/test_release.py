@@ -102,7 +102,7 @@ def missing(name: str, function: Any, then: str) -> list[str]:
 
 
 def test_the_guard_sees_names() -> None:
-    assert [len(names) > 500 for names in RELEASES.values()] == [True] * 7
+    assert [len(names) > 500 for names in RELEASES.values()] == [True] * 8
     assert len(missing("f", lambda a, *, b: (a, b), "b, *, c")) == 2
     assert missing("f", lambda a, *rest, **more: (a, rest, more), "b") != []
 

@@ -103,6 +103,15 @@ RELEASES = [
         format_6=(3, 713, 715, 2121),
         local=(3, 625, 627, 2031),
     ),
+    Release(
+        "0.8.0",
+        (5, 717, 719, 2121),
+        (3, 610, 612, 2016),
+        "line 2227 has the hash f3838d7fcf14ef715ac044aeea496f585678e8d25c3b1b84d6ffef3ab8162275",
+        pickled_values=160,
+        format_6=(3, 761, 763, 2169),
+        local=(3, 643, 645, 2049),
+    ),
 ]
 
 
@@ -875,3 +884,21 @@ def test_djangos_cache_has_its_entries(opened):
 def test_a_lazy_frame_computes(recorded):
     frame = pickle.loads(base64.b64decode(recorded.pickles["objects"]["LazyFrame"]))
     assert frame.compute(scheduler="sync")["cups"].tolist() == [1, 2]
+
+
+# New in 0.8.0
+
+
+@pytest.mark.parametrize("recorded", RELEASES[5:], ids=lambda release: release.version)
+def test_systems_and_groups_of_the_textbook_continue(recorded):
+    def unpickled(name):
+        return pickle.loads(base64.b64decode(recorded.pickles["objects"][name]))
+
+    system = unpickled("DistributedSystem")
+    assert (system.data, unpickled("Node").data) == (["tea"], ["tea"])
+    system.primary.stop()
+    assert system.data == ["tea"]
+    assert system.primary.running
+    assert unpickled("Paxos").propose("green") == "blue"
+    assert textbook.paxos([textbook.PaxosProposer(["green"])], unpickled("PaxosAcceptor")) == "blue"
+    assert unpickled("PaxosMessage") == textbook.PaxosMessage("accept", (1, 2), "blue")
