@@ -31,6 +31,8 @@ mod values;
 mod verification;
 pub(crate) mod words;
 
+use std::path::PathBuf;
+
 use coterie_macros::shielded;
 use pyo3::prelude::*;
 
@@ -95,7 +97,7 @@ mod _coterie {
     #[pymodule_export]
     use super::verification::sim::{SimWorld, sim_swarm};
     #[pymodule_export]
-    use super::{provoke_panic, version};
+    use super::{provoke_panic, shared_file_system, version};
 
     // If this function took the module, the generated stub would allow any name.
     #[pymodule_init]
@@ -111,6 +113,14 @@ mod _coterie {
 #[pyfunction]
 fn provoke_panic() -> PyResult<()> {
     panic!("provoked by a test")
+}
+
+/// Return the name of a path's file system, if that may keep file locks within one machine or container.
+#[shielded]
+#[pyfunction]
+#[expect(clippy::needless_pass_by_value, reason = "PyO3 converts to an owned path")]
+fn shared_file_system(py: Python<'_>, path: PathBuf) -> Option<&'static str> {
+    py.detach(|| system::shared_file_system(&path))
 }
 
 /// Return the version of the crate, which is also the version of the package.

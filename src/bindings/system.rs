@@ -1,6 +1,7 @@
 //! The platform-specific code of the bindings.
 
 use std::ffi::{CStr, c_void};
+use std::path::Path;
 use std::ptr::NonNull;
 
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
@@ -43,4 +44,38 @@ pub(super) fn python_function(name: &CStr) -> Option<NonNull<c_void>> {
         GetProcAddress(library.as_ptr(), name.as_ptr().cast())?
     };
     NonNull::new(function as *mut c_void)
+}
+
+/// Returns the name of a path's file system, if it is a network file system, or one that a virtual machine or a program
+/// provides. Such a file system may grant the same file lock on both of its sides.
+#[cfg(target_os = "linux")]
+pub(super) fn shared_file_system(path: &Path) -> Option<&'static str> {
+    // The numbers are those of statfs(2), and of file systems outside the kernel's tree.
+    Some(match rustix::fs::statfs(path).ok()?.f_type as u32 {
+        0x6573_5546 => "FUSE or virtiofs",
+        0x6a65_6a63 => "a bind mount of Docker Desktop",
+        0x786f_4256 => "a shared folder of VirtualBox",
+        0x0102_1997 => "9p",
+        0x6969 => "NFS",
+        0x517b | 0xff53_4d42 | 0xfe53_4d42 => "SMB",
+        0x5346_414f | 0x6b41_4653 => "AFS",
+        0x00c3_6400 => "CephFS",
+        0x0bd0_0bd0 => "Lustre",
+        0x4750_4653 => "GPFS",
+        0x1983_0326 => "BeeGFS",
+        _ => return None,
+    })
+}
+
+/// Returns a description of a path's file system, unless it is local. macFUSE does not count as local by default.
+#[cfg(target_os = "macos")]
+pub(super) fn shared_file_system(path: &Path) -> Option<&'static str> {
+    let is_local = rustix::fs::statfs(path).ok()?.f_flags & libc::MNT_LOCAL as u32 != 0;
+    (!is_local).then_some("a network file system")
+}
+
+/// Returns `None`. The server of a Windows share enforces its locks.
+#[cfg(not(any(target_os = "linux", target_os = "macos")))]
+pub(super) const fn shared_file_system(_: &Path) -> Option<&'static str> {
+    None
 }

@@ -19,6 +19,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from coterie._base.durable import make_directories
+from coterie._base.file_locks import warn_if_locks_are_not_shared
 from coterie._base.system import at_fork, files, lock_files, memory_files
 from coterie._base.system.clocks import now
 from coterie._cluster.backends.core import Backend, should_stop, value_bytes
@@ -208,6 +209,7 @@ class FilesCore(Backend):
                 raise ConfigError(f"{url!r} must have the form shm://name")
             self._directory = memory_files.DIRECTORY / f"coterie-{parts.netloc}"
         elif (directory := lock_files.directory_of(url)) is not None:
+            warn_if_locks_are_not_shared(directory)
             self._directory = directory
         else:
             raise ConfigError(

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Literal
 
+from coterie._base.file_locks import warn_if_locks_are_not_shared
 from coterie._cluster.client.arguments import (
     File,
     address,
@@ -263,6 +264,7 @@ class Member(Client):
         peers = peer_addresses(peers)
         timeout = seconds("timeout", timeout)
         directory = Path(directory_path("data_dir", data_dir)).absolute()
+        warn_if_locks_are_not_shared(directory)
         listen = _listen(name, listen, advertise, peers, join, directory)
         if join is not None and name not in peers:
             peers = {}  # ignore `peers`: it lists the initial members, and this member is not one of them

@@ -60,7 +60,8 @@ pub(crate) fn network_namespace() -> Option<u64> {
 pub(crate) fn listen_in(directory: &Path, name: &str) -> io::Result<UnixListener> {
     let (path, _directory) = socket_path(directory, name)?;
     let listener = UnixListener::bind(&path)?;
-    fs::set_permissions(&path, Permissions::from_mode(0o600)).inspect_err(|_| _ = fs::remove_file(&path))?;
+    // Some file systems, such as virtiofs, refuse this for a socket. The directory keeps others out anyway.
+    let _ = fs::set_permissions(&path, Permissions::from_mode(0o600));
     Ok(listener)
 }
 

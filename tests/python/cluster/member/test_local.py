@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 from ports import free_ports
-from programs import output_of
+from programs import output_of, run_python
 from systems import IS_WINDOWS
 from waiting import TIMEOUT, eventually, suspend
 
@@ -571,3 +571,57 @@ def test_errors_name_a_full_disk(container, start, directory) -> None:
     host.run("import pytest; put = lambda: client.kv.put('page', bytes(1 << 20), timeout=1)")
     fill = "print(pytest.raises(coterie.CoterieError, lambda: [put() for _ in range(99)]).value, end='')"
     eventually(lambda: f"{directory}: its disk is full" in host.run(fill))
+
+
+EXT4, FUSE, NFS, PLAN_9, DOCKER_DESKTOP = "0xef53", "0x65735546", "0x6969", "0x01021997", "0x6a656a63"
+
+
+@pytest.fixture(scope="module")
+def file_system(tmp_path_factory) -> Path:
+    """A library that imitates the file system FILE_SYSTEM_TYPE."""
+    if sys.platform != "linux" or not shutil.which("cc"):
+        pytest.skip("needs Linux and a C compiler")
+    library = tmp_path_factory.mktemp("preload") / "file_system.so"
+    subprocess.run(
+        ["cc", "-shared", "-fPIC", "-o", library, Path(__file__).with_name("file_system.c")], check=True
+    )
+    return library
+
+
+OPENINGS = {
+    "local": "coterie.connect('local:new/store').close()",
+    "member": "coterie.Member('a', listen='127.0.0.1:0', data_dir='new/store', segment_bytes=1 << 20).close()",
+    "embedded": "coterie.embed('a', listen=sys.argv[1], data_dir='new/store', segment_bytes=1 << 20).close()",
+    "file": "coterie.connect(f'file://{os.getcwd()}/new/store').close()",
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("opening", "kind"),
+    [
+        *((each, FUSE) for each in OPENINGS),
+        *(("local", each) for each in (EXT4, NFS, PLAN_9, DOCKER_DESKTOP)),
+    ],
+)
+def test_a_file_system_that_may_not_share_locks_gives_one_warning(
+    file_system, opening, kind, tmp_path
+) -> None:
+    program = f"import coterie, os, sys\n{OPENINGS[opening]}\n{OPENINGS[opening]}"
+    variables = {"LD_PRELOAD": str(file_system), "FILE_SYSTEM_TYPE": kind}
+    listen = f"127.0.0.1:{free_ports(1)[0]}"
+    done = run_python("-W", "always::RuntimeWarning", "-c", program, listen, env=variables, cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    expected = (
+        f"<string>:2: RuntimeWarning: {tmp_path}/new/store is on a file system that may not share file locks"
+    )
+    assert done.stderr.count("Warning") == done.stderr.count(expected) == (kind != EXT4)
+    assert ("named volume" in done.stderr) == (kind != EXT4)
+
+
+@pytest.mark.slow
+def test_a_socket_whose_mode_cannot_be_changed_serves(file_system, container, start, url) -> None:
+    start(inside=[*container, "env", f"LD_PRELOAD={file_system}", f"FILE_SYSTEM_TYPE={EXT4}"])
+    with connect(url) as client:
+        client.kv["color"] = "red"
+        assert client.kv["color"] == b"red"
