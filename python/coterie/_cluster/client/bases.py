@@ -8,10 +8,10 @@ import threading
 import weakref
 from collections import deque
 from collections.abc import Callable
-from typing import Generic, SupportsIndex, TypeVar
+from typing import Any, Generic, SupportsIndex, TypeVar
 
 from coterie._cluster.client.arguments import applying, checked_name, request_timeout
-from coterie._cluster.client.connections import Closable, Origin, origin_of
+from coterie._cluster.client.connections import Closable, Connection, Origin, origin_of
 from coterie._cluster.client.cores import Capabilities, HoldState, WatchState
 from coterie._cluster.client.deadlocks import HeldLocks
 from coterie._cluster.client.holders import Labels
@@ -138,7 +138,9 @@ class ClientState(Requester[_Closable], Generic[_Closable, _L]):
         self._reentrances = weakref.WeakValueDictionary[bytes, Reentrance[_L]]()
         self._reentrances_lock = threading.Lock()
         self._reentered: set[Reentrance[_L]] = set()
-        self._held_locks = HeldLocks(url, core)
+        # Clients with the same address share a store, except for ``memory:``. A member's address is only its name.
+        self._store = url if isinstance(core, Connection) and url != "memory:" else object()
+        self._held_locks = HeldLocks(self._store)
         self._loop_hook: object = None
 
     def _leave_parent(self) -> None:
@@ -157,6 +159,12 @@ class ClientState(Requester[_Closable], Generic[_Closable, _L]):
     def __repr__(self) -> str:
         url = re.sub(r"//[^/@]*@", "//***@", self._url)  # without the user's name and password
         return f"{type(self).__name__}({url!r}{', closed' if self._core.is_closed() else ''})"
+
+
+def share_a_store(first: ClientState[Any, Any], second: ClientState[Any, Any]) -> bool:
+    """Return whether two clients are open, and known to have the same store."""
+    is_closed = first._core.is_closed() or second._core.is_closed()  # noqa: SLF001 - a class of this module
+    return first._store == second._store and not is_closed  # noqa: SLF001 - as above
 
 
 class BaseElection(Acquirer[_Core, _H]):

@@ -8,7 +8,6 @@ import weakref
 from coterie._base import simulated
 from coterie._base.system import at_fork
 from coterie._base.warning import warn_caller
-from coterie._cluster.client.connections import Connection
 from coterie._cluster.client.cores import HoldState
 from coterie._cluster.client.holders import LOCK_KINDS
 from coterie._cluster.client.holds import shown
@@ -26,9 +25,8 @@ at_fork(after_in_child=_holders.clear)
 class HeldLocks:
     """The locks that one client holds. They outlive their lock objects, as when a notebook's cell runs again."""
 
-    def __init__(self, url: str, core: object) -> None:
-        # Clients with the same address share a store, except for ``memory:``. A member's address is only its name.
-        self._store = url if isinstance(core, Connection) and url != "memory:" else object()
+    def __init__(self, store: object) -> None:
+        self._store = store
         self._reference = weakref.ref(self)
         # The thread is recorded, too, because a new thread may get the identifier of one that has ended.
         self._holds: dict[_LockId, tuple[object, threading.Thread, HoldState]] = {}

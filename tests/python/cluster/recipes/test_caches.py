@@ -319,3 +319,43 @@ def test_old_results_that_nobody_asks_for_are_deleted(connect: Connect) -> None:
         assert double(number) == 2 * number
         time.sleep(0.001)
     assert client.kv.count("coterie/cached/double/") < 200
+
+
+def price(article: str) -> int:
+    return len(article)
+
+
+def stock(article: str) -> int:
+    return 100 * len(article)
+
+
+def test_two_functions_under_one_name_warn(client: Client) -> None:
+    client.cached("shop", ttl=60)(price)
+    with pytest.warns(RuntimeWarning, match="stock is cached under the name 'shop', as is price") as caught:
+        client.cached("shop", ttl=60)(stock)
+    assert caught[0].filename == __file__
+
+
+def test_two_functions_warn_only_in_one_store_whose_clients_are_open(client: Client, tmp_path) -> None:
+    client.cached("shop", ttl=60)(price)
+    with coterie.connect("memory:") as other:
+        other.cached("shop", ttl=60)(stock)
+    with coterie.connect(f"local:{tmp_path}") as first, coterie.connect(f"local:{tmp_path}") as second:
+        first.cached("shop", ttl=60)(price)
+        with pytest.warns(RuntimeWarning, match="'shop'"):
+            second.cached("shop", ttl=60)(stock)
+    with coterie.connect(f"local:{tmp_path}") as later:
+        later.cached("shop", ttl=60)(price)
+
+
+def test_a_function_that_is_defined_again_or_was_refused_gives_no_warning(
+    client: Client, monkeypatch
+) -> None:
+    with pytest.raises(coterie.ConfigError):
+        client.cached("shop", ttl=60, ignore=["color"])(stock)
+    # A script is a second module if it is also imported.
+    script = types.ModuleType("script")
+    script.__file__ = __file__
+    monkeypatch.setitem(sys.modules, "script", script)
+    for function in (price, types.FunctionType(price.__code__, vars(script))):
+        assert client.cached("shop", ttl=60)(function)("tea") == 3

@@ -593,7 +593,8 @@ class Client(BaseClient):
         Parameters
         ----------
         name
-            The name under which the results are stored. Arguments and results must be picklable.
+            The name under which the results are stored. Each function needs its own. Arguments and results must be
+            picklable.
         ttl
             Seconds for which a result is fresh, measured by the machines' clocks.
         stale

@@ -20,6 +20,7 @@ from coterie._cluster.client.keys import prefix_of
 from coterie._cluster.client.rules import NO_RECORDS
 from coterie._cluster.client.tasks import OPERATORS_WAIT, owner, sleep, try_spawn
 from coterie._cluster.recipes.caches import results
+from coterie._cluster.recipes.caches.names import record_name
 from coterie._cluster.recipes.caches.results import Budget, Cache, Call, Keys, Stored, log
 from coterie._cluster.recipes.following.asynchronous.followers import delete_each
 from coterie._cluster.recipes.objects.methods import Arguments, Keywords
@@ -63,6 +64,7 @@ def cached(
             plain = "a plain function; for a coroutine function, use an asyncio client"
             raise refused("function", function, plain if OPERATORS_WAIT else "a coroutine function")
         keys = Keys(home, function, ignore)
+        record_name(client, name, function)
         caches = PerProcess(lambda: _Cache(client, home, ttl, stale, budgets.get(), keys))
 
         # The wrapper is a real function, so that frameworks can see whether it is a coroutine function.
