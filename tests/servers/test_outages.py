@@ -242,7 +242,7 @@ def test_waiters_outlast_a_paused_server_with_few_threads(mortal: Server) -> Non
 
 
 @pytest.mark.ci
-def test_the_lock_of_a_forgotten_client_expires(mortal: Server) -> None:
+def test_the_lock_of_a_forgotten_client_expires(mortal: Server, caplog) -> None:
     with coterie.connect(mortal.url, timeout=30) as other:
         client = coterie.connect(mortal.url, timeout=30)
         assert client.lock("job", ttl=2).acquire()
@@ -251,6 +251,7 @@ def test_the_lock_of_a_forgotten_client_expires(mortal: Server) -> None:
             del client
             eventually(lambda: (gc.collect(), caught.list)[1])  # a renewal may be under way
         assert other.lock("job").acquire(timeout=20)
+    eventually(lambda: "garbage collected while it held 'job', so" in caplog.text)
 
 
 def test_the_log_says_that_a_server_is_missing(

@@ -202,11 +202,11 @@ class Entries:
 
     def _put_batch(self, batch: dict[bytes, bytes], ttl: float) -> bool:
         """Set keys in one transaction, and return whether there was room."""
-        transaction = self._kv.transaction()
-        for key, stored in batch.items():
-            transaction.put(key, stored, ttl=ttl)
         try:
             self._space.reserve(self._context, sum(size_of(key, stored) for key, stored in batch.items()))
+            transaction = self._kv.transaction()
+            for key, stored in batch.items():
+                transaction.put(key, stored, ttl=ttl)
             transaction.commit()
         except QuotaError:
             return False

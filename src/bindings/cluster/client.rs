@@ -18,6 +18,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use convert::{bytes, keys, text};
 use coterie_core::base::id::NodeId;
 use coterie_core::base::time::Instant;
@@ -253,13 +254,27 @@ impl Drop for ClientCore {
         );
         // The warning is skipped if the interpreter is shutting down.
         interpreter::try_attach(|py| {
-            let Ok(message) = CString::new(message) else { return };
-            if let Err(error) = PyErr::warn(py, &py.get_type::<PyResourceWarning>(), &message, 1) {
+            // The client may be dropped while an exception propagates, and no Python code may run until that is set aside.
+            let propagating = PyErr::take(py);
+            if let Err(error) = report_dropped_locks(py, &held, message) {
                 // A warnings filter has turned the warning into an exception, which a destructor cannot raise.
                 error.write_unraisable(py, None);
             }
+            if let Some(error) = propagating {
+                error.restore(py);
+            }
         });
     }
+}
+
+fn report_dropped_locks(py: Python<'_>, names: &[Bytes], warning: String) -> PyResult<()> {
+    // The import fails while the interpreter removes its modules.
+    if let Ok(module) = py.import("coterie._cluster.client.dropped") {
+        let names: Vec<&[u8]> = names.iter().map(AsRef::as_ref).collect();
+        module.call_method1("log_dropped_locks", (names,))?;
+    }
+    let Ok(warning) = CString::new(warning) else { return Ok(()) };
+    PyErr::warn(py, &py.get_type::<PyResourceWarning>(), &warning, 1)
 }
 
 impl ClientCore {

@@ -14,6 +14,7 @@ from typing import Protocol
 
 from coterie._base.system.clocks import now
 from coterie._cluster.client.cores import OUTAGES
+from coterie._cluster.client.dropped import log_dropped_locks
 from coterie.exceptions import CoterieError
 
 #: The safety margin for clock drift, as a fraction of a lock's time to live.
@@ -41,6 +42,8 @@ class RenewedHold(ABC):
     """A `Hold` that expires `ttl` seconds after its last renewal was requested (the time `asked`)."""
 
     lease = 0
+    #: The name of the lock, once `acquire` has returned it.
+    name: bytes | None = None
 
     def __init__(self, core: Renewer, key: bytes, token: int, ttl: float, asked: float) -> None:
         self.key = key
@@ -257,7 +260,10 @@ class Renewals(Background):
         self._held.clear()
 
     def __del__(self) -> None:
-        for hold in self._held if os.getpid() == self._process else ():
+        if os.getpid() != self._process:
+            return
+        log_dropped_locks(hold.name for hold in self._held if hold.name is not None)
+        for hold in self._held:
             name = hold.key.decode(errors="backslashreplace")
             warnings.warn(
                 f"a client was dropped while it held {name!r}, which is no longer renewed: keep the client, or close it",

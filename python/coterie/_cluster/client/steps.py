@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from datetime import timedelta
 from typing import Any, Literal, Self, TypeVar
 
@@ -15,6 +16,8 @@ from coterie._cluster.client.values import Entry, Key, TransactionResult, Value
 from coterie.exceptions import ConfigError
 
 _Core = TypeVar("_Core")
+
+_log = logging.getLogger("coterie.client")
 
 
 @public("coterie.client")
@@ -58,6 +61,10 @@ class Steps:
 
 class Conditional(Steps, Requester[_Core]):
     """Steps with conditions, and with other steps for when the conditions do not hold."""
+
+    _was_sent = False
+    # Whether this process has logged a transaction that was never committed.
+    _has_logged = False
 
     def __init__(self, core: _Core, timeout: float) -> None:
         Steps.__init__(self)
@@ -126,6 +133,17 @@ class Conditional(Steps, Requester[_Core]):
             else:
                 results.append(result)
         return TransactionResult(succeeded, results, revision)
+
+    def __del__(self) -> None:
+        if self._was_sent or Conditional._has_logged:
+            return
+        if writes := [step for step in [*self._steps, *self._failure] if step[0] != "get"]:
+            Conditional._has_logged = True
+            _log.warning(
+                "a transaction was dropped without a call of commit(), so it has not written anything (%s); "
+                "further ones are not logged",
+                _described(writes),
+            )
 
     def __repr__(self) -> str:
         steps = f"then {_described(self._steps)}; otherwise {_described(self._failure)}"

@@ -35,5 +35,6 @@ class Transaction(Conditional[Core]):
         RequestError
             If two steps of one branch change the same key, or a branch has more than 128 steps.
         """
+        self._was_sent = True
         reply = self._core.transaction(self._compares, self._steps, self._failure, self._wait(timeout))
         return self._result(reply)
