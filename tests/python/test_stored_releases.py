@@ -900,5 +900,7 @@ def test_systems_and_groups_of_the_textbook_continue(recorded):
     assert system.data == ["tea"]
     assert system.primary.running
     assert unpickled("Paxos").propose("green") == "blue"
-    assert textbook.paxos([textbook.PaxosProposer(["green"])], unpickled("PaxosAcceptor")) == "blue"
+    acceptors = unpickled("PaxosAcceptor")
+    acceptors.process(["green"])
+    assert acceptors.value == "blue"
     assert unpickled("PaxosMessage") == textbook.PaxosMessage("accept", (1, 2), "blue")
