@@ -902,5 +902,5 @@ def test_systems_and_groups_of_the_textbook_continue(recorded):
     assert unpickled("Paxos").propose("green") == "blue"
     acceptors = unpickled("PaxosAcceptor")
     acceptors.process(["green"])
-    assert acceptors.value == "blue"
+    assert acceptors.response() == ["blue"] * 3
     assert unpickled("PaxosMessage") == textbook.PaxosMessage("accept", (1, 2), "blue")
