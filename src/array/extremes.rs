@@ -94,6 +94,18 @@ fn any<T: Copy>(elements: &[T], test: impl Fn(T) -> bool) -> bool {
     has_passed
 }
 
+/// Like [`any`], with an early exit after each block.
+#[inline(always)]
+pub(super) fn contains<T: Copy>(elements: &[T], test: impl Fn(T) -> bool + Copy) -> bool {
+    let (blocks, rest) = elements.as_chunks::<{ 4 * LANES }>();
+    for block in blocks {
+        if any(block, test) {
+            return true;
+        }
+    }
+    any(rest, test)
+}
+
 #[inline(never)]
 fn first_nan<T: Float>(elements: &[T]) -> Option<usize> {
     position_in_groups(elements, is_nan)

@@ -16,8 +16,8 @@ use super::accumulate::{
 };
 use super::dtype::DType::{self, F64, I64, U64};
 use super::extremes::{
-    Float, greatest_number, integer_extreme, is_new_maximum, is_new_minimum, is_same, least_number, maximum,
-    minimum, position, position_in_groups, with_nan, without_nan,
+    Float, contains, greatest_number, integer_extreme, is_new_maximum, is_new_minimum, is_same, least_number,
+    maximum, minimum, position, position_in_groups, with_nan, without_nan,
 };
 use super::kernel::Kernel;
 use super::{columns, lanes};
@@ -65,6 +65,27 @@ pub(super) struct ReductionLoops {
     pub(super) finish: Kernel,
     /// One of [`super::columns`], if there is one.
     pub(super) columns: Option<Kernel>,
+}
+
+/// Accumulators for columns that are narrower than cells, so that a vector holds more of them.
+#[derive(Clone, Copy)]
+pub(super) struct NarrowCells {
+    /// The type of an accumulator. At the end of a task, they are reduced like elements of this type.
+    pub(super) dtype: DType,
+    /// A word of initial values.
+    pub(super) initial: u64,
+    /// Like [`ReductionLoops::rows`].
+    pub(super) rows: Kernel,
+}
+
+impl NarrowCells {
+    /// The most rows whose sum fits an accumulator.
+    pub(super) const ROWS: usize = 1 << 16;
+
+    fn new<T: Copy>(dtype: DType, initial: T, rows: Kernel) -> Self {
+        // SAFETY: there are at least eight bytes, and numbers have no padding.
+        Self { dtype, initial: unsafe { [initial; 8].as_ptr().cast::<u64>().read_unaligned() }, rows }
+    }
 }
 
 impl ReductionLoops {
@@ -142,10 +163,26 @@ impl Fold {
     pub(super) fn loops(self, input: DType) -> Option<ReductionLoops> {
         const SIGNED: [u64; 2] = [i64::MIN as u64, i64::MAX as u64];
         const UNSIGNED: [u64; 2] = [0, u64::MAX];
+        let truth = |x: u8| i64::from(x != 0);
         match input {
             DType::Opaque(_) => None,
             DType::F32 => Some(self.of_floats::<f32>()),
             F64 => Some(self.of_floats::<f64>()),
+            // One element can decide `any` and `all`.
+            DType::Bool if self == Self::Maximum => Some(plain(
+                0,
+                truth,
+                i64::max,
+                #[inline(always)]
+                |run| contains(run, |x| x != 0).into(),
+            )),
+            DType::Bool if self == Self::Minimum => Some(plain(
+                1,
+                truth,
+                i64::min,
+                #[inline(always)]
+                |run| (!contains(run, |x| x == 0)).into(),
+            )),
             DType::Bool => self.of_integers::<u8, u16, i64>(SIGNED, |x| u8::from(x != 0)),
             DType::I8 => self.of_integers::<i8, i32, i64>(SIGNED, |x| x),
             DType::I16 => self.of_integers::<i16, i32, i64>(SIGNED, |x| x),
@@ -155,6 +192,36 @@ impl Fold {
             DType::U16 => self.of_integers::<u16, u32, u64>(UNSIGNED, |x| x),
             DType::U32 => self.of_integers::<u32, u64, u64>(UNSIGNED, |x| x),
             U64 => self.of_integers::<u64, u64, u64>(UNSIGNED, |x| x),
+        }
+    }
+
+    /// Returns the narrow accumulators for elements of this type, if they give the same result as cells.
+    pub(super) fn narrow_cells(self, input: DType) -> Option<NarrowCells> {
+        macro_rules! extreme {
+            ($initial:ident, $join:ident) => {
+                typed!(input, T, [Bool u8, I8 i8, U8 u8, I16 i16, U16 u16, I32 i32], {
+                    NarrowCells::new(input, T::$initial, rows(identity::<T>, T::$join))
+                })
+            };
+        }
+        let single = |initial: f32, rows| Some(NarrowCells::new(input, initial, rows));
+        match (self, input) {
+            (Self::Minimum, DType::F32) => single(f32::INFINITY, rows(identity::<f32>, minimum)),
+            (Self::Maximum, DType::F32) => single(f32::NEG_INFINITY, rows(identity::<f32>, maximum)),
+            (Self::SkipMinimum, DType::F32) => single(f32::NAN, rows(identity::<f32>, least_number)),
+            (Self::SkipMaximum, DType::F32) => single(f32::NAN, rows(identity::<f32>, greatest_number)),
+            (Self::Minimum, _) => extreme!(MAX, min),
+            (Self::Maximum, _) => extreme!(MIN, max),
+            (Self::Sum, DType::Bool) => {
+                Some(NarrowCells::new(DType::I32, 0, rows(|x: u8| i32::from(x != 0), i32::add)))
+            }
+            (Self::Sum, _) => {
+                let signed = typed!(input, T, [I8 i8, I16 i16], rows(|x: T| i32::from(x), i32::add));
+                let unsigned = typed!(input, T, [U8 u8, U16 u16], rows(|x: T| u32::from(x), u32::add));
+                let signed = signed.map(|rows| NarrowCells::new(DType::I32, 0, rows));
+                signed.or(unsigned.map(|rows| NarrowCells::new(DType::U32, 0, rows)))
+            }
+            _ => None,
         }
     }
 

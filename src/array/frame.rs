@@ -1,18 +1,22 @@
 //! Running a program tile by tile, in buffers that stay in the CPU's cache.
 
+use std::cmp::Reverse;
 use std::convert::Infallible;
 use std::ops::Range;
-use std::slice;
+use std::{mem, slice};
 
 use coterie_core::base::maps::SmallMap;
+use coterie_core::base::random::Random;
+use coterie_core::base::sort::sort_few_by_key;
 use smallvec::{SmallVec, smallvec};
 
-use super::boxes::Bounds;
+use super::boxes::{Bounds, whole};
 use super::fold::ReductionLoops;
 use super::kernel::{Operand, prefetch};
 use super::lookahead::Lookahead;
 use super::memory::{Buffer, dense_steps};
 use super::program::{Leaf, LeafSource, MORE, Program, RowOperation, SiteResults, Step};
+use super::random::Distribution;
 use super::strided::{copy, copy_row, repeat_along_rows};
 use super::table::Table;
 use super::view::Address;
@@ -26,6 +30,27 @@ pub(super) struct Tile {
 impl Tile {
     pub(super) fn count(&self) -> usize {
         self.lengths.iter().product()
+    }
+
+    /// Returns the tile's address in a larger box in C order, if it is contiguous there. The box's first element has
+    /// the index `origin` and the address `to`.
+    pub(super) fn dense_address(
+        &self,
+        to: *mut u8,
+        origin: impl Iterator<Item = usize>,
+        shape: &[usize],
+        size: usize,
+    ) -> Option<*mut u8> {
+        let mut offset = 0;
+        let mut is_inner = false;
+        for (((start, length), origin), all) in self.start.iter().zip(&self.lengths).zip(origin).zip(shape) {
+            if is_inner && length != all {
+                return None;
+            }
+            is_inner |= *length > 1;
+            offset = offset * all + start - origin;
+        }
+        Some(to.wrapping_add(offset * size))
     }
 
     /// Copies the tile to its position in a larger box. `from` points to the tile's elements in C order. The box's
@@ -112,7 +137,7 @@ const PARTS_KEPT: usize = 64;
 impl<'a> TileProgram<'a> {
     /// Allocates the buffers. Returns `None` if there is not enough memory.
     pub(super) fn new(program: &'a Program) -> Option<Self> {
-        Self::with_capacity(program, program.tile_capacity())
+        Self::with_capacity(program, program.capacity)
     }
 
     fn with_capacity(program: &'a Program, capacity: usize) -> Option<Self> {
@@ -332,25 +357,10 @@ impl<'a> TileProgram<'a> {
                     return read(result.memory.start, &result.address, size, tile, to);
                 }
             }
-            LeafSource::Count => each_run(address, tile, |at, first, run| {
-                // SAFETY: a tile has room for all its elements.
-                let output = unsafe { slice::from_raw_parts_mut(to.cast::<i64>().add(at), run.count) };
-                for (k, output) in output.iter_mut().enumerate() {
-                    *output = (first + run.offset(k)) as i64;
-                }
-            }),
-            LeafSource::Random(law, seed) => each_run(address, tile, |at, first, run| {
-                // SAFETY: a tile has room for all its elements.
-                let output = unsafe { slice::from_raw_parts_mut(to.cast::<u64>().add(at), run.count) };
-                // Generate consecutive elements in one call. One call per element would be wasteful, because
-                // each call computes normally distributed numbers in blocks of 16.
-                if run.table.is_none() && run.step == 1 {
-                    return law.fill(seed, first as u64, output);
-                }
-                for (k, output) in output.iter_mut().enumerate() {
-                    law.fill(seed, (first + run.offset(k)) as u64, slice::from_mut(output));
-                }
-            }),
+            // SAFETY: the buffer has a word for each element.
+            LeafSource::Count => write_indices(address, tile, unsafe { words(to, tile) }),
+            // SAFETY: as above.
+            LeafSource::Random(law, seed) => generate(*law, seed, address, tile, unsafe { words(to, tile) }),
             LeafSource::Nested(program, loops) => {
                 let new = || Self::new(program).expect("no memory for the buffers of a tile");
                 self.parts[leaf].get_or_insert_with(0, new).reduce_rows(tile, loops, to);
@@ -378,6 +388,64 @@ impl<'a> TileProgram<'a> {
             }
         }
         Operand { start: to, is_scalar: false }
+    }
+}
+
+/// # Safety
+/// `start` must have room for a word for each element of the tile.
+unsafe fn words<'a>(start: *mut u8, tile: &Tile) -> &'a mut [u64] {
+    // SAFETY: as the caller promises.
+    unsafe { slice::from_raw_parts_mut(start.cast(), tile.count()) }
+}
+
+/// Writes the index that each element of a tile has in its generated array.
+fn write_indices(address: &Address, tile: &Tile, output: &mut [u64]) {
+    each_run(address, tile, |at, first, run| {
+        for (k, output) in output[at..at + run.count].iter_mut().enumerate() {
+            *output = (first + run.offset(k)) as u64;
+        }
+    });
+}
+
+/// Writes the random numbers of a tile. Consecutive ones are faster, because normally distributed numbers come in pairs.
+fn generate(law: Distribution, seed: &Random, address: &Address, tile: &Tile, output: &mut [u64]) {
+    const LONG: usize = 32;
+    let mut axes: Vec<usize> = (0..tile.lengths.len()).collect();
+    sort_few_by_key(&mut axes, |dim| (tile.lengths[*dim] > 1, Reverse(address.steps[*dim].unsigned_abs())));
+    // Find the axes that make up runs of consecutive indices, and the strides of the tile in that order.
+    let mut run = 1;
+    let mut starts = tile.lengths.clone();
+    let mut steps = vec![0; axes.len()];
+    let mut step = 1;
+    for dim in axes.iter().rev().copied() {
+        if run == step && address.steps[dim] == run as isize {
+            run *= mem::replace(&mut starts[dim], 1);
+        }
+        steps[dim] = step as isize * 8;
+        step *= tile.lengths[dim];
+    }
+    if run < LONG || address.tables.iter().any(Option::is_some) {
+        write_indices(address, tile, output);
+        return law.replace_indices(seed, output);
+    }
+    let dense = dense_steps(&tile.lengths, 8);
+    let is_dense = axes.iter().all(|dim| tile.lengths[*dim] == 1 || steps[*dim] == dense[*dim]);
+    let mut transposed = if is_dense { Vec::new() } else { vec![0; output.len()] };
+    let numbers = if is_dense { &mut *output } else { &mut transposed[..] };
+    each_index(&whole(&starts), |index| {
+        let mut first = address.base;
+        let mut at = 0;
+        for (dim, k) in index.iter().enumerate() {
+            first += (tile.start[dim] + k) as isize * address.steps[dim];
+            at += k * steps[dim] as usize / 8;
+        }
+        law.fill(seed, first as u64, &mut numbers[at..at + run]);
+    });
+    if !is_dense {
+        // SAFETY: both slices have a word for each element.
+        unsafe {
+            copy(transposed.as_ptr().cast(), &steps, output.as_mut_ptr().cast(), &dense, &tile.lengths, 8)
+        }
     }
 }
 
@@ -490,27 +558,25 @@ fn read(start: *const u8, address: &Address, size: usize, tile: &Tile, target: *
     Operand { start: target, is_scalar: false }
 }
 
-/// Copies a tile to a buffer. A tile of a transposed matrix consists of many short contiguous ranges, which
-/// the hardware prefetcher misses. For such a tile, this function prefetches the next tile's ranges itself.
+/// Copies a tile to a buffer. If it consists of short rows on different pages, which the hardware prefetcher misses,
+/// this function prefetches the later rows itself.
 ///
 /// # Safety
 /// As for [`copy`].
 unsafe fn copy_tile(from: *const u8, steps: &[isize], to: *mut u8, lengths: &[usize], size: usize) {
+    const AHEAD: isize = 4;
     let mut axes = (0..lengths.len()).filter(|dim| lengths[*dim] > 1);
     if let (Some(first), Some(last), None) = (axes.next(), axes.next(), axes.next())
-        && let (across, along) = if steps[last] == size as isize { (first, last) } else { (last, first) }
-        // If the ranges are less than a page apart, the hardware prefetcher is enough.
-        && steps[along] == size as isize
-        && steps[across].unsigned_abs() >= 4096
+        && steps[last] == size as isize
+        && steps[first].unsigned_abs() >= 4096
+        && lengths[first] > AHEAD as usize
     {
-        let to_step = |dim: usize| (if dim == last { size } else { lengths[last] * size }) as isize;
-        let next = lengths[last] as isize * steps[last];
-        let row = (lengths[along], steps[along], to_step(along));
-        for run in 0..lengths[across] as isize {
-            let start = from.wrapping_offset(run * steps[across]);
-            prefetch(start.wrapping_offset(next), lengths[along] * size);
+        let bytes = lengths[last] * size;
+        for row in 0..lengths[first] {
+            let start = from.wrapping_offset(row as isize * steps[first]);
+            prefetch(start.wrapping_offset(AHEAD * steps[first]), bytes);
             // SAFETY: as the caller promises.
-            unsafe { copy_row(start, to.offset(run * to_step(across)), row, size) }
+            unsafe { to.add(row * bytes).copy_from_nonoverlapping(start, bytes) }
         }
     } else {
         // SAFETY: as the caller promises.
@@ -524,19 +590,28 @@ fn gather(start: *const u8, address: &Address, size: usize, tile: &Tile, target:
         unsafe {
             let from = start.wrapping_offset(first);
             let to = target.add(at * size);
-            if run.table.is_none() {
-                copy(from, &[run.step], to, &[size as isize], &[run.count], size);
-            } else {
-                for k in 0..run.count {
-                    let element = from.wrapping_offset(run.offset(k));
-                    // With a constant size, the copy compiles to a single instruction instead of a call to `memcpy`.
-                    match size {
-                        8 => to.cast::<u64>().add(k).write(element.cast::<u64>().read_unaligned()),
-                        4 => to.cast::<u32>().add(k).write(element.cast::<u32>().read_unaligned()),
-                        _ => std::ptr::copy_nonoverlapping(element, to.add(k * size), size),
-                    }
-                }
+            let Some(table) = run.table else {
+                return copy_row(from, to, (run.count, run.step, size as isize), size);
+            };
+            // With a constant size, the copy compiles to a single instruction instead of a call to `memcpy`.
+            match (size, run.step) {
+                (1, 0) => pick(from, table, 0, to, 1),
+                (2, 0) => pick(from, table, 0, to, 2),
+                (4, 0) => pick(from, table, 0, to, 4),
+                (8, 0) => pick(from, table, 0, to, 8),
+                _ => pick(from, table, run.step, to, size),
             }
         }
     });
+}
+
+/// Copies the element at `table[k] + step * k` to the position `k`.
+#[inline(always)]
+unsafe fn pick(from: *const u8, table: &[isize], step: isize, to: *mut u8, size: usize) {
+    for (k, offset) in table.iter().enumerate() {
+        // SAFETY: as the caller promises.
+        unsafe {
+            to.add(k * size).copy_from_nonoverlapping(from.wrapping_offset(offset + step * k as isize), size)
+        }
+    }
 }

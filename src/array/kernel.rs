@@ -127,6 +127,11 @@ compiled_twice!(
 );
 
 compiled_twice!(
+    /// Returns the loop for the sine or the cosine in single precision. `Pick` chooses one of the two.
+    single_sine, single_sine_loop, <>, (Pick: Fn((f32, f32)) -> f32, System: Fn(f32) -> f32)
+);
+
+compiled_twice!(
     /// Returns the loop that computes both sine and cosine, which costs little more than computing one.
     sin_cos, sin_cos_loop, <>, ()
 );
@@ -256,6 +261,36 @@ unsafe fn fitting_loop<A: Copy, B: Copy>(
     }
 }
 
+#[inline(always)]
+unsafe fn single_sine_loop(
+    call: LoopCall<'_>,
+    pick: impl Fn((f32, f32)) -> f32,
+    system: impl Fn(f32) -> f32,
+) {
+    // SAFETY: as the caller promises.
+    let (input, output) = unsafe { (call.elements::<f32>(0), call.output::<f32>(0)) };
+    // Large arguments seldom come alone, so the first one tells whether the fast loop is worth a try.
+    let mut unfit = !call.is_modern || input.first().is_some_and(|x| !single::fits_sin_cos(*x));
+    if !unfit {
+        for (output, x) in output.iter_mut().zip(input) {
+            *output = pick(single::sin_cos(*x));
+            unfit |= !single::fits_sin_cos(*x);
+        }
+    }
+    if unfit {
+        // SAFETY: as the caller promises.
+        unsafe {
+            fitting_loop(
+                call,
+                |x: f32| math::fits_sin_cos(x.into()),
+                #[inline(always)]
+                |x| pick(single::sin_cos_of_large(x)),
+                system,
+            );
+        }
+    }
+}
+
 /// Writes the sine and the cosine of each argument.
 #[inline(always)]
 unsafe fn sin_cos_loop(call: LoopCall<'_>) {
@@ -354,21 +389,14 @@ fn function(name: &str, operand: DType) -> Option<Kernel> {
     macro_rules! of_all {
         (|$x:ident: $T:ty| $($body:expr),+) => { fitting(|_| true, $(#[inline(always)] |$x: $T| $body),+) };
     }
+    macro_rules! system_sine {
+        ($T:ty, $name:ident) => {
+            |x: $T| if HAS_ACCURATE_SINE { x.$name() } else { Libm::<$T>::$name(x) }
+        };
+    }
     macro_rules! of_both_types {
         ($T:ty, $math:ident) => {
             match name {
-                "sin" => inlined!(
-                    fitting,
-                    |x: $T| $math::fits_sin_cos(x),
-                    $math::sin_cos(x).0,
-                    if HAS_ACCURATE_SINE { x.sin() } else { Libm::<$T>::sin(x) }
-                ),
-                "cos" => inlined!(
-                    fitting,
-                    |x: $T| $math::fits_sin_cos(x),
-                    $math::sin_cos(x).1,
-                    if HAS_ACCURATE_SINE { x.cos() } else { Libm::<$T>::cos(x) }
-                ),
                 "exp" => inlined!(
                     checking,
                     |x: $T| $math::fits_exp(x),
@@ -393,6 +421,14 @@ fn function(name: &str, operand: DType) -> Option<Kernel> {
                 math::hypot(z.0, z.1),
                 z.0.hypot(z.1)
             )
+        }
+        ("sin", F32) => single_sine(|both| both.0, system_sine!(f32, sin)),
+        ("cos", F32) => single_sine(|both| both.1, system_sine!(f32, cos)),
+        ("sin", F64) => {
+            inlined!(fitting, |x: f64| math::fits_sin_cos(x), math::sin_cos(x).0, system_sine!(f64, sin)(x))
+        }
+        ("cos", F64) => {
+            inlined!(fitting, |x: f64| math::fits_sin_cos(x), math::sin_cos(x).1, system_sine!(f64, cos)(x))
         }
         ("log10", F32) => of_all!(|x: f32| single::log10(x), x.log10()),
         ("hypot", F32) => binary(single::hypot),

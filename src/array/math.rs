@@ -11,6 +11,8 @@ use std::f64::consts::{FRAC_2_PI, FRAC_PI_2, LOG2_E};
 
 /// If this constant is added to a small `x`, the lowest bits of the sum hold `x` rounded to the nearest integer.
 const ROUND: f64 = 6_755_399_441_055_744.0; // 1.5 · 2^52
+/// What `FRAC_PI_2` lacks.
+const FRAC_PI_2_LOW: f64 = 6.123_233_995_736_766e-17;
 
 /// Whether [`sin_cos`] supports an argument.
 #[inline(always)]
@@ -24,18 +26,17 @@ pub(super) fn fits_sin_cos(x: f64) -> bool {
 pub(super) fn sin_cos(x: f64) -> (f64, f64) {
     // Reduce the argument with π/2 split into three parts (Cody and Waite 1980). With an FMA, the first difference is
     // exact.
-    const MIDDLE: f64 = 6.123_233_995_736_766e-17;
-    const LOW: f64 = -1.497_384_904_859_183_5e-33;
+    const LOWEST: f64 = -1.497_384_904_859_183_5e-33;
     let shifted = x.mul_add(FRAC_2_PI, ROUND);
     let quarter = shifted.to_bits();
     let q = shifted - ROUND;
     let a = q.mul_add(-FRAC_PI_2, x);
-    let p = q * MIDDLE;
+    let p = q * FRAC_PI_2_LOW;
     let r = a - p;
     // `r` is too large by `excess`, because `r` was rounded and omits the third part of π/2. Near a multiple
     // of π, this correction makes up most of the sine. Subtracting `excess`, rather than adding its negation,
     // preserves the sign of sin(-0): -0 - 0 is -0, but -0 + 0 is 0.
-    let excess = q.mul_add(LOW, q.mul_add(MIDDLE, -p) - ((a - r) - p));
+    let excess = q.mul_add(LOWEST, q.mul_add(FRAC_PI_2_LOW, -p) - ((a - r) - p));
 
     // The polynomials are evaluated by Estrin's scheme (1960), which lets a CPU compute pairs of terms in parallel.
     let z = r * r;

@@ -21,6 +21,7 @@ impl Program {
         self.join_sines();
         self.join_sums();
         self.assign_buffers();
+        self.plan_tiles();
         self
     }
 

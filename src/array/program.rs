@@ -8,7 +8,7 @@ use std::sync::Arc;
 use coterie_core::base::maps::LookupMap;
 use coterie_core::base::random::Random;
 
-use super::boxes::{Bounds, BoxIndex, Region, lengths, offset};
+use super::boxes::{Bounds, BoxIndex, Region, count, lengths, offset};
 use super::dtype::DType;
 use super::expression::Expression;
 use super::fold::{Fold, ReductionLoops};
@@ -133,12 +133,42 @@ pub(super) struct Program {
     pub(super) is_column: Vec<bool>,
     /// Whether `is_column` may be true.
     pub(super) has_columns: bool,
+    /// The greatest number of elements in a tile.
+    pub(super) capacity: usize,
+    /// The result of [`Self::transposed_axis`].
+    pub(super) across: Option<usize>,
 }
 
 impl Program {
-    /// Returns the greatest number of elements in a tile.
-    pub(super) fn tile_capacity(&self) -> usize {
-        self.whole_row.map_or(TILE, |length| length.max(TILE))
+    /// Returns how many of the program's widest elements fit a word. Tiles and tasks are that much larger.
+    pub(super) fn density(&self) -> usize {
+        let parts = self.leaves.iter().flat_map(|leaf| match &leaf.source {
+            LeafSource::Parts(parts, _) => &parts[..],
+            _ => &[],
+        });
+        let own = 8 / self.sizes.iter().max().map_or(8, |size| size.next_power_of_two().min(8));
+        parts.map(Self::density).fold(own, usize::min)
+    }
+
+    /// Returns the axis along which an input is closer in memory than along the rows, if there is such an input.
+    pub(super) fn transposed_axis(&self) -> Option<usize> {
+        let last = self.within.iter().rposition(|range| range.len() > 1)?;
+        self.leaves.iter().find_map(|leaf| {
+            if let LeafSource::Parts(parts, _) = &leaf.source {
+                return parts.iter().find_map(Self::transposed_axis);
+            }
+            let step = |dim: &usize| leaf.address.steps.get(*dim).map_or(0, |step| step.unsigned_abs());
+            let closer =
+                (0..last).filter(|dim| self.within[*dim].len() > 1 && (1..step(&last)).contains(&step(dim)));
+            closer.min_by_key(step).filter(|_| !matches!(leaf.source, LeafSource::Count))
+        })
+    }
+
+    /// Chooses the size of the tiles, and the axis that they transpose.
+    pub(super) fn plan_tiles(&mut self) {
+        self.across = self.transposed_axis();
+        let usual = TILE * self.density() * if self.across.is_some() { TRANSPOSED } else { 1 };
+        self.capacity = usual.min(count(&self.within)).max(TILE).max(self.whole_row.unwrap_or(0));
     }
 
     /// Returns the shape of the tiles for a box: long rows, or squares if an input is transposed.
@@ -148,25 +178,17 @@ impl Program {
         if let Some(row) = tile.last_mut()
             && self.steps.iter().any(|step| matches!(step, Step::Shift { .. }))
         {
-            *row = TILE; // a shift needs tiles of a single row
+            *row = self.capacity; // a shift needs tiles of a single row
             return tile;
         }
         assert!(self.whole_row.is_none_or(|length| shape.last() == Some(&length)), "a box divides its rows");
-        let mut left = self.tile_capacity();
-        let mut in_memory = self.leaves.iter().filter(|leaf| matches!(leaf.source, LeafSource::Memory(_)));
-        let across = in_memory.find_map(|leaf| {
-            let steps = &leaf.address.steps;
-            let long = |dim: &usize| shape[*dim] > 1 && steps[*dim] != 0;
-            let next = (0..shape.len()).filter(long).min_by_key(|dim| steps[*dim].abs())?;
-            let is_last = next + 1 == shape.len() || steps[next].abs() >= steps[shape.len() - 1].abs();
-            (!is_last).then_some(next)
-        });
-        let across = across.filter(|_| self.whole_row.is_none());
+        let mut left = self.capacity;
+        let across = self.across.filter(|_| self.whole_row.is_none());
         if let Some(dim) = across {
-            // A tile of 32 × 32 elements has `TILE` elements, and uses full cache lines in both directions.
-            let side = 32.min(shape[dim]);
-            tile[dim] = side;
-            left /= side;
+            let row: usize = shape[dim + 1..].iter().product();
+            let side = 1 << (left.ilog2() / 2);
+            tile[dim] = shape[dim].clamp(1, side.max(left / row.max(1)));
+            left /= tile[dim];
         }
         for dim in (0..shape.len()).rev() {
             if across != Some(dim) {
@@ -292,9 +314,10 @@ pub(super) struct ChunkedArray {
 /// The compiled sources and block functions, keyed by the address of their expression.
 pub(super) type ChunkedArrays = LookupMap<usize, Arc<ChunkedArray>>;
 
-/// The maximum number of elements in a tile: enough to keep a loop busy, and few enough that several tiles
-/// fit in the L1 cache.
+/// The number of words in a tile: enough to keep a loop busy, and few enough that several tiles fit in the L1 cache.
 pub(super) const TILE: usize = 1024;
+/// A tile that transposes is this much larger. It needs long runs in two directions, and so uses the L2 cache.
+const TRANSPOSED: usize = 8;
 
 /// The maximum offset between values that [`super::shifts`] computes together, in elements.
 pub(super) const NEAR: isize = 16;

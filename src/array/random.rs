@@ -31,11 +31,20 @@ impl Distribution {
 
     /// Fills `output` with consecutive elements, starting at the index `first`.
     pub(super) fn fill(self, seed: &Random, first: u64, output: &mut [u64]) {
+        self.generate(seed, Some(first), output);
+    }
+
+    /// Replaces each index by the element that has it.
+    pub(super) fn replace_indices(self, seed: &Random, indices: &mut [u64]) {
+        self.generate(seed, None, indices);
+    }
+
+    fn generate(self, seed: &Random, first: Option<u64>, output: &mut [u64]) {
         #[cfg(target_arch = "x86_64")]
         {
             #[target_feature(enable = "avx2,fma,bmi2")]
-            fn modern(law: Distribution, seed: &Random, first: u64, output: &mut [u64]) {
-                law.fill_loop(seed, first, output, true);
+            fn modern(law: Distribution, seed: &Random, first: Option<u64>, output: &mut [u64]) {
+                law.generate_loop(seed, first, output, true);
             }
             if super::kernel::is_modern() {
                 // SAFETY: the CPU has the features that the function was compiled for.
@@ -43,29 +52,37 @@ impl Distribution {
                 return;
             }
         }
-        self.fill_loop(seed, first, output, cfg!(target_arch = "aarch64"));
+        self.generate_loop(seed, first, output, cfg!(target_arch = "aarch64"));
     }
 
     #[inline(always)]
-    fn fill_loop(self, seed: &Random, first: u64, output: &mut [u64], is_modern: bool) {
-        let indices = || first..;
-        match self {
-            Self::Uniform => {
-                for (word, index) in output.iter_mut().zip(indices()) {
-                    *word = uniform(seed.nth(index)).to_bits();
+    fn generate_loop(self, seed: &Random, first: Option<u64>, output: &mut [u64], is_modern: bool) {
+        macro_rules! each {
+            (|$index:ident| $element:expr) => {
+                if let Some(first) = first {
+                    for (word, $index) in output.iter_mut().zip(first..) {
+                        *word = $element;
+                    }
+                } else {
+                    for word in output {
+                        let $index = *word;
+                        *word = $element;
+                    }
+                }
+            };
+        }
+        match (self, first) {
+            (Self::Uniform, _) => each!(|index| uniform(seed.nth(index)).to_bits()),
+            (Self::Below(0), _) => each!(|index| seed.nth(index)),
+            (Self::Below(bound), _) => each!(|index| scale(seed.nth(index), bound)),
+            (Self::Normal, None) => {
+                for word in output {
+                    let second = *word & PAIRS as u64;
+                    let pair = normal_pair(seed, *word - second, is_modern);
+                    *word = if second == 0 { pair.0 } else { pair.1 }.to_bits();
                 }
             }
-            Self::Below(0) => {
-                for (word, index) in output.iter_mut().zip(indices()) {
-                    *word = seed.nth(index);
-                }
-            }
-            Self::Below(bound) => {
-                for (word, index) in output.iter_mut().zip(indices()) {
-                    *word = scale(seed.nth(index), bound);
-                }
-            }
-            Self::Normal => {
+            (Self::Normal, Some(first)) => {
                 let mut done = 0;
                 while done < output.len() {
                     let index = first + done as u64;
@@ -96,14 +113,19 @@ fn uniform(word: u64) -> f64 {
 fn normal_block(seed: &Random, first: u64, is_modern: bool) -> [f64; BLOCK] {
     let mut block = [0.0; BLOCK];
     for pair in 0..PAIRS {
-        let index = first + pair as u64;
-        // `u` is in (0, 1], so its logarithm is finite.
-        let u = 1.0 - uniform(seed.nth(index));
-        let angle = std::f64::consts::TAU * uniform(seed.nth(index + PAIRS as u64));
-        let (ln, (sine, cosine)) =
-            if is_modern { (math::ln(u), math::sin_cos(angle)) } else { (u.ln(), angle.sin_cos()) };
-        let radius = (-2.0 * ln).sqrt();
-        (block[pair], block[pair + PAIRS]) = (radius * cosine, radius * sine);
+        (block[pair], block[pair + PAIRS]) = normal_pair(seed, first + pair as u64, is_modern);
     }
     block
+}
+
+/// Returns the elements at `index`, which lies in the first half of a block, and at `index + PAIRS`.
+#[inline(always)]
+fn normal_pair(seed: &Random, index: u64, is_modern: bool) -> (f64, f64) {
+    // `u` is in (0, 1], so its logarithm is finite.
+    let u = 1.0 - uniform(seed.nth(index));
+    let angle = std::f64::consts::TAU * uniform(seed.nth(index + PAIRS as u64));
+    let (ln, (sine, cosine)) =
+        if is_modern { (math::ln(u), math::sin_cos(angle)) } else { (u.ln(), angle.sin_cos()) };
+    let radius = (-2.0 * ln).sqrt();
+    (radius * cosine, radius * sine)
 }

@@ -25,10 +25,10 @@ use super::merge::Unmerged;
 use super::program::{ChunkedArrays, Program, ProgramPiece, SiteResults};
 use super::schedule::{BatchOrder, Pass};
 use super::settings::{ComputeObserver, SolveSettings};
-use super::sink::{Sink, SinkState, dense_address};
+use super::sink::{Sink, SinkState};
 use super::workers::{PROGRESS_INTERVAL, watched};
 
-/// The minimum number of elements that justifies a separate task.
+/// The minimum number of words that justifies a separate task.
 const TASK: usize = 1 << 16;
 /// The maximum number of tasks in a pass without functions.
 const TASKS: usize = 128;
@@ -63,7 +63,8 @@ pub(super) fn cuts(piece: &ProgramPiece, reduced: &[bool], whole: Option<usize>,
     if size == 0 {
         return cuts;
     }
-    let mut left = if piece.sites.is_empty() { (size / TASK).clamp(1, TASKS) } else { size.div_ceil(CALL) };
+    let task = TASK * piece.programs[0].density();
+    let mut left = if piece.sites.is_empty() { (size / task).clamp(1, TASKS) } else { size.div_ceil(CALL) };
     // Cut the outer axes only at tile boundaries. If an input is transposed, a partial tile wastes cache lines.
     let tile = piece.programs[0].tile(&piece.programs[0].within);
     // Split the non-reduced axes before the reduced ones. If a reduced axis is split, the tasks' results have
@@ -302,7 +303,7 @@ impl Batch {
                 continue;
             }
             if buffers.frame.as_ref().is_none_or(|(last, _)| *last != [pass, number]) {
-                let bytes = program.widths.iter().sum::<usize>() * program.tile_capacity();
+                let bytes = program.widths.iter().sum::<usize>() * program.capacity;
                 let frame =
                     TileProgram::new(program).ok_or_else(|| ComputeError::no_memory(bytes, "tiles"))?;
                 buffers.frame = Some(([pass, number], frame));
@@ -314,7 +315,9 @@ impl Batch {
                 // If the tile is contiguous in the output, the program's last step writes directly to the
                 // output, which saves a copy.
                 let direct = match &sinks[0] {
-                    Sink::Write(output) => dense_address(output, tile, &piece.shape, size(0)),
+                    Sink::Write(output) => {
+                        tile.dense_address(output.start(), iter::repeat(0), &piece.shape, size(0))
+                    }
                     _ => None,
                 };
                 frame.run(tile, direct, &buffers.results);

@@ -35,14 +35,14 @@ impl Shared {
 
 /// Merges values that differ only by a row offset. The program must not have fused steps yet.
 pub(super) fn join(program: &mut Program) {
-    let tile = program.tile(&program.within);
     let count = program.steps.iter().filter(|step| matches!(step, Step::Apply { .. })).count();
     // Skip tiles with short rows. They occur if an input is transposed, or if the array's own rows are short.
-    let has_rows = tile.last().is_some_and(|length| *length >= TILE / 4);
+    let has_rows =
+        program.within.last().is_some_and(|row| row.len() >= TILE / 4) && program.transposed_axis().is_none();
     if !has_rows || program.whole_row.is_some() || count > OPERATIONS {
         return;
     }
-    let (mut shared, positions) = find_shared(program, tile.len() - 1);
+    let (mut shared, positions) = find_shared(program, program.within.len() - 1);
     // If no two operations share a computation, rewriting the program would save nothing.
     if shared.iter().filter(|known| !known.inputs.is_empty()).count() == count {
         return;

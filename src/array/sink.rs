@@ -7,14 +7,13 @@ use std::{iter, slice};
 use smallvec::{SmallVec, smallvec};
 
 use super::accumulate::{BLOCK, Indices};
-use super::boxes::{Bounds, Cuts, Region, box_count, coordinates, lengths, region, whole};
+use super::boxes::{Bounds, Cuts, Region, box_count, coordinates, count, lengths, region, whole};
 use super::budget::Reserved;
 use super::dtype::DType;
-use super::fold::{Fold, ReductionLoops};
+use super::fold::{Fold, NarrowCells, ReductionLoops};
 use super::frame::{Tile, each_index};
 use super::kernel::Operand;
-use super::lanes::LANES;
-use super::memory::{Block, Buffer, ElementMemory, copy_box, strides};
+use super::memory::{Block, Buffer, ElementMemory, copy_box, dense_steps, strides};
 use super::merge::{Merger, Unmerged};
 use super::table::{Planes, Table};
 
@@ -37,6 +36,7 @@ pub(super) enum Sink {
 pub(super) struct Folding {
     fold: Fold,
     pub(super) loops: ReductionLoops,
+    narrow: Option<NarrowCells>,
     reduced: Vec<bool>,
     /// The result's memory. It is `None` in the first pass of a cumulative sum, which keeps each task's cells separate.
     output: Option<Arc<Buffer>>,
@@ -48,29 +48,16 @@ pub(super) struct Folding {
     pub(super) reserved: Option<Reserved>,
 }
 
-/// Returns the address of a tile in the output if the tile is contiguous there.
-pub(super) fn dense_address(output: &Buffer, tile: &Tile, shape: &[usize], size: usize) -> Option<*mut u8> {
-    let mut dense = 1;
-    let mut offset = 0;
-    let mut next = 1;
-    for ((start, length), all) in tile.start.iter().zip(&tile.lengths).zip(shape).rev() {
-        if *length > 1 && dense != next {
-            return None;
-        }
-        offset += start * next;
-        dense *= length;
-        next *= all;
-    }
-    // SAFETY: the tile lies in the result.
-    Some(unsafe { output.start().add(offset * size) })
-}
-
 /// The state that one task keeps for a sink.
 #[derive(Default)]
 pub(super) struct SinkState<'a> {
     /// The shape of the array that the pass iterates over.
     shape: &'a [usize],
     cells: Vec<u64>,
+    /// A narrow accumulator for each cell. There are none until a tile uses them.
+    narrow: Vec<u64>,
+    /// The number of elements that the task reduces to each cell.
+    per_cell: usize,
     /// The number of cells, and so the number of words in each plane (see [`ReductionLoops`]).
     plane: usize,
     /// For each axis, the distance between the cells of neighbouring elements; 0 for a reduced axis.
@@ -122,7 +109,27 @@ impl<'a> SinkState<'a> {
             }
         }
         let start = region.iter().map(|range| range.start).collect();
-        Self { shape, cells, plane, steps, index_steps, start, per_result: index_step as usize, is_direct }
+        let per_result = index_step as usize;
+        let per_cell = count(region) / plane.max(1);
+        Self {
+            shape,
+            cells,
+            narrow: Vec::new(),
+            per_cell,
+            plane,
+            steps,
+            index_steps,
+            start,
+            per_result,
+            is_direct,
+        }
+    }
+
+    /// Returns the address of a cell's narrow accumulator.
+    fn narrow_cell(&mut self, narrow: NarrowCells, cell: usize) -> Planes {
+        let size = narrow.dtype.size();
+        self.narrow.resize((self.plane * size).div_ceil(8), narrow.initial);
+        [self.narrow.as_mut_ptr().cast::<u8>().wrapping_add(cell * size); 3]
     }
 }
 
@@ -133,13 +140,13 @@ impl Sink {
         let Self::Fold(folding) = self else { return None };
         let last = tile.len().checked_sub(1).filter(|last| folding.reduced[*last])?;
         // Each loop divides a long run into blocks of a tile's length, except that of products.
-        let is_long_row = tile[last] == BLOCK && region[last].len() > BLOCK && folding.fold != Fold::Product;
+        let is_long_row = tile[last].is_multiple_of(BLOCK)
+            && region[last].len() > tile[last]
+            && folding.fold != Fold::Product;
         let dim = if is_long_row { last } else { (0..last).rfind(|dim| tile[*dim] < region[*dim].len())? };
         let mut larger = tile.to_vec();
         larger[dim] = (FACTOR * tile[dim]).min(region[dim].len());
-        // Shorter rows are copied to a buffer.
-        let has_whole_rows = tile[last] >= LANES && folding.completes(tile, region, shape);
-        (is_long_row || has_whole_rows).then_some(larger)
+        (is_long_row || folding.completes(tile, region, shape)).then_some(larger)
     }
 
     pub(super) fn take(&self, elements: *const u8, tile: &Tile, size: usize, state: &mut SinkState<'_>) {
@@ -147,11 +154,15 @@ impl Sink {
         match self {
             Self::Write(output) => {
                 // The last loop has already written the tile directly into the output.
-                if dense_address(output, tile, shape, size) == Some(elements.cast_mut()) {
+                if tile.dense_address(output.start(), iter::repeat(0), shape, size)
+                    == Some(elements.cast_mut())
+                {
                     return;
                 }
                 // SAFETY: the tile lies in the result, and no other task writes there.
-                unsafe { tile.copy(elements, output.start(), iter::repeat(0), &strides(shape, size), size) }
+                unsafe {
+                    tile.copy(elements, output.start(), iter::repeat(0), &dense_steps(shape, size), size)
+                }
             }
             Self::Fold(folding) => folding.take(elements, tile, size, state),
             Self::Scan { fold, dtype, axis, output, .. } => {
@@ -177,7 +188,17 @@ impl Folding {
     /// Creates the state for a reduction whose input elements have the type `input`.
     pub(super) fn new(fold: Fold, input: DType, reduced: Vec<bool>, output: Option<Arc<Buffer>>) -> Self {
         let loops = fold.known_loops(input);
-        Self { fold, loops, reduced, output, of_tasks: Mutex::default(), merger: None, reserved: None }
+        let narrow = fold.narrow_cells(input);
+        Self {
+            fold,
+            loops,
+            narrow,
+            reduced,
+            output,
+            of_tasks: Mutex::default(),
+            merger: None,
+            reserved: None,
+        }
     }
 
     /// Returns `count` cells with their initial values, laid out plane by plane.
@@ -274,11 +295,18 @@ impl Folding {
             false => Table::reduce_columns,
         };
         let mut table = Table { start: elements, size, rows, length: inner.length };
+        let may_be_narrow = !inner.is_reduced && !table.is_narrow() && state.per_cell <= NarrowCells::ROWS;
+        let narrow = self.narrow.filter(|_| may_be_narrow);
+        let loops =
+            ReductionLoops { rows: narrow.map_or(self.loops.rows, |narrow| narrow.rows), ..self.loops };
         let mut at: SmallVec<[usize; 4]> = smallvec![0; groups.len()];
         'rows: loop {
-            let planes = self.planes(&mut state.cells, state.plane, cell as usize);
+            let planes = match narrow {
+                Some(narrow) => state.narrow_cell(narrow, cell as usize),
+                None => self.planes(&mut state.cells, state.plane, cell as usize),
+            };
             // SAFETY: the table lies in the tile. The task has a cell for each index along the non-reduced axes.
-            unsafe { reduce(table, &self.loops, planes, Indices { first: index as i64, step }) }
+            unsafe { reduce(table, &loops, planes, Indices { first: index as i64, step }) }
             table.start = table.start.wrapping_add(rows * inner.length * size);
             for (axis, group) in groups.iter().enumerate().rev() {
                 at[axis] += 1;
@@ -317,9 +345,21 @@ impl Folding {
     }
 
     /// Collects the cells of a finished task, and writes the results that are now complete.
-    pub(super) fn end_task(&self, cuts: &Cuts, task: usize, state: SinkState<'_>, backlog: &Arc<Unmerged>) {
+    pub(super) fn end_task(
+        &self,
+        cuts: &Cuts,
+        task: usize,
+        mut state: SinkState<'_>,
+        backlog: &Arc<Unmerged>,
+    ) {
         if state.is_direct {
             return;
+        }
+        if let Some(narrow) = self.narrow.filter(|_| !state.narrow.is_empty()) {
+            let elements = [Operand::array(state.narrow.as_ptr().cast())];
+            let planes = self.planes(&mut state.cells, state.plane, 0);
+            // SAFETY: each cell has a narrow accumulator.
+            unsafe { (self.fold.known_loops(narrow.dtype).rows)(&elements, &planes, state.plane) };
         }
         let Some(output) = &self.output else {
             self.of_tasks.lock().unwrap_or_else(PoisonError::into_inner).insert(task, state.cells);

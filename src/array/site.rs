@@ -149,11 +149,13 @@ pub(super) fn filled(
         let no_memory = || ComputeError::no_memory(count(region) * size, "a block");
         let mut frame = TileProgram::new(program).ok_or_else(no_memory)?;
         each_tile(&part, &program.tile(&part), |tile| {
-            frame.run(tile, None, results);
+            let origin = || region.iter().map(|range| range.start);
+            let direct = tile.dense_address(buffer.start(), origin(), &block.shape, size);
+            frame.run(tile, direct, results);
             let elements = frame.result(0, tile.count());
-            // SAFETY: the tile lies in the box.
-            unsafe {
-                tile.copy(elements, buffer.start(), region.iter().map(|range| range.start), &outer, size);
+            if direct != Some(elements.cast_mut()) {
+                // SAFETY: the tile lies in the box.
+                unsafe { tile.copy(elements, buffer.start(), origin(), &outer, size) }
             }
             Ok::<(), ComputeError>(())
         })?;

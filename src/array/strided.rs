@@ -7,6 +7,7 @@ use coterie_core::base::sort::sort_few_by_key;
 #[cfg(target_arch = "x86_64")]
 use super::kernel::is_modern;
 use super::kernel::{Kernel, LoopCall, Operand};
+use super::transpose::Transposition;
 
 /// Returns the loop `$kernel` for elements of `$size` bytes, if an integer has that size.
 macro_rules! by_size {
@@ -110,13 +111,52 @@ unsafe fn copy_rows(from: *const u8, to: *mut u8, outer: StridedRow, inner: Stri
             }
             return;
         }
-        // Very short rows are copied column by column, if they stay in the cache meanwhile.
-        let is_narrow =
-            inner.0 < 8 && (16..=512).contains(&rows) && from_step.abs().max(to_step.abs()) <= 256;
-        let ((lines, from_step, to_step), line) = if is_narrow { (inner, outer) } else { (outer, inner) };
-        for at in 0..lines as isize {
-            copy_row(from.offset(at * from_step), to.offset(at * to_step), line, size);
+        let element = size as isize;
+        match (inner, outer) {
+            ((_, from_step, _), (_, _, to_step)) if from_step == element && to_step == element => {
+                transpose(from, to, outer, inner, size);
+            }
+            ((_, _, to_step), (_, from_step, _)) if from_step == element && to_step == element => {
+                transpose(from, to, inner, outer, size);
+            }
+            _ => copy_lines(from, to, outer, inner, size),
         }
+    }
+}
+
+/// Copies a box that is contiguous along `columns` at the source, and along `rows` at the target.
+///
+/// # Safety
+/// As for [`copy`].
+unsafe fn transpose(from: *const u8, to: *mut u8, rows: StridedRow, columns: StridedRow, size: usize) {
+    let table =
+        Transposition { from, from_step: rows.1, to, to_step: columns.2, rows: rows.0, columns: columns.0 };
+    // SAFETY: as the caller promises.
+    unsafe {
+        let copy_from = |row: usize, column: usize, end: usize| {
+            let from = from.wrapping_offset(row as isize * rows.1).wrapping_add(column * size);
+            let to = to.wrapping_offset(column as isize * columns.2).wrapping_add(row * size);
+            let rows = (end - row, rows.1, rows.2);
+            let columns = (columns.0 - column, columns.1, columns.2);
+            let (outer, inner) = if rows.0 < columns.0 { (rows, columns) } else { (columns, rows) };
+            copy_lines(from, to, outer, inner, size);
+        };
+        let [row, column] = table.copy_most(size);
+        copy_from(0, column, row);
+        copy_from(row, 0, rows.0);
+    }
+}
+
+/// # Safety
+/// As for [`copy`].
+unsafe fn copy_lines(from: *const u8, to: *mut u8, outer: StridedRow, inner: StridedRow, size: usize) {
+    // Very short rows are copied column by column, if they stay in the cache meanwhile.
+    let step = outer.1.unsigned_abs().max(outer.2.unsigned_abs());
+    let is_narrow = inner.0 < 8 && outer.0 >= 16 && step <= 256 && outer.0 * step <= 1 << 17;
+    let ((lines, from_step, to_step), line) = if is_narrow { (inner, outer) } else { (outer, inner) };
+    for at in 0..lines as isize {
+        // SAFETY: as the caller promises.
+        unsafe { copy_row(from.offset(at * from_step), to.offset(at * to_step), line, size) }
     }
 }
 
@@ -181,8 +221,8 @@ unsafe fn repeat_loop<T: Copy>(call: LoopCall<'_>) {
     }
 }
 
-/// Copies every second, third or fourth element, such as one color of an image. A constant step lets the compiler use
-/// vector instructions.
+/// Copies every second, third or fourth element, such as one color of an image, or a reversed row. A constant step lets
+/// the compiler use vector instructions.
 #[inline(always)]
 unsafe fn every_nth_loop<T: Copy>(call: LoopCall<'_>) {
     let from = call.inputs[0].start;
@@ -191,6 +231,7 @@ unsafe fn every_nth_loop<T: Copy>(call: LoopCall<'_>) {
     // SAFETY: as the caller promises.
     unsafe {
         match call.first::<isize>(1) / size {
+            -1 => one_by_one::<T>(from, to, call.count, -size, size),
             2 => one_by_one::<T>(from, to, call.count, 2 * size, size),
             3 => one_by_one::<T>(from, to, call.count, 3 * size, size),
             _ => one_by_one::<T>(from, to, call.count, 4 * size, size),
@@ -225,7 +266,7 @@ pub(super) unsafe fn copy_row(
         }
         if count >= 32
             && to_step == size as isize
-            && [2 * to_step, 3 * to_step, 4 * to_step].contains(&from_step)
+            && [-to_step, 2 * to_step, 3 * to_step, 4 * to_step].contains(&from_step)
             && let Some(kernel) = by_size!(size, every_nth)
         {
             return kernel(&[Operand::array(from), Operand::scalar(&from_step)], &[to], count);

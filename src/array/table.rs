@@ -10,7 +10,7 @@ use super::fold::{Fold, ReductionLoops};
 use super::kernel::Operand;
 use super::lanes::LANES;
 use super::program::TILE;
-use super::transpose::transpose;
+use super::strided::copy;
 
 /// Rows below this length leave vector instructions idle, so loops go along the columns instead.
 const SHORT: usize = 16;
@@ -19,7 +19,7 @@ const SHORT: usize = 16;
 pub(super) type Planes = [*mut u8; 3];
 
 /// The methods are unsafe: the elements must exist and have the type that the loops are for, and `planes` must have
-/// the cells. A table has at most [`TILE`] rows, and at most as many elements if its rows are shorter than [`LANES`].
+/// the cells.
 #[derive(Clone, Copy)]
 pub(super) struct Table {
     pub(super) start: *const u8,
@@ -30,20 +30,43 @@ pub(super) struct Table {
 }
 
 impl Table {
-    fn is_narrow(self) -> bool {
+    pub(super) fn is_narrow(self) -> bool {
         self.length < SHORT && self.rows >= 2 * SHORT
     }
 
-    /// Calls `body` with a transposed copy.
-    unsafe fn with_transposed(self, body: impl FnOnce(Self)) {
+    /// Divides the table into parts of about equal size, with at most `most` rows. Each comes with its first row's index.
+    fn parts(self, most: usize) -> impl Iterator<Item = (usize, Self)> {
+        let count = self.rows.div_ceil(most);
+        (0..count).map(move |part| {
+            let first = part * self.rows / count;
+            let start = self.start.wrapping_add(first * self.length * self.size);
+            (first, Self { start, rows: (part + 1) * self.rows / count - first, ..self })
+        })
+    }
+
+    /// Calls `body` with transposed copies of the parts of a table whose rows are shorter than [`LANES`].
+    unsafe fn with_transposed(self, mut body: impl FnMut(usize, Self)) {
         #[repr(align(64))]
         struct Copy(MaybeUninit<[u64; TILE]>);
-        assert!(self.rows * self.length <= TILE);
-        let mut copy = Copy(MaybeUninit::uninit());
-        let start = copy.0.as_mut_ptr().cast();
-        // SAFETY: the copy has room for a tile of the widest numbers.
-        unsafe { transpose(self.start, start, [self.rows, self.length], self.size) };
-        body(Self { start, size: self.size, rows: self.length, length: self.rows });
+        let mut buffer = Copy(MaybeUninit::uninit());
+        let start = buffer.0.as_mut_ptr().cast();
+        let size = self.size as isize;
+        for (first, part) in self.parts(size_of::<Copy>() / (self.length * self.size).max(1)) {
+            let Self { rows, length, .. } = part;
+            let from_steps = [length as isize * size, size];
+            // SAFETY: the buffer has room for the part.
+            unsafe {
+                copy(
+                    part.start,
+                    &from_steps,
+                    start,
+                    &[size, rows as isize * size],
+                    &[rows, length],
+                    self.size,
+                )
+            };
+            body(first, Self { start, size: self.size, rows: length, length: rows });
+        }
     }
 
     /// Accumulates each row in its own cell. `indices` are those of the elements in a row.
@@ -58,7 +81,9 @@ impl Table {
         // SAFETY: as the caller promises.
         unsafe {
             if self.is_narrow() {
-                self.with_transposed(|table| table.reduce_columns(loops, planes, indices));
+                self.with_transposed(|first, table| {
+                    table.reduce_columns(loops, planes.map(|plane| plane.add(first * 8)), indices);
+                });
             } else {
                 self.reduce_rows(loops, planes, indices);
             }
@@ -80,7 +105,7 @@ impl Table {
         // SAFETY: as the caller promises.
         unsafe {
             if self.is_narrow() {
-                self.with_transposed(|table| table.reduce_rows(loops, planes, indices));
+                self.with_transposed(|first, table| table.reduce_rows(loops, planes, indices.from(first)));
             } else {
                 self.reduce_columns(loops, planes, indices);
             }
@@ -97,20 +122,22 @@ impl Table {
             let length = Operand::scalar(&self.length);
             // SAFETY: as the caller promises.
             return unsafe {
-                self.with_transposed(|table| {
-                    kernel(&[Operand::array(table.start), length], &[output], self.rows);
+                self.with_transposed(|first, table| {
+                    kernel(&[Operand::array(table.start), length], &[output.add(first * 8)], table.length);
                 });
             };
         }
-        assert!(self.rows <= TILE);
         let mut second = MaybeUninit::<[u64; TILE]>::uninit();
         let mut third = MaybeUninit::<[u64; TILE]>::uninit();
-        let planes = [output, second.as_mut_ptr().cast(), third.as_mut_ptr().cast()];
-        // SAFETY: each plane has a word for each row.
-        unsafe {
-            loops.clear(planes, self.rows);
-            self.reduce_short_rows(loops, planes, Indices::ALL);
-            (loops.finish)(&[], &planes, self.rows);
+        for (first, part) in self.parts(TILE) {
+            let planes =
+                [output.wrapping_add(first * 8), second.as_mut_ptr().cast(), third.as_mut_ptr().cast()];
+            // SAFETY: each plane has a word for each row.
+            unsafe {
+                loops.clear(planes, part.rows);
+                part.reduce_short_rows(loops, planes, Indices::ALL);
+                (loops.finish)(&[], &planes, part.rows);
+            }
         }
     }
 

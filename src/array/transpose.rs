@@ -1,75 +1,129 @@
-//! Transposes a small table, so that loops can go along its columns.
+//! Transposes tables with vector instructions. Compilers do not find these shuffles.
 
-use super::strided::copy_row;
+/// A table whose rows are contiguous, and the place for its columns, each of which becomes contiguous.
+#[derive(Clone, Copy)]
+#[cfg_attr(not(target_arch = "x86_64"), expect(dead_code, reason = "only x86-64 has a loop"))]
+pub(super) struct Transposition {
+    pub(super) from: *const u8,
+    /// The distance between the rows at `from`, in bytes.
+    pub(super) from_step: isize,
+    pub(super) to: *mut u8,
+    /// The distance between the columns at `to`, in bytes.
+    pub(super) to_step: isize,
+    pub(super) rows: usize,
+    pub(super) columns: usize,
+}
 
-/// Copies the columns of a table in C order to consecutive rows at `to`.
-///
-/// # Safety
-/// `from` has `rows * length` elements of `size` bytes, and `to` has room for them.
-pub(super) unsafe fn transpose(from: *const u8, to: *mut u8, [rows, length]: [usize; 2], size: usize) {
-    // SAFETY: as the caller promises. The CPU has AVX2 where it is used.
-    unsafe {
+impl Transposition {
+    /// Copies as many leading rows and columns as suit the CPU's vectors, and returns how many these are. The caller
+    /// must copy the others afterward.
+    ///
+    /// # Safety
+    /// The table's elements of `size` bytes can be read and written, and the two places do not overlap.
+    pub(super) unsafe fn copy_most(self, size: usize) -> [usize; 2] {
         #[cfg(target_arch = "x86_64")]
-        if rows >= 8 && super::kernel::is_modern() {
-            match (size, length) {
-                (4, 4..) => return x86::of_singles(from.cast(), to.cast(), rows, length),
-                (8, 2..) => return x86::of_doubles(from.cast(), to.cast(), rows, length),
-                _ => {}
+        if super::kernel::is_modern() {
+            // SAFETY: as the caller promises. The CPU has AVX2.
+            unsafe {
+                match size {
+                    1 => return x86::copy_most::<16>(self),
+                    2 => return x86::copy_most::<8>(self),
+                    4 => return x86::copy_most::<4>(self),
+                    8 => return x86::copy_most::<2>(self),
+                    _ => {}
+                }
             }
         }
-        let column = (rows, (length * size) as isize, size as isize);
-        for at in 0..length {
-            copy_row(from.add(at * size), to.add(at * rows * size), column, size);
-        }
+        let _ = (self, size);
+        [0, 0]
     }
 }
 
-/// Compilers do not find these shuffles. They only move bits, so they serve integers, too.
+/// `N` is the number of elements in half a vector. A block has `2 * N` rows and `N` columns.
 #[cfg(target_arch = "x86_64")]
 mod x86 {
     use std::arch::x86_64::{
-        _mm256_loadu2_m128, _mm256_loadu2_m128d, _mm256_shuffle_ps, _mm256_storeu_pd, _mm256_storeu_ps,
-        _mm256_unpackhi_pd, _mm256_unpackhi_ps, _mm256_unpacklo_pd, _mm256_unpacklo_ps,
+        __m256i, _mm256_loadu2_m128i, _mm256_setzero_si256, _mm256_storeu_si256, _mm256_unpackhi_epi8,
+        _mm256_unpackhi_epi16, _mm256_unpackhi_epi32, _mm256_unpackhi_epi64, _mm256_unpacklo_epi8,
+        _mm256_unpacklo_epi16, _mm256_unpacklo_epi32, _mm256_unpacklo_epi64,
     };
 
+    use super::Transposition;
+    use crate::kernel::{CACHE_LINE, prefetch_line};
     use crate::lanes::group_starts;
 
     #[target_feature(enable = "avx2")]
-    pub(super) unsafe fn of_singles(from: *const f32, to: *mut f32, rows: usize, length: usize) {
-        for column in group_starts(length, 4) {
-            for row in group_starts(rows, 8) {
-                // SAFETY: the block of eight rows and four columns lies in the table.
-                unsafe {
-                    let from = from.add(row * length + column);
-                    let load =
-                        |at: usize| _mm256_loadu2_m128(from.add((at + 4) * length), from.add(at * length));
-                    let [a, b, c, d] = [load(0), load(1), load(2), load(3)];
-                    let left = [_mm256_unpacklo_ps(a, b), _mm256_unpacklo_ps(c, d)];
-                    let right = [_mm256_unpackhi_ps(a, b), _mm256_unpackhi_ps(c, d)];
-                    let to = to.add(column * rows + row);
-                    _mm256_storeu_ps(to, _mm256_shuffle_ps::<0x44>(left[0], left[1]));
-                    _mm256_storeu_ps(to.add(rows), _mm256_shuffle_ps::<0xee>(left[0], left[1]));
-                    _mm256_storeu_ps(to.add(2 * rows), _mm256_shuffle_ps::<0x44>(right[0], right[1]));
-                    _mm256_storeu_ps(to.add(3 * rows), _mm256_shuffle_ps::<0xee>(right[0], right[1]));
+    pub(super) unsafe fn copy_most<const N: usize>(table: Transposition) -> [usize; 2] {
+        let Transposition { from, from_step, to, to_step, mut rows, mut columns } = table;
+        let size = 16 / N;
+        // A block may be wider than the table if the rows follow each other. It then reads into the next rows.
+        if columns < N && columns > 4 && from_step == (columns * size) as isize && rows >= 4 * N {
+            rows -= N / columns;
+        // Likewise, a block that is too high writes into the next columns, which are written later.
+        } else if rows < 2 * N && 4 * rows >= N && to_step == (rows * size) as isize && columns >= 4 * N {
+            columns -= 2 * N / rows;
+        } else if rows < 2 * N || columns < N {
+            return [0, 0];
+        }
+        // The CPU does not foresee the jump to rows on other pages.
+        let ahead = (from_step.unsigned_abs() >= 1024).then_some(from_step * (2 * N).max(8) as isize);
+        for row in group_starts(rows.max(2 * N), 2 * N) {
+            let mut starts = [[from; N]; 2];
+            for (at, start) in starts.as_flattened_mut().iter_mut().enumerate() {
+                *start = from.wrapping_offset((row + at).min(rows - 1) as isize * from_step);
+            }
+            for column in group_starts(columns.max(N), N) {
+                let offset = column * size;
+                if let Some(ahead) = ahead
+                    && offset.is_multiple_of(CACHE_LINE)
+                {
+                    for start in starts.as_flattened() {
+                        prefetch_line(start.wrapping_add(offset).wrapping_offset(ahead));
+                    }
+                }
+                let mut block = [_mm256_setzero_si256(); N];
+                for (at, vector) in block.iter_mut().enumerate() {
+                    // SAFETY: the block lies in the table, or in the rows that were left out above.
+                    *vector = unsafe {
+                        _mm256_loadu2_m128i(
+                            starts[1][at].add(offset).cast(),
+                            starts[0][at].add(offset).cast(),
+                        )
+                    };
+                }
+                for _ in 0..N.ilog2() {
+                    block = interleave(block);
+                }
+                for (at, vector) in block.into_iter().enumerate() {
+                    if at < columns {
+                        // SAFETY: the block lies in the table, or in the columns that were left out above.
+                        unsafe {
+                            let target = to.offset((column + at) as isize * to_step).add(row * size);
+                            _mm256_storeu_si256(target.cast(), vector);
+                        }
+                    }
                 }
             }
         }
+        [rows, columns]
     }
 
+    /// Interleaves the elements of the first half of the rows with those of the second half. This rotates the bits of
+    /// an element's index by one, so `log2(N)` rounds exchange its row and column.
     #[target_feature(enable = "avx2")]
-    pub(super) unsafe fn of_doubles(from: *const f64, to: *mut f64, rows: usize, length: usize) {
-        for column in group_starts(length, 2) {
-            for row in group_starts(rows, 4) {
-                // SAFETY: the block of four rows and two columns lies in the table.
-                unsafe {
-                    let from = from.add(row * length + column);
-                    let even = _mm256_loadu2_m128d(from.add(2 * length), from);
-                    let odd = _mm256_loadu2_m128d(from.add(3 * length), from.add(length));
-                    let to = to.add(column * rows + row);
-                    _mm256_storeu_pd(to, _mm256_unpacklo_pd(even, odd));
-                    _mm256_storeu_pd(to.add(rows), _mm256_unpackhi_pd(even, odd));
-                }
-            }
+    #[inline]
+    fn interleave<const N: usize>(rows: [__m256i; N]) -> [__m256i; N] {
+        let mut mixed = rows;
+        for at in 0..N / 2 {
+            let a = rows[at];
+            let b = rows[at + N / 2];
+            (mixed[2 * at], mixed[2 * at + 1]) = match N {
+                16 => (_mm256_unpacklo_epi8(a, b), _mm256_unpackhi_epi8(a, b)),
+                8 => (_mm256_unpacklo_epi16(a, b), _mm256_unpackhi_epi16(a, b)),
+                4 => (_mm256_unpacklo_epi32(a, b), _mm256_unpackhi_epi32(a, b)),
+                _ => (_mm256_unpacklo_epi64(a, b), _mm256_unpackhi_epi64(a, b)),
+            };
         }
+        mixed
     }
 }

@@ -3,6 +3,7 @@
 //! The polynomials are least-squares fits of the relative error at Chebyshev nodes.
 
 use std::f32::consts::{FRAC_2_PI, FRAC_PI_2, LN_2, LOG2_E, LOG10_2, LOG10_E};
+use std::hint::select_unpredictable;
 
 /// If this constant is added to a small `x`, the lowest bits of the sum hold `x` rounded to the nearest integer.
 const ROUND: f32 = 12_582_912.0; // 1.5 · 2^23
@@ -29,12 +30,34 @@ pub(crate) fn fits_sin_cos(x: f32) -> bool {
 /// Returns the sine and the cosine.
 #[inline(always)]
 pub(crate) fn sin_cos(x: f32) -> (f32, f32) {
+    sin_cos_of_reduced(x, reduce_angle(x))
+}
+
+/// Like [`sin_cos`], for all arguments that double precision supports.
+#[inline(always)]
+pub(crate) fn sin_cos_of_large(x: f32) -> (f32, f32) {
+    let angle = f64::from(x.abs());
+    let shifted = angle.mul_add(std::f64::consts::FRAC_2_PI, super::ROUND);
+    let q = shifted - super::ROUND;
+    let r = q.mul_add(-super::FRAC_PI_2_LOW, q.mul_add(-std::f64::consts::FRAC_PI_2, angle));
+    // A small argument must give the same result whatever its neighbors are.
+    let small = reduce_angle(x);
+    let r = select_unpredictable(fits_sin_cos(x), small.0, r as f32);
+    sin_cos_of_reduced(x, (r, select_unpredictable(fits_sin_cos(x), small.1, shifted.to_bits() as u32)))
+}
+
+/// Returns `(r, q)`, such that |x| is r + q · π/2. Only the lowest bits of `q` count.
+#[inline(always)]
+fn reduce_angle(x: f32) -> (f32, u32) {
     // Without its sign, which the reduction would lose for -0.
     let angle = x.abs();
     let shifted = angle.mul_add(FRAC_2_PI, ROUND);
-    let quarter = shifted.to_bits();
     let q = shifted - ROUND;
-    let r = q.mul_add(1.715_124_5e-15, q.mul_add(4.371_139e-8, q.mul_add(-FRAC_PI_2, angle)));
+    (q.mul_add(1.715_124_5e-15, q.mul_add(4.371_139e-8, q.mul_add(-FRAC_PI_2, angle))), shifted.to_bits())
+}
+
+#[inline(always)]
+fn sin_cos_of_reduced(x: f32, (r, quarter): (f32, u32)) -> (f32, f32) {
     let z = r * r;
     let sine = (z * r).mul_add(polynomial(z, [-0.166_666_54, 0.008_332_109, -0.000_195_083_7]), r);
     let cosine = polynomial(z, [1.0, -0.5, 0.041_666_646, -0.001_388_730_1, 2.443_066_5e-5]);

@@ -58,7 +58,7 @@ def test_functions_are_within_two_units_and_keep_special_values(name, dtype):
         pytest.skip("this platform has no wider float to compare with")
     function = getattr(np, name)
     any_bits = np.frombuffer(np.random.default_rng(0).bytes(40_000), dtype)
-    scaled = [samples(dtype, 5000) * scale for scale in (1e-7, 0.2, 1, 50, 400, 3e4)]
+    scaled = [samples(dtype, 5000) * scale for scale in (1e-7, 0.2, 1, 50, 400, 3e4, 1e6, 4e8)]
     x = np.concatenate([*scaled, abs(scaled[2]), np.arange(5000) * np.pi / 2, any_bits, SPECIAL], dtype=dtype)
     actual = function(da.asarray(x)).compute()
     exact = function(x.astype(np.longdouble))
@@ -76,7 +76,7 @@ def test_a_result_depends_on_neither_its_neighbors_nor_the_strides(name, dtype):
     function = getattr(da, name)
     x = abs(samples(dtype, 600))
     wanted = function(da.asarray(x)).compute()
-    among_special = np.concatenate([x, SPECIAL], dtype=dtype)
+    among_special = np.concatenate([x, SPECIAL, [1e6, 1e20]], dtype=dtype)
     np.testing.assert_array_equal(function(da.asarray(among_special)).compute()[:600], wanted)
     np.testing.assert_array_equal(function(da.asarray(x)[::-1]), wanted[::-1])
     np.testing.assert_array_equal(function(da.from_array(x[:30], 1).map_blocks(np.copy)), wanted[:30])
