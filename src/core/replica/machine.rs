@@ -417,7 +417,7 @@ impl<S: StateMachine> Machine<S> {
 
     /// Asks the replica to compact the history, but only in two cases. Either the compaction has become urgent, or
     /// the cutoff revision has advanced since the last request by at least half the number of revisions to keep.
-    fn crowded(&mut self) -> Option<ReplicaRequest> {
+    pub fn crowded(&mut self) -> Option<ReplicaRequest> {
         let latest = self.state.revision()?;
         let excess = self.state.crowded()?;
         let before = self.excess;

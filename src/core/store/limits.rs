@@ -20,8 +20,10 @@ pub struct StoreLimits {
     /// same log entry. From version 2 on, the leader compacts by age and by size.
     pub revisions_max: u64,
     /// The size of the history, in bytes, beyond which this member proposes a compaction, even if the quota allows
-    /// more. It decides no command, so it alone is neither replicated nor stored. Default: no bound.
+    /// more. It decides no command, so it is neither replicated nor stored. Default: no bound.
     pub history_bytes: u64,
+    /// The latest revision up to which `history_bytes` may compact. It is not replicated or stored either.
+    pub history_kept_from: u64,
     /// The bug that a test has planted, if any.
     #[cfg(feature = "mutants")]
     pub mutant: Option<StoreMutant>,
@@ -36,6 +38,7 @@ impl Default for StoreLimits {
             operations_max: 128,
             revisions_max: 100_000,
             history_bytes: u64::MAX,
+            history_kept_from: u64::MAX,
             #[cfg(feature = "mutants")]
             mutant: None,
         }

@@ -2,7 +2,8 @@
 
 use super::leases::LEASE_WEIGHT;
 use super::{
-    CommandOutcome, DEADLINES_FROM, HistoryExcess, LOGGED_QUOTA_FROM, Refusable, Store, StoreRefusal,
+    CommandOutcome, DEADLINES_FROM, HistoryExcess, KeyRange, LOGGED_QUOTA_FROM, Refusable, Revision, Store,
+    StoreRefusal,
 };
 
 /// Past versions may use at most `quota / HISTORY_PART` bytes.
@@ -21,9 +22,15 @@ impl Store {
         self.alarm
     }
 
-    /// Changes [`StoreLimits::history_bytes`](super::StoreLimits::history_bytes).
-    pub const fn bound_history(&mut self, bytes: u64) {
+    /// Changes `history_bytes` and `history_kept_from` of the [limits](super::StoreLimits).
+    pub const fn bound_history(&mut self, bytes: u64, kept_from: Revision) {
         self.limits.history_bytes = bytes;
+        self.limits.history_kept_from = kept_from;
+    }
+
+    /// Whether a key in this range exists. Unlike a query, this also sees the queues of locks.
+    pub fn has_key_in(&self, keys: &KeyRange) -> bool {
+        self.history.present(keys).next().is_some()
     }
 
     /// Checks that `bytes` more bytes fit within the quota. If they do not, sets the alarm and returns a refusal.
@@ -88,9 +95,21 @@ impl Store {
 
     /// Returns which part of the history should be dropped to free space, if any.
     pub(super) fn excess_history(&self) -> Option<HistoryExcess> {
+        let excess = self.excess_above(self.limits.history_bytes)?;
+        let revision = self.limits.history_kept_from;
+        if excess.revision <= revision {
+            return Some(excess);
+        }
+        // Only the quota may discard the revisions that are kept.
+        let older = (revision > self.compacted()).then_some(HistoryExcess { revision, ..excess });
+        self.excess_above(u64::MAX).or(older)
+    }
+
+    /// Returns the part of the history that exceeds `history_bytes` or its share of the quota.
+    fn excess_above(&self, history_bytes: u64) -> Option<HistoryExcess> {
         let quota = self.limits.quota;
         let past = self.past_bytes();
-        let allowed = self.limits.history_bytes.min(quota / HISTORY_PART);
+        let allowed = history_bytes.min(quota / HISTORY_PART);
         let bound = if self.alarm && self.is_full_of_history() { 0 } else { allowed };
         // In semantics version 1, the store compacts itself after a fixed number of revisions.
         if self.semantics() == 1 || past <= bound {
@@ -109,7 +128,7 @@ impl Store {
         let half = compacted + (latest - compacted).div_ceil(2);
         let revision = if room < bound && past > quota / 2 { last } else { half.min(last) };
         // The revisions that wait for watches must fit into `history_bytes`, even if each is of the largest size.
-        let fitting = self.limits.history_bytes / self.limits.request_bytes_max.max(1);
+        let fitting = history_bytes / self.limits.request_bytes_max.max(1);
         let can_wait = latest - revision < fitting.clamp(1, REVISIONS_RECENT) && room >= 2 * bound;
         (revision > compacted).then_some(HistoryExcess { revision, awaited: can_wait.then_some(latest) })
     }

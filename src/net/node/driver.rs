@@ -569,7 +569,7 @@ impl Driver {
     fn change_store(&mut self, change: impl FnOnce(&mut Machine<Store>) -> Vec<ReplicaRequest>) {
         let mut identity = 0;
         let (asked, bytes, quota, is_full, has_roles, has_lines) = self.with_machine(|machine| {
-            machine.state_mut().bound_history(self.history_bound());
+            self.bound_history(machine.state_mut());
             let asked = change(machine);
             let store = machine.state();
             identity = store.identity();

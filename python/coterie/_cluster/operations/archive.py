@@ -104,6 +104,8 @@ class _Readings:
         self._client = client
         self._mutex = threading.Lock()
         self._unwritten: list[Reading] = []
+        #: The revision that the archive has reached, which the thread reports to the leader. 0 reports nothing.
+        self.archived = 0
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
@@ -114,6 +116,9 @@ class _Readings:
             while not stop.wait(_READING_INTERVAL):
                 with contextlib.suppress(CoterieError):  # the archiver reports outages
                     self.take(TIMEOUT)
+                    if revision := self.archived:
+                        # This read keeps later changes from `history_bytes`. See `src/net/node/driver/quota.rs`.
+                        self._client.kv.entry(IDENTITY_KEY, revision=revision)
 
         threading.Thread(target=repeat, name="coterie-readings", daemon=True).start()
         try:
@@ -309,6 +314,7 @@ class Archiver:
                 lock = self._client.lock(f"{ARCHIVE}{cluster}")
                 with contextlib.suppress(QuotaError):
                     if not lock.acquire(timeout=_PAUSE):
+                        self._readings.archived = 0
                         _log.info(
                             "waits for the archive's lock, which another process holds. After a reconnect, the old connection holds it for a few seconds"
                         )
@@ -393,6 +399,7 @@ class Archiver:
             # Include the files' revisions: a killed archiver may have written a file but not its checkpoint.
             self._check_history(max([identity.revision, *(piece.revision for piece in [*changes, *copies])]))
             self._identity = identity
+            self._readings.archived = identity.revision
             self._readings.resume(identity.readings or (), identity.time)
             if not identity.deadlines_from:
                 self._copied = -math.inf  # only a full copy adds the expiring keys that were left out
@@ -619,6 +626,7 @@ class Archiver:
         )
         self._location.write_identity(identity)
         self._identity = identity
+        self._readings.archived = revision
         if self._pause:
             _log.info("%s works again, and has revision %d", self._location.address, revision)
             self._pause = 0.0

@@ -4,6 +4,7 @@
 //! are applied under the *initial* quota. The data directory records that quota, and a new member adopts it
 //! from the peer that sends it the log.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,15 +13,20 @@ use coterie_core::base::maps::SmallMap;
 use coterie_core::base::time::Instant;
 use coterie_core::raft::RaftRole;
 use coterie_core::replica::{ReplicaRequest, StateMachine};
-use coterie_core::store::{KeyRange, LOGGED_QUOTA_FROM, RangeQuery, ReadAt, StoreQuery};
+use coterie_core::store::{KeyRange, LOGGED_QUOTA_FROM, RangeQuery, ReadAt, Revision, Store, StoreQuery};
 
 use super::Driver;
 use crate::node::log::LogLevel;
 
 /// The time between two warnings that the store is full.
 const FULL_WARNING_INTERVAL: Duration = Duration::from_secs(60);
-/// How long a reader may take to ask for its next page, before `history_bytes` applies again.
-const NEXT_PAGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a reader of the history may take for its next read, before `history_bytes` applies again.
+const NEXT_READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// `coterie archive` regularly reads this key at the revision that its archive has reached.
+const ARCHIVE_KEY: &[u8] = b"coterie/archive";
+/// The queue of the archivers' lock.
+static ARCHIVE_LOCK: LazyLock<KeyRange> =
+    LazyLock::new(|| KeyRange::prefix(Bytes::from_static(b"\0queue/lock/coterie/archive/")));
 
 /// A member's view of the quota.
 #[derive(Default)]
@@ -33,6 +39,10 @@ pub(super) struct QuotaState {
     full_warning_at: Option<Instant>,
     /// Until when `history_bytes` is suspended for a read of several pages.
     long_read_until: Instant,
+    /// The revision that an archiver has last reported, or 0 if none has reported to this member.
+    archived: Revision,
+    /// Until when that archiver counts as connected without its lock, which it releases while its storage fails.
+    archiver_until: Instant,
     /// The initial quota of each peer: the one in force at the start of its log.
     pub(super) initial: SmallMap<NodeId, u64>,
 }
@@ -84,21 +94,38 @@ impl Driver {
         }
     }
 
-    /// Suspends `history_bytes` if a query reads a range at a fixed revision, as each page of a backup does.
-    pub(super) fn note_long_read(&mut self, query: &Bytes) {
-        if self.config.history_bytes.is_some()
-            && let Ok(StoreQuery::Range(RangeQuery { keys, past: ReadAt::At(_), .. })) =
-                StoreQuery::of_request(query)
-            && !matches!(keys, KeyRange::One(_))
-        {
-            self.work.quota.long_read_until = self.work.now + NEXT_PAGE_TIMEOUT;
+    /// Notes a query at a fixed revision. A range may be a page of a backup, and [`ARCHIVE_KEY`] is an archiver's report.
+    pub(super) fn note_read_of_history(&mut self, query: &Bytes) {
+        if self.config.history_bytes.is_none() {
+            return;
+        }
+        let Ok(StoreQuery::Range(RangeQuery { keys, past: ReadAt::At(revision), .. })) =
+            StoreQuery::of_request(query)
+        else {
+            return;
+        };
+        let until = self.work.now + NEXT_READ_TIMEOUT;
+        match keys {
+            KeyRange::One(key) if key == ARCHIVE_KEY => {
+                self.work.quota.archiver_until = until;
+                if std::mem::replace(&mut self.work.quota.archived, revision) != revision {
+                    // No further write may come to start the compaction.
+                    self.change_store(|machine| machine.crowded().into_iter().collect());
+                }
+            }
+            KeyRange::One(_) => {}
+            _ => self.work.quota.long_read_until = until,
         }
     }
 
-    /// Returns the bound on the history that applies now, besides that of the quota.
-    pub(super) fn history_bound(&self) -> u64 {
-        let applies = self.work.quota.long_read_until <= self.work.now;
-        self.config.history_bytes.filter(|_| applies).unwrap_or(u64::MAX)
+    /// Applies `history_bytes`, except during a backup, and to the changes that a connected archiver still needs.
+    pub(super) fn bound_history(&self, store: &mut Store) {
+        let Some(bytes) = self.config.history_bytes else { return };
+        let QuotaState { long_read_until, archived, archiver_until, .. } = self.work.quota;
+        let bytes = if self.work.now < long_read_until { u64::MAX } else { bytes };
+        // The lock also shows an archiver that is paused, of an earlier release, or connected to another member.
+        let has_archiver = self.work.now < archiver_until || store.has_key_in(&ARCHIVE_LOCK);
+        store.bound_history(bytes, if has_archiver { archived } else { Revision::MAX });
     }
 
     /// Logs that the store refuses writes, unless that was logged recently or is only replayed from the log.

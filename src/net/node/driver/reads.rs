@@ -133,7 +133,7 @@ impl Driver {
         if matches!(self.source_of(token), Some(RequestSource::Watcher(..))) {
             self.change_store(|machine| machine.hear(ReplicaEvent::Query { token, query }));
         } else {
-            self.note_long_read(&query);
+            self.note_read_of_history(&query);
             self.queue_read(token, ReadJob::Query(query));
         }
     }

@@ -1,9 +1,15 @@
 """A member and a ``local:`` directory can keep less history than their quota allows."""
 
+import contextlib
+import signal
+import subprocess
+import sys
+
 import pytest
 from waiting import TIMEOUT, eventually
 
 import coterie
+from coterie.__main__ import main
 
 
 def assert_history_is_bounded(client):
@@ -28,6 +34,49 @@ def test_the_bound_waits_for_a_read_of_several_pages(tmp_path):
             assert client.kv.range("p", revision=revision)[0].value == b"first"
             client.kv["page"] = bytes(10_000)
         eventually(lambda: client.kv.put("page", "") and client.status().bytes < 70_000)
+
+
+@contextlib.contextmanager
+def archiver_of(store, location):
+    """Run `coterie archive`, and wait until its first full copy no longer suspends the bound."""
+    (store / "local.history").write_text("50 kB")
+    command = [sys.executable, "-m", "coterie", "archive", f"local:{store}", location]
+    with coterie.connect(f"local:{store}", timeout=TIMEOUT) as client, subprocess.Popen(command) as archiver:
+        try:
+            eventually((location / "identity").exists)
+            eventually(lambda: client.kv.put("page", bytes(10_000)) and client.status().compacted > 1)
+            yield client, archiver
+        finally:
+            archiver.kill()
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform == "win32", reason="there is no SIGSTOP")
+def test_the_bound_keeps_what_a_paused_archiver_needs_until_it_is_archived(tmp_path):
+    (store := tmp_path / "store").mkdir()
+    with archiver_of(store, tmp_path / "archive") as (client, archiver):
+        archiver.send_signal(signal.SIGSTOP)
+        first = client.kv.put("page", "first")
+        for _ in range(100):
+            client.kv["page"] = bytes(100_000)
+        assert client.kv.entry("page", revision=first).value == b"first"
+        client.kv["page"] = "last"
+        archiver.send_signal(signal.SIGCONT)
+        eventually(lambda: client.status().bytes < 70_000)
+        assert main(["archive", "verify", str(tmp_path / "archive")]) == 0
+        archiver.kill()
+        last = client.kv.put("page", bytes(100_000))
+        eventually(lambda: client.kv.put("page", "") and client.status().compacted > last)
+
+
+def test_the_quota_bounds_the_history_although_an_archiver_is_behind(tmp_path):
+    options = {"listen": "127.0.0.1:0", "history_bytes": 1000, "quota": 800_000, "timeout": TIMEOUT}
+    with coterie.Member("a", data_dir=tmp_path, **options) as member, member.lock("coterie/archive/ours"):
+        first = member.kv.put("page", "first")
+        for _ in range(5):
+            member.kv["page"] = bytes(10_000)
+        assert member.kv.entry("page", revision=first).value == b"first"
+        eventually(lambda: member.kv.put("page", bytes(10_000)) and member.status().compacted > first)
 
 
 def test_a_member_that_never_compacts_refuses_a_bound(tmp_path):
