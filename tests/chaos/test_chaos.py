@@ -104,7 +104,10 @@ def test_the_files_of_a_failed_run_are_kept_and_named(
     "COTERIE_CHAOS_SECONDS" not in os.environ,
     reason="for `make test-chaos`: the machine must carry 300 kB/s on each connection",
 )
-def test_a_large_value_arrives_over_slow_lines_and_costs_no_lock_and_no_election(tmp_path: Path) -> None:
+@pytest.mark.parametrize("start", ["any member", "leader", "former leader"])
+def test_a_large_value_arrives_over_slow_lines_and_costs_no_lock_and_no_election(
+    tmp_path: Path, start: str
+) -> None:
     # The value takes five seconds to the leader, and as long from there to the others. A busy machine may make
     # members wait for some hundred milliseconds, so elections begin later than by default.
     group = Group(
@@ -124,10 +127,13 @@ def test_a_large_value_arrives_over_slow_lines_and_costs_no_lock_and_no_election
             client.kv["small"] = "here"
             lock = client.lock("door")
             assert lock.acquire()
-            before = client.status().term
             leader = next(member.name for member in client.members if member.leads)
-            # The value must take the line that is cut. For an upload to a follower, see "Known weaknesses" in design.md.
-            eventually(lambda: client.status().name == leader)
+            if start != "any member":
+                eventually(lambda: client.status().name == leader)
+            if start == "former leader":
+                leader = next(name for name in group.ports if name != leader)
+                client.members.transfer(leader)
+            before = client.status().term
 
             def interrupt() -> None:
                 time.sleep(4.3)
@@ -146,8 +152,8 @@ def test_a_large_value_arrives_over_slow_lines_and_costs_no_lock_and_no_election
                 assert client.status().term == before
             assert client.kv["large"] == value
             assert not lock.lost.is_set()
-        # Once from the client, and once to each of the other members.
-        assert carried < 4 * len(value)
+        # Once from the client, at most once from its member to the leader, and once to each of the other members.
+        assert carried < (4 if start == "leader" else 5) * len(value)
     finally:
         group.close()
 

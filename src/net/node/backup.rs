@@ -238,14 +238,7 @@ pub struct RestoredMember {
     pub expiring: u64,
 }
 
-/// Returns the fingerprint of the backup that a member was restored from. It is the upper half of an even id,
-/// so members can compare their backups using the ids in the handshake. Returns `None` for an odd id, which
-/// means that the member began with an empty directory or was restored by an earlier release.
-pub(super) const fn backup_of(id: NodeId) -> Option<u64> {
-    if id.0 & 1 == 0 { Some(id.0 >> 32) } else { None }
-}
-
-/// Returns a new id for a restored member, with the backup's fingerprint in its upper half (see [`backup_of`]).
+/// Returns a new id for a restored member, with the backup's fingerprint in its upper half (see [`backup_of`](crate::rpc::backup_of)).
 /// The lower half is random. Each directory has its own votes and log, so even two restores with the same
 /// arguments need different ids.
 fn restored_id(backup: &[u8], member: &RestoreTarget) -> Result<NodeId, MemberFailure> {

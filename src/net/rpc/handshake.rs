@@ -93,6 +93,13 @@ pub struct KnownMember {
     pub life: u64,
 }
 
+/// Returns the fingerprint of the backup that a member was restored from. It is the upper half of an even id,
+/// so members can compare their backups using the ids in the handshake. Returns `None` for an odd id, which
+/// means that the member began with an empty directory or was restored by an earlier release.
+pub(crate) const fn backup_of(id: NodeId) -> Option<u64> {
+    if id.0 & 1 == 0 { Some(id.0 >> 32) } else { None }
+}
+
 /// The reason for refusing a connection. The refusing end sends it to the other end.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Wire)]
 pub enum HandshakeRefusal {

@@ -42,7 +42,7 @@ pub use dial_failure::{DialCause, DialFailure};
 pub use handshake::{
     Agreement, ConnectionParty, HandshakeError, HandshakeRefusal, Hello, KnownMember, dial_in,
 };
-pub(crate) use handshake::{accept, in_time};
+pub(crate) use handshake::{accept, backup_of, in_time};
 pub(crate) use local_host::{DirectoryListener, connect_across_containers, describe_silent_host};
 pub use names::{CertificateOwner, CertificateSummary, PresentedCertificate};
 pub use outgoing::{OutgoingBytes, Priority};

@@ -1,7 +1,8 @@
 //! Chooses among the clusters that answer at a client's addresses, by the identities in their handshakes.
 //!
 //! A new client takes the cluster to which most of its addresses belong. Later it skips the addresses of other clusters,
-//! unless only another cluster answers where its own used to be.
+//! unless only another cluster answers where its own used to be. A cluster that has no leader, and has not served the
+//! client yet, also yields to a restored member at one of its addresses.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +12,7 @@ use coterie_core::store::Revision;
 
 use super::dialling::OpenConnection;
 use super::identity::KnownCluster;
-use crate::rpc::Hello;
+use crate::rpc::{Hello, backup_of};
 
 /// How an answer relates to the client's cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,6 +59,12 @@ fn are_most(addresses: &BTreeSet<String>, given: &[String]) -> bool {
 pub(super) fn has_replaced(line: &OpenConnection, member: &Hello) -> bool {
     let listed: Vec<String> = member.members.iter().map(|known| known.address.clone()).collect();
     are_most(&addresses_of(line, &listed), &listed)
+}
+
+/// Whether a connection leads to a restored member, at an address that another member lists.
+pub(super) fn is_restored_over(line: &OpenConnection, member: &Hello) -> bool {
+    backup_of(line.agreement.hello.id).is_some()
+        && member.members.iter().any(|known| known.address == line.address)
 }
 
 impl KnownCluster {

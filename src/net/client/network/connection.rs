@@ -96,6 +96,8 @@ impl NetworkTask {
         let mut fresh = true;
         // Whether the member has answered that it is stopping.
         let mut stopping = false;
+        // Whether the member cannot complete an upload. Otherwise the client moves only between uploads.
+        let mut must_leave = false;
         let mut corked_until = None;
         loop {
             if stopping {
@@ -165,15 +167,7 @@ impl NetworkTask {
                 }
                 () = shared.wakeup.notified() => fresh = true,
                 () = sleep_until(wake) => {}
-                line = search.found(hello, |line| self.cluster.affiliation(line, &self.endpoints.addresses, shared.seen())), if search.wanted.is_some() => {
-                    if self.may_move() {
-                        // A member that the present one has just listed belongs to the same cluster.
-                        let is_listed = search.wanted != Some(Wanted::Any) && self.members.contains(&line.agreement.hello.id);
-                        self.cluster.is_doubted |= !is_listed;
-                        self.leaderless = 0;
-                        return Disconnect::Moved(Box::new(line));
-                    }
-                }
+                line = search.found(hello, self), if search.wanted.is_some() => search.ready = Some(line),
             }
             loop {
                 match frames.take() {
@@ -187,7 +181,7 @@ impl NetworkTask {
                             } else if id == PROBE_REQUEST_ID {
                                 probe.receive(&reply);
                                 // The answer to the next leader query says where to go.
-                                fresh |= probe.has_failed;
+                                fresh |= probe.failed_at.is_some();
                             } else if id == MEMBERS_REQUEST_ID {
                                 // An unsolicited member list means that the member is shutting down.
                                 let is_closing = asked.take().is_none();
@@ -196,21 +190,17 @@ impl NetworkTask {
                                 }
                                 let is_follower = matches!(reply, Ok(MemberAnswer::Members { leader: Some(leader), .. }) if leader != hello.id);
                                 if !is_follower {
-                                    probe.has_failed = false;
+                                    probe.failed_at = None;
                                 } else if !is_closing && !self.endpoints.stays {
                                     probe.send(&out);
                                 }
                                 let better = self.better_member((here, agreement), reply, &probe, &search);
-                                // A move would resend a large value that is in flight, so during an upload the
-                                // client moves only if the member cannot complete it.
-                                let must_leave = is_closing || probe.has_failed;
-                                match better.filter(|_| must_leave || self.uploading_since().is_none()) {
-                                    Some((wanted, addresses)) => {
-                                        search.look_for(wanted, self.dialler(), &addresses);
-                                    }
-                                    None => search.stop(),
-                                }
+                                must_leave = is_closing || self.is_upload_stuck(&probe, &search);
+                                self.steer(&mut search, better, must_leave);
                             } else {
+                                if matches!(reply, Ok(MemberAnswer::Result { .. })) {
+                                    probe.failed_at = None;
+                                }
                                 stopping |= !self.answer(id, upgrade_reply(reply, agreement.version));
                             }
                         }
@@ -219,6 +209,17 @@ impl NetworkTask {
                     Ok(Some(_)) | Err(_) => return Disconnect::Lost,
                     Ok(None) => break,
                 }
+            }
+            let is_silent = search.wanted == Some(Wanted::Any);
+            if let Some(line) =
+                search.ready.take_if(|_| must_leave || is_silent || self.uploading_since().is_none())
+                && self.may_move()
+            {
+                // A member that the present one has just listed belongs to the same cluster.
+                let is_listed = !is_silent && self.members.contains(&line.agreement.hello.id);
+                self.cluster.is_doubted |= !is_listed;
+                self.leaderless = 0;
+                return Disconnect::Moved(Box::new(line));
             }
             corked_until = shared.corked_until();
             let first = self.next;

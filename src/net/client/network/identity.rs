@@ -59,6 +59,9 @@ impl KnownCluster {
     pub(super) fn connect(&mut self, address: &str, identity: u64, seen: Revision) {
         if seen == 0 {
             self.identity = identity;
+            if !self.may_have(identity, seen) {
+                self.addresses.clear();
+            }
             if identity != 0 {
                 self.chosen = identity;
             }

@@ -34,6 +34,13 @@ pub(super) struct Outage {
     dial_at: SmallMap<String, Instant>,
 }
 
+impl Outage {
+    /// Whether the member at this address has had no leader.
+    pub(super) fn includes(&self, address: &str) -> bool {
+        self.dial_at.contains_key(address)
+    }
+}
+
 /// Which members a client prefers: those that it was given if they are all observers, and otherwise the leader.
 #[derive(Default)]
 pub(super) struct Preference {
@@ -98,7 +105,7 @@ impl NetworkTask {
         self.leaderless = 0;
         self.outage = None;
         locked(&self.shared.trouble).leaderless = None;
-        if probe.has_failed {
+        if probe.failed_at.is_some() {
             let mut addresses = self.addresses_to_leave(address);
             sort_few_by_key(&mut addresses, |it| !self.endpoints.addresses.contains(it));
             return Some((Wanted::Serving, addresses));
@@ -113,6 +120,33 @@ impl NetworkTask {
         }
         let leader = members.into_iter().find(|member| member.id == leader && member.id != here.id)?;
         (!leader.address.is_empty()).then(|| (Wanted::Leader(leader.id), vec![leader.address]))
+    }
+
+    /// Whether the member cannot complete the oldest upload, so that it is better sent again.
+    pub(super) fn is_upload_stuck(&self, probe: &ReadProbe, search: &MemberSearch) -> bool {
+        // A later failure proves nothing: on a slow line, reads wait for the upload's own entry.
+        let was_behind =
+            probe.failed_at.is_some_and(|at| self.uploading_since().is_some_and(|since| at < since));
+        let is_cut_off = self.leaderless > 1
+            && matches!(search.wanted, Some(Wanted::OtherThan(_)))
+            && search.ready.is_some();
+        was_behind || is_cut_off
+    }
+
+    /// Starts, continues or stops the search for the `better` member.
+    pub(super) fn steer(&self, search: &mut MemberSearch, better: Option<Move>, must_leave: bool) {
+        let Some((wanted, addresses)) = better else { return search.stop() };
+        let mut dialler = self.dialler();
+        if must_leave || self.uploading_since().is_none() {
+            search.look_for(wanted, dialler, &addresses);
+        } else if self.leaderless > 1 {
+            // Only a member that can serve shows that this one is cut off, and not in an election.
+            dialler.probes = true;
+            search.look_for(wanted, dialler, &addresses);
+        } else if search.is_due() {
+            // A member would close a connection that waits for a long upload.
+            search.stop();
+        }
     }
 
     fn leave_leaderless(
@@ -140,6 +174,7 @@ impl NetworkTask {
             let is_due = outage.dial_at.get(other).is_none_or(|at| *at <= time);
             is_due && *other != here.address
         });
+        sort_few_by_key(&mut addresses, |it| outage.includes(it));
         let dial_at = outage.dial_at.get_or_insert_with(address.to_owned(), || next);
         if *dial_at <= time && search.is_due() && self.leaderless > 1 {
             *dial_at = next;

@@ -3,9 +3,9 @@
 use coterie_core::base::id::NodeId;
 use coterie_core::base::time::Instant;
 
-use super::choice::{Affiliation, has_replaced};
+use super::choice::{Affiliation, has_replaced, is_restored_over};
 use super::dialling::{Attempts, MemberDialler, OpenConnection, RIVALS_WAIT, ROUND, STAGGER};
-use super::sleep_until;
+use super::{NetworkTask, sleep_until};
 use crate::rpc::Hello;
 use crate::system::now;
 
@@ -29,6 +29,8 @@ pub(super) struct MemberSearch {
     pub(super) wanted: Option<Wanted>,
     /// An address at which the search has met another cluster.
     pub(super) other_cluster: Option<String>,
+    /// A connection to the wanted member, until the client's uploads let it move.
+    pub(super) ready: Option<OpenConnection>,
     attempts: Attempts,
     /// The earliest time at which the same member is dialled again.
     again_at: Instant,
@@ -44,7 +46,7 @@ impl MemberSearch {
         }
         if self.is_due() && !addresses.is_empty() {
             self.again_at = now() + ROUND;
-            dialler.probes = wanted == Wanted::Serving;
+            dialler.probes |= wanted == Wanted::Serving;
             self.attempts.start(&dialler, addresses, STAGGER);
         }
     }
@@ -62,11 +64,7 @@ impl MemberSearch {
     }
 
     /// Waits for a connection to the wanted member. `present` is the member to which the client is connected.
-    pub(super) async fn found(
-        &mut self,
-        present: &Hello,
-        affiliation: impl Fn(&OpenConnection) -> Affiliation,
-    ) -> OpenConnection {
+    pub(super) async fn found(&mut self, present: &Hello, client: &mut NetworkTask) -> OpenConnection {
         loop {
             if let Some((line, _)) = self.successor.take_if(|(_, until)| *until <= now()) {
                 return line;
@@ -78,14 +76,22 @@ impl MemberSearch {
             };
             let Some(line) = line else { continue };
             let id = line.agreement.hello.id;
-            let affiliation = affiliation(&line);
+            let seen = client.shared.seen();
+            let affiliation = client.cluster.affiliation(&line, &client.endpoints.addresses, seen);
+            let was_leaderless = client.outage.as_ref().is_some_and(|outage| outage.includes(&line.address));
             if affiliation != Affiliation::Own {
                 self.other_cluster = Some(line.address.clone());
             }
             match (self.wanted, affiliation) {
                 (Some(Wanted::Leader(leader)), _) if id != leader => {}
                 (Some(Wanted::OtherThan(here)), _) if id == here => {}
+                // Several leftover members would pass a new client back and forth.
+                (Some(Wanted::OtherThan(_)), Affiliation::Own)
+                    if seen == 0 && was_leaderless && self.successor.is_some() => {}
                 (_, Affiliation::Own) => return line,
+                (Some(Wanted::OtherThan(_)), _) if seen == 0 && is_restored_over(&line, present) => {
+                    self.successor.get_or_insert((line, now() + RIVALS_WAIT));
+                }
                 // The present member has a leader, so its cluster has not been replaced.
                 (Some(Wanted::Serving), _) | (_, Affiliation::Stranger) => {}
                 // A member that is electing still counts for its cluster.

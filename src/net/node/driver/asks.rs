@@ -18,13 +18,12 @@ use tokio::time::timeout;
 use super::Driver;
 use super::callers::HoldReason;
 use crate::node::Config;
-use crate::node::backup::backup_of;
 use crate::node::clients::ServedConnection;
 use crate::node::inbox::{MemberInput, RequestSource};
 use crate::node::log::LogLevel;
 use crate::node::network::{AgreedConnection, MemberNetwork};
 use crate::node::requests::{RequestKind, Subscription};
-use crate::rpc::{CertificateOwner, KnownMember};
+use crate::rpc::{CertificateOwner, KnownMember, backup_of};
 use crate::system::locked;
 
 /// A membership change must leave a majority of the voters responsive. A voter counts as unresponsive after

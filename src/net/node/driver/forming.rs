@@ -16,10 +16,9 @@ use tokio::time::timeout;
 
 use super::{Driver, INTERNAL_REQUEST};
 use crate::node::MemberFailure;
-use crate::node::backup::backup_of;
 use crate::node::inbox::RequestSource;
 use crate::node::log::LogLevel;
-use crate::rpc::{Agreement, HandshakeRefusal, Hello, KnownMember};
+use crate::rpc::{Agreement, HandshakeRefusal, Hello, KnownMember, backup_of};
 
 /// The handshake timeout for the startup check that detects peers in a separate cluster.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);

@@ -176,3 +176,25 @@ def test_clients_use_an_observer_only_after_it_has_caught_up(tmp_path, is_new):
                 time.sleep(0.05)
             link.delay = 0
             eventually(lambda: early.status().name == late.status().name == "o")
+
+
+@pytest.mark.slow
+def test_an_upload_leaves_a_member_that_is_cut_off():
+    with coterie.Cluster(3) as cluster, cluster.connect() as client:
+        client.kv["small"] = ""
+        eventually(lambda: client.status().name == cluster.names[cluster.leader])
+        cluster.isolate(cluster.leader)
+        client.kv.put("large", bytes(100_000), timeout=TIMEOUT)
+        assert client.kv.entry("large").version == 1
+
+
+@pytest.mark.slow
+def test_a_client_that_only_uploads_reaches_the_leader(cluster):
+    leader = cluster.names[cluster.leader]
+    follower = next(name for name in cluster.names if name != leader)
+    with cluster.connect() as other:
+        [address] = [it.address for it in other.members if it.name == follower]
+    with coterie.connect(f"coterie://{address}", secret=cluster.secret, timeout=TIMEOUT) as client:
+        for _ in range(50):
+            client.kv["large"] = bytes(100_000)
+        assert (client.status().name, client.kv.entry("large").version) == (leader, 50)

@@ -65,6 +65,12 @@ def assert_refused(restores: Restores, name: str) -> None:
         eventually(runtime_of(restores.start(name)).raise_if_failed)
 
 
+def trouble_of(client: coterie.client.Client) -> str:
+    with pytest.raises(coterie.UnavailableError) as raised:
+        client.kv.get("any", timeout=1)
+    return str(raised.value)
+
+
 @pytest.mark.slow
 def test_a_member_that_is_restored_again_does_not_take_its_old_place(restores: Restores) -> None:
     restores.restore("abc")
@@ -194,6 +200,49 @@ def test_the_doctors_advice_saves_the_writes_of_an_old_member_that_returns(
     values = {"DIRECTORY": str(restores.directory / "a"), "FILE": str(file)}
     assert main([values.get(word, word) for word in finding["command"].partition("#")[0].split()[1:]]) == 0
     assert b"only on a" in file.read_bytes()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("names", "leftovers"), [("abc", "c"), ("abcde", "de")])
+def test_new_clients_pass_over_leftover_members_to_a_restored_one(
+    restores: Restores, names: str, leftovers: str
+) -> None:
+    peers = {name: f"127.0.0.1:{port}" for name, port in zip(names, free_ports(len(names)), strict=True)}
+    url = "coterie://" + ",".join(reversed(peers.values()))
+    restores.peers = peers
+    old = [restores.start(name, peers=peers) for name in names]
+    with coterie.connect(url, secret=SECRET, timeout=TIMEOUT) as served:
+        served.kv["lost"] = "1"
+        assert all("lost" in member.kv for member in old)
+        for member in old:
+            member.close()
+        for name in leftovers:
+            restores.start(name, peers=peers)
+        eventually(lambda: "knows of no leader" in trouble_of(served))
+        restores.peers = {"a": peers["a"]}
+        restores.restore("a")
+        restores.start("a").kv["restored"] = "1"
+        for _ in range(3):
+            with coterie.connect(url, secret=SECRET, timeout=TIMEOUT) as new:
+                new.kv["written"] = "1"
+                assert "restored" in new.kv
+        eventually(lambda: "another cluster answers" in trouble_of(served))
+
+
+@pytest.mark.slow
+def test_a_restored_member_at_an_unlisted_address_wins_no_client(restores: Restores) -> None:
+    peers = restores.peers
+    old = [restores.start(name, peers=peers) for name in "abc"]
+    assert all("saved" not in member.kv for member in old)
+    for member in old:
+        member.close()
+    restores.start("a", peers=peers)
+    restores.peers = {"x": f"127.0.0.1:{free_ports(1)[0]}"}
+    restores.restore("x")
+    assert "saved" in restores.start("x").kv
+    url = "coterie://" + ",".join([*restores.peers.values(), *peers.values()])
+    with coterie.connect(url, secret=SECRET, timeout=2) as client, pytest.raises(coterie.UnavailableError):
+        client.kv.get("saved")
 
 
 @pytest.mark.slow
