@@ -12,7 +12,7 @@ use coterie_net::client::{Endpoints, Local};
 use coterie_net::node::{
     self, Certificates, Config, Member, MemberFailure, MemberPart, SecretSource, StartError,
 };
-use coterie_net::rpc::{Authority, CertificateSummary, Pem};
+use coterie_net::rpc::{Authority, Pem, path_of};
 use pyo3::prelude::*;
 use pyo3::types::{IntoPyDict, PyBool, PyBytes, PyDict, PyList};
 
@@ -319,13 +319,13 @@ pub(crate) fn make_certificate(
     issued.map(|issued| (issued.certificate, issued.key)).map_err(errors::config)
 }
 
-/// Return the encoded subject, the encoded issuer and the expiry (Unix time) of each certificate in PEM.
+/// Return the expiry (Unix time) of a chain's first certificate and of its signers, and whether each is an authority.
 ///
-/// Nothing is verified. Damaged certificates, keys, revocation lists and comments are skipped.
+/// Both arguments are PEM. Damaged certificates, keys, revocation lists and comments are skipped.
 #[shielded]
 #[pyfunction]
-pub(crate) fn read_certificates(pem: &[u8]) -> Vec<(Vec<u8>, Vec<u8>, i64)> {
-    CertificateSummary::all_in(pem).into_iter().map(|it| (it.subject, it.issuer, it.expires)).collect()
+pub(crate) fn read_certificates(chain: &[u8], authorities: &[u8]) -> Vec<(i64, bool)> {
+    path_of(chain, authorities).into_iter().map(|it| (it.expires, it.is_authority)).collect()
 }
 
 /// Derive a user's named secret from the cluster's secret.

@@ -28,7 +28,7 @@ use super::shared::{MemberShared, NodeStatus};
 use super::snapshots::SnapshotFiles;
 use super::threads::{run_journal, run_member, run_tasks, spawn};
 use super::{Config, ConfigError, MemberFailure, open_files, snapshots};
-use crate::rpc::{ConnectionParty, Hello, KnownMember, forks, random_bytes};
+use crate::rpc::{ConnectionParty, Hello, KnownMember, Tls, forks, random_bytes};
 use crate::system::locked;
 use crate::system::sockets::{is_port_taken, listen_at};
 
@@ -94,7 +94,8 @@ impl Member {
             store.keep_audit_lines();
         }
         let machine = Machine::open(id, store, SessionLimits::default(), SnapshotStore::new());
-        let own = first_hello(&config, &identity, &address);
+        let own =
+            first_hello(&config, &identity, announced_address(&config, credentials.tls.as_ref(), address));
         let shared = Arc::new(MemberShared::new(machine, first_status(&own)));
 
         // Send sync jobs over the standard library's channel. Crossbeam's receiver spins before it sleeps,
@@ -368,11 +369,26 @@ fn identity_in(records: &[RaftRecord]) -> Option<(u64, NodeId)> {
     })
 }
 
-fn first_hello(config: &Config, identity: &MemberIdentity, bound: &SocketAddr) -> Hello {
-    // Announce the `advertise` address if it is set. Otherwise, if this member listens on all interfaces,
-    // announce the address that `peers` lists for it.
-    let in_peers = config.peers.get(&config.name).filter(|_| bound.ip().is_unspecified());
-    let address = config.advertise.as_ref().or(in_peers).cloned().unwrap_or_else(|| bound.to_string());
+/// Returns the address at which the others are told to reach a member that listens at `bound`.
+fn announced_address(config: &Config, tls: Option<&Tls>, bound: SocketAddr) -> String {
+    let in_peers = config.peers.get(&config.name);
+    if let Some(address) = config.advertise.as_ref().or(in_peers.filter(|_| bound.ip().is_unspecified())) {
+        return address.clone();
+    }
+    let numeric = bound.to_string();
+    let Some((tls, (host, _))) = tls.zip(config.listen.rsplit_once(':')) else { return numeric };
+    // A certificate for a host name is not valid for that host's IP address, nor the reverse.
+    let named = format!("{host}:{}", bound.port());
+    let certificate = tls.certificate();
+    let uses_name = match (certificate.has_host_of(&named), certificate.has_host_of(&numeric)) {
+        (true, false) => true,
+        (false, true) => false,
+        _ => in_peers == Some(&config.listen),
+    };
+    if uses_name { named } else { numeric }
+}
+
+fn first_hello(config: &Config, identity: &MemberIdentity, address: String) -> Hello {
     let id = identity.id;
     let name = config.name.clone();
     let itself = KnownMember { id, name: name.clone(), address: address.clone(), life: identity.life };

@@ -44,9 +44,10 @@ pub use handshake::{
 };
 pub(crate) use handshake::{accept, backup_of, in_time};
 pub(crate) use local_host::{DirectoryListener, connect_across_containers, describe_silent_host};
-pub use names::{CertificateOwner, CertificateSummary, PresentedCertificate};
+pub use names::{CertificateOwner, PresentedCertificate};
 pub use outgoing::{OutgoingBytes, Priority};
 pub(crate) use own_certificate::{CertificateDefect, OwnCertificate};
+pub use own_certificate::{CertificateSummary, path_of};
 pub use protection::Protection;
 pub(crate) use secret::hexadecimal;
 pub use secret::{Secret, random_bytes};

@@ -5,7 +5,6 @@
 //! name. If we began to derive a user name from the alternative names, the client would lose access to them.
 
 use rustls::client::verify_server_name;
-use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use x509_parser::asn1_rs::{Any, Tag};
@@ -57,35 +56,14 @@ impl PresentedCertificate {
 
     /// Returns whether a server at `host:port` may use this certificate.
     pub fn is_valid_at(&self, address: &str) -> bool {
-        let Ok(host) = ServerName::try_from(host_of(address)) else { return false };
-        ParsedCertificate::try_from(&self.leaf).and_then(|leaf| verify_server_name(&leaf, &host)).is_ok()
+        has_host_of(&self.leaf, address)
     }
 }
 
-/// The subject, issuer and expiry of a certificate.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CertificateSummary {
-    /// The encoded name of its owner.
-    pub subject: Vec<u8>,
-    /// The encoded name of its issuer.
-    pub issuer: Vec<u8>,
-    /// Its expiry, in seconds since 1970.
-    pub expires: i64,
-}
-
-impl CertificateSummary {
-    /// Reads the certificates in PEM text, without verifying them. Skips damaged certificates and anything that is not
-    /// a certificate.
-    pub fn all_in(pem: &[u8]) -> Vec<Self> {
-        let summary = |der: CertificateDer<'_>| {
-            let certificate = parse(&der)?;
-            let subject = encoded(certificate.subject())?;
-            let issuer = encoded(certificate.issuer())?;
-            let expires = certificate.validity().not_after.timestamp();
-            Some(Self { subject: subject.to_vec(), issuer: issuer.to_vec(), expires })
-        };
-        CertificateDer::pem_slice_iter(pem).flatten().filter_map(summary).collect()
-    }
+/// Returns whether a server at `host:port` may use a certificate.
+pub(super) fn has_host_of(certificate: &CertificateDer<'_>, address: &str) -> bool {
+    let Ok(host) = ServerName::try_from(host_of(address)) else { return false };
+    ParsedCertificate::try_from(certificate).and_then(|leaf| verify_server_name(&leaf, &host)).is_ok()
 }
 
 /// Returns the host part of `host:port`. Strips the brackets from an IPv6 address, as certificates have none.
@@ -164,9 +142,10 @@ fn common_name(name: &X509Name<'_>) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use rcgen::{CertificateParams, DnType, DnValue, KeyPair};
+    use rustls::pki_types::pem::PemObject;
 
     use super::*;
-    use crate::rpc::Authority;
+    use crate::rpc::{Authority, path_of};
 
     fn name_in(certificate: &[u8]) -> String {
         PresentedCertificate::new(&[certificate.to_vec().into()]).name().to_owned()
@@ -207,9 +186,8 @@ mod tests {
         let damaged =
             ["!", "AAAA"].map(|it| format!("-----BEGIN CERTIFICATE-----\n{it}\n-----END CERTIFICATE-----\n"));
         let pem = [&issued.certificate, &issued.key, &damaged.concat(), ours.certificate()].concat();
-        let [leaf, root] = &CertificateSummary::all_in(pem.as_bytes())[..] else { panic!("not two") };
-        assert_eq!((&leaf.issuer, leaf.expires), (&root.subject, FAR_FUTURE));
-        assert_ne!(leaf.subject, root.subject);
+        let [leaf, root] = &path_of(pem.as_bytes(), b"")[..] else { panic!("not two") };
+        assert_eq!((leaf.expires, root.is_authority), (FAR_FUTURE, false));
     }
 
     #[test]

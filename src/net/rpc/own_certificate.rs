@@ -5,11 +5,13 @@ use std::sync::Arc;
 
 use rustls::client::danger::ServerCertVerifier as _;
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
+use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, Error};
+use x509_parser::prelude::X509Certificate;
 
-use super::names::{CertificateSummary, host_of};
+use super::names::{has_host_of, host_of, parse};
 use super::tls::defect;
 
 /// The certificate that this end presents.
@@ -18,6 +20,15 @@ pub(crate) struct OwnCertificate {
     pub(super) verifier: Arc<WebPkiServerVerifier>,
     /// The certificate, followed by its issuers.
     pub(super) path: Vec<CertificateSummary>,
+}
+
+/// A certificate on the path from its owner to an authority.
+#[derive(Clone, Copy, Debug)]
+pub struct CertificateSummary {
+    /// Its expiry, in seconds since 1970.
+    pub expires: i64,
+    /// Whether it is an issuer from the authority's file.
+    pub is_authority: bool,
 }
 
 /// What is wrong with this end's certificate.
@@ -49,6 +60,11 @@ impl OwnCertificate {
         })
     }
 
+    /// Returns whether the certificate names the host of `address`.
+    pub(crate) fn has_host_of(&self, address: &str) -> bool {
+        self.chain.first().is_some_and(|leaf| has_host_of(leaf, address))
+    }
+
     /// Returns when the certificate expires, in seconds since 1970.
     pub(crate) fn expiry(&self) -> Option<i64> {
         self.path.first().map(|certificate| certificate.expires)
@@ -60,17 +76,44 @@ impl OwnCertificate {
     }
 }
 
-/// Returns the first certificate of `chain`, and its issuers up to one of `authorities`. Both are PEM texts.
-pub(super) fn path_of(chain: &[u8], authorities: &[u8]) -> Vec<CertificateSummary> {
-    let chain = CertificateSummary::all_in(chain);
-    let authorities = CertificateSummary::all_in(authorities);
-    let mut path: Vec<_> = chain.first().cloned().into_iter().collect();
-    while let Some(last) = path.last().filter(|last| !authorities.contains(last)) {
-        let unused = authorities.iter().chain(&chain).filter(|it| !path.contains(it));
-        let issuers = unused.filter(|it| it.subject == last.issuer);
-        // A renewed certificate may be listed together with the old one.
-        let Some(issuer) = issuers.max_by_key(|it| it.expires) else { break };
-        path.push(issuer.clone());
-    }
+/// Returns the first certificate of `chain`, and its signers up to one of `authorities`. Both are PEM texts, in which
+/// anything but intact certificates is skipped. Unlike the verifier, this also follows expired certificates.
+pub fn path_of(chain: &[u8], authorities: &[u8]) -> Vec<CertificateSummary> {
+    let encoded =
+        [chain, authorities].map(|pem| Vec::from_iter(CertificateDer::pem_slice_iter(pem).flatten()));
+    let [chain, authorities] =
+        encoded.each_ref().map(|all| Vec::from_iter(all.iter().filter_map(|it| parse(it))));
+    let Some((leaf, intermediates)) = chain.split_first() else { return Vec::new() };
+    let mut path = vec![summary(leaf, false)];
+    path.extend(issuers_of(leaf, &Vec::from_iter(intermediates), &authorities));
     path
+}
+
+/// Returns the issuers of a certificate, nearest first.
+fn issuers_of(
+    certificate: &X509Certificate<'_>,
+    intermediates: &[&X509Certificate<'_>],
+    authorities: &[X509Certificate<'_>],
+) -> Vec<CertificateSummary> {
+    // A renewed issuer may have the old name and a new key.
+    let has_signed = |issuer: &&X509Certificate<'_>| {
+        issuer.subject().as_raw() == certificate.issuer().as_raw()
+            && certificate.verify_signature(Some(issuer.public_key())).is_ok()
+    };
+    let direct = authorities.iter().filter(has_signed).map(|authority| vec![summary(authority, true)]);
+    let indirect = intermediates.iter().copied().filter(has_signed).map(|issuer| {
+        // No key occurs twice in a path (RFC 4158, section 5.2).
+        let mut others = intermediates.to_vec();
+        others.retain(|other| other.public_key() != issuer.public_key());
+        [vec![summary(issuer, false)], issuers_of(issuer, &others, authorities)].concat()
+    });
+    // The verifier tries all paths, so the one that reaches an authority and lasts longest counts.
+    let best = indirect.chain(direct).max_by_key(|path| {
+        (path.last().is_some_and(|it| it.is_authority), path.iter().map(|it| it.expires).min())
+    });
+    best.unwrap_or_default()
+}
+
+fn summary(certificate: &X509Certificate<'_>, is_authority: bool) -> CertificateSummary {
+    CertificateSummary { expires: certificate.validity().not_after.timestamp(), is_authority }
 }

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Literal, NamedTuple
 
 from coterie._cluster.member.reports import ARCHIVE, Report, is_full
-from coterie._cluster.operations.chains import path_of
 from coterie._cluster.operations.examination import DEBIAN_LOOPBACK, REFUSALS, Facts, Silence
 
 # A certificate is reported this many days before it expires.
@@ -567,12 +566,12 @@ def _expiries(facts: Facts) -> Iterator[Finding]:
     chains = [(answer.name, facts.chains.get(address, [])) for address, answer in facts.answers.items()]
     authorities = set()
     for name, chain in [*chains, (None, facts.chain)]:
-        for number, certificate in enumerate(path_of(chain, facts.authorities)):
+        for number, certificate in enumerate(chain):
             days = int((certificate.expires - time.time()) // 86_400)
             if days >= _WARNED_DAYS:
                 continue
             when = f"expires in {days} days" if days >= 0 else "has expired"
-            if number and certificate in facts.authorities:
+            if certificate.is_authority:
                 authorities.add(when)
                 continue
             subject = "an intermediate certificate in the chain" if number else "the certificate"

@@ -35,7 +35,7 @@ from coterie._cluster.member.reports import (
     store_status,
     view_of,
 )
-from coterie._cluster.operations.chains import Certificate, certificates_in, chain_at
+from coterie._cluster.operations.chains import Certificate, chain_at, path_of
 from coterie.exceptions import AuthError, CoterieError, UnavailableError, UnknownOutcomeError
 
 #: By default, members may run different releases for this many seconds before `coterie doctor` reports it.
@@ -90,11 +90,10 @@ class Facts:
     committed: int = 0
     # The ids of the members that had no leader at every check.
     leaderless: set[int] = field(default_factory=set)
-    # The certificates that each member sends, keyed by address.
+    # The certificate of each member and its issuers, keyed by address.
     chains: dict[str, list[Certificate]] = field(default_factory=dict)
-    # The certificates in this client's certificate file, and those in the authority's file.
+    # This client's certificate and its issuers.
     chain: list[Certificate] = field(default_factory=list)
-    authorities: list[Certificate] = field(default_factory=list)
     # The state of the store, once a majority has confirmed the leader.
     store: StoreStatus | None = None
     archive: ArchiveState | None = None
@@ -233,8 +232,7 @@ def gather(url: str, dialer: Dialer, data_dirs: Iterable[str] = ()) -> Facts:
         facts.local = _find_local({member.id for member in facts.members}, data_dirs)
     if tls := _tls_paths(dialer):
         certificate, _, authority = tls
-        facts.chain = certificates_in(certificate)
-        facts.authorities = certificates_in(authority)
+        facts.chain = path_of(Path(certificate).read_bytes(), authority)
     return facts
 
 

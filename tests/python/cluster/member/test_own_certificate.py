@@ -35,11 +35,11 @@ def openssl(command):
     return subprocess.run(words, check=True, capture_output=True, text=True).stdout
 
 
-def issue(name, extensions=HERE, days=(-1, 100), issuer="ca"):
+def issue(name, extensions=HERE, days=(-1, 100), issuer="ca", subject=None):
     Path("extensions").write_text(extensions)
     start, end = (time.strftime("%y%m%d%H%M%SZ", time.gmtime(NOW + day * DAY)) for day in days)
     key = f"-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout {name}.key"
-    openssl(f"req -new {key} -subj /CN={name} -out request")
+    openssl(f"req -new {key} -subj /CN={subject or name} -out request")
     signer = "-selfsign" if issuer == name else f"-cert {issuer}.pem"
     content = f"-in request -extfile extensions -startdate {start} -enddate {end}"
     openssl(f"ca -batch -notext {signer} -keyfile {issuer}.key {content} -out {name}.pem")
@@ -179,3 +179,57 @@ def test_the_dates_of_the_chain_in_use_are_a_metric_and_a_warning(start, caplog)
     eventually(lambda: "its authority expires within 20 days" in caplog.text)
     assert caplog.text.count("its certificate expires within 10 days") == 1
     assert METRIC in (Path(__file__).parents[4] / "examples/monitoring/alerts.yml").read_text()
+
+
+def ask(capsys, command, address):
+    capsys.readouterr()
+    options = ["--tls-certificate=client.pem", "--tls-key=client.key", "--tls-authority=ca.pem"]
+    main([command, f"coterie://{address}", "--json", *options])
+    return json.loads(capsys.readouterr().out)
+
+
+@pytest.mark.parametrize("renewed_in", ["ca.pem", "a.pem"])
+def test_expiry_follows_the_issuer_whose_key_has_signed(start, capsys, renewed_in):
+    issue("old", AUTHORITY, (-1, 5), subject="issuing")
+    issue("new", AUTHORITY, (-1, 900), subject="issuing")
+    issue("a", issuer="old")
+    issue("client")
+    append(renewed_in, Path("new.pem").read_text())
+    append("a.pem", Path("old.pem").read_text())
+    url = start(names="a")
+    eventually(lambda: days_left(url) == {"member": 100, "authority": 5})
+    [finding] = ask(capsys, "doctor", json.loads(Path("a/member.json").read_text())["listen"])["findings"]
+    assert "an intermediate certificate in the chain of a expires in 4 days" in finding["text"]
+
+
+@pytest.mark.usefixtures("start")
+def test_members_with_certificates_for_host_names_can_be_joined_and_inspected(capsys):
+    for name in ("a", "b", "c", "client"):
+        issue(name, "subjectAltName=DNS:localhost")
+    a, b, c = addresses = [f"localhost:{port}" for port in free_ports(3)]
+    peers = {"a": a, "b": b}
+    settings = {
+        "a": {"peers": peers},
+        "b": {"peers": peers, "listen": b},
+        "c": {"listen": c, "join": f"coterie://{a}"},
+    }
+    with contextlib.ExitStack() as stack:
+        for name, own in settings.items():
+            tls = f"{name}.pem", f"{name}.key", "ca.pem"
+            member = stack.enter_context(coterie.Member(name, data_dir=name, tls=tls, timeout=TIMEOUT, **own))
+        member.kv["key"] = "value"
+        eventually(lambda: sorted(it.address for it in member.members) == sorted(addresses))
+        eventually(lambda: not ask(capsys, "doctor", a)["findings"])
+
+
+@pytest.mark.usefixtures("start")
+@pytest.mark.parametrize(
+    ("extensions", "host"), [(f"{HERE},DNS:localhost", "localhost"), (HERE, "127.0.0.1")]
+)
+def test_a_member_announces_its_entry_in_peers_unless_only_its_ip_address_is_certified(extensions, host):
+    issue("a", extensions)
+    [port] = free_ports(1)
+    settings = {"peers": {"a": f"localhost:{port}"}, "tls": ("a.pem", "a.key", "ca.pem"), "timeout": TIMEOUT}
+    with coterie.Member("a", data_dir="a", **settings) as member:
+        member.wait_for_leader(TIMEOUT)
+        assert [it.address for it in member.members] == [f"{host}:{port}"]
