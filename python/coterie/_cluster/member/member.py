@@ -124,7 +124,8 @@ class Member(Client):
     history_bytes : int, optional
         The most bytes that old revisions may take, if less than an eighth of `quota`. The leader's value applies.
         Below 96 MiB, fewer than 64 revisions stay for three more seconds. The bound is suspended for five seconds
-        whenever the leader reads a range at a fixed revision, as for a backup.
+        whenever the leader reads a range at a fixed revision, as for a backup. It also keeps the changes that a
+        connected ``coterie archive`` has not archived yet.
     quota : int, optional
         The maximum size of the store, in bytes; by default the cluster keeps its quota, and a new cluster has 2 GiB.
         The leader's value applies to the whole cluster, so give all members the same value.

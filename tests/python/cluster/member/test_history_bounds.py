@@ -69,6 +69,23 @@ def test_the_bound_keeps_what_a_paused_archiver_needs_until_it_is_archived(tmp_p
         eventually(lambda: client.kv.put("page", "") and client.status().compacted > last)
 
 
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform == "win32", reason="there is no SIGSTOP")
+def test_the_bound_waits_for_an_archiver_whose_storage_fails(tmp_path):
+    (store := tmp_path / "store").mkdir()
+    with archiver_of(store, tmp_path / "archive") as (client, archiver):
+        archiver.send_signal(signal.SIGSTOP)
+        (tmp_path / "archive").rename(tmp_path / "away")
+        (tmp_path / "archive").touch()
+        archiver.send_signal(signal.SIGCONT)
+        eventually(lambda: client.kv.put("page", "") and not client.locks())
+        first = client.kv.put("page", "first")
+        for _ in range(30):
+            client.kv["page"] = bytes(100_000)
+        assert client.kv.entry("page", revision=first).value == b"first"
+        assert archiver.poll() is None
+
+
 def test_the_quota_bounds_the_history_although_an_archiver_is_behind(tmp_path):
     options = {"listen": "127.0.0.1:0", "history_bytes": 1000, "quota": 800_000, "timeout": TIMEOUT}
     with coterie.Member("a", data_dir=tmp_path, **options) as member, member.lock("coterie/archive/ours"):
