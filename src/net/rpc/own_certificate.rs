@@ -79,10 +79,10 @@ impl OwnCertificate {
 /// Returns the first certificate of `chain`, and its signers up to one of `authorities`. Both are PEM texts, in which
 /// anything but intact certificates is skipped. Unlike the verifier, this also follows expired certificates.
 pub fn path_of(chain: &[u8], authorities: &[u8]) -> Vec<CertificateSummary> {
-    let encoded =
-        [chain, authorities].map(|pem| Vec::from_iter(CertificateDer::pem_slice_iter(pem).flatten()));
-    let [chain, authorities] =
-        encoded.each_ref().map(|all| Vec::from_iter(all.iter().filter_map(|it| parse(it))));
+    let encoded: [Vec<_>; 2] =
+        [chain, authorities].map(|pem| CertificateDer::pem_slice_iter(pem).flatten().collect());
+    let [chain, authorities]: [Vec<_>; 2] =
+        encoded.each_ref().map(|all| all.iter().filter_map(|it| parse(it)).collect());
     let Some((leaf, intermediates)) = chain.split_first() else { return Vec::new() };
     let mut path = vec![summary(leaf, false)];
     path.extend(issuers_of(leaf, &Vec::from_iter(intermediates), &authorities));

@@ -96,7 +96,8 @@ impl NetworkTask {
         let mut fresh = true;
         // Whether the member has answered that it is stopping.
         let mut stopping = false;
-        // Whether the member cannot complete an upload. Otherwise the client moves only between uploads.
+        // Whether the member cannot complete an upload. Otherwise the client moves only between uploads, which a
+        // move would send again.
         let mut must_leave = false;
         let mut corked_until = None;
         loop {
@@ -181,7 +182,7 @@ impl NetworkTask {
                             } else if id == PROBE_REQUEST_ID {
                                 probe.receive(&reply);
                                 // The answer to the next leader query says where to go.
-                                fresh |= probe.failed_at.is_some();
+                                fresh |= probe.has_failed;
                             } else if id == MEMBERS_REQUEST_ID {
                                 // An unsolicited member list means that the member is shutting down.
                                 let is_closing = asked.take().is_none();
@@ -190,17 +191,18 @@ impl NetworkTask {
                                 }
                                 let is_follower = matches!(reply, Ok(MemberAnswer::Members { leader: Some(leader), .. }) if leader != hello.id);
                                 if !is_follower {
-                                    probe.failed_at = None;
+                                    probe.has_failed = false;
                                 } else if !is_closing && !self.endpoints.stays {
                                     probe.send(&out);
                                 }
                                 let better = self.better_member((here, agreement), reply, &probe, &search);
-                                must_leave = is_closing || self.is_upload_stuck(&probe, &search);
-                                self.steer(&mut search, better, must_leave);
-                            } else {
-                                if matches!(reply, Ok(MemberAnswer::Result { .. })) {
-                                    probe.failed_at = None;
+                                // A member that fails the probe still forwards an upload, and passes its result on.
+                                must_leave = is_closing || self.leaderless > 1 && search.has_alternative();
+                                match better {
+                                    Some(better) => self.search_for(better, &mut search),
+                                    None => search.stop(),
                                 }
+                            } else {
                                 stopping |= !self.answer(id, upgrade_reply(reply, agreement.version));
                             }
                         }

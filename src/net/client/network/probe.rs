@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use coterie_core::base::time::Instant;
 use coterie_core::base::wire::Encode;
 use coterie_core::replica::Consistency;
 use coterie_core::replica::asks::{MemberRequest, MemberResult, REPLIES};
@@ -14,7 +13,6 @@ use coterie_core::store::{DEADLINES_FROM, StoreQuery};
 use super::connection::{ConnectionWriter, LAG_MAX, replies_in};
 use super::dialling::OpenConnection;
 use crate::rpc::{self, Counters, FrameReader};
-use crate::system::now;
 
 /// The id of the read.
 pub(super) const PROBE_REQUEST_ID: u64 = u64::MAX - 2;
@@ -24,8 +22,8 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(super) struct ReadProbe {
     is_pending: bool,
-    /// When a read has first failed, unless the member has served the client since.
-    pub(super) failed_at: Option<Instant>,
+    /// Whether the latest read has failed.
+    pub(super) has_failed: bool,
 }
 
 impl ReadProbe {
@@ -41,9 +39,9 @@ impl ReadProbe {
     }
 
     /// Handles the member's answer.
-    pub(super) fn receive(&mut self, reply: &MemberResult) {
+    pub(super) const fn receive(&mut self, reply: &MemberResult) {
         self.is_pending = false;
-        self.failed_at = reply.is_err().then(|| self.failed_at.unwrap_or_else(now));
+        self.has_failed = reply.is_err();
     }
 }
 

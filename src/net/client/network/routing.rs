@@ -105,7 +105,7 @@ impl NetworkTask {
         self.leaderless = 0;
         self.outage = None;
         locked(&self.shared.trouble).leaderless = None;
-        if probe.failed_at.is_some() {
+        if probe.has_failed {
             let mut addresses = self.addresses_to_leave(address);
             sort_few_by_key(&mut addresses, |it| !self.endpoints.addresses.contains(it));
             return Some((Wanted::Serving, addresses));
@@ -122,31 +122,12 @@ impl NetworkTask {
         (!leader.address.is_empty()).then(|| (Wanted::Leader(leader.id), vec![leader.address]))
     }
 
-    /// Whether the member cannot complete the oldest upload, so that it is better sent again.
-    pub(super) fn is_upload_stuck(&self, probe: &ReadProbe, search: &MemberSearch) -> bool {
-        // A later failure proves nothing: on a slow line, reads wait for the upload's own entry.
-        let was_behind =
-            probe.failed_at.is_some_and(|at| self.uploading_since().is_some_and(|since| at < since));
-        let is_cut_off = self.leaderless > 1
-            && matches!(search.wanted, Some(Wanted::OtherThan(_)))
-            && search.ready.is_some();
-        was_behind || is_cut_off
-    }
-
-    /// Starts, continues or stops the search for the `better` member.
-    pub(super) fn steer(&self, search: &mut MemberSearch, better: Option<Move>, must_leave: bool) {
-        let Some((wanted, addresses)) = better else { return search.stop() };
+    /// Dials the wanted member, or goes on doing so.
+    pub(super) fn search_for(&self, (wanted, addresses): Move, search: &mut MemberSearch) {
         let mut dialler = self.dialler();
-        if must_leave || self.uploading_since().is_none() {
-            search.look_for(wanted, dialler, &addresses);
-        } else if self.leaderless > 1 {
-            // Only a member that can serve shows that this one is cut off, and not in an election.
-            dialler.probes = true;
-            search.look_for(wanted, dialler, &addresses);
-        } else if search.is_due() {
-            // A member would close a connection that waits for a long upload.
-            search.stop();
-        }
+        // Only a member that can serve shows that the present one is cut off, and not in an election.
+        dialler.probes = self.leaderless > 1 && self.uploading_since().is_some();
+        search.look_for(wanted, dialler, &addresses);
     }
 
     fn leave_leaderless(

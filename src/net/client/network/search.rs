@@ -56,6 +56,11 @@ impl MemberSearch {
         self.again_at <= now()
     }
 
+    /// Whether another member has answered in place of one without a leader.
+    pub(super) const fn has_alternative(&self) -> bool {
+        matches!(self.wanted, Some(Wanted::OtherThan(_))) && self.ready.is_some()
+    }
+
     /// Ends all attempts.
     pub(super) fn stop(&mut self) {
         if self.wanted.is_some() {

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import os
 import socket
 import sys
 import threading
@@ -186,6 +187,33 @@ def test_an_upload_leaves_a_member_that_is_cut_off():
         cluster.isolate(cluster.leader)
         client.kv.put("large", bytes(100_000), timeout=TIMEOUT)
         assert client.kv.entry("large").version == 1
+
+
+@pytest.mark.slow
+def test_an_upload_over_a_slow_line_to_a_follower_is_logged_once(tmp_path):
+    ports = dict(zip("abc", free_ports(3), strict=True))
+    settings = {"secret": SECRET, "timeout": TIMEOUT}
+    value = os.urandom(1_400_000)
+    with contextlib.ExitStack() as stack:
+        lines = {name: Forwarder(stack, port) for name, port in ports.items()}
+        peers = {name: line.url.removeprefix("coterie://") for name, line in lines.items()}
+        for name, port in ports.items():
+            options = {"listen": f"127.0.0.1:{port}", "peers": peers, "election_timeout": 3.0, **settings}
+            member = stack.enter_context(
+                coterie.Member(name, advertise=peers[name], data_dir=tmp_path / name, **options)
+            )
+        client = stack.enter_context(coterie.connect(lines["a"].url, **settings))
+        client.kv["small"] = ""
+        member.members.transfer("a")
+        eventually(lambda: client.status().name == "a")
+        time.sleep(0.5)  # an idle client does not ask for the leader
+        member.members.transfer("b")
+        lines["a"].delay = 0.15
+        client.kv["large"] = value
+        lines["a"].delay = 0
+        eventually(lambda: client.status().name == "b")
+        client.kv["small"] = "after"
+    assert sum(file.read_bytes().count(value[:16]) for file in (tmp_path / "b" / "wal").iterdir()) == 1
 
 
 @pytest.mark.slow
