@@ -130,3 +130,35 @@ def test_a_vector_is_sorted_with_any_number_of_threads(kind, threads, monkeypatc
         "nan": np.where(drawn > -0.5, np.nan, drawn),
     }[kind]
     np.testing.assert_array_equal(da.sort(da.asarray(elements)).compute(threads=threads), np.sort(elements))
+
+
+@pytest.mark.parametrize("dtype", ["u1", "i2", ">i2"])
+@pytest.mark.parametrize("length", [63, 64, 3000])
+def test_small_integers_are_sorted_in_lines_of_any_length(dtype, length):
+    data = np.random.default_rng(0).integers(-999, 999, (length, 3)).astype(dtype)
+    np.testing.assert_array_equal(da.sort(da.asarray(data), axis=0).compute(), np.sort(data, axis=0))
+
+
+@pytest.mark.parametrize("dtype", ["u1", "i8", "u8", "f2", "f4", "f8"])
+@pytest.mark.parametrize(
+    "values", [[0.1, 3.0, np.inf], [-1, 3, 2**53 + 1], [np.nan], [5, 3], range(32)], ids=str
+)
+@pytest.mark.parametrize("flag", [False, True])
+def test_comparing_with_a_few_numbers_is_like_searching_among_them(dtype, values, flag):
+    with np.errstate(all="ignore"):
+        data = np.array([0, 0.1, 3, 4, 255, 2**53, -1, np.inf, np.nan]).astype(dtype)
+    for name, options in {"isin": {"invert": flag}, "digitize": {"right": flag}}.items():
+        lazy = getattr(da, name)(da.from_array(data, 4), list(values), **options)
+        expected = getattr(np, name)(data, list(values), **options)
+        np.testing.assert_array_equal(lazy.compute(), expected, strict=True)
+        assert lazy.chunks == ((4, 4, 1),)
+
+
+@pytest.mark.parametrize(
+    "limits", [(0.1, 0.7), (-1e6, 1e6), (1000, 1000.01), (np.float64(0.1), np.float64(0.7))]
+)
+def test_a_histogram_of_float32_counts_the_neighbors_of_its_edges_as_numpy_does(limits):
+    edges = np.linspace(*limits, 51).astype("f4")
+    data = np.concatenate([edges, np.nextafter(edges, np.inf), np.nextafter(edges, -np.inf)])
+    counts, _ = da.histogram(da.asarray(data), 50, limits)
+    np.testing.assert_array_equal(counts.compute(), np.histogram(data, 50, limits)[0])

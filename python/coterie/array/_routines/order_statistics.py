@@ -68,11 +68,7 @@ def _ranked(
         one, *others = sorted(axes)
 
         def along(block: NDArray) -> NDArray:
-            block = _merged(block, one, others)
-            if name.startswith("nan") and block.dtype.kind == "f":
-                result = _without_nan(getattr(np, name.removeprefix("nan")), block, one, dtype, q, method)
-            else:
-                result = function(block, axis=one, keepdims=True)
+            result = _of_lines(function, name, _merged(block, one, others), one, dtype, q, method)
             # `calls.along` needs a result with as many axes as the block, so the axis of `q` replaces the reduced one.
             return np.moveaxis(result, 0, one).squeeze(one + 1) if q_shape else result
 
@@ -99,6 +95,43 @@ def _merged(block: NDArray, axis: int, others: list[int]) -> NDArray:
     shape = [1 if one in others else length for one, length in enumerate(block.shape)]
     shape[axis] = -1
     return np.moveaxis(block, others, range(axis + 1, axis + 1 + len(others))).reshape(shape)
+
+
+def _of_lines(
+    function: Callable[..., NDArray], name: str, block: NDArray, axis: int, dtype: DType, q: Any, method: str
+) -> NDArray:
+    """Compute the median or the quantiles of each line, and keep the axis."""
+    skips_nan = name.startswith("nan")
+    if q is None and ranking.sorts(block.dtype):
+        return _medians(block, axis, dtype, skips_nan=skips_nan)
+    if skips_nan and block.dtype.kind == "f":
+        return _without_nan(getattr(np, name.removeprefix("nan")), block, axis, dtype, q, method)
+    return function(block, axis=axis, keepdims=True)
+
+
+def _medians(block: NDArray, axis: int, dtype: DType, *, skips_nan: bool) -> NDArray:
+    """Return the median of each line, and keep the axis.
+
+    NumPy sorts numbers of 32 and 64 bits with vector instructions, several times as fast as its median selects them.
+    """
+    kind = block.dtype if block.itemsize >= 4 else np.int32
+    lines = np.moveaxis(block, axis, -1).astype(kind, order="C").reshape(-1, block.shape[axis])
+    lines.sort()  # nan comes last
+    length = lines.shape[1]
+    medians = _middle(lines[:, (length - 1) // 2], lines[:, length // 2], length, dtype)
+    incomplete = np.flatnonzero(np.isnan(lines[:, -1]))
+    if skips_nan:
+        counts = length - np.count_nonzero(np.isnan(lines[incomplete]), axis=1)
+        low = lines[incomplete, (counts - 1) // 2]
+        medians[incomplete] = _middle(low, lines[incomplete, counts // 2], counts, dtype)
+    else:
+        medians[incomplete] = np.nan
+    return medians.reshape(*block.shape[:axis], 1, *block.shape[axis + 1 :])
+
+
+def _middle(low: NDArray, high: NDArray, count: int | NDArray, dtype: DType) -> NDArray:
+    """Return medians from the middle elements of `count` numbers. One element is not added to itself: that may overflow."""
+    return np.where(count % 2, low, np.add(low, high, dtype=dtype) / 2)
 
 
 def _without_nan(

@@ -11,7 +11,7 @@ import functools
 import math
 import time
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple, TypeVar
 
 import numpy as np
 
@@ -40,6 +40,7 @@ _SAMPLED = 1 / 6  # the largest fraction to sample; above it, `in_two_passes` ne
 _LEAST = 1 << 10  # the minimum sample size; a smaller sample would hardly narrow the range around a rank
 _PIECE_MIN = 1 << 16  # with smaller pieces, the calls would cost more than the work
 _LONG_LINE = 1 << 10  # NumPy sorts shorter lines quickly on every CPU
+_RADIX_LINE = 64  # in shorter lines, a radix sort spends most of its time on its 256 counters
 
 
 def _pieces(array: NDArray, size: int, start: int = 0) -> Iterator[tuple[int, NDArray]]:
@@ -308,7 +309,7 @@ def sort(array: NDArray) -> NDArray:
 def sorted_along(array: NDArray, axis: int) -> NDArray:
     """Return a copy of an array of numbers that is sorted along an axis."""
     if not _is_for_engine(array.dtype, array.shape[axis]):
-        return np.sort(array, axis)
+        return np.sort(array, axis, _kind(array.dtype, array.shape[axis]))
     return np.moveaxis(_sort_lines(np.moveaxis(array, axis, -1).copy()), -1, axis)
 
 
@@ -317,8 +318,13 @@ def _sort_lines(array: NDArray) -> NDArray:
     if array.size and array.flags.carray and _is_for_engine(array.dtype, array.shape[-1]):
         array_sort(array)
     else:
-        array.sort()
+        array.sort(kind=_kind(array.dtype, array.shape[-1]))
     return array
+
+
+def _kind(dtype: DType, length: int) -> Literal["stable"] | None:
+    """Return NumPy's fastest way to sort such lines. For small integers, its stable sort is a radix sort."""
+    return "stable" if dtype.kind in "iu" and dtype.itemsize <= 2 and length >= _RADIX_LINE else None
 
 
 def _is_for_engine(dtype: DType, length: int) -> bool:
