@@ -18,6 +18,7 @@ import numpy as np
 import pytest
 import xarray as xr
 from array_routines import STREAMING, WAITING, WHOLE, apply, cases, shapes_for
+from counted import Counted
 
 import coterie.array as da
 from coterie.array._core import calls, running, spilling
@@ -301,6 +302,22 @@ def test_counts_with_minlength_keep_no_blocks(minlength, is_weighted, monkeypatc
     counts = da.bincount((x * 10).astype(int), x if is_weighted else None, minlength).compute()
     weights = function.elements if is_weighted else None
     np.testing.assert_allclose(counts, np.bincount((function.elements * 10).astype(int), weights, minlength))
+
+
+@pytest.mark.parametrize("minlength", [3, 10])
+def test_several_counts_with_minlength_read_their_source_once(minlength, monkeypatch):
+    monkeypatch.setattr(calls, "PIECE", 8)
+    integers = np.arange(60) % 7
+
+    def counts(xp, x):
+        weighted = [xp.bincount(x, weights, minlength) for weights in (None, x / 2, np.ones(60))]
+        return [*weighted, xp.bincount(x // 2, minlength=4) + 1, xp.bincount(x, minlength=20)]
+
+    source = Counted(integers)
+    results = da.compute(*counts(da, da.from_array(source, 10)))
+    for result, expected in zip(results, counts(np, integers), strict=True):
+        np.testing.assert_array_equal(result, expected, strict=True)
+    assert sum(source.reads) == 60
 
 
 def noise(shape):

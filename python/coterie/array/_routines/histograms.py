@@ -5,15 +5,16 @@ from __future__ import annotations
 import builtins
 import functools
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from copy import deepcopy
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import numpy as np
 
 from coterie._coterie import array_bins
 from coterie.array._core import calls, foreign, running
-from coterie.array._core.base import Array, arrays_in, is_unresolved
+from coterie.array._core.base import Array, arrays_in, is_same, is_unresolved
 from coterie.array._core.containers import replaced
 from coterie.array._core.dispatch import ignores_dask_masks, like
 from coterie.array._core.interface import SplitEvery
@@ -62,42 +63,90 @@ class _Counts(Unresolved):
 
     def __init__(self, arrays: list[Array], minlength: int, dtype: DType) -> None:
         super().__init__(*arrays)
-        self._minlength = minlength
+        self.minlength = minlength
         self._dtype = dtype
 
     def step(self, resolver: Resolver) -> Array:
         arrays = list(resolver.known(self.inputs))
-        if self._minlength and running.engine_for(arrays) is None:
-            return resolver.keep_result(self._in_one_pass(resolver, arrays))
-        first = [arrays[0].max(), _counts(arrays, self._minlength, self._dtype) if self._minlength else None]
+        if self.has_one_pass(resolver):
+            counted = _counted.setdefault(resolver, {})
+            if self not in counted:
+                others = (one for one in resolver.waiting() if isinstance(one, _Counts) and not one.needs)
+                ready = [one for one in others if one not in counted and one.has_one_pass(resolver)]
+                counted |= _count_together(resolver, list(dict.fromkeys([self, *ready])))
+            return resolver.keep_result(counted.pop(self).astype(self._dtype, copy=False))
+        first = [arrays[0].max(), _counts(arrays, self.minlength, self._dtype) if self.minlength else None]
         return promise(AwaitsLengths(self._second_pass, [arrays], {}, first), [(np.nan,)], self._dtype)
 
-    def _in_one_pass(self, resolver: Resolver, arrays: list[Array]) -> NDArray:
-        """Let the engine add the first `minlength` bins, and collect the few others here."""
-        size = self._minlength
-        beyond: list[tuple[NDArray, NDArray]] = []
-
-        def count(integers: NDArray, weights: NDArray | None = None) -> NDArray:
-            counts = np.bincount(integers, weights, minlength=size)
-            if len(counts) > size:
-                bins = np.union1d(size + np.flatnonzero(counts[size:]), len(counts) - 1)
-                beyond.append((bins, counts[bins]))
-            return counts[:size]
-
-        first: NDArray = resolver.compute(_summed(count, "bincount", arrays, (size,), self._dtype))
-        if not beyond:
-            return first
-        bins, counts = map(np.concatenate, zip(*beyond, strict=True))
-        total = np.pad(first, (0, bins.max() + 1 - size))
-        # The pieces have finished in any order. Sort their counts, so that sums of weights are the same in each run.
-        order = np.argsort(counts)
-        np.add.at(total, bins[order], counts[order])
-        return total
+    def has_one_pass(self, resolver: Resolver) -> bool:
+        """Whether the counts are made in this process, with a length that is probably right."""
+        return bool(self.minlength) and running.engine_for(resolver.known(self.inputs)) is None
 
     def _second_pass(self, arrays: list[Array], first: list[NDArray]) -> Array:
         greatest, counts = first
-        fits = int(greatest) < self._minlength
+        fits = int(greatest) < self.minlength
         return asarray(counts) if fits else _counts(arrays, int(greatest) + 1, self._dtype)
+
+
+# The counts that a computation has made along with others, until their own step takes them.
+_counted: WeakKeyDictionary[Resolver, dict[_Counts, NDArray]] = WeakKeyDictionary()
+
+
+def _count_together(resolver: Resolver, steps: list[_Counts]) -> dict[_Counts, NDArray]:
+    """Compute several counts in one run. Those of the same integers share a function, which gets each piece once."""
+    tallies: list[_Tally] = []
+    for step in steps:
+        integers, *weights = resolver.known(step.inputs)
+        same = (one for one in tallies if one.size == step.minlength and is_same(one.arrays[0], integers))
+        if (tally := next(same, None)) is None:
+            tallies.append(tally := _Tally(integers, step.minlength))
+        tally.add(step, weights)
+    firsts = resolver.compute([tally.first_bins() for tally in tallies])
+    return {
+        step: row for tally, first in zip(tallies, firsts, strict=True) for step, row in tally.rows(first)
+    }
+
+
+class _Tally:
+    """Counts of the same integers with various weights. The engine adds the first `size` bins, and this the few others."""
+
+    def __init__(self, integers: Array, size: int) -> None:
+        self.arrays = [integers]
+        self.size = size
+        # For each count, the position of its weights in `arrays`, or 0 if it has none.
+        self._weights: dict[_Counts, int] = {}
+        self._beyond: list[tuple[NDArray, NDArray]] = []
+
+    def add(self, step: _Counts, weights: list[Array]) -> None:
+        self._weights[step] = len(self.arrays) if weights else 0
+        self.arrays += weights
+
+    def first_bins(self) -> Array:
+        dtype = np.dtype(float if len(self.arrays) > 1 else np.intp)  # doubles count exactly up to 2**53
+        return _summed(self._count, "bincount", self.arrays, (len(self._weights), self.size), dtype)
+
+    def _count(self, *blocks: NDArray) -> NDArray:
+        size = self.size
+        counts = np.array(
+            [np.bincount(blocks[0], blocks[at] if at else None, size) for at in self._weights.values()]
+        )
+        if (length := counts.shape[1]) > size:
+            bins = np.union1d(size + np.flatnonzero(counts[:, size:].any(axis=0)), length - 1)
+            self._beyond.append((bins, counts[:, bins]))
+        return counts[:, :size]
+
+    def rows(self, first: NDArray) -> Iterator[tuple[_Counts, NDArray]]:
+        """Yield all bins of each count, given the elements of `first_bins`."""
+        for row, step in enumerate(self._weights):
+            total = first[row].copy()
+            if self._beyond:
+                bins = np.concatenate([bins for bins, _ in self._beyond])
+                counts = np.concatenate([counts[row] for _, counts in self._beyond])
+                total = np.pad(total, (0, bins.max() + 1 - self.size))
+                # The pieces have finished in any order. Sort their counts, so that each run gives the same sums.
+                order = np.argsort(counts)
+                np.add.at(total, bins[order], counts[order])
+            yield step, total
 
 
 def _counts(arrays: list[Array], size: int, dtype: DType) -> Array:
@@ -179,14 +228,19 @@ def _block_counter(
     """Return a function that computes the histogram of one block."""
     # `array_bins` is much faster than NumPy, and gives the same counts whenever NumPy would use double precision.
     is_exact = dtype == np.float64 or (dtype.kind in "iu" and dtype.itemsize < 8)
-    is_native = np.ndim(bins) == 0 and is_exact and edges.dtype == float
+    is_exact &= edges.dtype == float
+    if dtype == np.float32 and edges.dtype.char in "fd":
+        # Both correct their estimate by one bin at most, which is enough if rounding hardly moves the edges.
+        is_exact = bool((np.diff(edges) > 64 * np.spacing(np.abs(edges).max())).all())
+    is_native = np.ndim(bins) == 0 and is_exact
 
     def counted(block: NDArray, weights: NDArray | None = None) -> NDArray:
         if covers_all:
             block = _within(block, edges)
         if is_native and weights is None:
             # The compiled function needs contiguous, aligned doubles.
-            return np.frombuffer(array_bins(np.require(block, float, ["C", "A"]).ravel(), edges), np.int64)
+            numbers = np.require(block, float, ["C", "A"]).ravel()
+            return np.frombuffer(array_bins(numbers, edges.astype(float)), np.int64)
         if np.ndim(bins):
             return np.histogram(block, edges, weights=weights)[0]
         # Pass the bin count and limits, not the edges, because NumPy is faster if it knows that the bins are equal.
