@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Self, final
 from typing_extensions import Buffer, disjoint_base
 
-__all__ = ["ArrayBlock", "ArrayNode", "BackupKeys", "Balancer", "Bell", "CheckHistory", "CheckPart", "ClientAcquisition", "ClientCore", "ClientHold", "ClientQueue", "ClientWatch", "Lease", "MemberCore", "PoolCore", "PoolEncoder", "PoolFunction", "PoolJob", "PoolListener", "PoolMap", "PoolWorkerChannel", "Proxy", "RaftNode", "Ring", "SimOutbox", "SimRandom", "SimWorld", "SimulatedCluster", "StoppedMember", "TextbookCommit", "TextbookElection", "TextbookLedger", "TextbookLedgerKeys", "TextbookPaxos", "TextbookReplication", "accept_loss", "array_bins", "array_compute", "array_explain", "array_replace", "array_sort", "array_steps", "array_wait", "awaitable_call", "awaitable_join", "bag_json", "bag_json_sums", "bag_merged_words", "bag_packed", "bag_sums", "bag_unpacked", "bag_words", "compare_backups", "forks_generation", "forks_note_hooks", "forks_sleep", "forks_watch", "make_authority", "make_certificate", "named_secret", "pool_await_end", "pool_decode", "pool_follow", "pool_hold", "pool_pin", "pool_resume", "provoke_panic", "raft_begin", "raft_line", "read_certificates", "restore", "sim_shrink", "sim_swarm", "textbook_accept", "textbook_propose", "textbook_receive", "textbook_trace", "textbook_write", "trace_value", "version"]
+__all__ = ["ArrayBlock", "ArrayNode", "BackupKeys", "Balancer", "Bell", "CheckHistory", "CheckPart", "ClientAcquisition", "ClientCore", "ClientHold", "ClientQueue", "ClientWatch", "Lease", "MemberCore", "PoolCore", "PoolEncoder", "PoolFunction", "PoolJob", "PoolListener", "PoolMap", "PoolWorkerChannel", "Proxy", "RaftNode", "Ring", "SimOutbox", "SimRandom", "SimWorld", "SimulatedCluster", "StoppedMember", "TextbookCommit", "TextbookElection", "TextbookLedger", "TextbookLedgerKeys", "TextbookPaxos", "TextbookReplication", "accept_loss", "array_bins", "array_compute", "array_correlate", "array_explain", "array_replace", "array_sort", "array_steps", "array_wait", "awaitable_call", "awaitable_join", "bag_json", "bag_json_sums", "bag_merged_words", "bag_packed", "bag_sums", "bag_unpacked", "bag_words", "compare_backups", "forks_generation", "forks_note_hooks", "forks_sleep", "forks_watch", "make_authority", "make_certificate", "named_secret", "pool_await_end", "pool_decode", "pool_follow", "pool_hold", "pool_pin", "pool_resume", "provoke_panic", "raft_begin", "raft_line", "read_certificates", "restore", "sim_shrink", "sim_swarm", "textbook_accept", "textbook_propose", "textbook_receive", "textbook_trace", "textbook_write", "trace_value", "version"]
 
 @final
 class ArrayBlock:
@@ -904,6 +904,8 @@ def accept_loss(data_dir: str | PathLike[str]) -> tuple[Path, int] | None: ...
 def array_bins(numbers: Any, edges: Any) -> bytes: ...
 
 def array_compute(nodes: SupportsGetItem[int, ArrayNode], threads: int, limit: int | None = None, progress: Any | None = None, spills_results: bool = False, remote_threads: int = 0, may_exceed_limit: bool = False, initializer: Any | None = None) -> list[ArrayBlock]: ...
+
+def array_correlate(numbers: Any, weights: Any, offsets: SupportsGetItem[int, int]) -> bytes: ...
 
 def array_explain(nodes: SupportsGetItem[int, ArrayNode]) -> str: ...
 

@@ -82,6 +82,11 @@ pub trait BlockFunction: Any + Send + Sync {
     fn traced(&self, _block: &[usize], _region: &Bounds, _inputs: &[Region]) -> Option<TracedBlock> {
         None
     }
+
+    /// Whether the function returns a view of its only input, and also accepts the whole array as one block.
+    fn is_view(&self) -> bool {
+        false
+    }
 }
 
 /// A function's result as an expression, and the placeholder nodes that stand for the input blocks in it.

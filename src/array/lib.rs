@@ -65,6 +65,7 @@
 //!   memory       blocks and buffers; `strided` copies between them
 //!   system       what differs between Linux, macOS and Windows
 //!   bins  sort   histograms and sorting, for use by block functions
+//!   correlate    weighted sums of sliding windows, likewise
 //!   bag          word counts and JSON parsing for bags
 //! ```
 
@@ -96,6 +97,7 @@ mod cast;
 mod chunks;
 mod columns;
 mod compile;
+mod correlate;
 mod dtype;
 mod error;
 mod expression;
@@ -138,6 +140,7 @@ mod workers;
 
 pub use bins::count_in_bins;
 pub use boxes::{Bounds, Region};
+pub use correlate::correlate;
 pub use dtype::DType;
 pub use error::{ComputeError, FunctionFailure};
 pub use expression::{AxisSpan, BlockFunction, Call, Expression, ExpressionNode, Op, TracedBlock};

@@ -16,6 +16,7 @@ use super::boxes::{Bounds, Cuts, Region, box_count, lengths, region, whole};
 use super::chunks::area;
 use super::compile::{PARTS, ValueKey, value_key};
 use super::expression::{AxisSpan, Call, Expression, ExpressionNode, Op};
+use super::memory::Block;
 use super::plan::{REPEATED, weight};
 use super::rewrite;
 use super::view::{Axis, compose, read_part, shifted};
@@ -23,17 +24,29 @@ use super::view::{Axis, compose, read_part, shifted};
 /// The maximum depth of a traced expression. Inlining is recursive, so this bounds its use of the stack.
 const DEPTH: usize = 200;
 
-/// Inlines the calls of traceable functions.
+/// Inlines the calls of traceable functions, and of those that only view memory.
 pub(super) fn with_loops(roots: &[Expression]) -> Vec<Expression> {
     let order = rewrite::order(roots);
     let is_known = |node: &Expression| matches!(&node.op, Op::Call(call) if call.is_traceable);
-    if !order.iter().any(is_known) {
+    if !order.iter().any(|node| is_known(node) || viewed_block(node).is_some()) {
         return roots.to_vec();
     }
     let mut costs = Costs::default();
     rewrite::rewritten(roots, &order, |_, node| {
+        if let Some(input) = viewed_block(node) {
+            let view =
+                node.checked_call(&vec![0; node.shape.len()], &whole(&node.shape), vec![input]).ok()?;
+            return Some(ExpressionNode::memory(view.memory, view.shape, node.dtype));
+        }
         (is_known(node) && node.size() > 0).then(|| looped(node, &mut costs))?
     })
+}
+
+/// Returns the input of a function that only views it, if that input is in memory.
+fn viewed_block(node: &Expression) -> Option<Block> {
+    let (Op::Call(call), [input]) = (&node.op, &node.inputs[..]) else { return None };
+    let Op::Memory(memory) = &input.op else { return None };
+    call.function.is_view().then(|| input.block(memory.clone()))
 }
 
 /// Inlines the function that `node` calls: returns an equivalent expression built from the node's inputs.

@@ -346,6 +346,11 @@ impl BlockFunction for PyFunction {
         // If tracing fails, the function is called normally, and that call reports any error to the user.
         traced?.unwrap_or_default()
     }
+
+    fn is_view(&self) -> bool {
+        interpreter::try_attach(|py| self.0.bind(py).getattr("is_view")?.is_truthy())
+            .is_some_and(|is_view| is_view.unwrap_or(false))
+    }
 }
 
 /// Returns the observer of a computation, which handles signals and reports the progress.
@@ -468,7 +473,6 @@ pub(super) fn array_explain(py: Python<'_>, nodes: Vec<ArrayNode>) -> PyResult<S
 /// arrays must be one-dimensional, contiguous arrays of doubles.
 #[shielded]
 #[pyfunction]
-#[expect(clippy::cast_ptr_alignment, reason = "the alignment is checked")]
 pub(super) fn array_bins<'py>(
     py: Python<'py>,
     numbers: &Bound<'py, PyAny>,
@@ -476,19 +480,42 @@ pub(super) fn array_bins<'py>(
 ) -> PyResult<Bound<'py, PyBytes>> {
     let numbers = borrowed(numbers)?;
     let edges = borrowed(edges)?;
-    let floats = |block: &Block| {
-        let (start, strides) = block.memory.layout();
-        if block.dtype != DType::F64 || strides != [8] || !start.addr().is_multiple_of(8) {
-            return Err(errors::internal("numbers or edges are not a contiguous array of 64-bit floats"));
-        }
-        // SAFETY: the block has a single axis of contiguous doubles, and lives until this function returns.
-        Ok(unsafe { std::slice::from_raw_parts(start.cast::<f64>(), block.shape[0]) })
-    };
     let numbers = floats(&numbers)?;
     let edges = floats(&edges)?;
     let counts = py.detach(|| coterie_array::count_in_bins(numbers, edges));
     let bytes: Vec<u8> = counts.into_iter().flat_map(i64::to_ne_bytes).collect();
     Ok(PyBytes::new(py, &bytes))
+}
+
+/// Returns the sum of `weights[k] * numbers[i + offsets[k]]` for each `i` that has all its terms, as the bytes of
+/// doubles. Both arrays must be one-dimensional, contiguous arrays of doubles.
+#[shielded]
+#[pyfunction]
+pub(super) fn array_correlate<'py>(
+    py: Python<'py>,
+    numbers: &Bound<'py, PyAny>,
+    weights: &Bound<'py, PyAny>,
+    offsets: Vec<usize>,
+) -> PyResult<Bound<'py, PyBytes>> {
+    let numbers = borrowed(numbers)?;
+    let weights = borrowed(weights)?;
+    let numbers = floats(&numbers)?;
+    let weights = floats(&weights)?;
+    let count = numbers.len().saturating_sub(offsets.iter().copied().max().unwrap_or(0));
+    PyBytes::new_with(py, 8 * count, |bytes| {
+        py.detach(|| coterie_array::correlate(numbers, weights, &offsets, bytes.as_chunks_mut().0));
+        Ok(())
+    })
+}
+
+#[expect(clippy::cast_ptr_alignment, reason = "the alignment is checked")]
+fn floats(block: &Block) -> PyResult<&[f64]> {
+    let (start, strides) = block.memory.layout();
+    if block.dtype != DType::F64 || strides != [8] || !start.addr().is_multiple_of(8) {
+        return Err(errors::internal("the numbers are not a contiguous array of 64-bit floats"));
+    }
+    // SAFETY: the block has a single axis of contiguous doubles, and keeps them alive.
+    Ok(unsafe { std::slice::from_raw_parts(start.cast::<f64>(), block.shape[0]) })
 }
 
 /// Sorts an array in place along its last axis. The array must be writable, be in C order and hold 64-bit numbers, and

@@ -41,8 +41,8 @@ use pyo3::prelude::*;
 mod _coterie {
     #[pymodule_export]
     use super::array::{
-        ArrayBlock, ArrayNode, array_bins, array_compute, array_explain, array_replace, array_sort,
-        array_steps, array_wait,
+        ArrayBlock, ArrayNode, array_bins, array_compute, array_correlate, array_explain, array_replace,
+        array_sort, array_steps, array_wait,
     };
     #[pymodule_export]
     use super::awaitables::{awaitable_call, awaitable_join};

@@ -46,6 +46,8 @@ class BlockFunction:
     stays_here = False
     #: Whether it starts a computation of its own, which a worker of a cluster cannot do.
     is_nested = False
+    #: Whether it returns a view of its only input, for any region. The engine then views memory in a single call.
+    is_view = False
     #: The rank statistic that the function computes from its input. A cluster can split such a call into tasks.
     ranks: Ranks | None = None
     #: Whether it is the last step of `ranks.in_two_passes`.

@@ -9,6 +9,7 @@ import string
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
+from itertools import permutations
 from pathlib import Path
 from types import EllipsisType
 from typing import Any, TypeVar
@@ -18,12 +19,13 @@ import numpy as np
 from coterie._base.system import at_fork
 from coterie._pool import limits
 from coterie.array._core import calls, chunking, result_chunks
-from coterie.array._core.base import Array, with_chunks
+from coterie.array._core.base import Array, state_of, with_chunks
 from coterie.array._core.calls import node
 from coterie.array._core.dispatch import ignores_dask_masks, like
 from coterie.array._core.expressions import Memory, last_operation
 from coterie.array._core.interface import SplitEvery
-from coterie.array._core.types import ArrayLike, Casting, DTypeLike, NDArray, Shape
+from coterie.array._core.types import ArrayLike, Casting, DType, DTypeLike, NDArray, Shape
+from coterie.array._routines import windows
 from coterie.array._routines.arguments import as_tuple, axis_of, check_split
 from coterie.array._routines.blocks import lengths_of
 from coterie.array._routines.elementwise import apply, asarray, chunks_of, shape_of
@@ -119,11 +121,32 @@ def _product(
     dtype: DTypeLike | None = None,
 ) -> Array:
     kind = np.dtype(dtype) if dtype is not None else np.result_type(*(array.dtype for array in arrays))
+    if dtype is None and (sums := _over_windows(arrays, letters, output, kind)) is not None:
+        return with_chunks(sums, tuple(chunks))
     # NumPy uses all CPUs when it multiplies whole arrays. Multiply in pieces only if an array is not in memory.
     if all(map(_is_stored, arrays)) or kind.kind == "b":
         return calls.whole(function, name, arrays, tuple(chunks), kind)
     single_threaded = functools.partial(alone, function)
     return calls.in_pieces(single_threaded, name, arrays, letters, output, tuple(chunks), kind)
+
+
+def _over_windows(
+    arrays: list[Array], terms: Sequence[Sequence[object]], output: Sequence[object], dtype: DType
+) -> Array | None:
+    """Return a product that weighs the elements of each sliding window, or None if it is another product."""
+    if len(arrays) != 2 or dtype.kind not in "iufc" or dtype.char in "eg":
+        return None
+    for (x, term), (weights, summed) in permutations(zip(arrays, terms, strict=True)):
+        if (source := state_of(x).windows) is None or not x.size or len(set(term)) < len(term):
+            continue
+        array, axes = source
+        kept = term[: array.ndim]
+        if axes and Counter(summed) == Counter(term[array.ndim :]) and Counter(output) == Counter(kept):
+            aligned = weights.transpose([summed.index(letter) for letter in term[array.ndim :]])
+            if aligned.shape == x.shape[array.ndim :]:
+                sums = windows.weighted_sums(array, axes, aligned, dtype)
+                return sums.transpose([kept.index(letter) for letter in output])
+    return None
 
 
 @like(np.matmul)
@@ -250,6 +273,10 @@ def einsum(
     )
     # If an array is not in memory, use a product and a sum, which the engine fuses into the pass that reads the array.
     if is_weighted_sum and not all(map(_is_stored, arrays)):
+        if (
+            sums := _over_windows(arrays, terms, output, np.result_type(*(x.dtype for x in arrays)))
+        ) is not None:
+            return with_chunks(sums, tuple(chunks))
         first, second = (_aligned(array, term, letters) for array, term in zip(arrays, terms, strict=True))
         summed = tuple(axis for axis, letter in enumerate(letters) if letter not in output)
         kept = "".join(letter for letter in letters if letter in output)

@@ -28,6 +28,7 @@ from coterie.array._core.validation import takes
 from coterie.array._routines import arguments, blocks, creation, elementwise, masking, scans, shapes
 from coterie.array._routines.arguments import axes_of, check_split, key_along, write
 from coterie.array._routines.elementwise import asarray, astype
+from coterie.array._routines.windows import Windows
 
 __all__ = [
     "all", "any", "argmax", "argmin", "average", "count_nonzero", "cumprod", "cumsum", "max", "mean", "min",
@@ -126,6 +127,8 @@ _JOINING: dict[object, np.ufunc] = {
     np.prod: np.multiply,
     np.min: np.minimum,
     np.max: np.maximum,
+    np.nanmin: np.fmin,
+    np.nanmax: np.fmax,
     np.any: np.logical_or,
     np.all: np.logical_and,
 }
@@ -136,29 +139,42 @@ def _over_windows(
 ) -> Array | None:
     """Reduce sliding windows without building them; return None if `axes` are not the window axes of `x`."""
     source = state_of(x).windows
-    if function is np.mean and source is not None and x.size and dtype is None:
-        # No ufunc combines the means of two windows, so compute the sums and divide them by the window size.
-        total = _over_windows(np.sum, x, axes, float)
-        kind = x.dtype if x.dtype.kind == "f" else float
-        return None if total is None else astype(total / count_along(x, axes), kind)
-    if source is None or function not in _JOINING or x.dtype.kind not in "biuf":
+    if source is None or x.dtype.kind not in "biuf":
         return None
-    reduced, windows = source
+    elements, windows = source
     # The shortcut works only if the reduced axes are exactly the window axes, which are the last axes.
-    if axes != tuple(range(reduced.ndim, x.ndim)):
+    if axes != tuple(range(elements.ndim, x.ndim)):
         return None
+    count: Array | int = count_along(x, axes)
+    is_mean = function in (np.mean, np.nanmean) and x.size and dtype is None
+    if x.dtype.kind == "f" and is_mean and function is np.nanmean:
+        numbers = _is_number(elements)
+        count = _of_windows(np.sum, numbers, windows)
+        elements = _filled(elements, numbers, 0)
+    if is_mean:
+        # No ufunc combines the means of two windows, so compute the sums and divide them by the window size.
+        means = _of_windows(np.sum, elements, windows, float) / count
+        reduced = astype(means, x.dtype if x.dtype.kind == "f" else float)
+    elif function in _JOINING:
+        reduced = _of_windows(function, elements, windows, dtype)
+    else:
+        return None
+    return from_node(node(reduced), x.chunks[: reduced.ndim], reduced.dtype)
+
+
+def _of_windows(function: _Function, x: Array, windows: Windows, dtype: DTypeLike | None = None) -> Array:
+    """Reduce the windows that slide over `x`, one axis after the other."""
     summed = sum_dtype(x.dtype, dtype)
     if function is np.sum and x.dtype.kind == "b" and summed.kind in "iuf":
         # A sum of booleans is at most the window size, so it fits in a small integer type.
-        reduced = astype(reduced, np.min_scalar_type(count_along(x, axes)))
+        x = astype(x, np.min_scalar_type(math.prod(length for _, length in windows)))
     elif function in (np.sum, np.prod):
-        reduced = astype(reduced, summed)
+        x = astype(x, summed)
     elif function in (np.any, np.all):
-        reduced = astype(reduced, bool)
+        x = astype(x, bool)
     for axis, length in windows:
-        reduced = reduced if length == 1 else _windows_along(function, reduced, axis, length)
-    reduced = astype(reduced, summed) if function is np.sum else reduced
-    return from_node(node(reduced), x.chunks[: reduced.ndim], reduced.dtype)
+        x = x if length == 1 else _windows_along(function, x, axis, length)
+    return astype(x, summed) if function is np.sum else x
 
 
 def _windows_along(function: _Function, x: Array, axis: int, length: int) -> Array:

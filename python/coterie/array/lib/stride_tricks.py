@@ -15,15 +15,14 @@ import operator
 
 import numpy as np
 
-from coterie._coterie import ArrayNode
 from coterie.array._core import chunking, result_chunks
-from coterie.array._core.base import Array, from_node, known_shape, state_of
-from coterie.array._core.calls import node
+from coterie.array._core.base import Array, known_shape, state_of, with_chunks
 from coterie.array._core.dispatch import ignores_dask_masks, like
 from coterie.array._core.types import ArrayLike, Axes, ShapeLike
 from coterie.array._routines import creation
 from coterie.array._routines.arguments import as_tuple, axis_of
 from coterie.array._routines.elementwise import asarray
+from coterie.array._routines.windows import views
 
 __all__ = ["sliding_window_view"]
 
@@ -71,24 +70,11 @@ def sliding_window_view(
         chunks[one] = tuple(np.diff(cuts).tolist())
     if 0 in lengths:
         return creation.zeros((*shape, *lengths), dtype=x.dtype)
-    # Stack one view of the array for each offset within a window. Put the offset axes first for now, so that
-    # neighbouring elements stay adjacent in memory. A later step moves those axes to the end.
-    parts = []
-    for offsets in np.ndindex(*lengths):
-        starts = [0] * x.ndim
-        for one, offset in zip(axes, offsets, strict=True):
-            starts[one] += offset
-        axes_of_view = [(len(lengths) + axis, start, 1) for axis, start in enumerate(starts)]
-        view = node(x).view([*(1 for _ in lengths), *shape], axes_of_view)
-        parts.append(([*offsets, *(0 for _ in shape)], view))
     if automatic_rechunk and x.size:
         others = [one for one in range(x.ndim) if one not in {axis for axis, length in windows if length > 1}]
         chunks = list(result_chunks.shrunk(tuple(chunks), others, math.prod(lengths)))
     chunks += [(length,) for length in lengths]
-    expression = ArrayNode.assemble(parts, [*lengths, *shape])
-    order = [*range(x.ndim, x.ndim + len(lengths)), *range(x.ndim)]
-    expression = expression.view([*shape, *lengths], [(axis, 0, 1) for axis in order])
-    result = from_node(expression, chunks, x.dtype)
+    result = with_chunks(views(x, windows), tuple(chunks))
     # Record the source array, so that a reduction over the windows can read it without building them.
     state_of(result).windows = x.copy(), windows
     return result
