@@ -229,9 +229,12 @@ def test_a_restored_cluster_follows_stored_decisions_and_presumes_no_other(sales
         sell(client, 4, connection := sales.connect())
         first, second, third = sorted(coterie.recover(client, connection))
         assert [first.outcome, second.outcome, third.outcome] == ["committed", *["of another cluster"] * 2]
-        client.kv[f"coterie/transaction/{second.transaction}"] = "commit"
+        client.kv[f"coterie/transaction/{second.transaction}"] = "committed"
         client.kv[f"coterie/transaction/{third.transaction}"] = "roll back"
-        assert sorted(recover(client, connection)) == ["committed", "rolled back"]
+        with pytest.raises(coterie.RequestError, match='store "commit" or "roll back"'):
+            coterie.recover(client, connection)
+        client.kv[f"coterie/transaction/{second.transaction}"] = "commit"
+        assert recover(client, connection) == ["committed"]
     assert sales.sold() == [1, 2, 4]
 
 

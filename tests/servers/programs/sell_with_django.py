@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import pkgutil
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
@@ -131,6 +132,26 @@ def test_recovery_completes_a_commit_and_django_reconnects(client):
     assert sold() == [1, 2]
 
 
+def test_on_commit_is_skipped_unless_all_databases_confirm(client):
+    seen = []
+
+    def break_the_other_database():
+        transaction.on_commit(lambda: seen.append("too early"))
+        patches.enter_context(mock.patch(commit, commit_only_the_first))
+
+    def commit_only_the_first(part):
+        if part.driver is not first:
+            raise ConnectionError
+        real_commit(part)
+
+    commit = "coterie._cluster.recipes.transactions.synchronous.drivers.Part.commit"
+    real_commit, first = pkgutil.resolve_name(commit), connection.connection
+    with contextlib.ExitStack() as patches, pytest.raises(coterie.UnknownOutcomeError):
+        sell(client, 1, break_the_other_database)
+    assert [part.database for part in coterie.recover(client, connection, connections["other"])] == [1]
+    assert (seen, sold()) == ([], [1])
+
+
 def test_a_transaction_of_the_program_is_refused_and_stays(client):
     with transaction.atomic("other"):
         Sale.objects.using("other").create(id=1)
@@ -141,7 +162,10 @@ def test_a_transaction_of_the_program_is_refused_and_stays(client):
 
 
 def test_connections_that_cannot_take_part_are_refused(client):
-    for wrong, message in (connections["sqlite"], "no two-phase"), (connection.copy(), "this thread"):
+    for wrong, message in (
+        (connections["sqlite"], "'sqlite' cannot take part"),
+        (connection.copy(), "this thread"),
+    ):
         with (
             pytest.raises(coterie.ConfigError, match=message),
             coterie.transaction(client, connection, wrong),

@@ -334,6 +334,9 @@ def test_two_functions_under_one_name_warn(client: Client) -> None:
     with pytest.warns(RuntimeWarning, match="stock is cached under the name 'shop', as is price") as caught:
         client.cached("shop", ttl=60)(stock)
     assert caught[0].filename == __file__
+    client.cached("partial", ttl=60)(functools.partial(price, "tea"))
+    with pytest.warns(RuntimeWarning, match="stock is cached under the name 'partial', as is price"):
+        client.cached("partial", ttl=60)(functools.partial(stock, "tea"))
 
 
 def test_two_functions_warn_only_in_one_store_whose_clients_are_open(client: Client, tmp_path) -> None:

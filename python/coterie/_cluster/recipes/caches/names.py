@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import sys
 import weakref
 from collections.abc import Callable
@@ -25,6 +26,8 @@ _definitions = weakref.WeakKeyDictionary[ClientState[Any, Any], dict[str, _Defin
 
 def record_name(client: ClientState[Any, Any], name: str, function: Callable[..., object]) -> None:
     """Record that a function is cached under a name, and warn if this process caches another one under it."""
+    if isinstance(function, functools.partial):
+        function = function.func
     module = getattr(function, "__module__", "")
     definition = _Definition(
         getattr(sys.modules.get(module), "__file__", module),

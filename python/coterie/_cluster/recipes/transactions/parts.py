@@ -180,6 +180,10 @@ class DjangoBlock(BasePart):
             raise ConfigError(
                 f"{wrapper!r} is not a connection of this thread: pass django.db.connections[alias]"
             )
+        if wrapper.vendor in {"mysql", "sqlite"}:
+            raise ConfigError(
+                f"Django's database {wrapper.alias!r} cannot take part, because its driver has no two-phase methods: use PostgreSQL, also in tests"
+            )
         self._wrapper = connections[wrapper.alias]
 
     def _enter_atomic(self) -> None:
@@ -240,7 +244,7 @@ def check_can_prepare(parts: Sequence[BasePart]) -> None:
     for number, part in enumerate(parts):
         if part.has_failed():
             raise RequestError(
-                f"everything was rolled back, because a statement has failed in database {number}, or its transaction was aborted"
+                f"everything was rolled back, because a statement has failed in database {number}, or its transaction was aborted, as by Django's set_rollback"
             )
 
 

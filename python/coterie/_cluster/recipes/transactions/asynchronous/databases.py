@@ -269,18 +269,22 @@ class _Recovery:
         return self._recovered
 
     @contextlib.contextmanager
-    def _deferring_errors(self, subject: str) -> Iterator[None]:
+    def _deferring_errors(self, subject: str, kind: type[Exception] = Exception) -> Iterator[None]:
         try:
             yield
-        except Exception as error:  # noqa: BLE001 - `run` raises it
+        except kind as error:
             error.add_note(f"coterie.aio.recover has failed for {subject}.")
             self._errors.append(error)
 
     async def _recover(self, part: Part, number: int) -> None:
-        due = {name: await self._outcome_due(name) for name, _ in await part.prepared()}
+        # A part whose decision cannot be read keeps the outcome None, and is left alone.
+        due: dict[str, PartOutcome | None] = {name: None for name, _ in await part.prepared()}
+        for name in due:
+            with self._deferring_errors(f"transaction {name} in database {number}", RequestError):
+                due[name] = await self._outcome_due(name)
         # List the parts again, because a coordinator may have ended its own part before it exited.
         for name, xid in await part.prepared() if due else ():
-            outcome: PartOutcome | None = due.get(name, "in progress")
+            outcome = due.get(name, "in progress")
             with self._deferring_errors(f"transaction {name} in database {number}"):
                 if outcome in {"committed", "rolled back"}:
                     outcome = await self._end(part, name, xid, commit=outcome == "committed")
@@ -292,6 +296,8 @@ class _Recovery:
         kv = self._context.kv
         cluster, coordinator, _ = name.split(".")
         decision = await kv.get(HOME + name)
+        if decision not in (None, _COMMIT, _LEFT, _ROLL_BACK):
+            raise RequestError(f'{HOME}{name} has the value {decision!r}: store "commit" or "roll back"')
         # A missing decision means a rollback only in the cluster that would have stored it.
         if decision is None and cluster.encode() != await kv.get(CLUSTER_NAME_KEY):
             return "of another cluster"
@@ -398,7 +404,9 @@ class DatabaseTransaction:
     async def _finish(self, error: BaseException | None) -> None:
         """Finish all parts. If `error` is propagating, ignore new exceptions, except Ctrl-C and cancellation."""
         failures = []
-        steps = [part.finish for part in self._parts] + [part.run_callbacks for part in self._parts]
+        steps = [part.finish for part in self._parts]
+        if all(part.state == "committed" for part in self._parts):
+            steps += [part.run_callbacks for part in self._parts]
         for step in steps:
             try:
                 await step()
