@@ -197,18 +197,21 @@ def test_an_upload_over_a_slow_line_to_a_follower_is_logged_once(tmp_path):
     with contextlib.ExitStack() as stack:
         lines = {name: Forwarder(stack, port) for name, port in ports.items()}
         peers = {name: line.url.removeprefix("coterie://") for name, line in lines.items()}
+        members = {}
         for name, port in ports.items():
             options = {"listen": f"127.0.0.1:{port}", "peers": peers, "election_timeout": 3.0, **settings}
-            member = stack.enter_context(
+            members[name] = stack.enter_context(
                 coterie.Member(name, advertise=peers[name], data_dir=tmp_path / name, **options)
             )
         client = stack.enter_context(coterie.connect(lines["a"].url, **settings))
         client.kv["small"] = ""
-        member.members.transfer("a")
+        members["a"].members.transfer("a")
         eventually(lambda: client.status().name == "a")
-        time.sleep(0.5)  # an idle client does not ask for the leader
-        member.members.transfer("b")
-        lines["a"].delay = 0.15
+        time.sleep(1.5)  # an idle client does not ask for the leader
+        members["a"].members.transfer("b")
+        # The others commit the entry seconds before "a" has it, and reads at "a" wait for it.
+        for name, delay in {"a": 0.3, "b": 0.08, "c": 0.08}.items():
+            lines[name].delay = delay
         client.kv["large"] = value
         lines["a"].delay = 0
         eventually(lambda: client.status().name == "b")
