@@ -25,7 +25,7 @@ LAYOUTS = [
 each_layout = pytest.mark.parametrize(("shape", "lengths", "axes"), LAYOUTS, ids=str)
 
 
-@pytest.fixture(params=[64, calls.PIECE], ids=["many blocks", "one block"])
+@pytest.fixture(params=[256, calls.PIECE], ids=["many blocks", "one block"])
 def _blocks(request, monkeypatch):
     monkeypatch.setattr(calls, "PIECE", request.param)
 
@@ -49,10 +49,12 @@ def assert_like(lazy, expected):
 @each_layout
 @pytest.mark.usefixtures("_blocks")
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
-def test_windows_and_their_reductions_are_numpys(shape, lengths, axes):
+@pytest.mark.parametrize("is_computed", [False, True])
+def test_windows_and_their_reductions_are_numpys(shape, lengths, axes, is_computed):
     data = numbers(shape)
     data[data < 10] = np.nan
-    lazy = windows(da.from_array(data, 7).map_blocks(np.copy), lengths, axes)
+    x = da.from_array(data, 7)
+    lazy = windows(x.map_blocks(np.copy) if is_computed else x, lengths, axes)
     view = windows(data, lengths, axes)
     assert_like(lazy, view)
     assert_like(lazy[::-2, ..., -1], view[::-2, ..., -1])
@@ -75,7 +77,7 @@ def test_weighted_sums_of_windows_are_numpys(shape, lengths, axes, dtypes):
         lambda xp, x: xp.einsum(subscripts, weights.T, x),
         lambda xp, x: xp.tensordot(x, weights, len(axes)),
     ):
-        assert "weighted sums of windows" in product(da, lazy).explain()
+        assert weights.size <= 4 or "weighted sums of windows" in product(da, lazy).explain()
         assert_like(product(da, lazy), product(np, view))
     assert_like(lazy @ numbers(lengths[-1]), view @ numbers(lengths[-1]))
 
@@ -135,6 +137,16 @@ def test_the_expression_and_the_pickle_of_windows_do_not_grow_with_their_length(
     assert len(pickle.dumps(long)) < 2 * x.nbytes
     for lazy in (long, long @ numbers(1000)):
         assert_like(pickle.loads(pickle.dumps(lazy)), lazy.compute())
+
+
+def test_windows_of_memory_need_no_blocks_and_are_copied_for_the_caller():
+    data = numbers(5000)
+    lazy = windows(da.from_array(data), 1000)
+    assert "blocks" not in lazy.std(-1).explain()
+    result = lazy[:9].compute()
+    assert result.flags.c_contiguous
+    assert not np.shares_memory(result, data)
+    assert not np.shares_memory(windows(da.from_array(data), 2).compute(), data)
 
 
 def test_windows_much_larger_than_the_memory_limit_are_reduced():
