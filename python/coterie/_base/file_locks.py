@@ -8,13 +8,14 @@ from pathlib import Path
 from coterie._base.warning import warn_caller
 from coterie._coterie import shared_file_system
 
-_warned: set[str] = set()
+_warned: set[Path] = set()
 
 
 def warn_if_locks_are_not_shared(directory: Path) -> None:
     """Warn once about a directory whose file system may grant a lock twice. The directory need not exist yet."""
-    path = os.path.realpath(directory)
-    existing = next(filter(os.path.exists, [path, *Path(path).parents]), path)
+    path = Path(os.path.realpath(directory))
+    # Unlike `Path.exists`, this function never raises.
+    existing = next(filter(os.path.exists, [path, *path.parents]), path)
     if path in _warned or (file_system := shared_file_system(existing)) is None:
         return
     _warned.add(path)

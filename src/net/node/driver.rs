@@ -569,7 +569,7 @@ impl Driver {
     fn change_store(&mut self, change: impl FnOnce(&mut Machine<Store>) -> Vec<ReplicaRequest>) {
         let mut identity = 0;
         let (asked, bytes, quota, is_full, has_roles, has_lines) = self.with_machine(|machine| {
-            self.bound_history(machine.state_mut());
+            self.bound_history(machine);
             let asked = change(machine);
             let store = machine.state();
             identity = store.identity();

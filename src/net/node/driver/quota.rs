@@ -12,7 +12,7 @@ use coterie_core::base::id::NodeId;
 use coterie_core::base::maps::SmallMap;
 use coterie_core::base::time::Instant;
 use coterie_core::raft::RaftRole;
-use coterie_core::replica::{ReplicaRequest, StateMachine};
+use coterie_core::replica::{Machine, ReplicaRequest, StateMachine};
 use coterie_core::store::{KeyRange, LOGGED_QUOTA_FROM, RangeQuery, ReadAt, Revision, Store, StoreQuery};
 
 use super::Driver;
@@ -119,13 +119,16 @@ impl Driver {
     }
 
     /// Applies `history_bytes`, except during a backup, and to the changes that a connected archiver still needs.
-    pub(super) fn bound_history(&self, store: &mut Store) {
+    pub(super) fn bound_history(&self, machine: &mut Machine<Store>) {
         let Some(bytes) = self.config.history_bytes else { return };
         let QuotaState { long_read_until, archived, archiver_until, .. } = self.work.quota;
         let bytes = if self.work.now < long_read_until { u64::MAX } else { bytes };
-        // The lock also shows an archiver that is paused, of an earlier release, or connected to another member.
-        let has_archiver = self.work.now < archiver_until || store.has_key_in(&ARCHIVE_LOCK);
-        store.bound_history(bytes, if has_archiver { archived } else { Revision::MAX });
+        // The lock also shows an archiver that is paused, of an earlier release, or connected to another member. After
+        // a start, it may be among the entries that are about to be applied.
+        let may_be_locked = machine.applied().term != self.replica().raft().term();
+        let has_archiver =
+            self.work.now < archiver_until || may_be_locked || machine.state().has_key_in(&ARCHIVE_LOCK);
+        machine.state_mut().bound_history(bytes, if has_archiver { archived } else { Revision::MAX });
     }
 
     /// Logs that the store refuses writes, unless that was logged recently or is only replayed from the log.

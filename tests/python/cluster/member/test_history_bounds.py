@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 import pytest
+from ports import free_ports
 from waiting import TIMEOUT, eventually
 
 import coterie
@@ -84,6 +85,22 @@ def test_the_bound_waits_for_an_archiver_whose_storage_fails(tmp_path):
             client.kv["page"] = bytes(100_000)
         assert client.kv.entry("page", revision=first).value == b"first"
         assert archiver.poll() is None
+
+
+def test_a_member_that_starts_keeps_what_an_archiver_still_needs(tmp_path):
+    options = {"data_dir": tmp_path, "history_bytes": 1000, "secret": b"s" * 32, "timeout": TIMEOUT}
+    listen = f"127.0.0.1:{free_ports(1)[0]}"
+    with coterie.connect(f"coterie://{listen}", secret=options["secret"], timeout=TIMEOUT) as archiver:
+        with coterie.Member("a", listen=listen, **options) as member:
+            archiver.lock("coterie/archive/ours", ttl=TIMEOUT).acquire()
+            first = member.kv.put("page", "first")
+            for _ in range(100):
+                member.kv["page"] = bytes(1000)
+        with coterie.Member("a", listen=listen, **options) as member:
+            for _ in range(3):
+                member.kv["page"] = "later"
+            assert member.kv.entry("page", revision=first).value == b"first"
+            archiver.close()
 
 
 def test_the_quota_bounds_the_history_although_an_archiver_is_behind(tmp_path):
