@@ -42,6 +42,7 @@ TABLES = {
     "arrays": "bench_array.py --without-numpy --only 'sum of 10⁸' polynomial sin² 'x + x.T' histogram argmax"
     " percentile sort fft matmul qr svd",
     "functions": "bench_functions.py",
+    "array operations": "bench_array_operations.py",
     "fused programs": "bench_fused.py",
     "Zarr": "bench_xarray.py --sources zarr",
     "netCDF": "bench_xarray.py --sources netcdf",

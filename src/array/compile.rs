@@ -200,7 +200,11 @@ impl<'a> Compiler<'a> {
                 Op::Assemble(boxes) => self.parts(node, boxes, axes)?,
                 Op::Call(call) if !call.is_whole() => {
                     let site = self.site(node, axes)?;
-                    self.leaf(LeafSource::Site(site), Address::default(), size)
+                    // The address only guides the shape of the tiles. Most chunks are in C order.
+                    let is_strided = axes.iter().all(|axis| !matches!(axis, Axis::Table { .. }));
+                    let address =
+                        if call.has_chunks() && is_strided { numbered() } else { Address::default() };
+                    self.leaf(LeafSource::Site(site), address, size)
                 }
                 // Reductions, running sums, reshapes and functions of whole arrays need their own pass.
                 _ => return Err(PinnedExpression(Arc::clone(node))),

@@ -45,6 +45,10 @@ pub enum Fold {
     WhereMinimum,
     /// The index of the first maximum.
     WhereMaximum,
+    /// Like `WhereMinimum`, for all axes in Fortran order. Only the planner creates this reduction and the next.
+    FortranWhereMinimum,
+    /// Like `WhereMaximum`, for all axes in Fortran order.
+    FortranWhereMaximum,
 }
 
 /// The kernels of one reduction. A cell (accumulator) has up to three words, which are stored in separate
@@ -103,7 +107,7 @@ impl ReductionLoops {
 
 impl Fold {
     /// The names of the reductions in Python.
-    const NAMES: [(&'static str, Self); 10] = [
+    const NAMES: [(&'static str, Self); 12] = [
         ("sum", Self::Sum),
         ("product", Self::Product),
         ("minimum", Self::Minimum),
@@ -114,6 +118,8 @@ impl Fold {
         ("skip_deviations", Self::SkipDeviations),
         ("where_minimum", Self::WhereMinimum),
         ("where_maximum", Self::WhereMaximum),
+        ("where_minimum", Self::FortranWhereMinimum),
+        ("where_maximum", Self::FortranWhereMaximum),
     ];
 
     /// Looks up a reduction by name.
@@ -128,7 +134,12 @@ impl Fold {
 
     /// Whether the result is an index, in which case each cell has to store an index.
     pub(super) const fn is_index(self) -> bool {
-        matches!(self, Self::WhereMinimum | Self::WhereMaximum)
+        matches!(self, Self::WhereMinimum | Self::WhereMaximum) || self.is_fortran()
+    }
+
+    /// Whether the result is an index that counts along the first axis first.
+    pub(super) const fn is_fortran(self) -> bool {
+        matches!(self, Self::FortranWhereMinimum | Self::FortranWhereMaximum)
     }
 
     /// Returns the name of the elementwise operation that reduces two elements, if there is one.
@@ -267,8 +278,8 @@ impl Fold {
             Self::SkipMaximum => extreme!(f32::NAN, greatest_number, without_nan, LOW, >),
             Self::Deviations => deviations(widen, |_| false),
             Self::SkipDeviations => deviations(widen, f64::is_nan),
-            Self::WhereMinimum => index!(minimum, is_new_minimum, HIGH, <),
-            Self::WhereMaximum => index!(maximum, is_new_maximum, LOW, >),
+            Self::WhereMinimum | Self::FortranWhereMinimum => index!(minimum, is_new_minimum, HIGH, <),
+            Self::WhereMaximum | Self::FortranWhereMaximum => index!(maximum, is_new_maximum, LOW, >),
         }
     }
 
@@ -335,8 +346,8 @@ impl Fold {
             }),
             Self::Minimum | Self::SkipMinimum => extreme!(high, min),
             Self::Maximum | Self::SkipMaximum => extreme!(low, max),
-            Self::WhereMinimum => index!(high, min, |a: W, b: W| a < b),
-            Self::WhereMaximum => index!(low, max, |a: W, b: W| a > b),
+            Self::WhereMinimum | Self::FortranWhereMinimum => index!(high, min, |a: W, b: W| a < b),
+            Self::WhereMaximum | Self::FortranWhereMaximum => index!(low, max, |a: W, b: W| a > b),
             Self::Deviations | Self::SkipDeviations => return None,
         })
     }

@@ -12,7 +12,7 @@ use smallvec::{SmallVec, smallvec};
 
 use super::boxes::{Bounds, whole};
 use super::fold::ReductionLoops;
-use super::kernel::{Operand, prefetch};
+use super::kernel::Operand;
 use super::lookahead::Lookahead;
 use super::memory::{Buffer, dense_steps};
 use super::program::{Leaf, LeafSource, MORE, Program, RowOperation, SiteResults, Step};
@@ -444,7 +444,7 @@ fn generate(law: Distribution, seed: &Random, address: &Address, tile: &Tile, ou
     if !is_dense {
         // SAFETY: both slices have a word for each element.
         unsafe {
-            copy(transposed.as_ptr().cast(), &steps, output.as_mut_ptr().cast(), &dense, &tile.lengths, 8)
+            copy(transposed.as_ptr().cast(), &steps, output.as_mut_ptr().cast(), &dense, &tile.lengths, 8);
         }
     }
 }
@@ -554,34 +554,8 @@ fn read(start: *const u8, address: &Address, size: usize, tile: &Tile, target: *
         return Operand { start, is_scalar: !is_dense || is_scalar && address.steps.last() == Some(&0) };
     }
     // SAFETY: `program::Compiler` has bounds-checked the reads, and the buffer has room for a tile.
-    unsafe { copy_tile(start, &address.steps, target, &tile.lengths, size) }
+    unsafe { copy(start, &address.steps, target, &dense_steps(&tile.lengths, size), &tile.lengths, size) }
     Operand { start: target, is_scalar: false }
-}
-
-/// Copies a tile to a buffer. If it consists of short rows on different pages, which the hardware prefetcher misses,
-/// this function prefetches the later rows itself.
-///
-/// # Safety
-/// As for [`copy`].
-unsafe fn copy_tile(from: *const u8, steps: &[isize], to: *mut u8, lengths: &[usize], size: usize) {
-    const AHEAD: isize = 4;
-    let mut axes = (0..lengths.len()).filter(|dim| lengths[*dim] > 1);
-    if let (Some(first), Some(last), None) = (axes.next(), axes.next(), axes.next())
-        && steps[last] == size as isize
-        && steps[first].unsigned_abs() >= 4096
-        && lengths[first] > AHEAD as usize
-    {
-        let bytes = lengths[last] * size;
-        for row in 0..lengths[first] {
-            let start = from.wrapping_offset(row as isize * steps[first]);
-            prefetch(start.wrapping_offset(AHEAD * steps[first]), bytes);
-            // SAFETY: as the caller promises.
-            unsafe { to.add(row * bytes).copy_from_nonoverlapping(start, bytes) }
-        }
-    } else {
-        // SAFETY: as the caller promises.
-        unsafe { copy(from, steps, to, &dense_steps(lengths, size), lengths, size) }
-    }
 }
 
 fn gather(start: *const u8, address: &Address, size: usize, tile: &Tile, target: *mut u8) {
@@ -611,7 +585,7 @@ unsafe fn pick(from: *const u8, table: &[isize], step: isize, to: *mut u8, size:
     for (k, offset) in table.iter().enumerate() {
         // SAFETY: as the caller promises.
         unsafe {
-            to.add(k * size).copy_from_nonoverlapping(from.wrapping_offset(offset + step * k as isize), size)
+            to.add(k * size).copy_from_nonoverlapping(from.wrapping_offset(offset + step * k as isize), size);
         }
     }
 }

@@ -54,21 +54,10 @@ fn reduce_groups<T: Copy, W: Copy>(
     for lane in 1..LANES {
         lanes[lane] = widen(first[lane]);
     }
-    // Joining four groups first costs no more operations, and a lane of a sum then collects fewer rounding errors.
-    let (rest, fours) = groups.as_rchunks::<4>();
-    for group in rest {
+    for group in groups {
         read_ahead(group.as_ptr());
         for lane in 0..LANES {
             lanes[lane] = join(lanes[lane], widen(group[lane]));
-        }
-    }
-    for [a, b, c, d] in fours {
-        for group in [a, b, c, d] {
-            read_ahead(group.as_ptr());
-        }
-        for lane in 0..LANES {
-            let four = join(join(widen(a[lane]), widen(b[lane])), join(widen(c[lane]), widen(d[lane])));
-            lanes[lane] = join(lanes[lane], four);
         }
     }
     reduce_lanes(&lanes, join)

@@ -41,7 +41,7 @@
 //!   need         the box of each expression that the results depend on
 //!   split        turns operations that are too large for memory into block functions
 //!   rows         moves reductions along rows into the pass that reads them
-//!   regroup      gives other reductions an order that suits vector instructions
+//!   regroup      reorders the axes of other reductions, so that their loops follow memory
 //!   solve        divides a plan into passes, and runs them
 //!   compile      turns a pass into a `program`, a list of loops
 //!   view         the indices and addresses that a view reads
@@ -56,13 +56,13 @@
 //!   sink  budget where the results of tiles go, and how much memory they may take
 //!   merge        combines the cells of a reduction's tasks, in task order
 //!   kernel fold  the loops: one operation over a tile, compiled for old and for modern CPUs
-//!   table        reduces the rows or columns of a tile; short rows go through `transpose` to `columns`
+//!   table        reduces the rows or columns of a tile; short rows are transposed for `columns`
 //!   accumulate   the loops that update cells, with `lanes` for sums and `extremes` for minima and maxima
 //!   lookahead    prefetches the next tile
 //!   cast  math   the loops that convert types; sines, logarithms and the like without branches
 //!   ufunc        NumPy's own loops, for all other elementwise operations
 //!   workers      the threads for functions, which cannot be interrupted
-//!   memory       blocks and buffers; `strided` copies between them
+//!   memory       blocks and buffers; `strided` and `transpose` copy between them
 //!   system       what differs between Linux, macOS and Windows
 //!   bins  sort   histograms and sorting, for use by block functions
 //!   correlate    weighted sums of sliding windows, likewise

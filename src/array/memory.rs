@@ -159,16 +159,19 @@ impl Buffer {
     /// Allocates this many bytes; returns `None` if the system does not have them.
     pub(super) fn new(bytes: usize) -> Option<Self> {
         // A huge page has to begin at a multiple of its size. Other buffers begin at a cache line.
-        let align = if bytes >= 2 * HUGE { HUGE } else { 64 };
+        // The padding must not take a buffer over the size up to which glibc reuses freed memory.
+        const REUSED: usize = 32 << 20;
+        let align = if bytes >= 2 * HUGE && !(REUSED - HUGE..REUSED).contains(&bytes) { HUGE } else { 64 };
         // Align the buffer manually. glibc's aligned allocation leaves small fragments that prevent the reuse of freed
         // blocks, so memory use would grow with the number of blocks.
         let layout = Layout::from_size_align(bytes.checked_add(align)?, 8).ok()?;
         // SAFETY: the size is not zero.
         let base = NonNull::new(unsafe { alloc::alloc(layout) })?.as_ptr();
         let start = base.wrapping_add(base.addr().wrapping_neg() % align);
-        if align == HUGE {
+        if bytes >= 2 * HUGE {
+            let skipped = start.addr().wrapping_neg() % HUGE;
             // SAFETY: the range was just allocated.
-            unsafe { system::advise_huge_pages(start, bytes / HUGE * HUGE) };
+            unsafe { system::advise_huge_pages(start.add(skipped), (bytes - skipped) / HUGE * HUGE) };
         }
         Some(Self { start, bytes, storage: Storage::Heap { base, layout } })
     }

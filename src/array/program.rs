@@ -2,6 +2,7 @@
 
 #![forbid(unsafe_code)]
 
+use std::ops::Range;
 use std::slice;
 use std::sync::Arc;
 
@@ -41,6 +42,12 @@ impl Leaf {
     pub(super) fn strided_memory(&self) -> Option<&ElementMemory> {
         let LeafSource::Memory(memory) = &self.source else { return None };
         self.address.tables.iter().all(Option::is_none).then_some(memory)
+    }
+
+    /// Whether the leaf is in memory, and each row of this length begins where the one before it ends.
+    fn joins_rows(&self, length: usize) -> bool {
+        let [.., outer, inner] = self.address.steps[..] else { return false };
+        self.strided_memory().is_some() && outer == inner * length as isize
     }
 
     /// Whether the leaf is a single element in memory, repeated over the whole box.
@@ -167,8 +174,14 @@ impl Program {
     /// Chooses the size of the tiles, and the axis that they transpose.
     pub(super) fn plan_tiles(&mut self) {
         self.across = self.transposed_axis();
-        let usual = TILE * self.density() * if self.across.is_some() { TRANSPOSED } else { 1 };
-        self.capacity = usual.min(count(&self.within)).max(TILE).max(self.whole_row.unwrap_or(0));
+        let has_room = self.sizes.iter().all(|size| *size <= 16); // long strings fill the cache as it is
+        let usual = TILE * self.density() * if self.across.is_some() && has_room { TRANSPOSED } else { 1 };
+        // A long row is read in place. Several would have to be copied, unless they are adjacent.
+        let row = self.within.last().map_or(1, Range::len);
+        let is_single =
+            row > TILE / 2 && self.across.is_none() && !self.leaves.iter().all(|leaf| leaf.joins_rows(row));
+        let most = if is_single { row } else { count(&self.within) };
+        self.capacity = usual.min(most).max(TILE).max(self.whole_row.unwrap_or(0));
     }
 
     /// Returns the shape of the tiles for a box: long rows, or squares if an input is transposed.

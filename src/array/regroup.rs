@@ -12,13 +12,19 @@ use coterie_core::base::maps::LookupMap;
 use coterie_core::base::sort::sort_few_by_key;
 
 use super::expression::{Expression, ExpressionNode, Op};
+use super::fold::Fold;
+use super::lanes::LANES;
 use super::memory::strides;
 use super::plan::is_elementwise;
 use super::rewrite;
-use super::view::Axis;
+use super::view::{Axis, identity};
 
 /// The fewest elements that justify a rewrite.
 const LARGE: usize = 1 << 7;
+/// The fewest elements and the longest rows for [`compare_slices`], and its number of slices.
+const SLICED: usize = 1 << 16;
+const SHORT: usize = 256;
+const SLICES: usize = 8;
 
 /// Returns equal expressions whose reductions visit their largest input in the order of its strides.
 pub(super) fn regroup(roots: &[Expression], order: &[Expression]) -> Vec<Expression> {
@@ -43,18 +49,50 @@ fn is_large_reduction(node: &Expression) -> bool {
     matches!(&node.op, Op::Fold(_, reduced) if reduced.len() > 1) && node.inputs[0].size() >= LARGE
 }
 
-/// Returns a reduction that visits the axes of its input in `order`, or `None` if `node` already does.
+/// Returns a reduction that visits the axes of its input in `order`, or `None` if `node` is as good.
 fn reduce_in_order(node: &Expression, order: &[usize], transposes: &mut Transposes) -> Option<Expression> {
     let Op::Fold(fold, reduced) = &node.op else { return None };
     let (inner, kept): (Vec<usize>, Vec<usize>) = order.iter().partition(|dim| reduced[**dim]);
-    // An index into several axes counts in their order.
-    if order.is_sorted() || fold.is_index() && !inner.is_sorted() {
-        return None;
+    if order.is_sorted() {
+        return compare_slices(node);
     }
+    // An index into several axes counts in their order. Its loop needs a call for each row.
+    let long = order.iter().map(|dim| (dim, node.inputs[0].shape[*dim])).filter(|(_, length)| *length > 1);
+    let is_fortran =
+        kept.is_empty() && long.clone().rev().is_sorted() && long.clone().next_back()?.1 >= LARGE;
+    let fold = match fold {
+        _ if !fold.is_index() || inner.is_sorted() => *fold,
+        Fold::WhereMinimum if is_fortran => Fold::FortranWhereMinimum,
+        Fold::WhereMaximum if is_fortran => Fold::FortranWhereMaximum,
+        _ => return None,
+    };
     let input = transposes.of(&node.inputs[0], order);
-    let result = ExpressionNode::fold(*fold, &input, order.iter().map(|dim| reduced[*dim]).collect())?;
+    let result = ExpressionNode::fold(fold, &input, order.iter().map(|dim| reduced[*dim]).collect())?;
+    let result = compare_slices(&result).unwrap_or(result);
     let original = |dim: &usize| along(kept.iter().filter(|other| *other < dim).count());
     Some(ExpressionNode::view(&result, node.shape.clone(), kept.iter().map(original).collect()))
+}
+
+/// Finds the minima or maxima of a few long columns mostly with elementwise loops, which need no call for each row.
+fn compare_slices(node: &Expression) -> Option<Expression> {
+    let Op::Fold(fold, reduced) = &node.op else { return None };
+    let input = &node.inputs[0];
+    let name = fold.ufunc().filter(|_| fold.is_exact() && matches!(input.op, Op::Memory(_)))?;
+    let [true, .., false] = reduced[..] else { return None };
+    if input.size() < SLICED || input.size() / input.shape[0] > SHORT {
+        return None;
+    }
+    let mut shape = input.shape.clone();
+    shape[0] = shape[0].div_ceil(SLICES);
+    let slice = |start: usize| {
+        // The last slice may overlap the one before it.
+        let mut axes = identity(shape.len());
+        axes[0] = Axis::Along { dim: 0, start: start.min(input.shape[0] - shape[0]) as isize, step: 1 };
+        ExpressionNode::view(input, shape.clone(), axes)
+    };
+    let mut later = (shape[0]..input.shape[0]).step_by(shape[0]).map(slice);
+    let extremes = later.try_fold(slice(0), |best, next| ExpressionNode::map(name, &[best, next], &shape))?;
+    ExpressionNode::fold(*fold, &extremes, reduced.clone())
 }
 
 const fn along(dim: usize) -> Axis {
@@ -116,6 +154,17 @@ impl Layout {
     fn order(&self, shape: &[usize]) -> Vec<usize> {
         let mut long: Vec<usize> = (0..shape.len()).filter(|dim| shape[*dim] > 1).collect();
         sort_few_by_key(&mut long, |dim| Reverse(self.strides[*dim]));
+        // Axes with equal strides are those of sliding windows. Their offsets go first if they would make rows short.
+        let is_tie = |pair: &[usize]| {
+            self.strides[pair[0]] == self.strides[pair[1]] && self.strides[pair[0]] < usize::MAX
+        };
+        if let Some(at) = long.windows(2).rposition(is_tie)
+            && long.len() > 2
+            && shape[long[at]] > shape[long[at + 1]]
+            && long[at + 2..].iter().map(|dim| shape[*dim]).product::<usize>() < LANES
+        {
+            long.swap(at, at + 1);
+        }
         let mut long = long.into_iter();
         (0..shape.len()).filter_map(|dim| if shape[dim] > 1 { long.next() } else { Some(dim) }).collect()
     }

@@ -15,7 +15,7 @@ use super::frame::{Tile, each_index};
 use super::kernel::Operand;
 use super::memory::{Block, Buffer, ElementMemory, copy_box, dense_steps, strides};
 use super::merge::{Merger, Unmerged};
-use super::table::{Planes, Table};
+use super::table::{Planes, SHORT, Table};
 
 /// Runs of at most this length are added without compensation, which would take longer than adding them.
 const SHORT_RUN: usize = 8;
@@ -98,14 +98,17 @@ impl<'a> SinkState<'a> {
         let mut steps = vec![0; shape.len()];
         let mut index_steps = vec![0; shape.len()];
         let mut step = 1;
+        for dim in (0..shape.len()).rev().filter(|dim| !is_reduced(*dim)) {
+            steps[dim] = step;
+            step *= region[dim].len() as isize;
+        }
+        let is_fortran = matches!(sink, Sink::Fold(folding) if folding.fold.is_fortran());
         let mut index_step = 1;
-        for dim in (0..shape.len()).rev() {
+        for at in 0..shape.len() {
+            let dim = if is_fortran { at } else { shape.len() - 1 - at };
             if is_reduced(dim) {
                 index_steps[dim] = index_step;
                 index_step *= shape[dim] as isize;
-            } else {
-                steps[dim] = step;
-                step *= region[dim].len() as isize;
             }
         }
         let start = region.iter().map(|range| range.start).collect();
@@ -138,7 +141,14 @@ impl Sink {
     pub(super) fn larger_tile(&self, tile: &[usize], region: &Bounds, shape: &[usize]) -> Option<Vec<usize>> {
         const FACTOR: usize = 16;
         let Self::Fold(folding) = self else { return None };
-        let last = tile.len().checked_sub(1).filter(|last| folding.reduced[*last])?;
+        let last = tile.len().checked_sub(1)?;
+        if !folding.reduced[last] {
+            // Columns are accumulated row by row, unless they are few.
+            let mut larger = tile.to_vec();
+            larger[last] = region[last].len();
+            larger[last.checked_sub(1)?] *= FACTOR;
+            return (SHORT..=4 * BLOCK).contains(&larger[last]).then_some(larger);
+        }
         // Each loop divides a long run into blocks of a tile's length, except that of products.
         let is_long_row = tile[last].is_multiple_of(BLOCK)
             && region[last].len() > tile[last]
@@ -161,7 +171,7 @@ impl Sink {
                 }
                 // SAFETY: the tile lies in the result, and no other task writes there.
                 unsafe {
-                    tile.copy(elements, output.start(), iter::repeat(0), &dense_steps(shape, size), size)
+                    tile.copy(elements, output.start(), iter::repeat(0), &dense_steps(shape, size), size);
                 }
             }
             Self::Fold(folding) => folding.take(elements, tile, size, state),
@@ -225,6 +235,7 @@ impl Folding {
         let partial = tile.iter().take_while(|length| **length == 1).count() + 1;
         self.output.is_some()
             && self.merger.is_none()
+            && !self.fold.is_fortran()
             && !self.reduced[kept..].contains(&false)
             && (kept.min(partial)..shape.len()).all(|dim| tile[dim].min(region[dim].len()) == shape[dim])
     }

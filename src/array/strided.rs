@@ -6,7 +6,7 @@ use coterie_core::base::sort::sort_few_by_key;
 
 #[cfg(target_arch = "x86_64")]
 use super::kernel::is_modern;
-use super::kernel::{Kernel, LoopCall, Operand};
+use super::kernel::{Kernel, LoopCall, Operand, prefetch};
 use super::transpose::Transposition;
 
 /// Returns the loop `$kernel` for elements of `$size` bytes, if an integer has that size.
@@ -128,11 +128,24 @@ unsafe fn copy_rows(from: *const u8, to: *mut u8, outer: StridedRow, inner: Stri
 ///
 /// # Safety
 /// As for [`copy`].
-unsafe fn transpose(from: *const u8, to: *mut u8, rows: StridedRow, columns: StridedRow, size: usize) {
+pub(super) unsafe fn transpose(
+    from: *const u8,
+    to: *mut u8,
+    rows: StridedRow,
+    columns: StridedRow,
+    size: usize,
+) {
     let table =
         Transposition { from, from_step: rows.1, to, to_step: columns.2, rows: rows.0, columns: columns.0 };
     // SAFETY: as the caller promises.
     unsafe {
+        if (2..=4).contains(&rows.0)
+            && columns.2 == (rows.0 * size) as isize
+            && let Some(kernel) = by_size!(size, interleave)
+        {
+            let inputs = [Operand::array(from), Operand::scalar(&rows.1), Operand::scalar(&rows.0)];
+            return kernel(&inputs, &[to], columns.0);
+        }
         let copy_from = |row: usize, column: usize, end: usize| {
             let from = from.wrapping_offset(row as isize * rows.1).wrapping_add(column * size);
             let to = to.wrapping_offset(column as isize * columns.2).wrapping_add(row * size);
@@ -142,21 +155,60 @@ unsafe fn transpose(from: *const u8, to: *mut u8, rows: StridedRow, columns: Str
             copy_lines(from, to, outer, inner, size);
         };
         let [row, column] = table.copy_most(size);
-        copy_from(0, column, row);
-        copy_from(row, 0, rows.0);
+        if [row, column] != [rows.0, columns.0] {
+            copy_from(0, column, row);
+            copy_from(row, 0, rows.0);
+        }
     }
 }
 
 /// # Safety
 /// As for [`copy`].
 unsafe fn copy_lines(from: *const u8, to: *mut u8, outer: StridedRow, inner: StridedRow, size: usize) {
-    // Very short rows are copied column by column, if they stay in the cache meanwhile.
+    let bytes = inner.0 * size;
+    let is_contiguous = inner.1 == size as isize && inner.2 == size as isize;
     let step = outer.1.unsigned_abs().max(outer.2.unsigned_abs());
-    let is_narrow = inner.0 < 8 && outer.0 >= 16 && step <= 256 && outer.0 * step <= 1 << 17;
-    let ((lines, from_step, to_step), line) = if is_narrow { (inner, outer) } else { (outer, inner) };
-    for at in 0..lines as isize {
-        // SAFETY: as the caller promises.
-        unsafe { copy_row(from.offset(at * from_step), to.offset(at * to_step), line, size) }
+    // SAFETY: as the caller promises.
+    unsafe {
+        match bytes {
+            2..4 if is_contiguous => return copy_short_rows::<2>(from, to, outer, bytes),
+            4..8 if is_contiguous => return copy_short_rows::<4>(from, to, outer, bytes),
+            8..16 if is_contiguous => return copy_short_rows::<8>(from, to, outer, bytes),
+            16..32 if is_contiguous => return copy_short_rows::<16>(from, to, outer, bytes),
+            32..=64 if is_contiguous => return copy_short_rows::<32>(from, to, outer, bytes),
+            _ => {}
+        }
+        // Other very short rows are copied column by column, if they stay in the cache meanwhile.
+        let is_narrow = inner.0 < 8 && outer.0 >= 16 && step <= 256 && outer.0 * step <= 1 << 17;
+        let ((lines, from_step, to_step), line) = if is_narrow { (inner, outer) } else { (outer, inner) };
+        // The CPU does not foresee the jump from a short row to one on another page.
+        const AHEAD: isize = 4;
+        let prefetches = is_contiguous && bytes <= 1024 && step >= 2048;
+        let (far, far_step) =
+            if from_step.unsigned_abs() == step { (from, from_step) } else { (to.cast_const(), to_step) };
+        for at in 0..lines as isize {
+            if prefetches {
+                prefetch(far.wrapping_offset((at + AHEAD) * far_step), bytes);
+            }
+            copy_row(from.offset(at * from_step), to.offset(at * to_step), line, size);
+        }
+    }
+}
+
+/// Copies rows of `WIDTH` to `2 * WIDTH` bytes, each in two moves that overlap. That is faster than a call of `memcpy`.
+///
+/// # Safety
+/// As for [`copy`].
+unsafe fn copy_short_rows<const WIDTH: usize>(from: *const u8, to: *mut u8, rows: StridedRow, bytes: usize) {
+    for row in 0..rows.0 as isize {
+        for at in [0, bytes - WIDTH] {
+            // SAFETY: as the caller promises.
+            unsafe {
+                to.offset(row * rows.2)
+                    .add(at)
+                    .copy_from_nonoverlapping(from.offset(row * rows.1).add(at), WIDTH);
+            }
+        }
     }
 }
 
@@ -193,6 +245,7 @@ pub(super) unsafe fn repeat_along_rows(
 
 compiled_twice!(repeat, repeat_loop, <T>, ());
 compiled_twice!(every_nth, every_nth_loop, <T>, ());
+compiled_twice!(interleave, interleave_loop, <T>, ());
 
 #[inline(always)]
 unsafe fn repeat_loop<T: Copy>(call: LoopCall<'_>) {
@@ -235,6 +288,33 @@ unsafe fn every_nth_loop<T: Copy>(call: LoopCall<'_>) {
             2 => one_by_one::<T>(from, to, call.count, 2 * size, size),
             3 => one_by_one::<T>(from, to, call.count, 3 * size, size),
             _ => one_by_one::<T>(from, to, call.count, 4 * size, size),
+        }
+    }
+}
+
+/// Takes turns among two, three or four rows, such as the colors of an image. The operands are the first row, the
+/// distance between the rows, and their number.
+#[inline(always)]
+unsafe fn interleave_loop<T: Copy>(call: LoopCall<'_>) {
+    // SAFETY: as the caller promises.
+    unsafe {
+        let from = call.inputs[0].start.cast::<T>();
+        let to = call.outputs[0].cast::<T>();
+        let step = call.first::<isize>(1);
+        macro_rules! of_rows {
+            ($rows:literal) => {
+                for k in 0..call.count {
+                    for row in 0..$rows {
+                        let element = from.byte_offset(row as isize * step).add(k).read_unaligned();
+                        to.add(k * $rows + row).write_unaligned(element);
+                    }
+                }
+            };
+        }
+        match call.first::<usize>(2) {
+            2 => of_rows!(2),
+            3 => of_rows!(3),
+            _ => of_rows!(4),
         }
     }
 }

@@ -10,10 +10,10 @@ use super::fold::{Fold, ReductionLoops};
 use super::kernel::Operand;
 use super::lanes::LANES;
 use super::program::TILE;
-use super::strided::copy;
+use super::strided::transpose;
 
 /// Rows below this length leave vector instructions idle, so loops go along the columns instead.
-const SHORT: usize = 16;
+pub(super) const SHORT: usize = 16;
 
 /// The address of a cell's word in each plane.
 pub(super) type Planes = [*mut u8; 3];
@@ -44,7 +44,7 @@ impl Table {
         })
     }
 
-    /// Calls `body` with transposed copies of the parts of a table whose rows are shorter than [`LANES`].
+    /// Calls `body` with transposed copies of the parts of a table with short rows.
     unsafe fn with_transposed(self, mut body: impl FnMut(usize, Self)) {
         #[repr(align(64))]
         struct Copy(MaybeUninit<[u64; TILE]>);
@@ -53,17 +53,15 @@ impl Table {
         let size = self.size as isize;
         for (first, part) in self.parts(size_of::<Copy>() / (self.length * self.size).max(1)) {
             let Self { rows, length, .. } = part;
-            let from_steps = [length as isize * size, size];
             // SAFETY: the buffer has room for the part.
             unsafe {
-                copy(
+                transpose(
                     part.start,
-                    &from_steps,
                     start,
-                    &[size, rows as isize * size],
-                    &[rows, length],
+                    (rows, length as isize * size, size),
+                    (length, size, rows as isize * size),
                     self.size,
-                )
+                );
             };
             body(first, Self { start, size: self.size, rows: length, length: rows });
         }
@@ -147,6 +145,7 @@ impl Table {
         unsafe { scanning!(fold, dtype, join, self.scan_with(output, join)) }
     }
 
+    #[inline(never)] // its loop is slower inside that of a program
     unsafe fn scan_with<T: Copy>(self, output: *mut u8, join: impl Fn(T, T) -> T) {
         let count = self.rows * self.length;
         // SAFETY: as the caller promises.

@@ -60,52 +60,75 @@ mod x86 {
         if columns < N && columns > 4 && from_step == (columns * size) as isize && rows >= 4 * N {
             rows -= N / columns;
         // Likewise, a block that is too high writes into the next columns, which are written later.
-        } else if rows < 2 * N && 4 * rows >= N && to_step == (rows * size) as isize && columns >= 4 * N {
+        } else if rows < 2 * N && rows > 4 && to_step == (rows * size) as isize && columns >= 4 * N {
             columns -= 2 * N / rows;
         } else if rows < 2 * N || columns < N {
             return [0, 0];
         }
-        // The CPU does not foresee the jump to rows on other pages.
-        let ahead = (from_step.unsigned_abs() >= 1024).then_some(from_step * (2 * N).max(8) as isize);
-        for row in group_starts(rows.max(2 * N), 2 * N) {
-            let mut starts = [[from; N]; 2];
-            for (at, start) in starts.as_flattened_mut().iter_mut().enumerate() {
-                *start = from.wrapping_offset((row + at).min(rows - 1) as isize * from_step);
-            }
+        let mut offsets = [[0; N]; 2];
+        for (at, offset) in offsets.as_flattened_mut().iter_mut().enumerate() {
+            *offset = at.min(rows - 1) as isize * from_step;
+        }
+        let source = |row: usize, column: usize| {
+            from.wrapping_offset(row as isize * from_step).wrapping_add(column * size)
+        };
+        let target = |row: usize, column: usize| {
+            to.wrapping_offset(column as isize * to_step).wrapping_add(row * size)
+        };
+        if from_step.unsigned_abs() <= 2 * CACHE_LINE {
+            // Short rows stay in the cache, so the inner loop may take the long way.
             for column in group_starts(columns.max(N), N) {
-                let offset = column * size;
-                if let Some(ahead) = ahead
-                    && offset.is_multiple_of(CACHE_LINE)
-                {
-                    for start in starts.as_flattened() {
-                        prefetch_line(start.wrapping_add(offset).wrapping_offset(ahead));
+                for row in group_starts(rows.max(2 * N), 2 * N) {
+                    // SAFETY: the block lies in the table, or in the rows and columns that were left out above.
+                    unsafe {
+                        copy_block(source(row, column), &offsets, target(row, column), to_step, columns);
                     }
                 }
-                let mut block = [_mm256_setzero_si256(); N];
-                for (at, vector) in block.iter_mut().enumerate() {
-                    // SAFETY: the block lies in the table, or in the rows that were left out above.
-                    *vector = unsafe {
-                        _mm256_loadu2_m128i(
-                            starts[1][at].add(offset).cast(),
-                            starts[0][at].add(offset).cast(),
-                        )
-                    };
-                }
-                for _ in 0..N.ilog2() {
-                    block = interleave(block);
-                }
-                for (at, vector) in block.into_iter().enumerate() {
-                    if at < columns {
-                        // SAFETY: the block lies in the table, or in the columns that were left out above.
-                        unsafe {
-                            let target = to.offset((column + at) as isize * to_step).add(row * size);
-                            _mm256_storeu_si256(target.cast(), vector);
-                        }
+            }
+            return [rows, columns];
+        }
+        for row in group_starts(rows.max(2 * N), 2 * N) {
+            for column in group_starts(columns, N) {
+                // The CPU does not foresee the jump to rows on other pages.
+                if (column * size).is_multiple_of(CACHE_LINE) && rows > 2 * N {
+                    for offset in offsets.as_flattened() {
+                        prefetch_line(source(row + (2 * N).max(8), column).wrapping_offset(*offset));
                     }
                 }
+                // SAFETY: as above.
+                unsafe { copy_block(source(row, column), &offsets, target(row, column), to_step, N) }
             }
         }
         [rows, columns]
+    }
+
+    /// Transposes the block whose rows are at `offsets`, and writes at most this many `columns`.
+    #[inline(always)]
+    unsafe fn copy_block<const N: usize>(
+        from: *const u8,
+        offsets: &[[isize; N]; 2],
+        to: *mut u8,
+        to_step: isize,
+        columns: usize,
+    ) {
+        // SAFETY: as the caller promises.
+        unsafe {
+            let mut block = [_mm256_setzero_si256(); N];
+            for (at, vector) in block.iter_mut().enumerate() {
+                *vector = _mm256_loadu2_m128i(
+                    from.offset(offsets[1][at]).cast(),
+                    from.offset(offsets[0][at]).cast(),
+                );
+            }
+            for _ in 0..N.ilog2() {
+                block = interleave(block);
+            }
+            for (at, vector) in block.into_iter().enumerate() {
+                if at < columns {
+                    _mm256_storeu_si256(to.offset(at as isize * to_step).cast(), vector);
+                }
+            }
+        }
     }
 
     /// Interleaves the elements of the first half of the rows with those of the second half. This rotates the bits of

@@ -32,6 +32,8 @@ da.from_array(File({a}), chunks={chunks})  # {array}
 joined_files({a}, {chunks})  # {array}
 da.from_array({a}, chunks={chunks}).map_blocks(np.copy)  # {array}
 made_by_blocks({a}, {chunks})  # {array}
+da.from_array(np.array({a}, order='F'), chunks={chunks})  # {array}
+da.from_array(File({a}.T.copy())).T.rechunk({chunks})  # {array}
 da.asarray({a})  # {array}
 da.asanyarray({a}, chunks={chunks})  # {array}
 da.array({a})  # {array}
@@ -122,6 +124,19 @@ OPERATIONS = {
         ({x} % 4).moment(2, axis={axes})  # (({x} % 4 - m.mean({x} % 4, axis={axes}, keepdims=True)) ** 2).mean(axis={axes})
         da.reduction({x}, np.max, np.max, axis={axis})  # m.max({x}, axis={axis})
         da.apply_over_axes(da.sum, {x}, [-1])  # m.sum({x}, axis=-1, keepdims=True)
+    """,
+    "transposed operands and windows": """
+        m.{reduction}({x}.T, axis={axes})
+        m.{nanreduction}({x}.transpose({permutation}), axis={axes})
+        m.{arg_extreme}({x}.T)
+        ({x}.T > {int}).sum(axis={axis})
+        {x}.T.cumsum(axis={axis})
+        m.lib.stride_tricks.sliding_window_view({x}, {count}, axis={axis})
+        m.{reduction}(m.lib.stride_tricks.sliding_window_view({x}, {window}, axis={axis}), axis=-1)
+        m.{nanreduction}(m.lib.stride_tricks.sliding_window_view({x}, {window}, axis={axis}), axis=-1)
+        m.{middle}(m.lib.stride_tricks.sliding_window_view({x}, {window}, axis={axis}), axis=-1)
+        m.{reduction}(m.lib.stride_tricks.sliding_window_view({x}, ({count}, {count2}), axis=(0, -1)), axis=(-2, -1))
+        m.lib.stride_tricks.sliding_window_view({x}, {window}, axis={axis}) @ np.arange({window})
     """,
     "running sums and differences": """
         m.{running}({x}, axis={axis})
@@ -302,6 +317,7 @@ WORDS = {
     "int": "-3 -2 -1 0 1 2 3",
     "nonzero": "-2 -1 1 2 3",
     "count": "1 2 3 4 5",
+    "window": "1 2 3 4 5 7 12 33",
     "step": "1 2 -1 0.5",
     "number": "2 0 -1 0.5 1.5 True np.float32(1.5) np.int8(3) 200 2.0**99",
     "type": "float int bool 'f4' 'i4' 'u1' 'i2' 'u8' complex",

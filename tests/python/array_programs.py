@@ -295,9 +295,10 @@ ACCEPTED = {
     "longer than the whole axis": "dask refuses such an overlap, too",
     "'float' object cannot be interpreted as an integer": "open: out= of unknown length should say that it is",
 }
-# Steps that would make Dask compute, and those whose results keep the chunks of their target or input.
+# Steps that would make Dask compute, and those whose results keep chunks of their target or input.
 OTHER_CHUNKS = (
     r"persist|stored|stacked|compute_chunk_sizes|\[\{mask\}\] \+?=|out=|return_inverse|m\.roll\(|fftshift"
+    "|sliding_window_view"
 )
 # Results with more elements or chunks would only take time.
 MAX_ELEMENTS = 200_000

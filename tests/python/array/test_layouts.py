@@ -55,6 +55,13 @@ def test_extremes_treat_nan_as_numpy_does_in_both_orders(name, axis):
         np.testing.assert_array_equal(function(da.from_array(ordered), axis), function(a, axis))
 
 
+@pytest.mark.parametrize("name", ["argmin", "argmax"])
+@pytest.mark.parametrize("shape", [(200, 3), (1500, 400), (200, 1, 5, 4)], ids=str)
+def test_the_index_of_a_tie_in_a_fortran_array_is_the_first_in_c_order(shape, name):
+    a = np.asfortranarray(integers(shape, "i2") // 100)
+    assert getattr(da.from_array(a), name)().compute() == getattr(a, name)()
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["i2", "u2"])
 def test_sums_of_very_long_columns_do_not_overflow(dtype):
@@ -98,3 +105,25 @@ def test_random_numbers_keep_their_values_in_any_view(law, shape):
     np.testing.assert_array_equal(x[..., 1], a[..., 1])
     np.testing.assert_array_equal(x[::-2, [2, 0, 2]], a[::-2, [2, 0, 2]])
     np.testing.assert_array_equal(x.T.max(1), a.T.max(1))
+
+
+@pytest.mark.parametrize("kind", "Mm")
+@pytest.mark.parametrize(
+    ("old", "new"), [("ns", "D"), ("us", "h"), ("s", "m"), ("D", "s"), ("ms", "10s"), ("s", "W")]
+)
+def test_times_get_another_unit_as_in_numpy(kind, old, new):
+    ticks = np.array([[0, 1, -1, 59, -60, -61], [86_400, -(10**12), 10**12 + 1, 3599, -3601, -(2**63)]])
+    for times in in_each_order(ticks.view(f"{kind}8[{old}]")):
+        dtype = f"{kind}8[{new}]"
+        np.testing.assert_array_equal(
+            da.from_array(times).astype(dtype).compute(), times.astype(dtype), strict=True
+        )
+        assert da.from_array(times)[1, 1].astype(dtype).compute() == times[1, 1].astype(dtype)
+
+
+def test_a_selection_that_is_requested_twice_gives_two_arrays():
+    x = da.arange(10)
+    selected = x[x > 2]
+    first, second = da.compute(selected, selected)
+    first[:] = 0
+    assert second.tolist() == list(range(3, 10))

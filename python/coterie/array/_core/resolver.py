@@ -72,6 +72,7 @@ class Resolver:
         self._replacements: dict[int, tuple[Array, Array]] = {}
         self._resolved: dict[Unresolved, Any] = {}
         self._memory: dict[int, tuple[Array, NDArray]] = {}
+        self._taken: set[int] = set()  # the ids of the arrays whose elements the caller has
         self._uses: collections.Counter[Unresolved] = collections.Counter()
         self._largest = 0
 
@@ -193,8 +194,10 @@ class Resolver:
         if id(array) not in self._memory or (self.context.limit is not None and not array.dtype.hasobject):
             return array
         elements = self._memory[id(array)][1]
-        # Keep a copy, because the caller may request this array again, and two results must not share memory.
-        self.keep(array, elements.copy())
+        # The caller may request an array twice, and two results must not share memory.
+        if id(array) in self._taken:
+            return elements.copy()
+        self._taken.add(id(array))
         return elements
 
     def compute(self, things: object) -> Any:

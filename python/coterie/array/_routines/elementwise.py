@@ -236,8 +236,37 @@ def astype(array: Array, dtype: DTypeLike, casting: Casting = "unsafe") -> Array
     if not dtype.itemsize:  # such as str: NumPy chooses the length
         dtype = np.zeros(1, array.dtype).astype(dtype).dtype
     if (converted := cast(array, dtype)) is None:
-        return mapped(lambda block: block.astype(dtype), "astype", [array], dtype)
+        return mapped(_converter(array.dtype, dtype), "astype", [array], dtype)
     return from_node(converted, array.chunks, dtype)
+
+
+_NANOSECONDS = {
+    "D": 86_400 * 10**9,
+    "h": 3600 * 10**9,
+    "m": 60 * 10**9,
+    "s": 10**9,
+    "ms": 10**6,
+    "us": 1000,
+    "ns": 1,
+}
+
+
+def _converter(old: DType, new: DType) -> Callable[[NDArray], NDArray]:
+    """Return a function that converts a block to another dtype."""
+    factor = 0
+    if old.kind == new.kind and old.kind in "mM" and old.isnative and new.isnative:
+        (fine, one), (coarse, other) = np.datetime_data(old), np.datetime_data(new)
+        if one == other == 1 and fine in _NANOSECONDS and coarse in _NANOSECONDS:
+            factor = _NANOSECONDS[coarse] // _NANOSECONDS[fine]
+
+    def floored(block: NDArray) -> NDArray:
+        # NumPy divides integers by a constant several times as fast as it converts times to a coarser unit.
+        ticks = block.view(np.int64)
+        result = np.asarray(ticks // factor)
+        np.copyto(result, ticks, where=ticks == np.iinfo(np.int64).min)  # NaT
+        return result.view(new)
+
+    return floored if factor else lambda block: block.astype(new)
 
 
 def as_inexact(array: Array) -> Array:

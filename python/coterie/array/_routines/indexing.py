@@ -549,9 +549,10 @@ def _overlaid(x: Array, parts: Sequence[Any], value: Array) -> Array:
         # If an index is repeated, its last value wins, as in NumPy.
         sources[np.asarray(indices)] = np.arange(len(indices))
         axes.append((axis, np.maximum(sources, 0)))
-        masks.append(elementwise.asarray(sources >= 0)[(slice(None), *(None,) * (x.ndim - axis - 1))])
-    spread = from_node(box.view(list(x.shape), axes), x.chunks, x.dtype)
-    return _replaced(functools.reduce(operator.and_, masks), spread, x)
+        if (sources < 0).any():
+            masks.append(elementwise.asarray(sources >= 0)[(slice(None), *(None,) * (x.ndim - axis - 1))])
+    spread = from_node(box.view(list(x.shape), axes if value.size > 1 else [0] * x.ndim), x.chunks, x.dtype)
+    return _replaced(functools.reduce(operator.and_, masks), spread, x) if masks else spread
 
 
 def _in_order(value: Array, parts: Sequence[Any]) -> ArrayNode:

@@ -307,8 +307,6 @@ def sum_dtype(dtype: DType, wanted: DTypeLike | None = None) -> DType:
 
 
 _NATIVE_FLOATS = (np.dtype(np.float32), np.dtype(np.float64))
-# The types in which float16 and complex64 are summed.
-_WIDER = {"e": np.float64, "F": np.complex128}
 
 
 def _total(
@@ -327,14 +325,25 @@ def _total(
     # The engine itself accumulates float32 in float64.
     if dtype is not None and (x.dtype, kind) != _NATIVE_FLOATS:
         x = astype(x, kind)
-    if ufunc is np.add and (wide := _WIDER.get(x.dtype.char)):
-        # Sum in a wider type, because NumPy adds the rows of a block one by one without widening them. In float16,
-        # for example, 2048 + 1 rounds to 2048.
-        total = _fold(astype(x, wide), "sum", axes, keepdims, wide, np.sum)
-        return _started(ufunc, astype(total, kind), initial)
+    if ufunc is np.add and x.dtype.char in "FD":
+        parts = [
+            _fold(part(x), "sum", axes, keepdims, float, np.sum)
+            for part in (elementwise.real, elementwise.imag)
+        ]
+        return _started(ufunc, elementwise.mapped(_complex, "complex", parts, kind), initial)
+    if ufunc is np.add and x.dtype == np.float16:
+        # NumPy adds the rows of a block one by one without widening them, and in float16, 2048 + 1 rounds to 2048.
+        x = astype(x, float)
     name = "sum" if ufunc is np.add else "product"
     function = np.sum if ufunc is np.add else np.prod
     return _started(ufunc, _fold(x, name, axes, keepdims, kind, function), initial)
+
+
+def _complex(real: NDArray, imag: NDArray) -> NDArray:
+    # `real + 1j * imag` would turn an infinite imaginary part into nan.
+    numbers = real.astype(complex)
+    numbers.imag = imag
+    return numbers
 
 
 _sum = functools.partial(_total, np.add)
@@ -1188,7 +1197,7 @@ def _each_reduced(
         inputs,
         result_cuts,
         dtype,
-        borrows=False,
+        borrows=not is_opaque,
         is_opaque=is_opaque,
     )
 

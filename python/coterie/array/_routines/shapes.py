@@ -568,7 +568,12 @@ def stack(
     if len(set(shapes := [array.shape for array in arrays])) > 1 and not is_unresolved(arrays):
         raise ValueError(f"all input arrays must have the same shape, and not {shapes}")
     axis = axis_of(axis, arrays[0].ndim + 1)
-    arrays = [expand_dims(array, axis) for array in arrays]
+    if is_unresolved(arrays):
+        arrays = [expand_dims(array, axis) for array in arrays]
+    else:
+        # Indexing would take most of the time for thousands of small arrays.
+        axes: list[ViewAxis] = [(old + (old >= axis), 0, 1) for old in range(arrays[0].ndim)]
+        arrays = [view_of(one, axes, [*one.chunks[:axis], (1,), *one.chunks[axis:]]) for one in arrays]
     return concatenate(arrays, axis, allow_unknown_chunksizes, dtype=dtype, casting=casting)
 
 
