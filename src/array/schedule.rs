@@ -181,8 +181,13 @@ impl Schedule {
     fn count_read(&mut self, array: &ChunkedArray, read: &ChunkRead, order: &mut BatchOrder) -> [usize; 2] {
         let id = array.id(read.chunk);
         let call = array.node.as_call();
-        let elements =
-            if call.is_source() { count(&read.region) } else { count(&region(&call.cuts, read.chunk)) };
+        let elements = if call.is_source() {
+            count(&read.region)
+        } else if call.function.is_view() {
+            array.inputs_of(read.chunk).map(|(_, region)| count(&region)).sum()
+        } else {
+            count(&region(&call.cuts, read.chunk))
+        };
         let size = array.node.dtype.size();
         let bytes = elements * size;
         let key = || (call.is_source(), call.name.clone());

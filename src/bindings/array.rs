@@ -231,7 +231,8 @@ impl ArrayNode {
         let is_elastic = elastic;
         let is_traceable = has("trace");
         let is_remote = has("is_remote");
-        let function = Arc::new(PyFunction(Owner::new(function)));
+        let is_view = function.getattr("is_view").and_then(|flag| flag.is_truthy()).unwrap_or(false);
+        let function = Arc::new(PyFunction { callable: Owner::new(function), is_view });
         let call = Call { function, name, spans, cuts, is_elastic, borrows, is_remote, is_traceable };
         Self(ExpressionNode::call(call, expressions(inputs), shape, parsed(kind)))
     }
@@ -319,14 +320,17 @@ impl ArrayBlock {
 }
 
 /// A Python function that the engine calls on blocks. Its optional method `trace` may return an expression for a block.
-struct PyFunction(Owner);
+struct PyFunction {
+    callable: Owner,
+    is_view: bool,
+}
 
 impl BlockFunction for PyFunction {
     fn call(&self, block: &[usize], region: &Bounds, inputs: Vec<Block>) -> Result<Block, FunctionFailure> {
         let expression = interpreter::try_attach(|py| -> PyResult<Expression> {
             let region = PyTuple::new(py, region.iter().map(|range| (range.start, range.end)))?;
             let inputs: Vec<ArrayBlock> = inputs.into_iter().map(ArrayBlock).collect();
-            let result = self.0.bind(py).call1((PyTuple::new(py, block)?, region, inputs))?;
+            let result = self.callable.bind(py).call1((PyTuple::new(py, block)?, region, inputs))?;
             Ok(result.extract().or_else(|_| ArrayNode::memory(&result))?.0)
         });
         let expression = expression.ok_or("the interpreter has ended")??;
@@ -340,7 +344,7 @@ impl BlockFunction for PyFunction {
             let shapes: Vec<_> = inputs.iter().map(|region| shape(region)).collect::<PyResult<_>>()?;
             let arguments = (PyTuple::new(py, block)?, shape(region)?, shapes);
             let traced: Option<(ArrayNode, _)> =
-                self.0.bind(py).call_method1("trace", arguments)?.extract()?;
+                self.callable.bind(py).call_method1("trace", arguments)?.extract()?;
             Ok(traced.map(|(node, inputs)| (node.0, expressions(inputs))))
         });
         // If tracing fails, the function is called normally, and that call reports any error to the user.
@@ -348,8 +352,7 @@ impl BlockFunction for PyFunction {
     }
 
     fn is_view(&self) -> bool {
-        interpreter::try_attach(|py| self.0.bind(py).getattr("is_view")?.is_truthy())
-            .is_some_and(|is_view| is_view.unwrap_or(false))
+        self.is_view
     }
 }
 
@@ -597,7 +600,7 @@ fn step<'py>(py: Python<'py>, node: &Expression, inputs: Vec<usize>) -> PyResult
         }
         Op::Call(call) => {
             let function = (&*call.function as &dyn Any).downcast_ref::<PyFunction>();
-            let function = function.map(|function| function.0.bind(py));
+            let function = function.map(|function| function.callable.bind(py));
             let span = |span: &AxisSpan| match span {
                 AxisSpan::All => Ok(py.None().into_bound(py)),
                 AxisSpan::Same(dim) => dim.into_bound_py_any(py),

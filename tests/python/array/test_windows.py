@@ -153,7 +153,7 @@ def test_windows_much_larger_than_the_memory_limit_are_reduced():
     data = numbers(20_000)
     lazy = windows(da.asarray(data) + 1, 1000)
     np.testing.assert_allclose(
-        lazy.std(-1).compute(memory_limit="16 MiB")[::999], windows(data, 1000)[::999].std(-1)
+        lazy.std(-1).compute(memory_limit="1 MiB")[::999], windows(data, 1000)[::999].std(-1)
     )
 
 

@@ -63,7 +63,7 @@ class _Counts(Unresolved):
 
     def __init__(self, arrays: list[Array], minlength: int, dtype: DType) -> None:
         super().__init__(*arrays)
-        self.minlength = minlength
+        self._minlength = minlength
         self._dtype = dtype
 
     def step(self, resolver: Resolver) -> Array:
@@ -73,18 +73,19 @@ class _Counts(Unresolved):
             if self not in counted:
                 others = (one for one in resolver.waiting() if isinstance(one, _Counts) and not one.needs)
                 ready = [one for one in others if one not in counted and one.has_one_pass(resolver)]
-                counted |= _count_together(resolver, list(dict.fromkeys([self, *ready])))
+                lengths = {one: one._minlength for one in (self, *ready)}  # noqa: SLF001 - of the same class
+                counted |= _count_together(resolver, lengths)
             return resolver.keep_result(counted.pop(self).astype(self._dtype, copy=False))
-        first = [arrays[0].max(), _counts(arrays, self.minlength, self._dtype) if self.minlength else None]
+        first = [arrays[0].max(), _counts(arrays, self._minlength, self._dtype) if self._minlength else None]
         return promise(AwaitsLengths(self._second_pass, [arrays], {}, first), [(np.nan,)], self._dtype)
 
     def has_one_pass(self, resolver: Resolver) -> bool:
         """Whether the counts are made in this process, with a length that is probably right."""
-        return bool(self.minlength) and running.engine_for(resolver.known(self.inputs)) is None
+        return bool(self._minlength) and running.engine_for(resolver.known(self.inputs)) is None
 
     def _second_pass(self, arrays: list[Array], first: list[NDArray]) -> Array:
         greatest, counts = first
-        fits = int(greatest) < self.minlength
+        fits = int(greatest) < self._minlength
         return asarray(counts) if fits else _counts(arrays, int(greatest) + 1, self._dtype)
 
 
@@ -92,14 +93,14 @@ class _Counts(Unresolved):
 _counted: WeakKeyDictionary[Resolver, dict[_Counts, NDArray]] = WeakKeyDictionary()
 
 
-def _count_together(resolver: Resolver, steps: list[_Counts]) -> dict[_Counts, NDArray]:
+def _count_together(resolver: Resolver, minlengths: dict[_Counts, int]) -> dict[_Counts, NDArray]:
     """Compute several counts in one run. Those of the same integers share a function, which gets each piece once."""
     tallies: list[_Tally] = []
-    for step in steps:
+    for step, minlength in minlengths.items():
         integers, *weights = resolver.known(step.inputs)
-        same = (one for one in tallies if one.size == step.minlength and is_same(one.arrays[0], integers))
+        same = (one for one in tallies if one.size == minlength and is_same(one.arrays[0], integers))
         if (tally := next(same, None)) is None:
-            tallies.append(tally := _Tally(integers, step.minlength))
+            tallies.append(tally := _Tally(integers, minlength))
         tally.add(step, weights)
     firsts = resolver.compute([tally.first_bins() for tally in tallies])
     return {

@@ -27,7 +27,7 @@ _FEW = 4
 def views(x: Array, windows: Windows) -> Array:
     """Return the windows of an array, which get an axis each after its own."""
     lengths = [length for _, length in windows]
-    # The views take no memory, but some readers copy a block, so the size of its windows is what counts.
+    # The views take no memory, but some readers copy a block, so the size of its windows is limited.
     cuts = _cuts(x, windows, 2 * calls.PIECE // math.prod(lengths))
     # Reductions follow the order of a function's axes. They are fastest if the offsets come just before a long row.
     sizes = [cut[1] for cut in cuts]
@@ -36,8 +36,7 @@ def views(x: Array, windows: Windows) -> Array:
     cuts[at:at] = [[0, length] for length in lengths]
     dims = [*range(at), *range(at + len(lengths), len(cuts))]
     view = functools.partial(_viewed, windows, at)
-    result = calls.on_blocks(view, "windows", [(x, _spans(x, cuts, dims))], cuts, x.dtype)
-    calls.function_of(result).is_view = True
+    result = calls.on_blocks(view, "windows", [(x, _spans(x, cuts, dims))], cuts, x.dtype, is_view=True)
     return result.transpose([*dims, *range(at, at + len(lengths))])
 
 
