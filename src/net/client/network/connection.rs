@@ -15,6 +15,7 @@ use super::dialling::{OpenConnection, ROUND, jittered};
 use super::identity::{ClusterCheck, IDENTITY_REQUEST_ID};
 use super::lifeline::Lifeline;
 use super::probe::{PROBE_REQUEST_ID, ReadProbe};
+use super::requests::is_command;
 use super::search::{MemberSearch, Wanted};
 use super::{NetworkTask, SLACK, sleep_until};
 use crate::client::compat::upgrade_reply;
@@ -99,6 +100,8 @@ impl NetworkTask {
         // Whether the member cannot complete an upload. Otherwise the client moves only between uploads, which a
         // move would send again.
         let mut must_leave = false;
+        // The id from which commands are held back for a move. Otherwise, overlapping uploads would prevent it.
+        let mut held_from = None;
         let mut corked_until = None;
         loop {
             if stopping {
@@ -196,8 +199,11 @@ impl NetworkTask {
                                     probe.send(&out);
                                 }
                                 let better = self.better_member((here, agreement), reply, &probe, &search);
-                                // A member that fails the probe still forwards an upload, and passes its result on.
-                                must_leave = is_closing || self.leaderless > 1 && search.has_alternative();
+                                // A member that fails the probe still forwards an upload, and passes its result on. It
+                                // gets half of the upload's timeout for that.
+                                must_leave = is_closing
+                                    || self.leaderless > 1 && search.has_alternative()
+                                    || probe.has_failed && self.has_late_upload();
                                 match better {
                                     Some(better) => self.search_for(better, &mut search),
                                     None => search.stop(),
@@ -228,14 +234,21 @@ impl NetworkTask {
             if corked_until.is_none() && !self.take_asks() {
                 if !self.cluster.is_doubted {
                     // The client is closing. Allow a moment to send the requests that were already submitted.
-                    self.send(&out, first..self.next);
+                    self.send_unsent(&out, held_from.unwrap_or(first), |_| true);
                     out.out.close();
                     let _ = tokio::time::timeout(SLACK, &mut writing).await;
                 }
                 return Disconnect::Closed;
             }
             if !self.cluster.is_doubted {
-                self.send(&out, first..self.next);
+                if search.ready.is_some() {
+                    held_from.get_or_insert(first);
+                    self.send_unsent(&out, first, |ask| !is_command(ask));
+                } else if let Some(held) = held_from.take() {
+                    self.send_unsent(&out, held, |_| true);
+                } else {
+                    self.send(&out, first..self.next);
+                }
             }
             self.expire();
         }

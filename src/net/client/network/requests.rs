@@ -70,16 +70,41 @@ impl WaitingRequest {
     }
 }
 
+/// Closing a session counts as a command, because it must not overtake the session's commands.
+pub(super) const fn is_command(ask: &MemberRequest) -> bool {
+    matches!(ask, MemberRequest::Command { .. } | MemberRequest::CloseSession(_))
+}
+
 impl NetworkTask {
     /// Sends all waiting requests over this connection.
     pub(super) fn send_all(&mut self, out: &ConnectionWriter) {
         self.send(out, self.waiting.keys().copied().collect::<Vec<_>>());
     }
 
+    /// Sends those requests from the id `first` on that were never sent, and are due.
+    pub(super) fn send_unsent(
+        &mut self,
+        out: &ConnectionWriter,
+        first: u64,
+        is_due: fn(&MemberRequest) -> bool,
+    ) {
+        let is_wanted = |id: &u64| self.waiting.get(id).is_some_and(|it| it.sent == 0 && is_due(&it.ask));
+        self.send(out, (first..self.next).filter(is_wanted).collect::<Vec<_>>());
+    }
+
     /// Returns the submission time of the oldest large request in flight, if there is one.
     pub(super) fn uploading_since(&self) -> Option<Instant> {
-        let large = |pending: &&WaitingRequest| pending.sent > 0 && weight(&pending.ask) >= LARGE;
-        self.waiting.values().find(large).map(|pending| pending.asked)
+        self.uploads().next().map(|pending| pending.asked)
+    }
+
+    /// Whether a large request in flight has used more than half of its timeout.
+    pub(super) fn has_late_upload(&self) -> bool {
+        let time = now();
+        self.uploads().any(|pending| time - pending.asked > pending.deadline - time)
+    }
+
+    fn uploads(&self) -> impl Iterator<Item = &WaitingRequest> {
+        self.waiting.values().filter(|pending| pending.sent > 0 && weight(&pending.ask) >= LARGE)
     }
 
     /// Whether the client may move to another member, which requires that all requests in flight can be repeated.
@@ -149,13 +174,11 @@ impl NetworkTask {
                 continue;
             }
             pending.sent += 1;
-            // Closing a session counts as a command, because it must not overtake the session's commands.
-            let (priority, queue, bytes) =
-                if matches!(pending.ask, MemberRequest::Command { .. } | MemberRequest::CloseSession(_)) {
-                    (Priority::Bulk, &mut commands, &mut command_bytes)
-                } else {
-                    (Priority::Urgent, &mut asks, &mut ask_bytes)
-                };
+            let (priority, queue, bytes) = if is_command(&pending.ask) {
+                (Priority::Bulk, &mut commands, &mut command_bytes)
+            } else {
+                (Priority::Urgent, &mut asks, &mut ask_bytes)
+            };
             *bytes += weight(&pending.ask);
             queue.push(RequestEnvelope { id, timeout: pending.deadline - time, ask: pending.ask.clone() });
             if *bytes >= FRAME_BYTES {

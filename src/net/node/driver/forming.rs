@@ -174,7 +174,7 @@ impl Driver {
         if is_empty && !hello.formed && backup_of(hello.id) != self.backup() {
             let text = format!(
                 "cannot form a cluster with {}, which begins with other data: restore all members from the same backup, \
-                 with the same --at, --above, --quota and --peers",
+                 with the same --at, --above, --quota and --peers, and the same release",
                 hello.name
             );
             self.network.log.once(LogLevel::Error, text);

@@ -7,6 +7,7 @@ import socket
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from ports import free_ports
@@ -189,11 +190,11 @@ def test_an_upload_leaves_a_member_that_is_cut_off():
         assert client.kv.entry("large").version == 1
 
 
-@pytest.mark.slow
-def test_an_upload_over_a_slow_line_to_a_follower_is_logged_once(tmp_path):
+@contextlib.contextmanager
+def client_at_former_leader(directory):
+    """Yield a client of the member "a", which has just made "b" the leader, and the lines to all members."""
     ports = dict(zip("abc", free_ports(3), strict=True))
     settings = {"secret": SECRET, "timeout": TIMEOUT}
-    value = os.urandom(1_400_000)
     with contextlib.ExitStack() as stack:
         lines = {name: Forwarder(stack, port) for name, port in ports.items()}
         peers = {name: line.url.removeprefix("coterie://") for name, line in lines.items()}
@@ -201,7 +202,7 @@ def test_an_upload_over_a_slow_line_to_a_follower_is_logged_once(tmp_path):
         for name, port in ports.items():
             options = {"listen": f"127.0.0.1:{port}", "peers": peers, "election_timeout": 3.0, **settings}
             members[name] = stack.enter_context(
-                coterie.Member(name, advertise=peers[name], data_dir=tmp_path / name, **options)
+                coterie.Member(name, advertise=peers[name], data_dir=directory / name, **options)
             )
         client = stack.enter_context(coterie.connect(lines["a"].url, **settings))
         client.kv["small"] = ""
@@ -209,6 +210,13 @@ def test_an_upload_over_a_slow_line_to_a_follower_is_logged_once(tmp_path):
         eventually(lambda: client.status().name == "a")
         time.sleep(1.5)  # an idle client does not ask for the leader
         members["a"].members.transfer("b")
+        yield client, lines
+
+
+@pytest.mark.slow
+def test_an_upload_over_a_slow_line_to_a_follower_is_logged_once(tmp_path):
+    value = os.urandom(1_400_000)
+    with client_at_former_leader(tmp_path) as (client, lines):
         # The others commit the entry seconds before "a" has it, and reads at "a" wait for it.
         for name, delay in {"a": 0.3, "b": 0.08, "c": 0.08}.items():
             lines[name].delay = delay
@@ -229,3 +237,14 @@ def test_a_client_that_only_uploads_reaches_the_leader(cluster):
         for _ in range(50):
             client.kv["large"] = bytes(100_000)
         assert (client.status().name, client.kv.entry("large").version) == (leader, 50)
+
+
+@pytest.mark.slow
+def test_a_client_whose_uploads_overlap_reaches_the_leader(tmp_path):
+    with client_at_former_leader(tmp_path) as (client, lines), ThreadPoolExecutor(6) as threads:
+        lines["a"].delay = 0.05
+        uploads = [threads.submit(client.kv.put, f"key/{number}", bytes(100_000)) for number in range(80)]
+        uploads[-20].result()
+        assert client.status().name == "b"
+        uploads[-1].result()
+        assert [entry.version for entry in client.kv.range("key/", keys_only=True)] == [1] * 80
