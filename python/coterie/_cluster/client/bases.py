@@ -161,10 +161,9 @@ class ClientState(Requester[_Closable], Generic[_Closable, _L]):
         return f"{type(self).__name__}({url!r}{', closed' if self._core.is_closed() else ''})"
 
 
-def share_a_store(first: ClientState[Any, Any], second: ClientState[Any, Any]) -> bool:
-    """Return whether two clients are open, and known to have the same store."""
-    is_closed = first._core.is_closed() or second._core.is_closed()  # noqa: SLF001 - a class of this module
-    return first._store == second._store and not is_closed  # noqa: SLF001 - as above
+def store_of(client: ClientState[Any, Any]) -> object:
+    """Return a value that is equal for clients that are known to have the same store."""
+    return client._store  # noqa: SLF001 - the package's accessor for this private attribute
 
 
 class BaseElection(Acquirer[_Core, _H]):

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import _thread
+import contextlib
 import logging
 import threading
 from collections.abc import Iterable
 
 from coterie._base import simulated
+from coterie._base.system import forks
 from coterie._cluster.client.holds import shown
-from coterie._cluster.client.threads import try_spawn
 
 _log = logging.getLogger("coterie.client")
 
@@ -23,12 +25,14 @@ def log_dropped_locks(names: Iterable[bytes]) -> None:
     own = sorted(name for name in names if not name.startswith(_RECIPES))
     # In a simulated test, a further thread would change the run of a seed.
     if own and not simulated.guards:
-        exiting = threading.Event()
-        try_spawn(_log_unless_exiting, own, exiting, end=exiting.set)
+        # `Thread.start` would wait, which a destructor must not do. No thread can start once the program ends.
+        with contextlib.suppress(RuntimeError):
+            _thread.start_new_thread(_log_unless_exiting, (own,))
 
 
-def _log_unless_exiting(names: list[bytes], exiting: threading.Event) -> None:
-    exiting.wait(_DELAY)
+def _log_unless_exiting(names: list[bytes]) -> None:
+    forks.begin_thread()
+    forks.wait(threading.Event(), _DELAY)
     # The main thread counts as ended while exit handlers run.
     if any(not thread.daemon and thread.is_alive() for thread in threading.enumerate()):
         _log.warning(

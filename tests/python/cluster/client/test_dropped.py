@@ -34,6 +34,13 @@ def test_a_program_that_ends_with_its_client_is_quiet(ending, tmp_path) -> None:
     assert drop_client(ending, tmp_path) == ""
 
 
+def test_a_program_that_ends_with_its_client_is_quiet_under_gevent(tmp_path) -> None:
+    pytest.importorskip("gevent")
+    program = "from gevent import monkey; monkey.patch_all()\n" + read_program(__file__, "drop_client.py")
+    done = run_python("-c", program, "ends", cwd=tmp_path)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
 @pytest.mark.ci
 def test_only_the_first_transaction_that_is_dropped_with_writes_is_logged() -> None:
     errors = errors_of("""

@@ -329,36 +329,36 @@ def stock(article: str) -> int:
     return 100 * len(article)
 
 
-def test_two_functions_under_one_name_warn(client: Client) -> None:
-    client.cached("shop", ttl=60)(price)
+@pytest.mark.parametrize("wrap", [lambda function: function, functools.partial], ids=["plain", "partial"])
+def test_two_functions_under_one_name_warn(client: Client, wrap) -> None:
+    first = client.cached("shop", ttl=60)(wrap(price))
     with pytest.warns(RuntimeWarning, match="stock is cached under the name 'shop', as is price") as caught:
-        client.cached("shop", ttl=60)(stock)
-    assert caught[0].filename == __file__
-    client.cached("partial", ttl=60)(functools.partial(price, "tea"))
-    with pytest.warns(RuntimeWarning, match="stock is cached under the name 'partial', as is price"):
-        client.cached("partial", ttl=60)(functools.partial(stock, "tea"))
+        client.cached("shop", ttl=60)(wrap(stock))
+    assert (caught[0].filename, first("tea")) == (__file__, 3)
 
 
-def test_two_functions_warn_only_in_one_store_whose_clients_are_open(client: Client, tmp_path) -> None:
-    client.cached("shop", ttl=60)(price)
+def test_two_functions_warn_only_in_one_store_and_while_both_exist(client: Client, tmp_path) -> None:
+    kept = [client.cached("shop", ttl=60)(price)]
     with coterie.connect("memory:") as other:
         other.cached("shop", ttl=60)(stock)
     with coterie.connect(f"local:{tmp_path}") as first, coterie.connect(f"local:{tmp_path}") as second:
-        first.cached("shop", ttl=60)(price)
+        kept.append(first.cached("shop", ttl=60)(price))
         with pytest.warns(RuntimeWarning, match="'shop'"):
             second.cached("shop", ttl=60)(stock)
-    with coterie.connect(f"local:{tmp_path}") as later:
-        later.cached("shop", ttl=60)(price)
+    kept.clear()
+    client.cached("shop", ttl=60)(stock)
 
 
 def test_a_function_that_is_defined_again_or_was_refused_gives_no_warning(
     client: Client, monkeypatch
 ) -> None:
-    with pytest.raises(coterie.ConfigError):
+    with pytest.raises(coterie.ConfigError) as refusal:
         client.cached("shop", ttl=60, ignore=["color"])(stock)
     # A script is a second module if it is also imported.
     script = types.ModuleType("script")
     script.__file__ = __file__
     monkeypatch.setitem(sys.modules, "script", script)
-    for function in (price, types.FunctionType(price.__code__, vars(script))):
-        assert client.cached("shop", ttl=60)(function)("tea") == 3
+    functions = price, types.FunctionType(price.__code__, vars(script))
+    kept = [client.cached("shop", ttl=60)(function) for function in functions]
+    assert [function("tea") for function in kept] == [3, 3]
+    assert "color" in str(refusal.value)

@@ -5,40 +5,32 @@ from __future__ import annotations
 import functools
 import sys
 import weakref
-from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
 from coterie._base.warning import warn_caller
-from coterie._cluster.client.bases import ClientState, share_a_store
+
+# The function that was last cached in each store under each name, for as long as the program can call it.
+_functions = weakref.WeakValueDictionary[tuple[object, str], Any]()
 
 
-class _Definition(NamedTuple):
-    """Where a function is defined."""
-
-    #: The module's file, if it has one. A script has two names if it is also imported.
-    module: str
-    qualified_name: str
-
-
-# The function that each client has last cached under each name.
-_definitions = weakref.WeakKeyDictionary[ClientState[Any, Any], dict[str, _Definition]]()
-
-
-def record_name(client: ClientState[Any, Any], name: str, function: Callable[..., object]) -> None:
+def record_name(store: object, name: str, cached: Any) -> None:
     """Record that a function is cached under a name, and warn if this process caches another one under it."""
+    ours = _definition_of(cached)
+    theirs = _definition_of(_functions.get((store, name), cached))
+    if ours != theirs:
+        warn_caller(
+            f"{ours[1]} is cached under the name {name!r}, as is {theirs[1]} in {theirs[0]}, so they can return each "
+            "other's results: give each function a name of its own"
+        )
+    _functions[store, name] = cached
+
+
+def _definition_of(cached: Any) -> tuple[str, str]:
+    """Return the module and the qualified name of a cached function."""
+    function = cached.__wrapped__
     if isinstance(function, functools.partial):
         function = function.func
     module = getattr(function, "__module__", "")
-    definition = _Definition(
-        getattr(sys.modules.get(module), "__file__", module),
-        getattr(function, "__qualname__", type(function).__qualname__),
-    )
-    for other_client, definitions in _definitions.copy().items():
-        other = definitions.get(name, definition)
-        if other != definition and share_a_store(client, other_client):
-            warn_caller(
-                f"{definition.qualified_name} is cached under the name {name!r}, as is {other.qualified_name} in "
-                f"{other.module}, so they can return each other's results: give each function a name of its own"
-            )
-            break
-    _definitions.setdefault(client, {})[name] = definition
+    # A script that is also imported has two names, but one file.
+    file = getattr(sys.modules.get(module), "__file__", module)
+    return file, getattr(function, "__qualname__", type(function).__qualname__)

@@ -14,6 +14,7 @@ from typing import Any
 
 from coterie._base.simulated import PerProcess
 from coterie._cluster.client.arguments import refused, seconds
+from coterie._cluster.client.bases import store_of
 from coterie._cluster.client.cores import OUTAGES
 from coterie._cluster.client.keys import prefix_of
 from coterie._cluster.client.rules import NO_RECORDS
@@ -65,7 +66,6 @@ def cached(
             plain = "a plain function; for a coroutine function, use an asyncio client"
             raise refused("function", function, plain if OPERATORS_WAIT else "a coroutine function")
         keys = Keys(home, function, ignore)
-        record_name(client, name, function)
         caches = PerProcess(lambda: _Cache(client, home, ttl, stale, budgets.get(), keys))
 
         # The wrapper is a real function, so that frameworks can see whether it is a coroutine function.
@@ -76,6 +76,7 @@ def cached(
         for method in ("invalidate", "delete", "close"):
             vars(call)[method] = _bound(caches, method)
         vars(call)["_invalidate_method"] = _bound(caches, "invalidate_method")
+        record_name(store_of(client), name, call)
         return results.Method(call) if results.is_in_class(function) else call
 
     return decorate
