@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import threading
+from collections.abc import Iterator
 from typing import Any
 
+from coterie._base.message_thread import is_late, lateness_lock
 from coterie._base.warning import warn_caller
 from coterie.sim import Player
 from coterie.textbook._by_hand import Exchange, commit_player, noted
@@ -33,29 +36,38 @@ class Coordinator(Playable):
         self._word = ""
         self._answers: list[Any] = []
 
-    @property
-    def _transaction_lock(self) -> threading.RLock:
-        """The lock that the commit functions hold, so that the answers of two transactions never mix."""
-        lock: threading.RLock = vars(self).setdefault("_own_transaction_lock", threading.RLock())
-        return lock
+    @contextlib.contextmanager
+    def _transaction_turn(self) -> Iterator[None]:
+        """Serve one call of a commit function, so that the answers of two transactions never mix."""
+        with vars(self).setdefault("_own_transaction_lock", threading.RLock()):
+            self._answers = []
+            yield
 
     def __getstate__(self) -> dict[str, Any]:
         return {name: value for name, value in vars(self).items() if name != "_own_transaction_lock"}
 
     def send(self, participant: Any, word: str) -> None:
         """Send a message to a participant, and keep the answer for `receive_all`."""
+        # Get the list before calling `receive`, so that a late answer is not added to the list for a later message.
+        with lateness_lock:
+            answers = [] if is_late() else self._answers_to(word)
+        answer = participant.receive(word)
+        answers.append(answer)
+        self._exchanges = noted(self._exchanges, participant, word, answer)
+
+    def _answers_to(self, word: str) -> list[Any]:
         if word != self._word:
             self._word = word
             self._answers = []
-        # Get the list before calling `receive`, so that a late answer is not added to the list for a later message.
-        answers = self._answers
-        answers.append(participant.receive(word))
-        self._exchanges = noted(self._exchanges, participant, word, answers[-1])
+        return self._answers
 
     def receive_all(self) -> list[Any]:
         """Return the answers to the last message that was sent."""
-        answers = self._answers
-        self._answers = []
+        with lateness_lock:
+            if is_late():
+                return []
+            answers = self._answers
+            self._answers = []
         return answers
 
     def play(self) -> Player:

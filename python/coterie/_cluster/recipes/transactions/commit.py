@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import threading
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import Future
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
+from coterie._base.message_thread import MessageThread, late_threads
 from coterie._coterie import TextbookCommit
 from coterie.exceptions import ConfigError, UnavailableError
 
@@ -17,7 +16,6 @@ from coterie.exceptions import ConfigError, UnavailableError
 AGREED = frozenset({"ready", "yes"})
 
 _log = logging.getLogger("coterie.commit")
-_T = TypeVar("_T")
 
 
 def two_phase_commit(
@@ -39,9 +37,9 @@ def two_phase_commit(
     participants : iterable
         Objects of any type.
     timeout : float or None, default 30
-        Seconds that each ``send()`` and ``receive_all()`` may take before the transaction is aborted. They run
-        in other threads, so that they cannot block the caller. With None they run in the caller's thread, for
-        as long as they take.
+        Seconds that each ``send()`` and ``receive_all()`` may take before the transaction is aborted. Each
+        participant gets its messages in order, in a thread of its own. With None they run in the caller's
+        thread, for as long as they take, which a plain `sqlite3` connection needs.
 
     Returns
     -------
@@ -57,6 +55,9 @@ def two_phase_commit(
     Notes
     -----
     If a method raises an exception, that counts as a refusal, and the exception is logged as a warning.
+
+    A participant that is late gets "abort" after it has answered, which may be after this function has returned.
+    Its messages of later commits wait for that. A name stands for the same participant only with the same coordinator.
 
     The decision is kept only in memory. If this process dies before it has informed all participants, those
     that are prepared stay blocked.
@@ -124,27 +125,28 @@ def _decide(
         raise ConfigError(f"timeout is {timeout!r}; it must be a positive number of seconds, or None")
     if not participants:
         return True
-    # A `textbook.Coordinator` has one list of answers, and a lock for it.
-    has_lock = hasattr(type(coordinator), "_transaction_lock")
-    with coordinator._transaction_lock if has_lock else contextlib.nullcontext():  # noqa: SLF001 - it is for this function
-        return _run(coordinator, participants, timeout, three_phases=three_phases)
+    # A `textbook.Coordinator` has one list of answers, so it serves one transaction at a time.
+    takes_turns = hasattr(type(coordinator), "_transaction_turn")
+    with (
+        coordinator._transaction_turn() if takes_turns else contextlib.nullcontext(),  # noqa: SLF001 - it is for this function
+        contextlib.closing(_Messenger(coordinator, participants, timeout)) as messenger,
+    ):
+        return _run(messenger, participants, three_phases=three_phases)
 
 
-def _run(
-    coordinator: Any, participants: Sequence[object], timeout: float | None, *, three_phases: bool
-) -> bool:
+def _run(messenger: _Messenger, participants: Sequence[object], *, three_phases: bool) -> bool:
     core = TextbookCommit(len(participants), three_phases)
     messages = core.begin()
     while core.outcome() is None:
-        unreachable = _send(coordinator, participants, messages, timeout)
-        answers = [] if unreachable else _answers(coordinator, participants, timeout)
+        unreachable = messenger.send(messages)
+        answers = [] if unreachable else messenger.answers()
         # All answers are read first, because a refusal may come after the last answer that is needed.
         if len(answers) < len(participants) or not all(map(_agrees, answers)):
             messages = core.abort()
             continue
         for position in range(len(participants)):
             messages = core.agree(position)
-    uninformed = _send(coordinator, participants, messages, timeout)
+    uninformed = messenger.send(messages)
     committed = core.outcome() is True
     # A lost abort message is only logged. The result is still correct, because no participant has committed.
     if committed and uninformed:
@@ -155,36 +157,75 @@ def _run(
     return committed
 
 
-def _send(
-    coordinator: Any, participants: Sequence[object], messages: list[tuple[int, str]], timeout: float | None
-) -> dict[int, Exception]:
-    """Send all messages, even after errors. Return the exceptions, keyed by participant index."""
-    failed: dict[int, Exception] = {}
-    for position, message in messages:
-        participant = participants[position]
+class _Messenger:
+    """Calls the coordinator's methods for one commit, within the timeout."""
+
+    def __init__(self, coordinator: Any, participants: Sequence[object], timeout: float | None) -> None:
+        self._coordinator = coordinator
+        self._participants = participants
+        self._timeout = timeout
+        self._threads: dict[Hashable, MessageThread] = {}
+
+    def send(self, messages: list[tuple[int, str]]) -> dict[int, Exception]:
+        """Send all messages, even after errors. Return the exceptions, keyed by participant index."""
+        failed: dict[int, Exception] = {}
+        for position, message in messages:
+            participant = self._participants[position]
+            is_name = isinstance(participant, str | int)
+            receiver = (id(self._coordinator), participant) if is_name else id(participant)
+            thread = self._threads.get(receiver)
+            if message == "abort" and thread and thread.is_busy:
+                thread.submit(partial(self._abort_late, participant))
+                continue
+            try:
+                self._call(receiver, partial(self._coordinator.send, participant, message))
+            except Exception as error:  # noqa: BLE001 - after any error, the message may be lost
+                self._warn(f"{participant!r} has not received {message!r}", error)
+                failed[position] = error
+        return failed
+
+    def answers(self) -> list[object]:
+        """Return all answers, also surplus ones. A missing answer is None, or makes the list too short."""
         try:
-            _in_time(partial(coordinator.send, participant, message), timeout)
-        except Exception as error:  # noqa: BLE001 - after any error, the message may be lost
-            _warn(f"{participant!r} has not received {message!r}", error)
-            failed[position] = error
-    return failed
+            answers = _listed(self._call(self, self._coordinator.receive_all), self._participants)
+        except Exception as error:  # noqa: BLE001 - any error counts as a missing answer
+            self._warn("the coordinator has not received all answers", error)
+            return []
+        if len(answers) > len(self._participants):
+            _log.warning(
+                "receive_all returned %d answers of %d participants, and all must agree; "
+                "it should return only the answers to the last message",
+                len(answers),
+                len(self._participants),
+            )
+        return answers
 
+    def close(self) -> None:
+        for thread in self._threads.values():
+            thread.close()
 
-def _answers(coordinator: Any, participants: Sequence[object], timeout: float | None) -> list[object]:
-    """Return all answers, also surplus ones. A missing answer is None, or makes the list too short."""
-    try:
-        answers = _listed(_in_time(coordinator.receive_all, timeout), participants)
-    except Exception as error:  # noqa: BLE001 - any error counts as a missing answer
-        _warn("the coordinator has not received all answers", error)
-        return []
-    if len(answers) > len(participants):
-        _log.warning(
-            "receive_all returned %d answers of %d participants, and all must agree; "
-            "it should return only the answers to the last message",
-            len(answers),
-            len(participants),
-        )
-    return answers
+    def _call(self, receiver: Hashable, call: Callable[[], Any]) -> Any:
+        if self._timeout is None:
+            for thread in late_threads(receiver):
+                thread.join()
+            return call()
+        if receiver not in self._threads:
+            self._threads[receiver] = MessageThread(receiver)
+        return self._threads[receiver].call(call, self._timeout)
+
+    def _abort_late(self, participant: object) -> None:
+        try:
+            self._coordinator.send(participant, "abort")
+        except Exception as error:  # noqa: BLE001 - no caller waits for it
+            self._warn(f"{participant!r} has not received 'abort'", error)
+
+    def _warn(self, message: str, error: Exception) -> None:
+        """Log an exception that counts as a refusal, because it may be a bug in the caller's classes."""
+        if isinstance(error, TimeoutError):
+            _log.warning("%s: %r", message, error)
+            return
+        remedy = "; if it needs the caller's thread, as a sqlite3 connection does, pass timeout=None"
+        _log.warning("%s: %r%s", message, error, "" if self._timeout is None else remedy, exc_info=error)
 
 
 def _listed(received: Any, participants: Sequence[object]) -> list[object]:
@@ -196,34 +237,6 @@ def _listed(received: Any, participants: Sequence[object]) -> list[object]:
         surplus = [answer for participant, answer in received.items() if participant not in asked]
         return [*map(received.get, participants), *surplus]
     return list(received)
-
-
-def _warn(message: str, error: Exception) -> None:
-    """Log an exception that counts as a refusal, because it may be a bug in the caller's classes."""
-    _log.warning("%s: %r", message, error, exc_info=None if isinstance(error, TimeoutError) else error)
-
-
-def _in_time(call: Callable[[], _T], timeout: float | None) -> _T:
-    """Return the result of `call`. Raise its exception, or a `TimeoutError` if it takes too long."""
-    if timeout is None:
-        return call()
-    done: Future[_T] = Future()
-
-    def run() -> None:
-        try:
-            done.set_result(call())
-        except BaseException as error:  # noqa: BLE001 - the caller raises it again
-            done.set_exception(error)
-
-    # A thread that is still busy must not keep the program from ending.
-    threading.Thread(target=run, name="coterie-commit", daemon=True).start()
-    try:
-        return done.result(timeout)
-    except TimeoutError:
-        # The `TimeoutError` may come from the call itself rather than from the wait.
-        if done.done():
-            raise
-        raise TimeoutError(f"there was no answer within {timeout} seconds") from None
 
 
 def _agrees(answer: object) -> bool:
