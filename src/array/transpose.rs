@@ -77,12 +77,16 @@ mod x86 {
         };
         if from_step.unsigned_abs() <= 2 * CACHE_LINE {
             // Short rows stay in the cache, so the inner loop may take the long way.
+            let last = rows.max(2 * N) - 2 * N;
+            let width = if N <= 4 { N } else { columns }; // a constant, where no block can be too wide
             for column in group_starts(columns.max(N), N) {
-                for row in group_starts(rows.max(2 * N), 2 * N) {
-                    // SAFETY: the block lies in the table, or in the rows and columns that were left out above.
-                    unsafe {
-                        copy_block(source(row, column), &offsets, target(row, column), to_step, columns);
+                // SAFETY: the blocks lie in the table, or in the rows and columns that were left out above.
+                unsafe {
+                    for group in 0..last.div_ceil(2 * N) {
+                        let row = group * 2 * N;
+                        copy_block(source(row, column), &offsets, target(row, column), to_step, width);
                     }
+                    copy_block(source(last, column), &offsets, target(last, column), to_step, width);
                 }
             }
             return [rows, columns];
