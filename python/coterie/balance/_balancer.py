@@ -28,7 +28,14 @@ from coterie import _coterie
 from coterie._base.subclassing import CONSTRUCTION_SLOTS, Call, Subclassable, constructor, overrides
 from coterie._base.system import at_fork
 from coterie._base.types import Key, Weights, checked_weight, weighed
-from coterie.balance._overrides import call_done, call_pick, listed_exclusions
+from coterie.balance._display import balancer_html
+from coterie.balance._overrides import (
+    call_done,
+    call_pick,
+    counted_requests,
+    listed_exclusions,
+    recorded_counts,
+)
 from coterie.exceptions import ConfigError, RequestError, UnknownNodeError
 
 __all__ = ["BackendStats", "Balancer", "Lease", "Stats"]
@@ -213,7 +220,7 @@ class Lease(_coterie.Lease, Generic[Backend]):
 
 
 class _SubclassLease(Lease[Backend]):
-    """A lease that calls the `pick` and `done` of a subclass."""
+    """A lease that calls the `pick` and `done` of a subclass, and counts its request if they do not."""
 
     # The balancer, if its `done` is overridden.
     _reports_to: Balancer[Backend] | None
@@ -226,15 +233,15 @@ class _SubclassLease(Lease[Backend]):
         timeout: float | None,
     ) -> Self:
         methods = overridden_methods(balancer)
-        # A subclass with both methods may count requests by itself, so a lease then adds no count of its own.
-        counts = "done" not in methods
         picked = None
         if "pick" in methods:
-            picked = call_pick(balancer, key, listed_exclusions(exclude)), counts
+            with counted_requests(balancer) as counts:
+                backend = call_pick(balancer, key, listed_exclusions(exclude))
+            picked = backend, counts[backend] <= 0
             exclude = None
         lease = _coterie.Lease.__new__(cls, balancer, key, exclude, timeout, picked)
         lease._closed = False  # noqa: SLF001 - the new object
-        lease._reports_to = None if counts else balancer  # noqa: SLF001 - the same
+        lease._reports_to = balancer if "done" in methods else None  # noqa: SLF001 - the same
         return lease
 
     def close(self, ok: bool | None = True) -> bool:
@@ -243,8 +250,13 @@ class _SubclassLease(Lease[Backend]):
         self._closed = True
         if (latency := self._release()) is None:
             return False
-        with contextlib.suppress(UnknownNodeError):  # another thread has removed the backend
-            call_done(self._reports_to, self.backend, latency, ok=ok is not False)
+        # Another thread may have removed the backend.
+        with contextlib.suppress(UnknownNodeError), counted_requests(self._reports_to) as counts:
+            try:
+                call_done(self._reports_to, self.backend, latency, ok=ok is not False)
+            finally:
+                if counts[self.backend] >= 0:
+                    self._reports_to._undo_pick(self.backend)  # noqa: SLF001 - shared within the package
         return True
 
 
@@ -482,6 +494,15 @@ class Balancer(Subclassable, _coterie.Balancer, Generic[Backend]):
     def __repr__(self) -> str:
         count = len(self)
         return f"{type(self).__name__}({count} backend{'' if count == 1 else 's'})"
+
+    def _repr_html_(self) -> str:
+        # A subclass may have given `stats` another meaning.
+        return balancer_html(repr(self), Balancer.stats(self))
+
+    def _note_request(self, backend: Backend, change: int) -> None:
+        """Record that the compiled `pick` has begun a request, or that `done` has ended one."""
+        if (counts := recorded_counts(self)) is not None:
+            counts[backend] += change
 
     def _checked_weight(self, backend: Backend, weight: SupportsFloat) -> float:
         number = checked_weight(backend, weight)

@@ -1,8 +1,10 @@
-"""Calls the `pick` and `done` of a subclass, with those arguments that they take."""
+"""Calls the `pick` and `done` of a subclass, with those arguments that they take, and sees what they count."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import contextlib
+from collections import Counter
+from collections.abc import Iterable, Iterator
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +18,30 @@ if TYPE_CHECKING:
 
 # The `id` of each balancer whose `pick` is running for `call_pick`. That method may take a lease itself.
 _picking: ContextVar[tuple[int, ...]] = ContextVar("picking", default=())
+# What `counted_requests` is recording.
+_counted: ContextVar[tuple[object, Counter[Any]] | None] = ContextVar("counted", default=None)
+
+
+@contextlib.contextmanager
+def counted_requests(balancer: Balancer[Backend]) -> Iterator[Counter[Backend]]:
+    """Record, for each backend, how many requests the base class begins within the block, less those that it ends.
+
+    The balancer's own counters cannot tell this, because other threads change them meanwhile.
+    """
+    balancer._observe()  # noqa: SLF001 - shared within the package
+    counts = Counter[Any]()
+    # All layers of a balancer share this lock, so it identifies their counters.
+    token = _counted.set((balancer._changes, counts))  # noqa: SLF001 - the same
+    try:
+        yield counts
+    finally:
+        _counted.reset(token)
+
+
+def recorded_counts(balancer: Balancer[Backend]) -> Counter[Backend] | None:
+    """Return the record of the innermost `counted_requests` block, if that block is for this balancer."""
+    lock, counts = _counted.get() or (None, None)
+    return counts if lock is balancer._changes else None  # noqa: SLF001 - shared within the package
 
 
 def listed_exclusions(exclude: Iterable[Backend] | None) -> list[Backend]:
@@ -47,7 +73,9 @@ def call_pick(balancer: Balancer[Backend], key: Key | None, exclude: list[Backen
         finally:
             _picking.reset(token)
         if backend in exclude:
-            balancer._undo_pick(backend)  # noqa: SLF001 - shared within the package
+            counts = recorded_counts(balancer)
+            if counts is None or counts[backend] > 0:
+                balancer._undo_pick(backend)  # noqa: SLF001 - shared within the package
             problem = f"{title} has returned {backend!r}, which must not get this request"
         elif backend in backends or backend in balancer.backends:
             return backend

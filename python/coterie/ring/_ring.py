@@ -26,6 +26,7 @@ from coterie._base.subclassing import CONSTRUCTION_SLOTS, Subclassable, construc
 from coterie._base.types import Key, Weights, checked_weight, weighed
 from coterie._base.warning import warn_caller
 from coterie.exceptions import ConfigError, UnknownNodeError
+from coterie.ring._display import SLICES, ring_html
 
 if TYPE_CHECKING:
     import numpy as np
@@ -340,6 +341,9 @@ class Ring(Subclassable, _coterie.Ring, Generic[Node]):
         count = len(self)
         settings = "".join(f", {name}={value!r}" for name, value in self._settings.items())
         return f"{type(self).__name__}({count} node{'s' * (count != 1)}{settings})"
+
+    def _repr_html_(self) -> str:
+        return ring_html(repr(self), *self._layout(SLICES))
 
     def _name_of_present(self, node: Node) -> str:
         self._finish_construction()

@@ -9,7 +9,7 @@ mod lease;
 mod proxy;
 mod shared;
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -76,6 +76,8 @@ struct SharedBalancer {
     keyed: Option<bool>,
     /// The process's fork count when the policy's RNG was seeded. `None` for a user-supplied seed or a hash ring.
     seeded_in: Option<AtomicU64>,
+    /// Whether `pick` and `done` report to Python each request that they count. See `_observe`.
+    is_observed: AtomicBool,
 }
 
 /// A snapshot of the table, with everything that a lock-free pick needs.
@@ -180,6 +182,7 @@ impl PyBalancer {
             changes: ArcSwap::from_pointee(new_lock(py)?),
             keyed,
             seeded_in,
+            is_observed: AtomicBool::new(false),
         };
         self.set(BalancerLayer {
             shared: Arc::new(shared),
@@ -234,7 +237,9 @@ impl PyBalancer {
         if this.delegates_pick {
             return slf.call_method1("_pick_below", (key, exclude)).map(Bound::unbind);
         }
-        this.pick(py, key, exclude)
+        let backend = this.pick(py, key, exclude)?;
+        this.note(slf, backend.bind(py), 1)?;
+        Ok(backend)
     }
 
     /// Report the end of a request that :meth:`pick` gave to `backend`.
@@ -273,13 +278,20 @@ impl PyBalancer {
         };
         let outcome = if ok { RequestOutcome::Answered(latency) } else { RequestOutcome::Failed(latency) };
         if this.lock_free && this.done_without_lock(backend, outcome)? {
-            return Ok(());
+            return this.note(slf, backend, -1);
         }
         if this.delegates_done {
             this.record_health(backend, outcome)?;
             return slf.call_method1("_report_below", (backend, latency.as_secs_f64(), ok)).map(drop);
         }
-        this.done_locked(backend, outcome)
+        this.done_locked(backend, outcome)?;
+        this.note(slf, backend, -1)
+    }
+
+    /// From now on, call `_note_request` whenever `pick` begins a request or `done` ends one, in any layer.
+    fn _observe(slf: &Bound<'_, Self>) -> PyResult<()> {
+        Self::built(slf)?.shared.is_observed.store(true, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Pick as if no balancer overrode `pick`.
@@ -288,10 +300,13 @@ impl PyBalancer {
         key: Option<&Bound<'_, PyAny>>,
         exclude: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<Py<PyAny>> {
-        Self::built(slf)?.pick(slf.py(), key, exclude)
+        let this = Self::built(slf)?;
+        let backend = this.pick(slf.py(), key, exclude)?;
+        this.note(slf, backend.bind(slf.py()), 1)?;
+        Ok(backend)
     }
 
-    /// End a request that was picked, but will not be sent.
+    /// End a request without an outcome.
     fn _undo_pick(slf: &Bound<'_, Self>, backend: &Bound<'_, PyAny>) -> PyResult<()> {
         Self::built(slf)?.done_locked(backend, RequestOutcome::Abandoned(Duration::ZERO))
     }
@@ -558,6 +573,15 @@ impl BalancerLayer {
             delegates_pick: false,
             delegates_done: false,
         })
+    }
+
+    /// Reports a change in the number of a backend's open requests, if the balancer is observed.
+    #[inline]
+    fn note(&self, object: &Bound<'_, PyBalancer>, backend: &Bound<'_, PyAny>, change: i8) -> PyResult<()> {
+        if self.shared.is_observed.load(Ordering::Relaxed) {
+            object.call_method1("_note_request", (backend, change))?;
+        }
+        Ok(())
     }
 
     /// Returns the current time if the policy or a layer needs it, otherwise zero.

@@ -83,6 +83,9 @@ pub(crate) type RingParts = (Arc<dyn Ring>, Vec<Py<PyAny>>);
 /// The state of a ring for pickling: nodes, names, weights and [`RingMemory`].
 type RingState = (Vec<Py<PyAny>>, Vec<String>, Vec<f64>, RingMemory);
 
+/// A node in a picture of its ring: its name, weight and share.
+type NodeRow = (String, f64, f64);
+
 #[shielded]
 #[pymethods]
 impl PyRing {
@@ -351,6 +354,17 @@ impl PyRing {
         let this = Self::built(slf)?;
         let (shares, snapshot) = this.read(py, Ring::shares)?;
         Ok((snapshot.objects(py), shares))
+    }
+
+    /// Return the name, weight and share of each node, and the position of the node that owns each of `count`
+    /// equal slices of the circle. A ring without a circle has no slices.
+    fn _layout(slf: &Bound<'_, Self>, py: Python<'_>, count: u32) -> PyResult<(Vec<NodeRow>, Vec<u32>)> {
+        let row = |(node, share): (&RingNode, f64)| (node.name.to_string(), node.weight, share);
+        let layout = |ring: &dyn Ring| {
+            let rows = ring.nodes().iter().zip(ring.shares()).map(row).collect();
+            (rows, ring.slices(count))
+        };
+        Ok(Self::built(slf)?.read(py, layout)?.0)
     }
 
     /// Return the fraction of keys whose owner in `other` differs, by name, from their owner in this ring.

@@ -409,11 +409,9 @@ impl Balancer {
         self.active.iter().copied().filter(|slot| !self.candidates.contains(slot)).collect()
     }
 
-    /// Counts a request for which the caller has chosen `slot`, unless [`Balancer::pick`] has counted it: that
-    /// is, unless the backend has an open request without a lease.
-    pub fn count_unless_picked(&mut self, slot: BackendIndex) {
-        let leases = self.leases.values().filter(|lease| lease.slot == slot).count() as u64;
-        if let Some(backend) = self.backend(slot).filter(|backend| backend.counters.in_flight() <= leases) {
+    /// Counts a request for which the caller has chosen `slot`, without [`Balancer::pick`].
+    pub fn count(&mut self, slot: BackendIndex) {
+        if let Some(backend) = self.backend(slot) {
             backend.counters.begin();
         }
     }

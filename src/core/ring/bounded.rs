@@ -144,6 +144,10 @@ impl Ring for BoundedLoad {
         self.ring.shares()
     }
 
+    fn slices(&self, count: u32) -> Vec<u32> {
+        self.ring.slices(count)
+    }
+
     fn insert(&mut self, node: RingNode) -> Result<(), RingError> {
         self.ring.insert(node)?;
         self.loads.push(0);

@@ -134,6 +134,10 @@ impl Ring for ConsistentHash {
         self.points.shares(self.nodes.len())
     }
 
+    fn slices(&self, count: u32) -> Vec<u32> {
+        self.points.slices(count)
+    }
+
     fn insert(&mut self, node: RingNode) -> Result<(), RingError> {
         admit(&self.nodes, &node)?;
         self.check_size(self.nodes.iter().chain([&node]))?;

@@ -145,6 +145,10 @@ impl Ring for Ketama {
         self.points.shares(self.nodes.len())
     }
 
+    fn slices(&self, count: u32) -> Vec<u32> {
+        self.points.slices(count)
+    }
+
     fn insert(&mut self, node: RingNode) -> Result<(), RingError> {
         // A new ring is built from a copy, so that an error leaves this one unchanged.
         *self = Self::new(self.nodes.iter().cloned().chain([node]).collect(), self.variant)?;

@@ -81,6 +81,12 @@ pub trait Ring: Any + CopyRing + Debug + Send + Sync {
         self.nodes().iter().map(|node| node.weight / total).collect()
     }
 
+    /// Cuts the circle into `count` equal slices, from hash 0 on, and returns the owner of the middle of each.
+    /// Returns an empty vector if the ring has no points on a circle.
+    fn slices(&self, _count: u32) -> Vec<u32> {
+        Vec::new()
+    }
+
     /// Appends a node.
     fn insert(&mut self, node: RingNode) -> Result<(), RingError>;
 

@@ -122,6 +122,15 @@ impl Points {
         arcs.into_iter().map(|arc| arc as f64 / CIRCLE as f64).collect()
     }
 
+    /// Returns the owner of the middle of each of `count` equal slices of the circle; nothing without points.
+    pub(super) fn slices(&self, count: u32) -> Vec<u32> {
+        if self.len() == 0 {
+            return Vec::new();
+        }
+        let middle = |slice| (CIRCLE * u128::from(slice) + CIRCLE / 2) / u128::from(count);
+        (0..count).map(|slice| self.owner(middle(slice) as u64, 0)).collect()
+    }
+
     /// Returns the share of the circle whose owner differs between `self` and `other`. `same` compares two owners.
     /// Both circles must have points.
     pub(super) fn moved(&self, other: &Self, same: impl Fn(u32, u32) -> bool) -> f64 {

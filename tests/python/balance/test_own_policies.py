@@ -5,7 +5,9 @@ from __future__ import annotations
 import copy
 import functools
 import pickle
+import threading
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -52,6 +54,90 @@ def test_a_lease_counts_the_choice_of_a_pick_that_does_not_call_its_base() -> No
     assert (balancer.stats().picks, balancer.stats().in_flight) == (3, 0)
     with pytest.raises(coterie.NoBackendError, match="excluded"):
         balancer.lease(exclude=["a", "b"])
+
+
+@pytest.mark.parametrize("base", [RoundRobin, LeastConnections])
+@pytest.mark.parametrize("depth", [0, 1])
+@pytest.mark.parametrize("pick_calls_base", [False, True])
+@pytest.mark.parametrize("done_calls_base", [False, True])
+def test_an_own_pick_and_done_count_each_lease_once_and_drain(
+    base: Any, depth: int, *, pick_calls_base: bool, done_calls_base: bool
+) -> None:
+    class Own(base):
+        def pick(self):
+            return super().pick() if pick_calls_base else "a"
+
+        def done(self, backend, latency, ok=True):
+            if done_calls_base:
+                super().done(backend, latency, ok)
+
+    balancer = Healthy(Own(["a"])) if depth else Own(["a"])
+    last = balancer.lease()
+    fail(balancer)
+    with balancer.lease():
+        assert balancer.stats().in_flight == 2
+        balancer.remove("a")
+    stats = balancer.stats().backends["a"]
+    assert (stats.picks, stats.in_flight, stats.failures, stats.state) == (3, 1, done_calls_base, "draining")
+    last.close()
+    assert balancer.stats().backends == {}
+
+
+def test_a_lease_is_counted_while_another_thread_is_in_done() -> None:
+    entered, proceed = threading.Event(), threading.Event()
+
+    class Slow(First):
+        def done(self, backend, latency, ok=True):
+            entered.set()
+            assert proceed.wait(60)
+            super().done(backend, latency, ok)
+
+    balancer = Slow(["a"])
+    with ThreadPoolExecutor(1) as threads:
+        closing = threads.submit(balancer.lease().close)
+        assert entered.wait(60)
+        with balancer.lease():
+            proceed.set()
+            assert closing.result()
+            assert (balancer.stats().picks, balancer.stats().in_flight) == (2, 1)
+
+
+def test_a_lease_ends_although_done_raises() -> None:
+    class Broken(First):
+        def done(self, *_):
+            raise KeyError("latency")
+
+    balancer = Broken(["a"])
+    with pytest.raises(KeyError, match="latency"):
+        balancer.lease().close()
+    assert (balancer.stats().picks, balancer.stats().in_flight) == (1, 0)
+
+
+def test_a_lease_is_counted_if_the_policy_asks_another_balancer() -> None:
+    inner = Counting("web", ["a"])
+    inner.lease().close()
+
+    class Outer(RoundRobin):
+        def pick(self):
+            return inner.pick()
+
+        def done(self, backend, latency):
+            inner.done(backend, latency)
+
+    balancer = Outer(["a"])
+    with balancer.lease():
+        assert balancer.stats().in_flight == inner.stats().in_flight == 1
+    assert balancer.stats().in_flight == inner.stats().in_flight == 0
+
+
+def test_a_replaced_choice_does_not_end_the_request_of_another_lease() -> None:
+    class Fixed(RoundRobin):
+        def pick(self):
+            return "a"
+
+    balancer = Fixed(["a", "b"])
+    with balancer.lease(), pytest.warns(RuntimeWarning, match="must not get"), balancer.lease(exclude=["a"]):
+        assert [each.in_flight for each in balancer.stats().backends.values()] == [1, 1]
 
 
 @pytest.mark.parametrize("depth", [0, 1, 2])

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from html import escape
 from typing import TYPE_CHECKING
 
+from coterie._base.tables import table
 from coterie._cluster.member.dialer import Dialer
 
 if TYPE_CHECKING:
@@ -19,10 +20,7 @@ _POLL_INTERVAL = 0.1
 
 def members_table(url: str, rows: Iterable[Iterable[str]]) -> str:
     """Return an HTML table with a row for each member."""
-    head = "".join(f"<th>{title}</th>" for title in _TITLES)
-    cells = ("".join(f"<td>{escape(cell)}</td>" for cell in row) for row in rows)
-    body = "".join(f"<tr>{row}</tr>" for row in cells)
-    return f"<table><caption>{escape(url)}</caption><tr>{head}</tr>{body}</table>"
+    return table(url, _TITLES, (map(escape, row) for row in rows))
 
 
 def dashboard_link(url: str) -> str:

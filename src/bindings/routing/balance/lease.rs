@@ -21,8 +21,8 @@ pub(crate) struct PyLease {
 #[shielded]
 #[pymethods]
 impl PyLease {
-    /// Pick a backend, or take `picked`: the result of an overridden `pick`, and whether to count its request
-    /// if that method has not.
+    /// Pick a backend, or take `picked`: the result of an overridden `pick`, and whether its request has yet
+    /// to be counted.
     #[new]
     #[pyo3(signature = (balancer, key, exclude, timeout, picked = None))]
     fn new(
@@ -46,7 +46,7 @@ impl PyLease {
             let slot = this.shared.slot(py, &backend)?;
             let id = this.shared.locked(py, |inner| {
                 if counts {
-                    inner.balancer.count_unless_picked(slot);
+                    inner.balancer.count(slot);
                 }
                 inner.balancer.lease(now, slot, until)
             })?;

@@ -1,0 +1,99 @@
+"""How a notebook displays a ring."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import html
+import pickle
+import re
+import xml.etree.ElementTree as ET
+from typing import Any
+
+import pytest
+
+from coterie.ring import Anchor, BoundedLoad, ConsistentHash, Jump, Ketama, Maglev, Rendezvous
+
+CIRCLES = [ConsistentHash, Ketama, BoundedLoad]
+KINDS = [*CIRCLES, Anchor, Jump, Maglev, Rendezvous]
+
+
+def rows(ring: Any) -> list[list[str]]:
+    return [re.findall("<td>(.*?)</td>", row) for row in ring._repr_html_().split("<tr>")[2:]]
+
+
+def colors(ring: Any) -> dict[str, str]:
+    return {name: re.findall("#[0-9a-f]{6}", bar)[0] for name, *_, bar in rows(ring)}
+
+
+def owners(ring: Any) -> list[str]:
+    """The name that the table gives to the color of each part of the circle."""
+    names = {color: name for name, color in colors(ring).items()}
+    [data] = re.findall('base64,(.*?)"', ring._repr_html_())
+    parts = {}
+    for circle in ET.fromstring(base64.b64decode(data)).findall(".//{*}circle"):
+        lengths = [int(length) for length in circle.attrib["stroke-dasharray"].split()]
+        assert (len(lengths) % 2, sum(lengths)) == (0, int(circle.attrib["pathLength"]))
+        drawn = [number % 2 == 0 for number, length in enumerate(lengths) for _ in range(length)]
+        own = {
+            position: names[circle.attrib["stroke"]] for position, is_drawn in enumerate(drawn) if is_drawn
+        }
+        assert not own.keys() & parts.keys()
+        parts |= own
+    return [parts[position] for position in range(len(drawn))]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_ring_shows_each_weight_and_share_and_is_unchanged(kind: Any) -> None:
+    weights = {"a": 1, "b": 2 if kind.laws.weights else 1}
+    ring = kind(weights)
+    before = pickle.dumps(ring)
+    expected = [[node, str(weights[node]), f"{share:.1%}"] for node, share in ring.distribution().items()]
+    assert [row[:3] for row in rows(ring)] == expected
+    assert ("<img" in ring._repr_html_()) == (kind in CIRCLES)
+    assert pickle.dumps(ring) == before
+    assert rows(kind([])) == []
+
+
+@pytest.mark.parametrize("kind", CIRCLES)
+def test_the_arcs_of_a_node_add_up_to_its_share(kind: Any) -> None:
+    ring = kind({"a": 1, "b": 4, "c": 2})
+    circle = owners(ring)
+    shares = {node: circle.count(node) / len(circle) for node in ring}
+    assert shares == pytest.approx(ring.distribution(), abs=0.02)
+    assert set(owners(kind(["only"]))) == {"only"}
+
+
+def test_the_circle_has_the_color_of_a_keys_owner_at_its_hash() -> None:
+    ring = ConsistentHash(["a", "b", "c"], replicas=3)
+    circle = owners(ring)
+    for key in map(str, range(200)):
+        position = int(hashlib.md5(key.encode()).hexdigest(), 16) * len(circle) >> 128
+        assert ring.get(key) in {circle[(position + step) % len(circle)] for step in (-1, 0, 1)}
+
+
+def test_nodes_keep_their_distinct_colors_when_another_joins() -> None:
+    ring = ConsistentHash(["first"])
+    for number in range(19):
+        before = colors(ring)
+        ring.add_node(f"node-{number:02}")
+        assert before.items() < colors(ring).items()
+    assert len(set(colors(ring).values())) == 20
+
+
+def test_a_thousand_nodes_show_the_largest_and_sum_up_the_others() -> None:
+    ring = ConsistentHash(
+        {f"node-{number:03}": 50 if number == 700 else 1 for number in range(1000)}, replicas=8
+    )
+    assert "node-700" in owners(ring)
+    assert rows(ring)[-1][:2] == ["980 more", "980"]
+    assert sum(float(row[2].rstrip("%")) for row in rows(ring)) == pytest.approx(100, abs=0.5)
+    assert len(ring._repr_html_()) < 15_000
+
+
+def test_names_are_escaped_shortened_and_without_passwords() -> None:
+    names = {1: '<b a="&">', 2: "redis://:secret@host:1", 3: "x" * 10_000 + "end"}
+    markup, url, long = (row[0] for row in rows(ConsistentHash([1, 2, 3], name=names)))
+    assert (markup, url) == (html.escape(names[1]), "redis://:***@host:1")
+    assert rows(Jump(["$a$"]))[0][0] == "<span>$</span>a<span>$</span>"
+    assert (len(long) < 100, long[-4:]) == (True, "xend")
