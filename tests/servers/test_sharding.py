@@ -17,6 +17,7 @@ from typing import Any
 
 import pytest
 from pymemcache import Client, HashClient, MemcacheError
+from redis.exceptions import NoPermissionError
 
 from coterie import ConfigError
 from coterie.ring import Jump, Ketama, Maglev, MemcacheHasher
@@ -110,11 +111,16 @@ def test_pymemcache_reports_that_there_is_no_server() -> None:
         MemcacheHasher(Jump([]))
 
 
-def test_the_recipe_shards_over_redis_servers(start: Callable[..., Servers]) -> None:
-    addresses = list(start("redis-server", "--bind", "127.0.0.1", "--save", "", "--port"))
+def read_recipe(heading: str) -> dict[str, Any]:
     page = (ROOT / "docs/rings.md").read_text(encoding="utf-8")
     recipe: dict[str, Any] = {}
-    exec(re.findall(r"## Sharding over Redis servers.*?```python\n(.*?)```", page, re.DOTALL)[0], recipe)
+    exec(re.findall(rf"## {heading}.*?```python\n(.*?)```", page, re.DOTALL)[0], recipe)
+    return recipe
+
+
+def test_the_recipe_shards_over_redis_servers(start: Callable[..., Servers]) -> None:
+    addresses = list(start("redis-server", "--bind", "127.0.0.1", "--save", "", "--port"))
+    recipe = read_recipe("Sharding over Redis servers")
     writer, reader = recipe["Shards"](addresses), recipe["Shards"](addresses[::-1])
     for key in KEYS:
         writer.server(key).set(key, key)
@@ -122,6 +128,41 @@ def test_the_recipe_shards_over_redis_servers(start: Callable[..., Servers]) -> 
     counts = [server.dbsize() for server in reader.servers.values()]
     assert (sum(counts), all(counts)) == (len(KEYS), True)
     for server in *writer.servers.values(), *reader.servers.values():
+        server.close()
+
+
+def test_the_recipe_moves_exactly_the_keys_whose_owner_changes(start: Callable[..., Servers]) -> None:
+    *old, new = start("redis-server", "--bind", "127.0.0.1", "--save", "", "--port")
+    shards = read_recipe("Sharding over Redis servers")["Shards"](old)
+    add_server = read_recipe("Add a server")["add_server"]
+    texts = [f"text:{number}".encode() for number in range(3000)]
+    lists = [b"list:\xff%d" % number for number in range(100)]
+    for key in texts:
+        shards.server(key).set(key, key)
+    for key in lists:
+        shards.server(key).rpush(key, "first", key)
+        shards.server(key).expire(key, 3600)
+    before = {key: shards.ring.get(key) for key in texts + lists}
+
+    # The first attempt fails halfway, at the second server.
+    shards.servers[old[1]].execute_command("ACL", "SETUSER", "default", "-migrate")
+    with pytest.raises(NoPermissionError):
+        add_server(shards, new)
+    shards.servers[old[1]].execute_command("ACL", "SETUSER", "default", "+migrate")
+    add_server(shards, new)
+
+    moved = {key for key, owner in before.items() if shards.ring.get(key) != owner}
+    assert set(shards.servers[new].keys()) == moved
+    assert shards.servers[new].info("commandstats")["cmdstat_restore"]["calls"] == len(moved) > 0
+    for address in old:
+        assert (
+            set(shards.servers[address].keys()) == {key for key in before if before[key] == address} - moved
+        )
+    assert shards.get_many(texts) == {key: key for key in texts}
+    for key in lists:
+        assert shards.server(key).lrange(key, 0, -1) == [b"first", key]
+        assert 0 < shards.server(key).ttl(key) <= 3600
+    for server in shards.servers.values():
         server.close()
 
 
