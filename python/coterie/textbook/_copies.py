@@ -12,6 +12,7 @@ from coterie.sim._player.attributes import shown
 from coterie.textbook._group import is_running, require
 from coterie.textbook._lists import is_among, is_same_list, without
 from coterie.textbook._narrators import ReplicationNarrator
+from coterie.textbook._nodes import Node
 from coterie.textbook._playing import CALLS_MAX, by_number, names_of, replay, replayable
 from coterie.textbook._values import same, snapshot
 
@@ -25,6 +26,8 @@ class _Holder(NamedTuple):
     has_backup: bool
     #: Whether that attribute shows the writes. A node may store them elsewhere.
     shows_write: bool
+    #: How often the node had been started by then.
+    starts: int = 0
 
 
 class _Members:
@@ -34,6 +37,7 @@ class _Members:
         self.nodes = list(nodes)
         self._ids = {id(node): member for member, node in enumerate(nodes, 1)}
         self._core = replayable(TextbookReplication, len(nodes), 0)
+        self._number_at = self._core.value
         self._epoch = 0
         self._view: list[int] = []
         # The last write, by its number. Every running node has it, so older values would never be read.
@@ -65,7 +69,7 @@ class _Members:
 
     def value_at(self, node: object) -> object:
         """Return a copy of the value that the protocol has brought to a node of the view."""
-        return snapshot(self._values[self._core.value(self._ids[id(node)])])
+        return snapshot(self._values[self._number_at(self._ids[id(node)])])
 
     def play(self) -> Player:
         show = by_number(lambda number: self._shown[number - 1])
@@ -91,6 +95,8 @@ class Copies:
         self._merging: dict[int, object] = {}
         # Whether the members have a view, and the last write.
         self._has_begun = False
+        # The nodes, and the running ones, for which the view was started.
+        self._view_basis: tuple[list[Any], list[Any]] | None = None
 
     def export(self) -> tuple[Any, ...]:
         """Return the state as plain data, without the history that the player shows."""
@@ -111,31 +117,22 @@ class Copies:
         return copies
 
     def enter(self, nodes: list[Any], wanted: object) -> Any:
-        """Start a view of the running nodes, and return its primary: `wanted`, if that is running."""
+        """Start a view of the running nodes, and return its primary: `wanted`, if that is running.
+
+        The list must not change afterward.
+        """
         with self._lock:
             running = list(filter(is_running, nodes))
-            holders = [node for node in running if not self._holders or id(node) in self._holders]
-            leaving = without(
-                (holder.node for holder in self._holders.values() if is_running(holder.node)), nodes
-            )
-            if running and leaving and not holders:
-                # Only nodes that were removed have the last write, so one of them hands it over.
-                self.enter([leaving[0], *nodes], leaving[0])
-                holders = running
-            if without(nodes, self._members.nodes):
-                self._members = _Members(nodes)
-                self._has_begun = False
-            if not holders:
-                raise UnavailableError(
-                    "no node that is running has the data; start one that has the last write"
-                )
-            # The members of the previous view come first, so that a primary that restarts does not take over again.
-            outsiders = set(map(id, without(holders, self._view)))
-            source = min(holders, key=lambda node: (node is not wanted, id(node) in outsiders))
-            # A node that lacks the last write gets it as a backup, before it becomes the primary.
-            self._begin(source, running)
-            if is_among(wanted, running):
-                self._begin(wanted, running)
+            basis = self._view_basis
+            if not (
+                basis and basis[0] is nodes and is_same_list(basis[1], running) and wanted is self._view[0]
+            ):
+                self._view_basis = None
+                self._change_view(nodes, running, wanted)
+                self._view_basis = (nodes, running)
+            for node in self._view:
+                if getattr(node, "data", True) is None:
+                    self._restore_if_lost(node)
             return self._view[0]
 
     def read(self) -> object:
@@ -176,6 +173,40 @@ class Copies:
     def play(self) -> Player:
         """Return the player of the writes since the last node has joined."""
         return self._members.play()
+
+    def _change_view(self, nodes: list[Any], running: list[Any], wanted: object) -> None:
+        holders = [node for node in running if not self._holders or id(node) in self._holders]
+        leaving = without(
+            (holder.node for holder in self._holders.values() if is_running(holder.node)), nodes
+        )
+        if running and leaving and not holders:
+            # Only nodes that were removed have the last write, so one of them hands it over.
+            self.enter([leaving[0], *nodes], leaving[0])
+            holders = running
+        if without(nodes, self._members.nodes):
+            self._members = _Members(nodes)
+            self._has_begun = False
+        if not holders:
+            raise UnavailableError("no node that is running has the data; start one that has the last write")
+        # The members of the previous view come first, so that a primary that restarts does not take over again.
+        outsiders = set(map(id, without(holders, self._view)))
+        source = min(holders, key=lambda node: (node is not wanted, id(node) in outsiders))
+        # A node that lacks the last write gets it as a backup, before it becomes the primary.
+        self._begin(source, running)
+        if is_among(wanted, running):
+            self._begin(wanted, running)
+
+    def _restore_if_lost(self, node: Any) -> None:
+        """Give the last write back to a node whose `data` is None, if a restart may have cleared it."""
+        holder = self._holders.get(id(node))
+        if holder is None or holder.data is None or not _may_have_restarted(holder):
+            return
+        if node is self._view[0]:
+            require(node, "set_data", "be the primary")(self._members.value_at(node))
+            self._note(node, None, has_backup=False)
+        else:
+            self._holders[id(node)] = holder._replace(has_backup=False)
+            self._deliver([node])
 
     def _begin(self, primary: Any, running: list[Any]) -> None:
         view = [primary, *without(running, [primary])]
@@ -221,12 +252,22 @@ class Copies:
         shows_write = hasattr(node, "data") and (
             same(data, self._value) or not same(data, before) or has_shown_writes
         )
-        self._holders[id(node)] = _Holder(node, data, has_backup, shows_write)
+        self._holders[id(node)] = _Holder(
+            node, data, has_backup, shows_write, getattr(node, "_times_started", 0)
+        )
 
     def _is_unchanged(self, node: object) -> bool:
         """Return whether a node has the last write, and nothing has changed its `data` since."""
         holder = self._holders.get(id(node))
         return holder is not None and same(getattr(node, "data", None), holder.data)
+
+
+def _may_have_restarted(holder: _Holder) -> bool:
+    """Return whether a node was started after its last write. The calls of a class's own `start` cannot be counted."""
+    start = getattr(type(holder.node), "start", None)
+    if start is Node.start:
+        return bool(holder.node._times_started != holder.starts)  # noqa: SLF001 - it is for this function
+    return start is not None
 
 
 def _data_of(node: object) -> object:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from coterie._coterie import TextbookElection
+from coterie.exceptions import UnavailableError
 from coterie.sim import Player
 from coterie.textbook._group import is_running, require
 from coterie.textbook._lists import is_among
@@ -23,6 +24,16 @@ def elect(nodes: Sequence[Any]) -> Any:
         node.leader = leader
         node.term = before + (0 if elected is None else elected[1])
     return leader
+
+
+def check_threshold(nodes: Sequence[Any], threshold: Any) -> None:
+    """Raise an error if the weight of the node that would win does not exceed a threshold."""
+    heaviest = max(filter(is_running, nodes), key=_weight_of, default=None)
+    if heaviest is not None and not heaviest.weight > threshold:
+        raise UnavailableError(
+            f"no leader was elected: the heaviest running node, {heaviest!r}, has the weight {heaviest.weight!r}, "
+            f"which does not exceed the threshold {threshold!r}; start a heavier node, or lower the threshold"
+        )
 
 
 def is_settled(nodes: Sequence[Any]) -> bool:

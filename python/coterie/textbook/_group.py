@@ -38,12 +38,13 @@ def is_running(node: object) -> bool:
 
 def require(node: object, name: str, purpose: str) -> Any:
     """Return a method or an attribute that a node must have for a purpose."""
-    if not hasattr(node, name):
+    try:
+        return getattr(node, name)
+    except AttributeError:
         raise AttributeError(
             f"{node!r} cannot {purpose}, because it has no attribute {name!r}: "
             f"add it to {type(node).__name__}, or use a coterie.textbook.Node"
-        )
-    return getattr(node, name)
+        ) from None
 
 
 def call_if_defined(node: object, method: str, *arguments: object) -> None:
@@ -89,9 +90,13 @@ class GivenList:
         self._list: list[Any] = nodes if isinstance(nodes, list) else []
         self._seen = list(self._list)
 
+    def has_changed(self) -> bool:
+        """Return whether the list has changed since the last check."""
+        return not is_same_list(self._list, self._seen)
+
     def check(self, members: list[Any], active: list[Any], remedy: str) -> None:
         """Warn if the list has gained a node that is no member, or has lost one that is still active."""
-        if is_same_list(self._list, self._seen):
+        if not self.has_changed():
             return
         gained = without(self._list, [*self._seen, *members])
         missing = without(self._seen, self._list)

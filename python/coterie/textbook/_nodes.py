@@ -86,6 +86,8 @@ class Node(Stoppable, Remembering):
     """
 
     _exchanges: tuple[Exchange, ...] = ()
+    # How often `start` was called.
+    _times_started = 0
 
     def __init__(self, id: Any, weight: float = 0) -> None:
         self.id = id
@@ -100,6 +102,8 @@ class Node(Stoppable, Remembering):
         self.running = True
         # The values that this node can pass on without a write, oldest first. The last one has the current version.
         self._held: list[object] = [self.data]
+        # The positions in `_held` of the values that came from other nodes.
+        self._received_positions: set[int] = set()
         self._known: list[Any] = [self]
         self._gossip_writer = _new_writer()
         self._gossip_version = (0, 0)
@@ -113,8 +117,16 @@ class Node(Stoppable, Remembering):
     @property
     def _guard(self) -> threading.RLock:
         # The methods never use `lock`, because a subclass may have its own, and hold it while it calls them.
-        guard: threading.RLock = vars(self).setdefault("_own_guard", threading.RLock())
-        return guard
+        try:
+            return self._own_guard
+        except AttributeError:  # a copy, or a subclass that has not called `__init__`
+            guard: threading.RLock = vars(self).setdefault("_own_guard", threading.RLock())
+            return guard
+
+    def start(self) -> None:
+        """Start the node, or restart it with the state that it had."""
+        self._times_started += 1
+        super().start()
 
     def update_data(self, new_data: Any) -> None:
         """Replace the node's value."""
@@ -148,7 +160,8 @@ class Node(Stoppable, Remembering):
             is always the newer one.
         new_data : object
             The value. If the sender has this value or had it before, the sender only passes on its current value,
-            with the version of the original write. Any other value is a new write of the sender.
+            with the version of the original write. For an old value that it had received, a printed line says so.
+            Any other value is a new write of the sender.
 
         Examples
         --------
@@ -177,19 +190,29 @@ class Node(Stoppable, Remembering):
             if version != self._gossip_version:
                 self._gossip_version = version
                 self._hold(sender.data)
+                self._received_positions.add(len(self._held) - 1)
             self._exchanges = noted(self._exchanges, sender, sender.data, self.data)
         elif not same(self.data, value):
             self._write(value)
+            self._received_positions.add(len(self._held) - 1)
 
     def _prepare_to_send(self, value: object) -> None:
         """Give a version to a value that is sent for the first time."""
         if not same(self.data, self._held[-1]):  # `data` was assigned directly, or by `set_data`
             self._write(self.data)
         # Search the earlier values too, because a message may arrive after its sender has received a newer value.
-        if not any(same(value, held) for held in reversed(self._held)):
+        last = len(self._held) - 1
+        position = next((index for index in range(last, -1, -1) if same(value, self._held[index])), None)
+        if position is None:
             # A program that writes by sending may return to an earlier value, as in 1, 2, 1. So forget those values.
             self._held.clear()
+            self._received_positions.clear()
             self._write(value)
+        elif position < last and position in self._received_positions:
+            print(
+                f"Node {self.id} sends its newer value {self.data} instead of {value}: "
+                "call update_data to write an old value again"
+            )
 
     def update_weight(self, new_weight: float) -> None:
         """Change the node's weight. If it is running, the nodes that it knows elect a leader again."""
@@ -309,6 +332,7 @@ class Node(Stoppable, Remembering):
         # The copy and the original may both write, and no two writes may have the same version.
         self._gossip_writer = _new_writer()
         self._held = list(state.get("_held", ()))
+        self._received_positions = set(state.get("_received_positions", ()))
         for name in ("votes", "requests"):
             if type(state.get(name)) in (list, Tally):
                 setattr(self, name, Tally(state[name]))

@@ -3,25 +3,27 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import inspect
 import math
 import threading
 from collections.abc import Callable, Hashable
 from contextvars import ContextVar
 from numbers import Real
+from types import FunctionType, MethodType
 from typing import Any
 
 from coterie._base.warning import warn_caller
-from coterie.balance import Balancer, Hashed, RoundRobin, WeightedRandom, WeightedRoundRobin
+from coterie.balance import Balancer, Hashed, Lease, RoundRobin, WeightedRandom, WeightedRoundRobin
 from coterie.balance._balancer import layers
 from coterie.balance._policies import takes_weights
-from coterie.textbook._group import is_stopped, require
+from coterie.textbook._group import Stoppable, require
 from coterie.textbook._lists import is_among, is_same_list, position_of
 
 Policy = Callable[[list[Any]], Balancer[Any]]
 
 # The request for which a node is being selected, and its leases.
-_current: ContextVar[tuple[Any, contextlib.ExitStack] | None] = ContextVar("request", default=None)
+_current: ContextVar[tuple[Any, list[Lease[Any]]] | None] = ContextVar("request", default=None)
 
 
 class Dispatcher:
@@ -34,7 +36,11 @@ class Dispatcher:
         self._lock = threading.RLock()
         self._nodes: list[Any] = []
         self._backends: list[Any] = []
+        # The nodes that can be stopped, each with its backend.
+        self._stoppable: list[tuple[Stoppable, Any]] = []
         self._balancer: Balancer[Any] | None = None
+        self._takes_key = False
+        self._has_plain_lease = False
         # The nodes' weights when the balancer last got them; None if it takes none.
         self._weights: list[object] | None = None
 
@@ -44,23 +50,30 @@ class Dispatcher:
             balancer = self.follow(nodes)
             if self._weights is not None:
                 self._follow_weights(balancer)
-            stopped = [
-                backend for backend, node in zip(self._backends, nodes, strict=True) if is_stopped(node)
-            ]
+            stopped = [backend for node, backend in self._stoppable if not node.running]
             current = _current.get()
-            if current is None:
+            # These two policies ignore how requests end, and the program cannot see their balancer.
+            if current is None or self.policy is RoundRobin or self.policy is WeightedRoundRobin:
                 backend = balancer.pick(exclude=stopped)
             else:
                 request, leases = current
-                keys = [request] if any(isinstance(layer, Hashed) for layer in layers(balancer)) else []
-                backend = leases.enter_context(balancer.lease(*keys, exclude=stopped))
+                lease = self._lease(balancer, request, stopped)
+                backend = lease.__enter__()  # `dispatch` leaves it
+                leases.append(lease)
             self.last = backend if self._backends is self._nodes else nodes[backend]
             return self.last
 
+    def _lease(self, balancer: Balancer[Any], request: Any, stopped: list[Any]) -> Lease[Any]:
+        if self._has_plain_lease:
+            # `dispatch` ends each lease, so it needs no timeout, which doubles its cost. An override may lack the option.
+            return balancer.lease(request if self._takes_key else None, exclude=stopped, timeout=None)
+        keys = [request] if self._takes_key else []
+        return balancer.lease(*keys, exclude=stopped)
+
     def follow(self, nodes: list[Any]) -> Balancer[Any]:
-        """Return a balancer of these nodes."""
-        if self._balancer is None or not is_same_list(nodes, self._nodes):
-            self._balancer = self._new_balancer(list(nodes))
+        """Return a balancer of these nodes. The list must not change afterward."""
+        if self._balancer is None or not (nodes is self._nodes or is_same_list(nodes, self._nodes)):
+            self._balancer = self._new_balancer(nodes)
         return self._balancer
 
     def _new_balancer(self, nodes: list[Any]) -> Balancer[Any]:
@@ -70,6 +83,11 @@ class Dispatcher:
         balancer = self.policy(list(backends))
         self._nodes = nodes
         self._backends = backends
+        self._stoppable = [
+            pair for pair in zip(nodes, backends, strict=True) if isinstance(pair[0], Stoppable)
+        ]
+        self._takes_key = any(isinstance(layer, Hashed) for layer in layers(balancer))
+        self._has_plain_lease = getattr(type(balancer), "lease", None) is Balancer.lease
         self._weights = [] if self._needs_weights(balancer) else None
         if self._weights is None:
             _warn_of_unused_weights(balancer, nodes)
@@ -124,25 +142,45 @@ def _warn_of_unused_weights(balancer: object, nodes: list[Any]) -> None:
 
 def dispatch(select_node: Callable[[], object], request: object) -> None:
     """Let the selected node process a request. A balancer that has picked the node learns how the request ended."""
-    with contextlib.ExitStack() as leases:
+    leases: list[Lease[Any]] = []
+    try:
         token = _current.set((request, leases))
         try:
             node = select_node()
         finally:
             _current.reset(token)
         process = require(node, "process_request", "process a request")
-        if takes(process, request):
+        if takes(process, 1):
             process(request)
         else:
             process()
+    except BaseException:
+        with contextlib.ExitStack() as stack:
+            for lease in leases:
+                stack.push(lease)
+            raise
+    else:
+        # Only a failed request pays for an `ExitStack`, which is slow.
+        while leases:
+            leases.pop().__exit__(None, None, None)
 
 
-def takes(method: Callable[..., object], *arguments: object) -> bool:
-    """Return whether a method can be called with these arguments."""
+def takes(method: Callable[..., object], count: int) -> bool:
+    """Return whether a method can be called with this number of arguments."""
+    if type(method) is MethodType and type(method.__func__) is FunctionType:
+        return _function_takes(method.__func__, count + 1)
+    return _accepts(method, count)
+
+
+def _accepts(function: Callable[..., object], count: int) -> bool:
     try:
-        inspect.signature(method).bind(*arguments)
+        inspect.signature(function).bind(*range(count))
     except TypeError:
         return False
     except ValueError:  # a compiled function without a signature
         return True
     return True
+
+
+# Only the functions of classes are cached, because other callables may keep nodes alive.
+_function_takes = functools.lru_cache(_accepts)

@@ -15,9 +15,9 @@ from coterie.sim import Player
 from coterie.textbook import _votes
 from coterie.textbook._by_hand import gossip_player
 from coterie.textbook._copies import Copies
-from coterie.textbook._election import elect, election_player
+from coterie.textbook._election import check_threshold, elect, election_player
 from coterie.textbook._group import GivenList, call_if_defined, is_running, is_stopped
-from coterie.textbook._lists import WatchedList, is_among, without
+from coterie.textbook._lists import WatchedList, is_among, is_same_list, without
 from coterie.textbook._nodes import Node, exchange_lock, introduce, separate
 from coterie.textbook._playing import Playable, names_of
 from coterie.textbook._requests import Dispatcher, Policy, dispatch, takes
@@ -88,6 +88,8 @@ class DistributedSystem(Playable):
     # The primary, if the program has put it among the backups, where it stays when it is replaced.
     _demoted: Any = None
     _given_lists: tuple[tuple[GivenList, str], ...] = ()
+    # The members at the last call. This list is replaced, and never changed.
+    _last_members: list[Any] = []  # noqa: RUF012 - see above
     _counted: Iterable[_votes.CastVote] = ()
     _electorate: Iterable[Any] = ()
 
@@ -107,9 +109,13 @@ class DistributedSystem(Playable):
             members.insert(0, primary)
         self.nodes = list(map(_as_node, members))
         self._wanted_primary = next(iter(self.nodes), None) if primary is None else self._find(primary)
-        self._given_lists = ((GivenList(nodes), "nodes"), (GivenList(backups), "backups"))
+        self._given_lists = tuple(
+            (GivenList(given), name)
+            for given, name in ((nodes, "nodes"), (backups, "backups"))
+            if isinstance(given, list)
+        )
         self._dispatcher = Dispatcher(policy)
-        self._dispatcher.follow(self.nodes)
+        self._dispatcher.follow(self._current_nodes())
 
     @functools.cached_property
     def nodes(self) -> list[Any]:
@@ -134,15 +140,19 @@ class DistributedSystem(Playable):
         nodes: Iterable[Any] = self.nodes  # the program may have assigned a tuple or a generator
         if not isinstance(nodes, list):
             self.nodes = list(nodes)
+        elif is_same_list(nodes, self._last_members):
+            return self._last_members
         if any(isinstance(node, str | int) for node in self.nodes):
             self.nodes[:] = map(_as_node, self.nodes)
-        return list(self.nodes)
+        self._last_members = list(self.nodes)
+        return self._last_members
 
     def _checked_nodes(self) -> list[Any]:
         """Return the members for a protocol, and warn if the program has changed the wrong list."""
         nodes = self._current_nodes()
         for given, name in self._given_lists:
-            given.check(nodes, list(filter(is_running, nodes)), f"change the system's `{name}` instead")
+            if given.has_changed():
+                given.check(nodes, list(filter(is_running, nodes)), f"change the system's `{name}` instead")
         return nodes
 
     def _find(self, node: object) -> Any:
@@ -243,8 +253,13 @@ class DistributedSystem(Playable):
         self._counted = _votes.collect(nodes, list(self._counted))
         return _votes.decide(nodes, self._counted)
 
-    def elect(self) -> Any:
+    def elect(self, *, threshold: Any = None) -> Any:
         """Let the running nodes elect the heaviest of them.
+
+        Parameters
+        ----------
+        threshold : float, optional
+            The weight that the leader must exceed. It applies only to this election.
 
         Returns
         -------
@@ -254,7 +269,8 @@ class DistributedSystem(Playable):
         Raises
         ------
         UnavailableError
-            Fewer than a majority of the nodes are running.
+            Fewer than a majority of the nodes are running. Or no running node exceeds `threshold`: then there was no
+            election, and each node keeps its ``leader`` and ``term``.
 
         Examples
         --------
@@ -268,6 +284,8 @@ class DistributedSystem(Playable):
         """
         nodes = self._checked_nodes()
         with exchange_lock:
+            if threshold is not None:
+                check_threshold(nodes, threshold)
             for node in without(self._electorate, nodes):
                 separate(node, nodes)
             self._electorate = nodes
@@ -285,22 +303,26 @@ class DistributedSystem(Playable):
         NoBackendError
             All nodes are stopped.
         """
+        if self.policy is not self._dispatcher.policy:
+            self._follow_policy()
+        return self._dispatcher.select(self._checked_nodes())
+
+    def _follow_policy(self) -> None:
         policy = self.policy
         # A subclass may use the name `policy` for data of its own.
         is_balancer = isinstance(policy, type) and issubclass(policy, balance.Balancer)
-        if policy is not self._dispatcher.policy and (is_balancer or type(self) is DistributedSystem):
+        if is_balancer or type(self) is DistributedSystem:
             check_policy(policy)
             self._dispatcher = Dispatcher(policy, self._dispatcher.last)
-        elif policy is not self._dispatcher.policy and callable(policy):
+        elif callable(policy):
             warn_caller(
                 "a subclass ignores a function in `policy`: pass it to super().__init__, or assign a class"
             )
-        return self._dispatcher.select(self._checked_nodes())
 
     def process_request(self, request: object = None) -> None:
         """Let the node that :meth:`select_node` returns process a request. A `Hashed` policy takes it as the key."""
         select_node = self.select_node
-        if not takes(select_node):
+        if not takes(select_node, 0):
             warn_caller(
                 f"{type(self).__name__}.select_node needs arguments, so the balancer selects the node instead"
             )
@@ -335,7 +357,7 @@ class DistributedSystem(Playable):
         """Write a value: call ``set_data`` of the primary, and then ``set_backup`` of each running backup.
 
         A backup's ``data`` gets the value, too, unless its ``set_backup`` changes that attribute. A node that joins or
-        restarts catches up at the next read or write.
+        restarts catches up at the next read or write, also if its ``data`` is None after ``start()``.
 
         Parameters
         ----------
@@ -383,7 +405,7 @@ class DistributedSystem(Playable):
         return election_player(nodes)
 
     def __getstate__(self) -> dict[str, Any]:
-        state = vars(self) | {"_given_lists": ()}
+        state = vars(self) | {"_given_lists": (), "_last_members": []}
         state["_dispatcher"] = (self._dispatcher.policy, self._dispatcher.last)
         if "_copies" in state:
             state["_copies"] = self._copies.export()

@@ -7,6 +7,9 @@ import operator
 from typing import Any, TypeVar
 
 _T = TypeVar("_T")
+_CONTAINERS = (list, dict, set, tuple)
+# A lookup in this set is several times faster than an `isinstance` that fails.
+_SCALARS = frozenset({int, float, str, bool, type(None)})
 
 
 def same(one: object, other: object) -> bool:
@@ -30,17 +33,23 @@ def is_alike(one: object, other: object) -> bool:
 
 def snapshot(value: _T) -> _T:
     """Return a value with its lists, dicts and sets copied, at any depth. All other objects keep their identity."""
+    if type(value) in _SCALARS or not isinstance(value, _CONTAINERS):
+        return value
+    return _copy_containers(value)
+
+
+def _copy_containers(value: _T) -> _T:
     copies: dict[int, Any] = {}
     # The copies that still have the items of their originals. A loop fills them, because values may nest deeply.
     unfilled: list[Any] = []
 
     def copy_of(item: Any) -> Any:
+        if not isinstance(item, _CONTAINERS):
+            return item
         if isinstance(item, tuple):
             parts = [copy_of(part) for part in item]
             is_unchanged = all(map(operator.is_, parts, item))
             return item if is_unchanged else tuple.__new__(type(item), parts)
-        if not isinstance(item, list | dict | set):
-            return item
         if id(item) not in copies:
             copies[id(item)] = copy.copy(item)
             unfilled.append(copies[id(item)])

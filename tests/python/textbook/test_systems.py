@@ -111,6 +111,17 @@ def test_each_request_goes_through_select_node_and_is_reported_to_the_balancer()
     assert (balancers[0].stats().picks, balancers[0].stats().in_flight) == (6, 0)
 
 
+def test_a_request_that_fails_is_reported_to_the_balancer():
+    class Broken(Node):
+        def process_request(self, request):
+            raise OSError(request)
+
+    balancer = RoundRobin([Broken(0)])
+    with pytest.raises(OSError, match="full"):
+        DistributedSystem(balancer.backends, policy=lambda _: balancer).process_request("full")
+    assert (balancer.stats().failures, balancer.stats().in_flight) == (1, 0)
+
+
 def test_a_weighted_policy_follows_the_weights():
     system = DistributedSystem(nodes_of(3, 1), policy=WeightedRoundRobin)
     assert sorted(served(system, 4)) == [0, 0, 0, 1]
@@ -220,7 +231,85 @@ def test_a_vote_that_is_only_counted_names_no_value():
         system.run()
 
 
+# Elections
+
+
+def test_only_a_node_above_the_threshold_is_elected():
+    system = DistributedSystem(nodes_of(1, 7, 5))
+    leader = system.elect(threshold=5)
+    assert leader.id == 1
+    leader.stop()
+    before = [(node.leader, node.term) for node in system.nodes]
+    with pytest.raises(UnavailableError, match=r"Node\(2\), has the weight 5.*threshold 5"):
+        system.elect(threshold=5)
+    assert [(node.leader, node.term) for node in system.nodes] == before
+    assert system.elect(threshold=4.5).id == 2
+    system.stop()
+    with pytest.raises(UnavailableError, match="majority"):
+        system.elect(threshold=0)
+
+
+def test_zero_is_a_threshold():
+    with pytest.raises(UnavailableError, match="threshold 0"):
+        DistributedSystem(nodes_of(0)).elect(threshold=0)
+
+
+# Gossip
+
+
+def test_a_node_that_sends_an_old_value_of_another_node_names_update_data(capsys):
+    writer, relay, receiver = nodes_of(0, 0, 0)
+    relay.receive_data(writer, "on")
+    writer.receive_data(relay, "off")
+    relay.receive_data(writer, "on")  # its own write
+    relay.receive_data(writer, "off")  # its current value
+    assert "update_data" not in capsys.readouterr().out
+    writer.update_data("dim")
+    receiver.receive_data(copy.deepcopy(writer), "off")
+    assert "Node 0 sends its newer value dim instead of off: call update_data" in capsys.readouterr().out
+    assert receiver.data == "dim"
+
+
 # Backups
+
+
+class ClearedByStop(Node):
+    def stop(self):
+        super().stop()
+        self.data = self.backup = None
+
+
+class ClearedByStart(Server):
+    def stop(self):
+        self.running = False
+
+    def start(self):
+        self.running, self.data, self.backup = True, None, None
+
+
+@pytest.mark.parametrize("kind", [ClearedByStop, ClearedByStart])
+@pytest.mark.parametrize("positions", [[0], [1], [0, 1, 2]])
+@pytest.mark.parametrize("reads_meanwhile", [False, True])
+def test_a_node_that_restarts_empty_gets_the_newest_write_back(kind, positions, reads_meanwhile):
+    system = DistributedSystem(map(kind, range(3)))
+    for value in (0, ["tea"]):
+        system.set_data(value)
+        for position in positions:
+            system.nodes[position].stop()
+            if reads_meanwhile:
+                assert system.data == value
+            system.nodes[position].start()
+        assert system.data == value
+        assert [node.data for node in system.nodes] == [value] * 3
+        assert [node.backup for node in system.backups] == [value] * 2
+
+
+def test_a_primary_keeps_a_none_that_no_restart_has_caused():
+    system = DistributedSystem(nodes_of(0, 0))
+    system.start()
+    system.set_data("x")
+    system.primary.set_data(None)
+    assert system.data is None
 
 
 def test_each_write_calls_the_nodes_also_with_the_same_value(capsys):
