@@ -405,7 +405,7 @@ class DistributedSystem(Playable):
         return election_player(nodes)
 
     def __getstate__(self) -> dict[str, Any]:
-        state = vars(self) | {"_given_lists": (), "_last_members": []}
+        state: dict[str, Any] = vars(self) | {"_given_lists": (), "_last_members": []}
         state["_dispatcher"] = (self._dispatcher.policy, self._dispatcher.last)
         if "_copies" in state:
             state["_copies"] = self._copies.export()
