@@ -8,7 +8,7 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use coterie_core::base::maps::LookupMap;
+use coterie_core::base::maps::{LookupMap, LookupSet};
 use coterie_core::base::sort::sort_few_by_key;
 
 use super::expression::{Expression, ExpressionNode, Op};
@@ -32,7 +32,17 @@ pub(super) fn regroup(roots: &[Expression], order: &[Expression]) -> Vec<Express
         return roots.to_vec();
     }
     let mut layouts = LookupMap::new();
+    let mut chunked = LookupSet::new();
     for node in order {
+        if matches!(&node.op, Op::Call(call) if call.has_chunks())
+            || node.inputs.iter().any(|input| chunked.contains(&Arc::as_ptr(input)))
+        {
+            chunked.insert(Arc::as_ptr(node));
+            // Parts may share chunks, all of which would wait in memory if one part were visited after the other.
+            if matches!(node.op, Op::Assemble(_)) {
+                continue;
+            }
+        }
         let inputs: Vec<_> = node.inputs.iter().map(|input| layouts.get(&Arc::as_ptr(input))).collect();
         if let Some(layout) = Layout::of(node, &inputs) {
             layouts.insert(Arc::as_ptr(node), layout);
