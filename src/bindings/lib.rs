@@ -81,7 +81,7 @@ mod _coterie {
     #[pymodule_export]
     use super::textbook_ledger::{TextbookLedger, TextbookLedgerKeys};
     #[pymodule_export]
-    use super::textbook_paxos::{TextbookPaxos, textbook_accept, textbook_propose};
+    use super::textbook_paxos::{TextbookPaxos, textbook_accept, textbook_conclude, textbook_propose};
     #[pymodule_export]
     use super::textbook_runs::textbook_trace;
     #[pymodule_export]

@@ -122,6 +122,45 @@ pub(super) fn textbook_propose(
     Ok(messages.into_iter().map(|(to, message)| (mirror(to.0), message)).collect())
 }
 
+/// Run the last attempt of a round, for a value that a simulation of the round has found safe to propose. Return its
+/// ballot, and whether the value is chosen.
+///
+/// ``promised`` has each acceptor's promise, and ``running`` their positions. Once a majority has promised,
+/// ``accepts(position)`` says whether an acceptor takes the value.
+#[shielded]
+#[pyfunction]
+pub(super) fn textbook_conclude(
+    promised: Vec<BallotRow>,
+    running: Vec<u64>,
+    accepts: &Bound<'_, PyAny>,
+) -> PyResult<(BallotRow, bool)> {
+    // No proposer that is run by hand has this id, so none shares the ballot.
+    let id = NodeId(0);
+    let resume = |machine: Paxos, promised| machine.resume(state_of((promised, None, None)));
+    let machine = Paxos::proposer(id, (0..promised.len() as u64).map(mirror).map(NodeId));
+    let highest = promised.iter().copied().max().unwrap_or_default();
+    let mut proposer = Executor::new(id, resume(machine, highest), NoJournal);
+    request(&mut proposer, PaxosRequest::Propose(encode_number(0)));
+    for _phase in ["prepare", "accept"] {
+        for task in tasks(&mut proposer) {
+            let ExecutorTask::Send(to, message) = task else { continue };
+            let position = mirror(to.0);
+            let is_accept = matches!(message, PaxosMessage::Accept(..));
+            if !running.contains(&position) || is_accept && !accepts.call1((position,))?.is_truthy()? {
+                continue;
+            }
+            let machine = resume(Paxos::new(to, [id]), promised[position as usize]);
+            let mut acceptor = Executor::new(to, machine, NoJournal);
+            acceptor.receive(Instant::ZERO, id, message);
+            for task in tasks(&mut acceptor) {
+                let ExecutorTask::Send(_, answer) = task else { continue };
+                proposer.receive(Instant::ZERO, to, answer);
+            }
+        }
+    }
+    Ok((row_of(proposer.protocol.state().promised), proposer.protocol.chosen().is_some()))
+}
+
 /// Members that agree on one value.
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(super) struct TextbookPaxos(Mutex<World<Paxos>>);

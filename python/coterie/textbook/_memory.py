@@ -11,10 +11,11 @@ import weakref
 from enum import Enum
 from typing import Any, Literal
 
-_Subject = Literal["paxos", "raft", "log"]
+_Subject = Literal["paxos", "raft", "log", "response"]
 
 # The methods and attributes by which an object takes part in a protocol.
 _HOOKS = ("process", "receive_decision", "receive_log", "receive_vote", "role")
+_NAMES = (str, bytes, int, float, tuple)
 # The key of the states in a pickle.
 _KEY = "_protocol_states"
 
@@ -25,6 +26,7 @@ class _Memories:
     def __init__(self) -> None:
         self._lock = threading.RLock()
         self._states: dict[int, dict[str, Any]] = {}
+        self._references: dict[int, weakref.ref[object]] = {}
         # The nodes without weak references, such as a `SimpleNamespace`. They are held, so that no other gets their id.
         self._held: dict[int, object] = {}
         self._next_sweep = 64
@@ -33,18 +35,25 @@ class _Memories:
         return self._states.get(id(node), {})
 
     def update(self, node: object, states: dict[str, Any]) -> None:
+        key = id(node)
         with self._lock:
-            if id(node) not in self._states:
-                self._follow(node)
-            self._states[id(node)] = self.get(node) | states
+            if key in self._states:
+                states = self._states[key] | states
+            else:
+                self._follow(node, key)
+            self._states[key] = states
 
-    def _follow(self, node: object) -> None:
+    def _follow(self, node: object, key: int) -> None:
+        def forget(_: object) -> None:
+            self._states.pop(key, None)
+            self._references.pop(key, None)
+
         try:
-            weakref.finalize(node, self._states.pop, id(node), None).atexit = False
+            self._references[key] = weakref.ref(node, forget)
         except TypeError:
             if len(self._held) >= self._next_sweep:
                 self._sweep()
-            self._held[id(node)] = node
+            self._held[key] = node
 
     def _sweep(self) -> None:
         """Drop the held nodes that nothing else refers to."""
@@ -84,7 +93,7 @@ def has_memory(node: object) -> bool:
     """Return whether a node keeps a state. A name does not, because any number of groups may use it."""
     if isinstance(node, Enum):
         return False
-    is_name = isinstance(node, str | bytes | int | float | tuple)
+    is_name = isinstance(node, _NAMES)
     return (hasattr(node, "__dict__") and not is_name) or any(hasattr(node, hook) for hook in _HOOKS)
 
 
@@ -93,7 +102,9 @@ def recall(node: object, subject: _Subject) -> dict[str, Any] | None:
     return _memories.get(node).get(subject)
 
 
-def remember(node: object, subject: _Subject, state: dict[str, Any]) -> None:
-    """Replace a node's state, if it keeps one."""
-    if has_memory(node):
+def remember(node: object, subject: _Subject, state: dict[str, Any]) -> bool:
+    """Replace a node's state. Return whether the node keeps one."""
+    is_kept = isinstance(node, Remembering) or has_memory(node)
+    if is_kept:
         _memories.update(node, {subject: state})
+    return is_kept

@@ -59,6 +59,7 @@ class Paxos(Group, Playable):
     """
 
     _members: TextbookPaxos
+    _opens_at_end = True
 
     def __init__(self, nodes: Iterable[object], *, seed: int = 0) -> None:
         super().__init__(nodes)
@@ -240,6 +241,7 @@ def paxos(proposers: Sequence[object], acceptors: Sequence[object], *, seed: int
     """Run one round of Paxos: all proposers propose at the same time, and one value is chosen.
 
     The acceptors keep what they have accepted, so a second round with the same objects returns the same value.
+    That round warns if the ``response()`` of an acceptor no longer returns the value.
 
     Parameters
     ----------

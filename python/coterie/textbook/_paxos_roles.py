@@ -8,10 +8,10 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from coterie._base.warning import warn_caller
-from coterie._coterie import TextbookPaxos
+from coterie._coterie import TextbookPaxos, textbook_conclude
 from coterie.exceptions import ConfigError, UnavailableError, UnknownNodeError
 from coterie.textbook._group import FixedNodes, call_if_defined, is_stopped, listed
-from coterie.textbook._memory import Remembering, has_memory, recall, remember
+from coterie.textbook._memory import Remembering, recall, remember
 from coterie.textbook._paxos_steps import (
     AcceptorState,
     PaxosMessage,
@@ -25,6 +25,9 @@ from coterie.textbook._paxos_steps import (
 from coterie.textbook._values import is_alike, same, snapshot
 
 __all__ = ["Acceptor", "PaxosAcceptor", "PaxosProposer", "Proposer"]
+
+_NO_MAJORITY = "no value was chosen: fewer than a majority of the nodes are running"
+_BLANK = AcceptorState()
 
 
 class Proposer:
@@ -278,7 +281,7 @@ class PaxosAcceptor(FixedNodes):
         UnavailableError
             There is no value, or fewer than a majority of the nodes have accepted the chosen value.
         """
-        values = snapshot(_checked_values(request, "PaxosAcceptor"))
+        values = list(map(snapshot, _checked_values(request, "PaxosAcceptor")))
         if not values:
             raise UnavailableError("no value was chosen: no running node has proposed one")
         running = [position for position, node in enumerate(self._lineup) if not is_stopped(node)]
@@ -287,13 +290,11 @@ class PaxosAcceptor(FixedNodes):
             raise UnavailableError("no value was chosen: all acceptors are stopped")
         # Assign the values to the members in rotation, because there may be more values than members.
         self._waiting += zip(itertools.cycle(running), values, strict=False)
-        chosen = self._choose(running)
-        self._waiting = []
-        self._deliver(chosen, running)
-
-    def _choose(self, running: list[int]) -> object:
-        """Simulate the waiting proposals among members that have the nodes' states, and return the chosen value."""
         states = self._load()
+        self._deliver(self._choose(states, running), states, running)
+
+    def _choose(self, states: list[AcceptorState], running: list[int]) -> object:
+        """Simulate the waiting proposals among members that have the nodes' states, and return the winning value."""
         values = Values()
         members = TextbookPaxos([values.of_state(state) for state in states], self._seed)
         for position in set(range(len(states))).difference(running):
@@ -301,32 +302,39 @@ class PaxosAcceptor(FixedNodes):
         proposals = [(position + 1, values.number(value)) for position, value in self._waiting]
         # New nodes could form a majority without the node that knows the chosen value, so that node is asked.
         informed = [(position + 1, proposals[0][1]) for position in running if states[position].chosen]
-        chosen = members.propose(informed or proposals) if 2 * len(running) > len(states) else None
-        if chosen is None:
-            raise UnavailableError("no value was chosen: fewer than a majority of the nodes are running")
-        return values[chosen]
+        number = members.propose(informed or proposals)
+        if number is None:
+            raise UnavailableError(_NO_MAJORITY)
+        value = values[number]
+        if number < proposals[0][1]:  # it comes from an earlier round
+            for position in running:
+                _check_report(self._lineup[position], states[position], value, self._waiting)
+        return value
 
-    def _deliver(self, value: object, running: list[int]) -> None:
-        """Let the nodes accept the value of a round. It is chosen if a majority does."""
-        states = self._load()
-        # The simulated attempts count as one, which is above all that the nodes have seen. No proposer has the number 0.
-        ballot = (1 + max(state.promised[0] for state in states), 0)
-        refusals = {position: _offer(self._lineup[position], value) for position in running}
-        accepting = [position for position in running if refusals[position] is None]
-        is_chosen = 2 * len(accepting) > len(states)
-        for position in running:
-            state = states[position]._replace(promised=ballot)
-            if position in accepting:
-                state = state._replace(
-                    accepted=(ballot, value), chosen=(value,) if is_chosen else state.chosen
-                )
-            self._store(position, state)
-        self._accepted = [value] * len(accepting)
+    def _deliver(self, value: object, states: list[AcceptorState], running: list[int]) -> None:
+        """Let the nodes promise and accept the winning value. The core makes the ballot and counts the answers."""
+        refusals: dict[int, Exception | None] = {}
+
+        def accepts(position: int) -> bool:
+            self._waiting = []
+            refusals[position] = _offer(self._lineup[position], value)
+            return refusals[position] is None
+
+        ballot, is_chosen = textbook_conclude([state.promised for state in states], running, accepts)
+        if not refusals:
+            raise UnavailableError(_NO_MAJORITY)
+        self._accepted = []
+        for position, refusal in refusals.items():
+            _, accepted, chosen, proposers, _ = states[position]
+            if refusal is None:
+                self._accepted.append(value)
+                accepted = (ballot, value)
+                chosen = (value,) if is_chosen else chosen
+            self._store(position, AcceptorState(ballot, accepted, chosen, proposers))
         if not is_chosen:
-            cause = next(filter(None, refusals.values()))
             raise UnavailableError(
-                f"only {len(accepting)} of {len(states)} acceptors accepted {value!r}; a majority must"
-            ) from cause
+                f"only {len(self._accepted)} of {len(states)} acceptors accepted {value!r}; a majority must"
+            ) from next(filter(None, refusals.values()))
 
     def response(self) -> list[Any]:
         """Return the chosen value once for each node that has accepted it."""
@@ -365,10 +373,10 @@ class PaxosAcceptor(FixedNodes):
 
     def _load(self) -> list[AcceptorState]:
         """Return each node's state, which follows the `value` of an `Acceptor`."""
-        stored = [
-            recall(node, "paxos") or self._states.get(position) for position, node in enumerate(self._lineup)
-        ]
-        states = [AcceptorState(**state or {}) for state in stored]
+        states = []
+        for position, node in enumerate(self._lineup):
+            stored = recall(node, "paxos") or self._states.get(position)
+            states.append(AcceptorState(**stored) if stored else _BLANK)
         values = list(map(_value_of, self._lineup))
         for position, value in enumerate(values):
             if not same(value, states[position].seen_value):
@@ -387,10 +395,9 @@ class PaxosAcceptor(FixedNodes):
 
     def _store(self, position: int, state: AcceptorState) -> None:
         node = self._lineup[position]
-        stored = state._replace(seen_value=_value_of(node))._asdict()
-        if has_memory(node):
-            remember(node, "paxos", stored)
-        else:
+        stored = state._asdict()
+        stored["seen_value"] = _value_of(node)
+        if not remember(node, "paxos", stored):
             self._states[position] = stored
 
     def __repr__(self) -> str:
@@ -411,8 +418,11 @@ def _value_of(node: object) -> object:
 
 def _checked_values(values: Iterable[object], role: str) -> list[object]:
     items = list(values)
-    if any(is_message(item) or isinstance(item, PaxosMessage) for item in items):
-        raise ConfigError(f"this method takes the values of a whole round; pass messages to {role}.receive")
+    for item in items:
+        if is_message(item) or isinstance(item, PaxosMessage):
+            raise ConfigError(
+                f"this method takes the values of a whole round; pass messages to {role}.receive"
+            )
     return items
 
 
@@ -429,6 +439,26 @@ def _takes_step(node: object, before: AcceptorState, after: AcceptorState) -> bo
     return True
 
 
+def _check_report(
+    node: Any, state: AcceptorState, value: object, proposals: list[tuple[int, object]]
+) -> None:
+    """Warn if a value that nobody proposes wins, although a node that has accepted it no longer responds with it."""
+    has_reported = (recall(node, "response") or {}).get("is_value")
+    if not (has_reported and state.accepted and is_alike(state.accepted[1], value)):
+        return
+    if any(is_alike(proposal, value) for _, proposal in proposals):
+        return
+    try:
+        response = node.response()
+    except Exception:  # noqa: BLE001 - a node that fails says nothing about its value
+        return
+    if response is not False and not is_alike(response, value):
+        warn_caller(
+            f"an acceptor still counts as having accepted {value!r}, although its response is now {response!r}: "
+            "use new acceptors for another decision, or a textbook.Acceptor, which forgets when its `value` is None"
+        )
+
+
 def _offer(node: Any, value: object) -> Exception | None:
     """Ask a node to accept a value. Return None if it does, or else why not."""
     try:
@@ -439,7 +469,10 @@ def _offer(node: Any, value: object) -> Exception | None:
         response = node.response() if hasattr(node, "response") else None
     except Exception as error:  # noqa: BLE001 - after any exception, this acceptor has not accepted the value
         return error
-    if is_alike(response, value) or response is True or (response is None and not isinstance(node, Acceptor)):
+    is_reported = response is value or is_alike(response, value)
+    if type(node) is not Acceptor and hasattr(node, "response") and (is_reported or response is not False):
+        remember(node, "response", {"is_value": is_reported})
+    if is_reported or response is True or (response is None and not isinstance(node, Acceptor)):
         return None
     if response is False:
         return UnavailableError(f"the response of {node!r} is False")

@@ -132,7 +132,7 @@ def proposer_step(
 
 def is_message(item: object) -> bool:
     """Return whether an item is a message with its sender and its receiver."""
-    return isinstance(item, tuple | list) and len(item) == 3 and isinstance(item[2], PaxosMessage)
+    return isinstance(item, (tuple, list)) and len(item) == 3 and isinstance(item[2], PaxosMessage)
 
 
 def checked_messages(messages: Iterable[Sent], kinds: Sequence[_Kind], other_role: str) -> list[Sent]:

@@ -206,13 +206,16 @@ def _run(protocol: str, nodes: int, seed: int, plan: _live.Plan) -> tuple[Player
 class Playable:
     """An object that a notebook displays as a player."""
 
+    #: Whether the displayed player opens at the present state, and not at the beginning.
+    _opens_at_end = False
+
     def play(self) -> Player:
         """Animate what this object has done."""
         raise NotImplementedError
 
     def _repr_html_(self) -> str | None:
         try:
-            return self.play().html
+            return self.play()._html(opens_at_end=self._opens_at_end)  # noqa: SLF001 - no public API
         except ConfigError:  # too many nodes; the notebook shows the `repr` instead
             return None
 

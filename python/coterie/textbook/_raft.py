@@ -17,15 +17,12 @@ from coterie.textbook import _raft_disks
 from coterie.textbook._group import Group, Uncopyable, call_if_defined, index_of, listed
 from coterie.textbook._lists import warning_list
 from coterie.textbook._playing import Playable, names_of
-from coterie.textbook._raft_machines import entries_of
+from coterie.textbook._raft_disks import TIMEOUT
 from coterie.textbook._raft_nodes import Follower, Leader, Observer, is_observer, unknown_role, voters_among  # noqa: F401 - pickles of 0.3.0 name them here
-from coterie.textbook._raft_rounds import continue_raft
 from coterie.textbook._values import snapshot
 
 __all__ = ["Raft", "raft"]
 
-# The time limit for each call, in simulated seconds. Without faults, a call finishes sooner.
-TIMEOUT = 30.0
 # How long a finished call waits for the other running members, in simulated seconds. They may be cut off.
 CATCH_UP = 1.0
 _SNAPSHOT = "this list is a snapshot of the log, so changing it replicates nothing: call Raft.append(value)"
@@ -91,20 +88,16 @@ class Raft(Group, Uncopyable, Playable):
     ['x = 1']
     """
 
+    _opens_at_end = True
+
     def __init__(self, nodes: Iterable[object], *, seed: int = 0) -> None:
         super().__init__(nodes)
         voters = [position + 1 for position in _checked_voters(self._lineup)]
         observers = [id for id in range(1, len(self._lineup) + 1) if id not in voters]
-        self._world = sim.World(
-            Node,
-            members=len(self._lineup),
-            seed=seed,
-            membership=Membership.of(voters, observers),
-            record=True,
-        )
+        self._voters = voters
+        self._world = self._new_world(observers, seed)
         self._members = self._world
         self._turn = threading.RLock()
-        self._voters = voters
         self._were_observers = list(map(is_observer, self._lineup))
         self._commands: dict[bytes, object] = {}
         # The simulation shows only running members, so these attributes keep what is on the disks of the others.
@@ -113,6 +106,10 @@ class Raft(Group, Uncopyable, Playable):
         self._logs_at_crash: dict[int, list[object]] = {}
         # The term whose leader each member was last told of.
         self._announced: dict[int, int] = {}
+
+    def _new_world(self, observers: list[int], seed: int) -> sim.World:
+        membership = Membership.of(self._voters, observers)
+        return sim.World(Node, members=len(self._lineup), seed=seed, membership=membership, record=True)
 
     @property
     def world(self) -> sim.World:
@@ -192,11 +189,7 @@ class Raft(Group, Uncopyable, Playable):
             warn_caller("changing which nodes are observers has no effect: the voters of a Raft are fixed")
 
     def _majority_problem(self) -> str:
-        """Return why the voters may have no majority."""
-        count = sum(status.id in self._voters for status in self._statuses())
-        if 2 * count <= len(self._voters):
-            return f"{count} of {len(self._voters)} voters are running, and a majority is needed"
-        return "a majority of the voters must be able to reach each other"
+        return _raft_disks.majority_problem(self._world, self._voters)
 
     @_in_turn
     def _set_running(self, index: int, *, running: bool) -> None:
@@ -302,6 +295,17 @@ class Raft(Group, Uncopyable, Playable):
         # The value stays in this object, and the members replicate only a number that identifies it.
         command = str(len(self._commands)).encode()
         self._commands[command] = snapshot(value)
+        index = self._commit(command)
+        self._committed[index] = self._commands[command]
+        self._world.run_until(lambda _: all(status.commit >= index for status in self._statuses()), CATCH_UP)
+        self._announce()
+        for status in self._statuses():
+            node = self._lineup[status.id - 1]
+            if status.commit >= index and hasattr(node, "receive_log"):
+                call_if_defined(node, "receive_log", list(self.log))
+
+    def _commit(self, command: bytes) -> int:
+        """Propose a command until a leader accepts it, and return its index in the log."""
         end = self._world.now + TIMEOUT
         # A refused command was not added to any log, so a retry cannot append it twice.
         while (index := self._propose(command)) is None:
@@ -310,13 +314,7 @@ class Raft(Group, Uncopyable, Playable):
                     f"no leader accepted the value within {TIMEOUT:.0f} simulated seconds: {self._majority_problem()}"
                 )
             self._world.run(seconds=0.1)
-        self._committed[index] = self._commands[command]
-        self._world.run_until(lambda _: all(status.commit >= index for status in self._statuses()), CATCH_UP)
-        self._announce()
-        for status in self._statuses():
-            node = self._lineup[status.id - 1]
-            if status.commit >= index and hasattr(node, "receive_log"):
-                call_if_defined(node, "receive_log", list(self.log))
+        return index
 
     def _propose(self, command: bytes) -> int | None:
         """Return the log index at which a command was committed; None if it was refused."""
@@ -358,19 +356,6 @@ class Raft(Group, Uncopyable, Playable):
 
         return player_of(self._world, names_of(self._lineup), command=command)
 
-    def _leave_logs(self) -> None:
-        """Leave each running member's state with its node, for a later round."""
-        _raft_disks.load(self._lineup)
-        for status in self._statuses():
-            entries = entries_of(
-                self._world.log(status.id), lambda _term, _index, command: self._commands[command]
-            )
-            is_leader = status.role == "Leader"
-            node = self._lineup[status.id - 1]
-            _raft_disks.update(
-                node, term=status.term, is_leader=is_leader, entries=entries, commit=status.commit - 1
-            )
-
     def _id(self, node: object) -> int:
         return index_of(node, self._lineup) + 1
 
@@ -378,6 +363,44 @@ class Raft(Group, Uncopyable, Playable):
         return (
             f"Raft(nodes={len(self._lineup)}, current_term={self.current_term}, voted_for={self.voted_for!r})"
         )
+
+
+class _Round(Raft):
+    """A cluster that starts from what its nodes have kept, and leaves its logs with them."""
+
+    def _new_world(self, observers: list[int], seed: int) -> sim.World:
+        self._disks, left_out = _raft_disks.load(self._lineup)
+        self._voters += range(len(self._lineup) + 1, len(self._lineup) + 1 + left_out)
+        return _raft_disks.start_from(self._disks, Membership.of(self._voters, observers), seed)
+
+    def _set_running(self, index: int, *, running: bool) -> None:
+        Group._set_running(self, index, running=running)  # noqa: SLF001 - a stopped node's log is on its disk
+
+    def run(self, value: object) -> Any:
+        """Elect a leader and replicate a value. Return the leader."""
+        up = {index + 1: self._disks[index] for index in self._running() if index + 1 in self._voters}
+        latest = max(up, key=lambda id: (up[id].term, up[id].is_leader), default=None)
+        if latest is not None and up[latest].is_leader:
+            self._world.request(latest, requests.Campaign())
+        self.start()
+        if value is not None:
+            value = snapshot(value)
+            elected = self._world.leader
+            self._follow_nodes()
+            self._commit(shown(value).encode(errors="replace"))
+            if self._world.leader != elected:  # it has stopped itself
+                self._announce()
+        self._world.run_until(_raft_disks.is_settled, CATCH_UP)
+        disks = _raft_disks.disks_after(self._world, self._disks, value)
+        # If a node raises an exception, a new group is not founded, but an existing one keeps what it has committed.
+        is_new = not any(disk.term for disk in self._disks)
+        if not is_new:
+            _raft_disks.store(self._lineup, disks)
+        for node, disk in zip(self._lineup, disks, strict=True):
+            call_if_defined(node, "receive_log", snapshot(disk.committed))
+        if is_new:
+            _raft_disks.store(self._lineup, disks)
+        return self.leader
 
 
 def raft(nodes: Sequence[Any], value: object = None, *, seed: int = 0) -> Any:
@@ -427,25 +450,11 @@ def raft(nodes: Sequence[Any], value: object = None, *, seed: int = 0) -> Any:
     ('leader', ['follower', 'follower', 'leader', 'observer'])
     """
     nodes = listed(nodes)
-    _checked_voters(nodes)
-    run = continue_raft if _raft_disks.continues_a_round(nodes) else _begin_raft
-    leader = run(nodes, value, seed)
+    leader = _Round(nodes, seed=seed).run(value)
     for node in nodes:
         if not is_observer(node) and hasattr(node, "role"):
             node.role = "leader" if node is leader else "follower"
     return leader
-
-
-def _begin_raft(nodes: list[Any], value: object, seed: int) -> Any:
-    cluster = Raft(nodes, seed=seed)
-    cluster.start()
-    if value is None:
-        for node in nodes:
-            call_if_defined(node, "receive_log", [])
-    else:
-        cluster.append(value)
-    cluster._leave_logs()  # noqa: SLF001 - this module's
-    return cluster.leader
 
 
 def _checked_voters(nodes: Sequence[object]) -> list[int]:

@@ -1,18 +1,27 @@
-"""What the nodes of Raft keep from one round to the next."""
+"""What the nodes of Raft keep from one round to the next, and the simulations that start from it."""
 
 from __future__ import annotations
 
+import operator
 import secrets
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, NamedTuple
 
+from coterie import sim
 from coterie.exceptions import ConfigError, UnavailableError
+from coterie.raft import Membership, Node, Position, Run, records, requests
+from coterie.raft.membership import AddVoter, Demote
 from coterie.textbook._group import is_stopped
 from coterie.textbook._memory import has_memory, recall, remember
 from coterie.textbook._raft_nodes import has_lost_log, is_observer
 from coterie.textbook._values import is_alike
 
-#: A term, a command and its value. A leader's blank entry has no command.
+#: The time limit for each step of a simulation, in simulated seconds. Without faults, a step finishes sooner.
+TIMEOUT = 30.0
+#: The index of the first entry after the one that names the members.
+FIRST = 2
+
+#: A term, a command and its value. A leader's blank entry has no command, and neither has a change of the voters.
 Entry = tuple[int, bytes | None, object]
 
 
@@ -46,12 +55,16 @@ class Disk(NamedTuple):
         """Orders logs as an election does: by the term of the last entry, and then by length."""
         return self.entries[-1][0] if self.entries else 0, len(self.entries)
 
-
-def continues_a_round(nodes: Sequence[object]) -> bool:
-    """Return whether an earlier round binds these nodes: it has logged a value, or had voters that are left out now."""
-    disks = [disk for disk in map(_recall, nodes) if disk is not None]
-    tokens = {disk.token for disk in disks}
-    return any(disk.has_values or not disk.voters <= tokens for disk in disks)
+    def to_records(self, member: int, membership: Membership) -> list[records.Record]:
+        """Return the write-ahead log from which a member starts. Ids differ from round to round."""
+        runs = [
+            Run(term, index, None if command is None else (command,))
+            for index, (term, command, _) in enumerate(self.entries, FIRST)
+        ]
+        # A disk has no vote, because it has no ids. A vote for itself keeps a member from voting twice.
+        vote = member if self.term and membership.is_voter(member) else None
+        log = records.Append((Run(0, 1, membership), *runs))
+        return [records.Identity(0, member), records.HardState(self.term, vote), log]
 
 
 def load(nodes: Sequence[object]) -> tuple[list[Disk], int]:
@@ -59,40 +72,118 @@ def load(nodes: Sequence[object]) -> tuple[list[Disk], int]:
 
     Those voters count as stopped. New nodes join the group.
     """
-    is_continued = continues_a_round(nodes)
+    recalled = list(map(_recall, nodes))
+    tokens = {disk.token for disk in recalled if disk}
+    # An earlier round binds the nodes if it has logged a value, or had voters that are left out now.
+    is_bound = any(disk.has_values or not disk.voters <= tokens for disk in recalled if disk)
     disks: list[Disk] = []
-    for node in nodes:
-        disk = (_recall(node) if is_continued else None) or Disk(_new_token())
+    for kept in recalled:
+        disk = kept if kept and is_bound else Disk(_new_token())
         is_copy = any(disk.token == other.token for other in disks)
         disks.append(disk._replace(token=_new_token()) if is_copy else disk)
-    group = max(disks, key=lambda disk: (disk.has_values, disk.epoch, len(disk.voters)))
-    left_out = group.voters.difference(disk.token for disk in disks)
     # A name or a repeated object has no token that lasts, so it joins anew in each round.
     lasting = {id(node): disk.token for node, disk in zip(nodes, disks, strict=True) if has_memory(node)}
-    voters = left_out.union(
-        lasting[id(node)] for node in nodes if id(node) in lasting and not is_observer(node)
-    )
-    running = [disk for node, disk in zip(nodes, disks, strict=True) if not is_stopped(node)]
-    _check_one_group(disks)
-    if voters != group.voters or any(disk.epoch == 0 for disk in running):
-        if is_continued:
-            _check_majorities(running, group.voters, voters)
-        changed = _regroup(running, voters, group.epoch + 1)
-        disks = [changed.get(disk.token, disk) for disk in disks]
-    for node, disk in zip(nodes, disks, strict=True):
-        store(node, disk)
+    voters = frozenset(lasting[id(node)] for node in nodes if id(node) in lasting and not is_observer(node))
+    running = [position for position, node in enumerate(nodes) if not is_stopped(node)]
+    if not is_bound:
+        for position in running:
+            disks[position] = Disk(disks[position].token, voters, epoch=1)
+        return disks, 0
+    group = _group_of(disks)
+    left_out = group.voters - tokens
+    voters |= left_out
+    # The log of a node from elsewhere may have other entries under the same terms and indexes.
+    disks = [it if it.token in group.voters or it.voters == group.voters else Disk(it.token) for it in disks]
+    epoch = group.epoch
+    if voters != group.voters or any(disks[position].epoch == 0 for position in running):
+        disks = _change_voters(disks, running, group.voters, voters)
+        epoch += 1
+    for position in running:
+        disks[position] = disks[position]._replace(voters=voters, epoch=epoch)
+    if epoch > group.epoch:
+        store(nodes, disks)  # the change is committed, even if the round fails
     return disks, len(left_out)
 
 
-def store(node: object, disk: Disk) -> None:
-    """Leave a node's state with the node."""
-    remember(node, "raft", disk._asdict())
+def store(nodes: Sequence[object], disks: Sequence[Disk]) -> None:
+    """Leave the nodes' states with the nodes."""
+    for node, disk in zip(nodes, disks, strict=True):
+        remember(node, "raft", disk._asdict())
 
 
 def update(node: object, **changes: Any) -> None:
-    """Change a part of the state that :func:`load` has left with a node."""
+    """Change a part of the state that :func:`store` has left with a node."""
     if (state := recall(node, "raft")) is not None:
         remember(node, "raft", state | changes)
+
+
+def values_of(disks: Iterable[Disk]) -> dict[tuple[int, int], object]:
+    """Return the logged values by their term and index, which identify an entry."""
+    return {
+        (term, index): value for disk in disks for index, (term, _, value) in enumerate(disk.entries, FIRST)
+    }
+
+
+def entries_of(log: Iterable[Run], value_of: Callable[[int, int, bytes], object]) -> tuple[Entry, ...]:
+    """Return the entries of a log. `value_of` gives the value of a command, from its term and its index."""
+    entries: list[Entry] = []
+    for run in log:
+        if isinstance(run.payload, tuple):
+            for index, command in enumerate(run.payload, run.first):
+                entries.append((run.term, command, value_of(run.term, index, command)))
+        elif run.first >= FIRST:
+            entries.append((run.term, None, None))
+    return tuple(entries)
+
+
+def start_from(disks: Sequence[Disk], membership: Membership, seed: int) -> sim.World:
+    """Return a simulation whose members start from these disks. Its ids count from 1."""
+    world = sim.World(Node, members=len(disks), seed=seed, membership=membership)
+    if any(disk.term for disk in disks):
+        world._store([disk.to_records(id, membership) for id, disk in enumerate(disks, 1)])  # noqa: SLF001 - no public API
+    return world
+
+
+def disks_after(world: sim.World, disks: Sequence[Disk], value: object = None) -> list[Disk]:
+    """Return the disks that a simulation leaves. `value` belongs to the command that it has appended."""
+    values = values_of(disks)
+    # Logs that end with the same entry are equal, so each is read once.
+    logs: dict[Position, tuple[Entry, ...]] = {}
+    result = list(disks)
+    for id, status in world.nodes.items():
+        if status is None:
+            continue
+        if status.last not in logs:
+            logs[status.last] = entries_of(
+                world.log(id), lambda term, index, _: values.get((term, index), value)
+            )
+        result[id - 1] = disks[id - 1]._replace(
+            term=status.term,
+            is_leader=status.role == "Leader",
+            entries=logs[status.last],
+            commit=max(disks[id - 1].commit, status.commit + 1 - FIRST),
+        )
+    return result
+
+
+def is_settled(world: sim.World) -> bool:
+    """Return whether there is a leader, and each running member has committed the leader's whole log."""
+    statuses = world.nodes
+    leader = world.leader
+    return leader is not None and all(
+        it.commit >= statuses[leader].last.index for it in statuses.values() if it
+    )
+
+
+def majority_problem(world: sim.World, voters: Collection[int]) -> str:
+    """Return why the voters may have no majority."""
+    count = sum(id in voters for id, status in world.nodes.items() if status is not None)
+    if 2 * count > len(voters):
+        return "a majority of the voters must be able to reach each other"
+    problem = f"{count} of {len(voters)} voters are running, and a majority is needed"
+    if max(voters) > world.members:
+        return f"{problem}. Nodes of an earlier round that you leave out count as stopped"
+    return problem
 
 
 def _recall(node: object) -> Disk | None:
@@ -102,7 +193,7 @@ def _recall(node: object) -> Disk | None:
     if not has_lost_log(node):
         return Disk(**state)
     blank = Disk(state["token"])
-    store(node, blank)
+    store([node], [blank])
     return blank
 
 
@@ -110,35 +201,46 @@ def _new_token() -> int:
     return secrets.randbits(64)
 
 
-def _check_one_group(disks: list[Disk]) -> None:
+def _group_of(disks: list[Disk]) -> Disk:
+    """Return the disk that knows the most about the nodes' group. There must be only one group."""
     logs = [disk.committed for disk in disks]
     longest = max(logs, key=len)
     for log in logs:
-        if not all(map(is_alike, log, longest)):
+        if not (all(map(operator.is_, log, longest)) or all(map(is_alike, log, longest))):
             raise ConfigError(
                 f"these nodes come from different groups, which have committed {longest!r} and {log!r}: "
                 "use the nodes of one group, or new ones"
             )
+    return max(disks, key=lambda disk: (len(disk.committed), disk.has_values, disk.epoch, len(disk.voters)))
 
 
-def _check_majorities(running: list[Disk], *groups: frozenset[int]) -> None:
-    for voters in groups:
-        count = len(voters.intersection(disk.token for disk in running))
-        if voters and 2 * count <= len(voters):
-            raise UnavailableError(
-                f"the members cannot change: {count} of {len(voters)} voters are running, and a majority is needed. "
-                "Nodes of an earlier round that you leave out count as stopped"
-            )
-
-
-def _regroup(running: list[Disk], voters: frozenset[int], epoch: int) -> dict[int, Disk]:
-    """Return the running nodes' disks for other voters, by token.
-
-    A majority of the old voters is running, so the newest log has all committed entries. Each running node gets that
-    log, so that a majority of the new voters has them, too.
-    """
-    if not running:
-        return {}
-    newest = max(running, key=lambda disk: (disk.has_values, disk.progress, disk.commit))
-    shared = newest._replace(voters=voters, epoch=epoch, term=max(disk.term for disk in running))
-    return {disk.token: shared._replace(token=disk.token, is_leader=disk.is_leader) for disk in running}
+def _change_voters(
+    disks: list[Disk], running: list[int], before: frozenset[int], after: frozenset[int]
+) -> list[Disk]:
+    """Let a leader bring the running nodes up to date, and replace the voters. Return the disks afterward."""
+    tokens = [disk.token for disk in disks]
+    ids = {token: id for id, token in enumerate([*tokens, *before.difference(tokens)], 1)}
+    up = [position + 1 for position in running]
+    up.sort(key=lambda id: (disks[id - 1].progress, disks[id - 1].is_leader), reverse=True)
+    old = {ids[token] for token in before}
+    # If no voter remembers anything, the group begins again at the node with the newest log.
+    if up and before <= {disk.token for disk in disks if disk.epoch == 0}:
+        old = {up[0]}
+    new = {ids[token] for token in after} or old
+    # A node that has lost its log has also forgotten which terms are used up.
+    term = max(disk.term for disk in disks)
+    world = start_from([it._replace(term=term) for it in disks], Membership.of(old, set(up) - old), seed=0)
+    for id in set(range(1, len(disks) + 1)).difference(up):
+        world.crash(id)
+    # The newest log campaigns first, because nodes that have lost theirs would vote for anyone.
+    if candidates := [id for id in up if id in old]:
+        world.request(candidates[0], requests.Campaign())
+    if not world.run_until(is_settled, TIMEOUT) or world.leader is None:
+        raise UnavailableError(f"the members cannot change: {majority_problem(world, old)}")
+    if changes := [AddVoter(id) if id in new else Demote(id) for id in sorted(old ^ new)]:
+        request = world.request(world.leader, requests.Change(tuple(changes)))
+        world.run_until(lambda _: world.answer(request) and is_settled(world), TIMEOUT)
+        answer = world.answer(request)
+        if answer is None or answer.error:
+            raise UnavailableError(f"the members cannot change: {majority_problem(world, new)}")
+    return disks_after(world, disks)

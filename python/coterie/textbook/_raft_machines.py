@@ -7,17 +7,15 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from coterie import protocol
-from coterie.raft import Membership, Node, Run, events, messages, records, requests
+from coterie.raft import Membership, Node, Run, events, messages, requests
 from coterie.textbook import _raft_disks
 from coterie.textbook._group import is_stopped
-from coterie.textbook._raft_disks import Entry
+from coterie.textbook._raft_disks import FIRST, entries_of
 from coterie.textbook._raft_nodes import is_observer
 from coterie.textbook._values import snapshot
 
 #: (sender, receiver, message). The sender and the receiver are given as positions in the list of nodes.
 Sent = tuple[int, int, messages.Message]
-# The index of the first entry after the one that names the members.
-_FIRST = 2
 
 
 def encode(value: object) -> bytes:
@@ -31,31 +29,18 @@ def _decode(command: bytes) -> object:
     return pickle.loads(command) if is_pickled else command.decode()  # noqa: S301 - RaftLeader has pickled it
 
 
-def entries_of(log: Iterable[Run], value_of: Callable[[int, int, bytes], object]) -> tuple[Entry, ...]:
-    """Return the entries of a log. `value_of` gives the value of a command, from its term and its index."""
-    entries: list[Entry] = []
-    for run in log:
-        if run.payload is None:
-            entries.append((run.term, None, None))
-        elif isinstance(run.payload, tuple):
-            commands = enumerate(run.payload, run.first)
-            entries += [
-                (run.term, command, value_of(run.term, index, command)) for index, command in commands
-            ]
-    return tuple(entries)
-
-
 class Machines:
     """The state machines of some of a group's nodes. Their records count as written to disk at once.
 
     A member's id is its node's position. Voters of earlier rounds that are left out have the ids after those.
     """
 
-    def __init__(self, nodes: Sequence[Any], positions: Iterable[int], *, seed: int = 0) -> None:
+    def __init__(self, nodes: Sequence[Any], positions: Iterable[int]) -> None:
         self.nodes = nodes
         self.disks, left_out = _raft_disks.load(nodes)
+        _raft_disks.store(nodes, self.disks)
         observers = [position for position, node in enumerate(nodes) if is_observer(node)]
-        self.voters = [member for member in range(len(nodes) + left_out) if member not in observers]
+        voters = [member for member in range(len(nodes) + left_out) if member not in observers]
         self.now = 0.0
         self.sent: list[Sent] = []
         #: The committed values of each member, as far as it has learned them in this round.
@@ -63,47 +48,22 @@ class Machines:
         #: Called with a member whose log has grown to at least what it had committed in earlier rounds.
         self.on_commit: Callable[[int], object] = lambda _: None
         self._alarms: dict[tuple[int, Any], float] = {}
-        # A term and an index identify an entry. Values of earlier rounds are found here, and keep their identity.
-        self._values = {
-            (term, index): value
-            for disk in self.disks
-            for index, (term, _, value) in enumerate(disk.entries, _FIRST)
-        }
+        # Values of earlier rounds are found here, and keep their identity.
+        self._values = _raft_disks.values_of(self.disks)
         # Without pre-votes, the first message is RequestVote, as in the Raft paper.
         self.machines = {member: Node(member, pre_vote=False) for member in self.logs}
-        membership = Membership.of(self.voters, observers)
+        membership = Membership.of(voters, observers)
         for member, machine in self.machines.items():
-            self._start(machine, membership, seed=(seed * len(nodes) + member) % 2**64)
-
-    def _start(self, machine: Node, membership: Membership, *, seed: int) -> None:
-        disk = self.disks[machine.id]
-        if disk.term == 0:
-            self._act(machine, machine.start(self.now, seed))
-            self.request(machine.id, requests.Bootstrap(membership))
-            return
-        runs = [
-            Run(term, index, None if command is None else (command,))
-            for index, (term, command, _) in enumerate(disk.entries, _FIRST)
-        ]
-        # Positions may have changed, so a disk has no vote. A vote for itself keeps a member from voting twice.
-        vote = machine.id if machine.id in self.voters else None
-        stored = [
-            records.Identity(0, machine.id),
-            records.HardState(disk.term, vote),
-            records.Append((Run(0, 1, membership), *runs)),
-        ]
-        self._act(machine, machine.start(self.now, seed, stored))
+            disk = self.disks[member]
+            stored = disk.to_records(member, membership) if disk.term else ()
+            self._act(machine, machine.start(self.now, member, stored))
+            if disk.term == 0:
+                self.request(member, requests.Bootstrap(membership))
 
     def request(self, member: int, request: requests.Request) -> None:
         """Give a request to a member."""
         machine = self.machines[member]
         self._act(machine, machine.request(self.now, 0, request))
-
-    def propose(self, leader: int, command: bytes, value: object) -> None:
-        """Let the leader append a value. Members that run here get the value itself, and the others its command."""
-        status = self.machines[leader].status
-        self._values[status.term, status.last.index + 1] = value
-        self.request(leader, requests.Propose((command,)))
 
     def receive(self, sent: Iterable[Sent]) -> None:
         """Deliver the messages that are for the running nodes among these members."""
@@ -138,7 +98,7 @@ class Machines:
                 term=status.term,
                 is_leader=status.role == "Leader",
                 entries=entries_of(machine.log, self._value_of),
-                commit=max(self.disks[member].commit, status.commit + 1 - _FIRST),
+                commit=max(self.disks[member].commit, status.commit + 1 - FIRST),
             )
 
     def _value_of(self, term: int, index: int, command: bytes) -> object:

@@ -143,6 +143,18 @@ impl SimWorld {
         locked!(self, py, |world| faults.into_iter().for_each(|fault| world.inject(fault)))
     }
 
+    /// Let each member start from its own Raft records. All members must be native, and no step may have run.
+    fn _store(&self, py: Python<'_>, disks: &Bound<'_, PyAny>) -> PyResult<()> {
+        let disks = PythonValue::read(disks)?;
+        self.with(py, |simulation| match simulation {
+            Simulation::Raft(world) if world.steps() == 0 => {
+                world.store(disks);
+                Ok(())
+            }
+            _ => Err(errors::internal("only a new world of Raft nodes takes stored records")),
+        })?
+    }
+
     /// Expect progress from ``at`` on, because a quorum is healthy then.
     fn _expect_progress(&self, py: Python<'_>, at: f64) -> PyResult<()> {
         let at = instant(at)?;

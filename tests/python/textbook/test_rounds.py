@@ -130,6 +130,44 @@ def test_the_response_of_an_acceptor_counts():
         paxos(["tea"], [Answering()])
 
 
+class Notepad:
+    """An acceptor of the reader's own class."""
+
+    text = None
+
+    def process(self, request):
+        self.text = request
+
+    def response(self):
+        return self.text
+
+
+def test_a_round_warns_if_an_acceptor_no_longer_reports_the_winning_value():
+    acceptors = [Notepad() for _ in range(3)]
+    assert paxos(["tea"], acceptors) == paxos(["coffee"], acceptors) == "tea"
+    acceptors[1].text = None
+    with pytest.warns(RuntimeWarning, match="having accepted 'tea', although its response is now None"):
+        assert paxos(["coffee"], acceptors) == "tea"
+
+
+@pytest.mark.parametrize("answer", [None, True])
+def test_an_acceptor_that_never_reports_its_value_causes_no_warning(answer, recwarn):
+    acceptors = [SimpleNamespace(process=lambda _: None, response=lambda: answer)]
+    assert paxos(["tea"], acceptors) == paxos(["coffee"], acceptors) == "tea"
+    assert not recwarn
+
+
+def test_a_minority_is_offered_no_value_even_if_it_knows_the_chosen_one():
+    nodes = [Node(id) for id in range(3)]
+    paxos(["tea"], nodes)
+    nodes[0].data = "untouched"
+    for node in nodes[1:]:
+        node.stop()
+    with pytest.raises(UnavailableError, match="majority of the nodes are running"):
+        paxos(["coffee"], nodes)
+    assert nodes[0].data == "untouched"
+
+
 def test_a_proposal_that_found_no_majority_is_tried_again():
     nodes = [Node(id) for id in range(2)]
     acceptors = PaxosAcceptor(nodes)
@@ -249,6 +287,46 @@ def test_new_nodes_join_and_a_majority_of_them_loses_no_entry():
     raft(nodes, 2)
     raft(nodes[1:], 3)
     assert logs(nodes[1:]) == [[1, 2, 3]] * 4
+
+
+def test_a_leader_that_becomes_an_observer_is_replaced_and_no_longer_counts():
+    nodes = followers()
+    former = raft(nodes, 1)
+    former.role = "observer"
+    assert raft(nodes, 2) is not former
+    others = [node for node in nodes if node is not former]
+    with pytest.raises(UnavailableError, match="1 of 2 voters"):
+        raft([former, others[0]], "lost")
+    raft(others, 3)
+    assert logs([former, *others]) == [[1, 2], [1, 2, 3], [1, 2, 3]]
+
+
+def test_a_change_without_a_majority_of_the_new_voters_changes_nothing():
+    nodes = [Stoppable(id) for id in range(3)]
+    raft(nodes[:1], 1)
+    for node in nodes[1:]:
+        node.stop()
+    with pytest.raises(UnavailableError, match="cannot change: 1 of 3 voters"):
+        raft(nodes, "lost")
+    assert raft(nodes[:1], 2).log == [1, 2]
+
+
+@pytest.mark.parametrize("keeper", range(4))
+def test_one_node_restores_the_log_that_all_others_have_lost(keeper):
+    nodes = [*followers(), Observer("o")]
+    raft(nodes, 1)
+    for node in nodes[:keeper] + nodes[keeper + 1 :]:
+        node.log = []
+    raft(nodes, 2)
+    assert logs(nodes) == [[1, 2]] * 4
+
+
+def test_a_node_joins_in_a_round_by_hand():
+    nodes = followers()
+    raft(nodes, 1)
+    nodes.insert(0, Follower("new"))
+    assert replicate_by_hand(nodes, 2) == [1, 2]
+    assert logs(nodes) == [[1, 2]] * 4
 
 
 @pytest.mark.parametrize("seed", range(6))

@@ -80,6 +80,12 @@ def test_new_and_large_groups_can_be_displayed() -> None:
     assert textbook.Paxos(range(33))._repr_html_() is None
 
 
+def test_a_displayed_raft_or_paxos_opens_at_its_present_state_and_its_player_at_the_beginning() -> None:
+    for group in (textbook.Paxos("abc"), textbook.Raft("abc")):
+        assert " data-opens-at-end>" in group._repr_html_()
+        assert " data-opens-at-end>" not in group.play().html
+
+
 def test_only_the_first_operations_are_shown(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_playing, "CALLS_MAX", 3)
     system = DistributedSystem(["a", "b"])

@@ -519,7 +519,7 @@ function define(name) {
       if (this.loading) return;
       this.loading = decode(this.dataset.recording);
       const recording = await this.loading;
-      new Player(this).load(recording, -1);
+      new Player(this).load(recording, "opensAtEnd" in this.dataset ? Infinity : -1);
     }
   }
   customElements.define(name, Recorded);

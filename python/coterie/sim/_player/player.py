@@ -68,12 +68,15 @@ class Player:
     @property
     def html(self) -> str:
         """The player as a piece of HTML with its own script, for use in any page."""
+        return self._html()
+
+    def _html(self, *, opens_at_end: bool = False) -> str:
         # The element's name depends on the script, so that players of two releases work in the same notebook.
         name = f"coterie-player-{hashlib.sha256(script().encode()).hexdigest()[:8]}"
         # Only viewers that run no scripts, such as GitHub's, show the content of the element.
         summary = "".join(char if char.isprintable() or char == "\n" else " " for char in self._summary(12))
         return (
-            f'<{name} data-recording="{self._data}"><pre>{escape(summary)}\n'
+            f'<{name} data-recording="{self._data}"{" data-opens-at-end" if opens_at_end else ""}><pre>{escape(summary)}\n'
             f"(To play this run, run the cell or trust the notebook.)</pre></{name}>"
             f'<script>(() => {{\n{script()}\ndefine("{name}");\n}})();</script>'
         )

@@ -191,6 +191,15 @@ impl<P: Fingerprint> World<P> {
     }
 }
 
+impl<P: Fingerprint, H: SimulatedHost<P>, W, L> World<P, H, W, L> {
+    /// Puts the records of an earlier run on the disks, in the order of the ids. Call it before the first step.
+    pub fn store(&mut self, disks: Vec<Vec<P::Record>>) {
+        for (process, records) in self.processes.iter_mut().zip(disks) {
+            process.journal.durable = records;
+        }
+    }
+}
+
 impl<P, H, W, L, M> World<P, H, W, L, M>
 where
     P: Fingerprint,
