@@ -118,7 +118,6 @@ fn provoke_panic() -> PyResult<()> {
 /// Return the name of a path's file system, if that may keep file locks within one machine or container.
 #[shielded]
 #[pyfunction]
-#[expect(clippy::needless_pass_by_value, reason = "PyO3 converts to an owned path")]
 fn shared_file_system(py: Python<'_>, path: PathBuf) -> Option<&'static str> {
     py.detach(|| system::shared_file_system(&path))
 }
