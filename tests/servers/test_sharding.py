@@ -166,6 +166,18 @@ def test_the_recipe_moves_exactly_the_keys_whose_owner_changes(start: Callable[.
         server.close()
 
 
+def test_the_recipe_also_moves_keys_between_the_old_servers(start: Callable[..., Servers]) -> None:
+    *old, new = start("redis-server", "--bind", "127.0.0.1", "--save", "", "--port")
+    shards = read_recipe("Sharding over Redis servers")["Shards"](old)
+    shards.ring = Ketama({old[0]: 1, old[1]: 7})  # each weight changes the points of all nodes
+    for key in KEYS:
+        shards.server(key).set(key, key)
+    read_recipe("Add a server")["add_server"](shards, new)
+    assert shards.get_many(KEYS) == {key: key.encode() for key in KEYS}
+    for server in shards.servers.values():
+        server.close()
+
+
 @pytest.mark.parametrize("weights", [[1, 1, 1], [1] * 50, [1, 2, 5]])
 def test_a_ring_places_keys_as_pylibmc_does(weights: list[int]) -> None:
     pylibmc = pytest.importorskip("pylibmc")
