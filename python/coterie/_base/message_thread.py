@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
+import atexit
+import logging
 import queue
 import threading
+import time
 from collections.abc import Callable, Hashable
 from concurrent.futures import Future
 from typing import Any
+
+_log = logging.getLogger("coterie.commit")
+
+# Seconds that an exiting program waits for late threads.
+_EXIT_TIMEOUT = 5.0
 
 #: No thread becomes late while this lock is held.
 lateness_lock = threading.Lock()
@@ -80,3 +88,13 @@ def late_threads(receiver: Hashable) -> list[MessageThread]:
 def is_late() -> bool:
     """Return whether a commit has stopped waiting for the current thread."""
     return threading.current_thread() in _late_threads
+
+
+@atexit.register
+def _wait_for_late_threads() -> None:
+    """Give late participants a chance to get their "abort"."""
+    deadline = time.monotonic() + _EXIT_TIMEOUT
+    for thread in _late_threads.copy():
+        thread.join(max(deadline - time.monotonic(), 0))
+    if any(thread.is_alive() for thread in _late_threads.copy()):
+        _log.warning("the program ends while a participant is still busy, so it may never get its 'abort'")

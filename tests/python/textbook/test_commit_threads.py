@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
+from programs import run_python
 from waiting import TIMEOUT
 
 from coterie import three_phase_commit, two_phase_commit
@@ -100,3 +101,19 @@ def test_a_late_name_delays_only_its_own_coordinator():
     assert two_phase_commit(coordinator_of(Participant()), ["a"], timeout=SHORT)
     assert len(late.threads) == 1
     late.release()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("seconds", "ending"), [(1, "prepare\nabort\n"), (1000, "may never get its 'abort'\n")]
+)
+def test_an_exiting_program_waits_briefly_for_a_late_participant(seconds, ending):
+    program = f"""
+import sys, time, coterie.textbook
+class Slow:
+    def receive(self, word):
+        time.sleep({seconds} if word == "prepare" else 0)
+        print(word, file=sys.stderr)
+coterie.two_phase_commit(coterie.textbook.Coordinator(), [Slow()], timeout=0.05)
+"""
+    assert run_python("-c", program).stderr.endswith(ending)

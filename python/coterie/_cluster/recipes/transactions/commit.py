@@ -39,7 +39,8 @@ def two_phase_commit(
     timeout : float or None, default 30
         Seconds that each ``send()`` and ``receive_all()`` may take before the transaction is aborted. Each
         participant gets its messages in order, in a thread of its own. With None they run in the caller's
-        thread, for as long as they take, which a plain `sqlite3` connection needs.
+        thread, for as long as they take. A plain `sqlite3` connection needs that, as does work that the
+        caller has begun on a connection of its own thread, such as Django's.
 
     Returns
     -------
@@ -57,7 +58,8 @@ def two_phase_commit(
     If a method raises an exception, that counts as a refusal, and the exception is logged as a warning.
 
     A participant that is late gets "abort" after it has answered, which may be after this function has returned.
-    Its messages of later commits wait for that. A name stands for the same participant only with the same coordinator.
+    Its messages of later commits wait for that, and so does the program's exit, for up to five seconds. A
+    name stands for the same participant only with the same coordinator.
 
     The decision is kept only in memory. If this process dies before it has informed all participants, those
     that are prepared stay blocked.
