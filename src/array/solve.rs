@@ -245,8 +245,14 @@ impl<'a> Solver<'a> {
         let inputs: Vec<_> = jobs.iter().map(input_of_pass).cloned().collect();
         let piece = self.piece(&inputs)?;
         let reduces = |job: &Expression, dim: usize| matches!(&job.op, Op::Fold(_, reduced) if reduced[dim]);
-        let reduced: Vec<_> =
+        let mut reduced: Vec<_> =
             (0..piece.shape.len()).map(|dim| jobs.iter().any(|job| reduces(job, dim))).collect();
+        // If each axis is reduced by some job, divide the longest first. That leaves the fewest cells to merge.
+        if !reduced.contains(&false)
+            && let Some(longest) = (0..reduced.len()).rev().max_by_key(|dim| piece.shape[*dim])
+        {
+            reduced[longest] = jobs.iter().all(|job| reduces(job, longest));
+        }
         let cuts = clipped(self.cuts(&piece, &inputs, &reduced), &self.region_of_pass(&jobs[0]));
         let mut sinks = Vec::new();
         let mut results = Vec::new();
