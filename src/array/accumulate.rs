@@ -1,5 +1,6 @@
 //! The loops that accumulate elements in cells, and merge cells. [`super::fold`] chooses them for each reduction.
 
+use std::hint::select_unpredictable;
 use std::slice;
 
 #[cfg(target_arch = "x86_64")]
@@ -212,6 +213,9 @@ unsafe fn merge_sum_loop(call: LoopCall<'_>) {
 
 /// Combines two groups, each given by its count, its mean and the sum of squared deviations from the mean
 /// (Chan, Golub and Le Veque 1979).
+///
+/// A cell measures its mean from an *origin*, its first element, which it keeps in the fourth plane. Otherwise the
+/// rounding error of a large mean would enter each difference.
 #[inline(always)]
 fn combine_moments(a: [f64; 3], b: [f64; 3]) -> [f64; 3] {
     let count = a[0] + b[0];
@@ -233,7 +237,7 @@ unsafe fn run_deviations_loop<T: Copy>(
     // SAFETY: as the caller promises.
     let (runs, cells) = unsafe { runs::<T>(call) };
     // SAFETY: as the caller promises.
-    let [counts, means, squares] = [0, 1, 2].map(|plane| unsafe { cells.output::<f64>(plane) });
+    let [counts, means, squares, origins] = [0, 1, 2, 3].map(|plane| unsafe { cells.output::<f64>(plane) });
     let term = |x: T, value: f64| if skips(widen(x)) { 0.0 } else { value };
     for (at, run) in runs.enumerate() {
         for block in run.chunks(BLOCK) {
@@ -241,10 +245,15 @@ unsafe fn run_deviations_loop<T: Copy>(
             if count == 0.0 {
                 continue;
             }
+            if counts[at] == 0.0 {
+                origins[at] = block.iter().map(|x| widen(*x)).find(|x| !skips(*x)).unwrap_or(0.0);
+            }
+            let origin = origins[at];
             // Read the block twice (it stays in the cache): first for its mean, and then for the squared deviations from
             // that mean. This avoids the cancellation in a difference of two large sums.
-            let mean = total(block, |x| term(x, widen(x))) / count;
-            let deviations = total(block, |x| term(x, (widen(x) - mean) * (widen(x) - mean)));
+            let mean = total(block, |x| term(x, widen(x) - origin)) / count;
+            let center = origin + mean;
+            let deviations = total(block, |x| term(x, (widen(x) - center) * (widen(x) - center)));
             [counts[at], means[at], squares[at]] =
                 combine_moments([counts[at], means[at], squares[at]], [count, mean, deviations]);
         }
@@ -264,13 +273,15 @@ unsafe fn rows_deviations_loop<T: Copy>(
     skips: impl Fn(f64) -> bool,
 ) {
     // SAFETY: as the caller promises.
-    let (elements, [counts, means, squares]) =
-        unsafe { (call.elements::<T>(0), [0, 1, 2].map(|plane| call.output::<f64>(plane))) };
+    let (elements, [counts, means, squares, origins]) =
+        unsafe { (call.elements::<T>(0), [0, 1, 2, 3].map(|plane| call.output::<f64>(plane))) };
     // Update the count, the mean and the squared deviations with each element (Welford 1962).
-    for (((count, mean), squares), element) in counts.iter_mut().zip(means).zip(squares).zip(elements) {
+    let cells = counts.iter_mut().zip(means).zip(squares).zip(origins);
+    for ((((count, mean), squares), origin), element) in cells.zip(elements) {
+        *origin = select_unpredictable(*count == 0.0, widen(*element), *origin);
         // A skipped element is replaced by the mean and gets the weight 0, so that the loop needs no branch.
         let is_skipped = skips(widen(*element));
-        let x = if is_skipped { *mean } else { widen(*element) };
+        let x = if is_skipped { *mean } else { widen(*element) - *origin };
         *count += if is_skipped { 0.0 } else { 1.0 };
         let difference = x - *mean;
         *mean += difference / if skips(f64::NAN) { count.max(1.0) } else { *count };
@@ -281,11 +292,14 @@ unsafe fn rows_deviations_loop<T: Copy>(
 #[inline(always)]
 unsafe fn merge_deviations_loop(call: LoopCall<'_>) {
     // SAFETY: as the caller promises.
-    let from = [0, 1, 2].map(|plane| unsafe { call.elements::<f64>(plane) });
+    let from = [0, 1, 2, 3].map(|plane| unsafe { call.elements::<f64>(plane) });
     // SAFETY: as the caller promises.
-    let [counts, means, squares] = [0, 1, 2].map(|plane| unsafe { call.output::<f64>(plane) });
+    let [counts, means, squares, origins] = [0, 1, 2, 3].map(|plane| unsafe { call.output::<f64>(plane) });
     for at in 0..call.count {
+        origins[at] = if counts[at] == 0.0 { from[3][at] } else { origins[at] };
+        // An empty cell has no origin.
+        let mean = if from[0][at] == 0.0 { 0.0 } else { from[3][at] - origins[at] + from[1][at] };
         [counts[at], means[at], squares[at]] =
-            combine_moments([counts[at], means[at], squares[at]], [from[0][at], from[1][at], from[2][at]]);
+            combine_moments([counts[at], means[at], squares[at]], [from[0][at], mean, from[2][at]]);
     }
 }

@@ -96,17 +96,23 @@ unsafe fn deviations_loop<T: Copy>(
         let mut counts = [0.0; ROWS];
         let mut means = [0.0; ROWS];
         let mut squares = [0.0; ROWS];
+        let mut origins = [0.0; ROWS];
         // SAFETY: as the caller promises.
         unsafe {
+            let Some(first) = columns::<T>(call, start).next() else { return };
+            for lane in 0..ROWS {
+                origins[lane] = widen(first[lane]);
+            }
             for column in columns::<T>(call, start) {
                 for lane in 0..ROWS {
                     let x = widen(column[lane]);
+                    origins[lane] = if skips(origins[lane]) { x } else { origins[lane] };
                     counts[lane] += term(x, 1.0);
-                    means[lane] += term(x, x);
+                    means[lane] += term(x, x - origins[lane]);
                 }
             }
             for lane in 0..ROWS {
-                means[lane] /= counts[lane];
+                means[lane] = origins[lane] + means[lane] / counts[lane];
             }
             for column in columns::<T>(call, start) {
                 for lane in 0..ROWS {

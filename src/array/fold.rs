@@ -51,13 +51,13 @@ pub enum Fold {
     FortranWhereMaximum,
 }
 
-/// The kernels of one reduction. A cell (accumulator) has up to three words, which are stored in separate
+/// The kernels of one reduction. A cell (accumulator) has up to four words, which are stored in separate
 /// arrays called planes. Plane 0 holds the first word of every cell, plane 1 the second word, and so on.
 #[derive(Clone, Copy)]
 pub(super) struct ReductionLoops {
     pub(super) planes: usize,
     /// The initial value of a cell.
-    pub(super) initial: [u64; 3],
+    pub(super) initial: [u64; 4],
     /// Accumulates consecutive runs of `count` elements in consecutive cells. The operands are the elements, the
     /// [`Indices`](super::accumulate::Indices) of a run, and the number of runs.
     pub(super) run: Kernel,
@@ -97,7 +97,7 @@ impl ReductionLoops {
     ///
     /// # Safety
     /// Each plane must have room for `count` words.
-    pub(super) unsafe fn clear(&self, planes: [*mut u8; 3], count: usize) {
+    pub(super) unsafe fn clear(&self, planes: [*mut u8; 4], count: usize) {
         for (start, word) in planes.into_iter().zip(self.initial).take(self.planes) {
             // SAFETY: as the caller promises.
             unsafe { slice::from_raw_parts_mut(start.cast(), count) }.fill(MaybeUninit::new(word));
@@ -362,7 +362,7 @@ fn plain<T: Copy, W: Copy>(
 ) -> ReductionLoops {
     ReductionLoops {
         planes: 1,
-        initial: [initial, 0, 0],
+        initial: [initial, 0, 0, 0],
         run: run(reduce, join),
         rows: rows(widen, join),
         merge: rows(identity::<W>, join),
@@ -385,7 +385,7 @@ fn extreme_index<T: Copy, W: Copy + PartialEq>(
     ReductionLoops {
         planes: 2,
         // The initial index exceeds every real index, so the first element wins a tie with the initial value.
-        initial: [initial, i64::MAX as u64, 0],
+        initial: [initial, i64::MAX as u64, 0, 0],
         run: run_index(widen, beats, extreme, position),
         rows: rows_index(widen, join, beats),
         merge: merge_index(join, is_same::<W>),
@@ -398,7 +398,7 @@ fn sum<T: Copy>(widen: impl Fn(T) -> f64 + Copy) -> ReductionLoops {
     ReductionLoops {
         planes: 2,
         // Start with −0, because adding it changes no value. Starting with 0 would turn a sum of only −0 into 0.
-        initial: [(-0f64).to_bits(), 0, 0],
+        initial: [(-0f64).to_bits(), 0, 0, 0],
         run: run_sum(widen),
         // The `rows` kernel uses plain addition. Compensated summation starts only when the tasks' cells are merged.
         rows: rows(widen, |a: f64, b: f64| a + b),
@@ -414,8 +414,8 @@ fn deviations<T: Copy>(
     skips: impl Fn(f64) -> bool + Copy,
 ) -> ReductionLoops {
     ReductionLoops {
-        planes: 3,
-        initial: [0; 3],
+        planes: 4,
+        initial: [0; 4],
         run: run_deviations(widen, skips),
         rows: rows_deviations(widen, skips),
         merge: merge_deviations(),

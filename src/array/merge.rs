@@ -156,8 +156,8 @@ impl Merger {
     unsafe fn merge(&self, merged: *mut u64, range: &Range<usize>, position: usize, cells: &[u64]) {
         let ReductionLoops { planes, merge, finish, .. } = self.loops;
         let plane = cells.len() / planes;
-        // If a cell has fewer than three words, its last plane is repeated. The kernels ignore the repetitions.
-        let starts = [0, 1, 2].map(|at| at.min(planes - 1) * plane + range.start);
+        // If a cell has fewer than four words, its last plane is repeated. The kernels ignore the repetitions.
+        let starts = [0, 1, 2, 3].map(|at| at.min(planes - 1) * plane + range.start);
         let into = starts.map(|start| merged.wrapping_add(start).cast());
         let from = starts.map(|start| Operand { start: cells[start..].as_ptr().cast(), is_scalar: false });
         // SAFETY: `into` and `from` each point to `range.len()` words in each plane, and this thread owns `into`.

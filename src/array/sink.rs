@@ -132,7 +132,7 @@ impl<'a> SinkState<'a> {
     fn narrow_cell(&mut self, narrow: NarrowCells, cell: usize) -> Planes {
         let size = narrow.dtype.size();
         self.narrow.resize((self.plane * size).div_ceil(8), narrow.initial);
-        [self.narrow.as_mut_ptr().cast::<u8>().wrapping_add(cell * size); 3]
+        [self.narrow.as_mut_ptr().cast::<u8>().wrapping_add(cell * size); 4]
     }
 }
 
@@ -222,11 +222,11 @@ impl Folding {
     }
 
     /// Returns the address of a cell's word in each plane, where a plane has `length` words. If the reduction has
-    /// fewer than three planes, the last address is repeated, and the kernel ignores the repetitions.
+    /// fewer than four planes, the last address is repeated, and the kernel ignores the repetitions.
     #[inline(always)]
     fn planes(&self, cells: &mut [u64], length: usize, cell: usize) -> Planes {
         let start = cells.as_mut_ptr();
-        [0, 1, 2].map(|plane| start.wrapping_add(plane.min(self.loops.planes - 1) * length + cell).cast())
+        [0, 1, 2, 3].map(|plane| start.wrapping_add(plane.min(self.loops.planes - 1) * length + cell).cast())
     }
 
     /// Whether tiles of this shape in `region` hold all elements of consecutive results, one result after the other.

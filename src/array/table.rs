@@ -16,7 +16,7 @@ use super::strided::transpose;
 pub(super) const SHORT: usize = 16;
 
 /// The address of a cell's word in each plane.
-pub(super) type Planes = [*mut u8; 3];
+pub(super) type Planes = [*mut u8; 4];
 
 /// The methods are unsafe: the elements must exist and have the type that the loops are for, and `planes` must have
 /// the cells.
@@ -125,11 +125,10 @@ impl Table {
                 });
             };
         }
-        let mut second = MaybeUninit::<[u64; TILE]>::uninit();
-        let mut third = MaybeUninit::<[u64; TILE]>::uninit();
+        let mut others = [MaybeUninit::<[u64; TILE]>::uninit(); 3];
+        let [second, third, fourth] = others.each_mut().map(|plane| plane.as_mut_ptr().cast());
         for (first, part) in self.parts(TILE) {
-            let planes =
-                [output.wrapping_add(first * 8), second.as_mut_ptr().cast(), third.as_mut_ptr().cast()];
+            let planes = [output.wrapping_add(first * 8), second, third, fourth];
             // SAFETY: each plane has a word for each row.
             unsafe {
                 loops.clear(planes, part.rows);

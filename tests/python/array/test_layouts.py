@@ -127,3 +127,23 @@ def test_a_selection_that_is_requested_twice_gives_two_arrays():
     first, second = da.compute(selected, selected)
     first[:] = 0
     assert second.tolist() == list(range(3, 10))
+
+
+@pytest.mark.parametrize("name", ["var", "nanvar"])
+@pytest.mark.parametrize("shape", [(3000, 3), (700, 20), (300, 250), (50_000, 3)], ids=str)
+def test_a_large_mean_costs_a_variance_no_digits_in_any_order(name, shape):
+    a = 1e9 + integers(shape, "f8") / 7 + np.arange(shape[1]) * 100
+    if name == "nanvar":
+        a[::5, 0] = a[: shape[0] // 2, 0] = np.nan
+    for ordered, axis in itertools.product(in_each_order(a), [None, 0, 1]):
+        expected = getattr(np, name)(a - 1e9, axis)
+        for x in da.from_array(ordered), da.from_array(ordered, 200).map_blocks(np.copy):
+            np.testing.assert_allclose(getattr(da, name)(x, axis), expected, 1e-12)
+
+
+@pytest.mark.parametrize("name", ["sum", "max", "argmin"])
+def test_reductions_along_both_axes_share_a_pass_in_each_order(name):
+    a = integers((100_000, 12), "i1")
+    for x in map(da.from_array, in_each_order(a)):
+        for axis, result in enumerate(da.compute(getattr(x, name)(0), getattr(x, name)(1))):
+            np.testing.assert_array_equal(result, getattr(a, name)(axis), strict=True)

@@ -184,3 +184,12 @@ def test_medians_of_lines_are_numpys_at_the_limits_of_a_dtype(dtype, length):
         expected = np.median(data, axis=0)
     for median in (da.median, da.nanmedian):
         np.testing.assert_array_equal(median(da.asarray(data), axis=0).compute(), expected, strict=True)
+
+
+@pytest.mark.parametrize("length", [3, 12, 250])
+def test_a_large_mean_costs_the_variances_of_computed_or_padded_windows_no_digits(length):
+    a = 1e9 + numbers(3000)
+    expected = windows(a - 1e9, length).var(-1)
+    np.testing.assert_allclose(windows(da.from_array(a) + 0, length).var(-1), expected, 1e-11)
+    rolling = xr.DataArray(da.from_array(a), dims="t").rolling(t=length)
+    np.testing.assert_allclose(rolling.var()[length - 1 :], expected, 1e-11)
