@@ -125,8 +125,9 @@ impl Table {
                 });
             };
         }
-        let mut others = [MaybeUninit::<[u64; TILE]>::uninit(); 3];
-        let [second, third, fourth] = others.each_mut().map(|plane| plane.as_mut_ptr().cast());
+        let mut others = MaybeUninit::<[[u64; TILE]; 3]>::uninit();
+        let others = others.as_mut_ptr().cast::<[u64; TILE]>();
+        let [second, third, fourth] = [0, 1, 2].map(|plane| others.wrapping_add(plane).cast());
         for (first, part) in self.parts(TILE) {
             let planes = [output.wrapping_add(first * 8), second, third, fourth];
             // SAFETY: each plane has a word for each row.
