@@ -47,8 +47,9 @@ def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     [
         lambda x: da.groupby_reduce(x, by=np.arange(64) % 3, func="sum")[0],
         lambda x: da.histogramdd(x[:, :2], bins=2, range=[(0, 1)] * 2, weights=x[:, 2])[0],
+        lambda x: da.bincount((x[0] * 9).astype(int), x[1], minlength=4),
     ],
-    ids=["groupby_reduce", "histogramdd"],
+    ids=["groupby_reduce", "histogramdd", "bincount"],
 )
 def test_planning_computes_no_input(program) -> None:
     lazy = program(da.from_array(VALUES, 16).map_blocks(np.copy))

@@ -305,8 +305,9 @@ def test_counts_with_minlength_keep_no_blocks(minlength, is_weighted, monkeypatc
 
 
 @pytest.mark.parametrize("minlength", [3, 10])
-def test_several_counts_with_minlength_read_their_source_once(minlength, monkeypatch):
-    monkeypatch.setattr(calls, "PIECE", 8)
+@pytest.mark.parametrize("piece", [8, 100, calls.PIECE])
+def test_several_counts_with_minlength_read_their_source_once(minlength, piece, monkeypatch):
+    monkeypatch.setattr(calls, "PIECE", piece)
     integers = np.arange(60) % 7
 
     def counts(xp, x):

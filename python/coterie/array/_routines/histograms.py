@@ -53,13 +53,15 @@ def bincount(
     if arrays[-1].shape != x.shape:
         raise ValueError(f"weights has the shape {arrays[-1].shape}, but x has {x.shape}")
     unresolved: Unresolved = AwaitsElements(np.bincount, arrays, {"minlength": minlength})
-    if ranking.is_large(x):
+    # Counts with `minlength` share one read of their source, however small it is.
+    has_source = not is_unresolved(arrays) and x.size and not calls.node(x).is_memory
+    if ranking.is_large(x) or (minlength and has_source):
         unresolved = _Counts(arrays, minlength, dtype)
     return promise(unresolved, [(minlength or np.nan,)], dtype)
 
 
 class _Counts(Unresolved):
-    """The result of `bincount` for large arrays. Counts of pieces can be added only if they have the same bins."""
+    """The result of `bincount`, counted piece by piece. The pieces' counts need the same bins to be added."""
 
     def __init__(self, arrays: list[Array], minlength: int, dtype: DType) -> None:
         super().__init__(*arrays)
@@ -76,6 +78,9 @@ class _Counts(Unresolved):
                 lengths = {one: one._minlength for one in (self, *ready)}  # noqa: SLF001 - of the same class
                 counted |= _count_together(resolver, lengths)
             return resolver.keep_result(counted.pop(self).astype(self._dtype, copy=False))
+        if not ranking.is_large(arrays[0]):
+            whole = AwaitsElements(np.bincount, arrays, {"minlength": self._minlength})
+            return promise(whole, [(np.nan,)], self._dtype)
         first = [arrays[0].max(), _counts(arrays, self._minlength, self._dtype) if self._minlength else None]
         return promise(AwaitsLengths(self._second_pass, [arrays], {}, first), [(np.nan,)], self._dtype)
 
