@@ -237,7 +237,7 @@ class _SubclassLease(Lease[Backend]):
         if "pick" in methods:
             with counted_requests(balancer) as counts:
                 backend = call_pick(balancer, key, listed_exclusions(exclude))
-            picked = backend, counts[backend] <= 0
+            picked = backend, counts[backend, 1] <= counts[backend, -1]
             exclude = None
         lease = _coterie.Lease.__new__(cls, balancer, key, exclude, timeout, picked)
         lease._closed = False  # noqa: SLF001 - the new object
@@ -255,7 +255,7 @@ class _SubclassLease(Lease[Backend]):
             try:
                 call_done(self._reports_to, self.backend, latency, ok=ok is not False)
             finally:
-                if counts[self.backend] >= 0:
+                if not counts[self.backend, -1]:
                     self._reports_to._undo_pick(self.backend)  # noqa: SLF001 - shared within the package
         return True
 
@@ -502,7 +502,7 @@ class Balancer(Subclassable, _coterie.Balancer, Generic[Backend]):
     def _note_request(self, backend: Backend, change: int) -> None:
         """Record that the compiled `pick` has begun a request, or that `done` has ended one."""
         if (counts := recorded_counts(self)) is not None:
-            counts[backend] += change
+            counts[backend, change] += 1
 
     def _checked_weight(self, backend: Backend, weight: SupportsFloat) -> float:
         number = checked_weight(backend, weight)

@@ -23,8 +23,8 @@ _counted: ContextVar[tuple[object, Counter[Any]] | None] = ContextVar("counted",
 
 
 @contextlib.contextmanager
-def counted_requests(balancer: Balancer[Backend]) -> Iterator[Counter[Backend]]:
-    """Record, for each backend, how many requests the base class begins within the block, less those that it ends.
+def counted_requests(balancer: Balancer[Backend]) -> Iterator[Counter[tuple[Backend, int]]]:
+    """Record how many requests the base class begins and ends within the block, by backend and 1 or -1.
 
     The balancer's own counters cannot tell this, because other threads change them meanwhile.
     """
@@ -38,7 +38,7 @@ def counted_requests(balancer: Balancer[Backend]) -> Iterator[Counter[Backend]]:
         _counted.reset(token)
 
 
-def recorded_counts(balancer: Balancer[Backend]) -> Counter[Backend] | None:
+def recorded_counts(balancer: Balancer[Backend]) -> Counter[tuple[Backend, int]] | None:
     """Return the record of the innermost `counted_requests` block, if that block is for this balancer."""
     lock, counts = _counted.get() or (None, None)
     return counts if lock is balancer._changes else None  # noqa: SLF001 - shared within the package
@@ -74,7 +74,7 @@ def call_pick(balancer: Balancer[Backend], key: Key | None, exclude: list[Backen
             _picking.reset(token)
         if backend in exclude:
             counts = recorded_counts(balancer)
-            if counts is None or counts[backend] > 0:
+            if counts is None or counts[backend, 1] > counts[backend, -1]:
                 balancer._undo_pick(backend)  # noqa: SLF001 - shared within the package
             problem = f"{title} has returned {backend!r}, which must not get this request"
         elif backend in backends or backend in balancer.backends:

@@ -40,7 +40,7 @@ class Coordinator(Playable):
     def _transaction_turn(self) -> Iterator[None]:
         """Serve one call of a commit function, so that the answers of two transactions never mix."""
         with vars(self).setdefault("_own_transaction_lock", threading.RLock()):
-            self._answers = []
+            self._word = ""  # the next message begins a new list of answers
             yield
 
     def __getstate__(self) -> dict[str, Any]:

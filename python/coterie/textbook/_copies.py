@@ -26,8 +26,6 @@ class _Holder(NamedTuple):
     has_backup: bool
     #: Whether that attribute shows the writes. A node may store them elsewhere.
     shows_write: bool
-    #: How often the node had been started by then.
-    starts: int = 0
 
 
 class _Members:
@@ -199,7 +197,7 @@ class Copies:
     def _restore_if_lost(self, node: Any) -> None:
         """Give the last write back to a node whose `data` is None, if a restart may have cleared it."""
         holder = self._holders.get(id(node))
-        if holder is None or holder.data is None or not _may_have_restarted(holder):
+        if holder is None or holder.data is None or not _may_have_restarted(node):
             return
         if node is self._view[0]:
             require(node, "set_data", "be the primary")(self._members.value_at(node))
@@ -252,9 +250,7 @@ class Copies:
         shows_write = hasattr(node, "data") and (
             same(data, self._value) or not same(data, before) or has_shown_writes
         )
-        self._holders[id(node)] = _Holder(
-            node, data, has_backup, shows_write, getattr(node, "_times_started", 0)
-        )
+        self._holders[id(node)] = _Holder(node, data, has_backup, shows_write)
 
     def _is_unchanged(self, node: object) -> bool:
         """Return whether a node has the last write, and nothing has changed its `data` since."""
@@ -262,12 +258,13 @@ class Copies:
         return holder is not None and same(getattr(node, "data", None), holder.data)
 
 
-def _may_have_restarted(holder: _Holder) -> bool:
-    """Return whether a node was started after its last write. The calls of a class's own `start` cannot be counted."""
-    start = getattr(type(holder.node), "start", None)
+def _may_have_restarted(node: object) -> bool:
+    """Return whether a node was started after its last write. The calls of a class's own `start` cannot be seen."""
+    start = getattr(type(node), "start", None)
+    last_call = getattr(node, "_last_call", None)
     if start is Node.start:
-        return bool(holder.node._times_started != holder.starts)  # noqa: SLF001 - it is for this function
-    return start is not None
+        return last_call == "start"
+    return start is not None and last_call != "write of None"
 
 
 def _data_of(node: object) -> object:

@@ -7,7 +7,7 @@ import secrets
 import threading
 from collections.abc import Iterable
 from functools import cached_property
-from typing import Any
+from typing import Any, Literal
 
 from coterie._coterie import textbook_receive, textbook_write
 from coterie.textbook._by_hand import Exchange, noted
@@ -86,8 +86,8 @@ class Node(Stoppable, Remembering):
     """
 
     _exchanges: tuple[Exchange, ...] = ()
-    # How often `start` was called.
-    _times_started = 0
+    # Which of `start`, `set_data` and `set_backup` was called last. It tells why `data` is None.
+    _last_call: Literal["start", "write", "write of None"] = "write"
 
     def __init__(self, id: Any, weight: float = 0) -> None:
         self.id = id
@@ -125,7 +125,7 @@ class Node(Stoppable, Remembering):
 
     def start(self) -> None:
         """Start the node, or restart it with the state that it had."""
-        self._times_started += 1
+        self._last_call = "start"
         super().start()
 
     def update_data(self, new_data: Any) -> None:
@@ -293,6 +293,7 @@ class Node(Stoppable, Remembering):
         with self._guard:
             if not self._ignores("the write"):
                 self.data = data
+                self._last_call = "write of None" if data is None else "write"
                 print(f"Node {self.id} set data to {data}")
 
     def set_backup(self, backup: Any) -> None:
@@ -300,6 +301,7 @@ class Node(Stoppable, Remembering):
         with self._guard:
             if not self._ignores("the backup"):
                 self.backup = backup
+                self._last_call = "write"
                 print(f"Node {self.id} set backup to {backup}")
 
     def join(self) -> None:

@@ -443,10 +443,13 @@ def _check_report(
     node: Any, state: AcceptorState, value: object, proposals: list[tuple[int, object]]
 ) -> None:
     """Warn if a value that nobody proposes wins, although a node that has accepted it no longer responds with it."""
-    has_reported = (recall(node, "response") or {}).get("is_value")
-    if not (has_reported and state.accepted and is_alike(state.accepted[1], value)):
+    report = recall(node, "response") or {}
+    if not (report.get("is_value") and state.accepted and is_alike(state.accepted[1], value)):
         return
     if any(is_alike(proposal, value) for _, proposal in proposals):
+        return
+    # Ask only a node that has changed, because a `response` that hands out each reply once may block.
+    if hasattr(node, "__dict__") and report.get("outline") == _outline(node):
         return
     try:
         response = node.response()
@@ -457,6 +460,18 @@ def _check_report(
             f"an acceptor still counts as having accepted {value!r}, although its response is now {response!r}: "
             "use new acceptors for another decision, or a textbook.Acceptor, which forgets when its `value` is None"
         )
+
+
+def _outline(node: object) -> list[object]:
+    """Return a value that changes when one of a node's attributes is replaced or cleared."""
+    outline: list[object] = []
+    for value in getattr(node, "__dict__", {}).values():
+        outline.append(id(value))
+        if isinstance(value, dict):
+            outline.append([*map(id, value.values())])
+        elif isinstance(value, list | set):
+            outline.append(len(value))
+    return outline
 
 
 def _offer(node: Any, value: object) -> Exception | None:
@@ -471,7 +486,7 @@ def _offer(node: Any, value: object) -> Exception | None:
         return error
     is_reported = response is value or is_alike(response, value)
     if type(node) is not Acceptor and hasattr(node, "response") and (is_reported or response is not False):
-        remember(node, "response", {"is_value": is_reported})
+        remember(node, "response", {"is_value": is_reported, "outline": _outline(node)})
     if is_reported or response is True or (response is None and not isinstance(node, Acceptor)):
         return None
     if response is False:

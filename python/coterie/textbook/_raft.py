@@ -392,6 +392,7 @@ class _Round(Raft):
                 self._announce()
         self._world.run_until(_raft_disks.is_settled, CATCH_UP)
         disks = _raft_disks.disks_after(self._world, self._disks, value)
+        leader = self.leader  # it may stop itself in `receive_log`
         # If a node raises an exception, a new group is not founded, but an existing one keeps what it has committed.
         is_new = not any(disk.term for disk in self._disks)
         if not is_new:
@@ -400,7 +401,7 @@ class _Round(Raft):
             call_if_defined(node, "receive_log", snapshot(disk.committed))
         if is_new:
             _raft_disks.store(self._lineup, disks)
-        return self.leader
+        return leader
 
 
 def raft(nodes: Sequence[Any], value: object = None, *, seed: int = 0) -> Any:

@@ -102,6 +102,17 @@ def test_a_lease_is_counted_while_another_thread_is_in_done() -> None:
             assert (balancer.stats().picks, balancer.stats().in_flight) == (2, 1)
 
 
+def test_a_done_may_pick_for_a_waiting_request() -> None:
+    class Queued(LeastConnections):
+        def done(self, backend, latency, ok=True):
+            super().done(backend, latency, ok)
+            self.pick()
+
+    balancer = Queued(["a"])
+    balancer.lease().close()
+    assert balancer.stats().in_flight == 1
+
+
 def test_a_lease_ends_although_done_raises() -> None:
     class Broken(First):
         def done(self, *_):

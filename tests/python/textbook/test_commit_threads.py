@@ -117,3 +117,31 @@ class Slow:
 coterie.two_phase_commit(coterie.textbook.Coordinator(), [Slow()], timeout=0.05)
 """
     assert run_python("-c", program).stderr.endswith(ending)
+
+
+def test_a_coordinator_may_keep_its_own_answers():
+    class ByParticipant(Coordinator):
+        def __init__(self):
+            super().__init__()
+            self._answers = {}
+
+        def send(self, participant, word):
+            self._answers[id(participant)] = participant.receive(word)
+
+        def receive_all(self):
+            return list(self._answers.values())
+
+    assert two_phase_commit(ByParticipant(), [Participant()])
+
+
+@pytest.mark.slow
+def test_a_commit_does_not_wait_for_a_late_thread_that_waits_for_it():
+    def commit_again():
+        assert not two_phase_commit(Coordinator(), [shared], timeout=SHORT)
+
+    row = threading.Lock()
+    acquired = []
+    shared = Hooked(prepare=lambda: acquired.append(row.acquire(timeout=10)), commit=row.release)
+    assert two_phase_commit(Coordinator(), [shared, Hooked(prepare=commit_again)], timeout=None)
+    shared.threads[1].join(TIMEOUT)
+    assert acquired == [True, True]

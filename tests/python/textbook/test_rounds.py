@@ -150,6 +150,23 @@ def test_a_round_warns_if_an_acceptor_no_longer_reports_the_winning_value():
         assert paxos(["coffee"], acceptors) == "tea"
 
 
+def test_an_unchanged_acceptor_is_asked_for_one_response_in_each_round():
+    replies = []
+    acceptors = [
+        SimpleNamespace(process=replies.append, response=lambda: replies.pop() if replies else "empty")
+    ]
+    assert paxos(["tea"], acceptors) == paxos(["coffee"], acceptors) == "tea"
+
+
+def test_a_round_warns_if_an_acceptor_was_cleared_in_place():
+    acceptor = SimpleNamespace(values=[], response=lambda: next(iter(acceptor.values), None))
+    acceptor.process = acceptor.values.append
+    paxos(["tea"], [acceptor])
+    acceptor.values.clear()
+    with pytest.warns(RuntimeWarning, match="having accepted 'tea'"):
+        paxos(["coffee"], [acceptor])
+
+
 @pytest.mark.parametrize("answer", [None, True])
 def test_an_acceptor_that_never_reports_its_value_causes_no_warning(answer, recwarn):
     acceptors = [SimpleNamespace(process=lambda _: None, response=lambda: answer)]
@@ -244,6 +261,16 @@ def test_a_copy_of_a_paxos_keeps_its_choice_and_its_crashes():
 
 
 # Raft
+
+
+def test_a_round_returns_the_leader_that_stops_after_the_commit():
+    class Crashing(Node):
+        def receive_log(self, log):
+            if len(log) == 2 and self.leader is self:
+                self.stop()
+
+    nodes = [Crashing(name) for name in "abc"]
+    assert raft(nodes, 1) is raft(nodes, 2)
 
 
 def test_seeds_elect_as_in_the_releases():

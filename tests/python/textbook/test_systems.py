@@ -304,10 +304,18 @@ def test_a_node_that_restarts_empty_gets_the_newest_write_back(kind, positions, 
         assert [node.backup for node in system.backups] == [value] * 2
 
 
-def test_a_primary_keeps_a_none_that_no_restart_has_caused():
-    system = DistributedSystem(nodes_of(0, 0))
-    system.start()
+class Announcing(Node):
+    def start(self):
+        self.is_announced = True
+        super().start()
+
+
+@pytest.mark.parametrize("kind", [Node, Announcing])
+def test_a_primary_keeps_a_none_that_no_restart_has_caused(kind):
+    system = DistributedSystem(map(kind, range(2)))
     system.set_data("x")
+    system.stop()
+    system.start()
     system.primary.set_data(None)
     assert system.data is None
 

@@ -167,6 +167,7 @@ class _Messenger:
         self._participants = participants
         self._timeout = timeout
         self._threads: dict[Hashable, MessageThread] = {}
+        self._called: set[Hashable] = set()
 
     def send(self, messages: list[tuple[int, str]]) -> dict[int, Exception]:
         """Send all messages, even after errors. Return the exceptions, keyed by participant index."""
@@ -208,8 +209,11 @@ class _Messenger:
 
     def _call(self, receiver: Hashable, call: Callable[[], Any]) -> Any:
         if self._timeout is None:
-            for thread in late_threads(receiver):
-                thread.join()
+            # A thread that has become late since the first call may be waiting for this commit.
+            if receiver not in self._called:
+                self._called.add(receiver)
+                for thread in late_threads(receiver):
+                    thread.join()
             return call()
         if receiver not in self._threads:
             self._threads[receiver] = MessageThread(receiver)
