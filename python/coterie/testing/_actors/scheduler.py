@@ -242,6 +242,7 @@ class Scheduler:
         if self.is_over:
             thread.endings += 1
             if thread.endings > _ENDINGS_MAX:
+                sys.setprofile(None)  # this thread never ends, and would slow down all others
                 thread.gate.acquire()
             raise Ended
         if thread is self.main and self.failure is not None:
