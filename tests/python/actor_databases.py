@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 import pytest
 import sqlalchemy
-from simulating import calm, replay_arguments, report_of
+from simulating import calm, replay_arguments, report_of, running
 
 from coterie.testing import actors, replay
 
@@ -142,3 +142,18 @@ def test_a_connection_from_outside_the_actors_is_named(database, remarks):
     with closing(database.connect()) as connection:
         calm(lambda world: world.start(lambda: connection.execute("SELECT 1 FROM visits")) and world.run())()
     assert "was opened outside the actors" in remarks[0]
+
+
+def test_the_clock_of_the_database_is_named_only_in_a_where_clause(database, remarks):
+    def read():
+        database.run("SELECT CURRENT_TIMESTAMP FROM visits WHERE count = 0")
+
+    def compare():
+        database.run("SELECT count FROM visits WHERE CURRENT_TIMESTAMP > '2000-01-01'")
+
+    running(read)()
+    assert remarks == []
+    running(compare)()
+    [remark] = remarks
+    assert "real clock in a WHERE clause" in remark
+    assert "pass the time from Python" in remark

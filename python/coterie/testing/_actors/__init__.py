@@ -22,6 +22,7 @@ Terms
 #   accesses                        what a statement uses
 #   file_locks  time_travel         the locks of `flock`; keeps time-machine from crashing
 #   databases  module_state         SQLite and PostgreSQL; locks, queues and executors from before the test
+#   real_clocks                     names the clocks that are not simulated
 #   twins  outside  fixtures        clients and their objects from before the test; real threads; keys from before it
 #   imports                         runs an import outside the simulation
 #   clients  patches  recipes       the clients of actors; simulated clocks, locks, threads; opens an object again

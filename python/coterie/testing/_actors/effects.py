@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from types import FrameType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-from coterie.testing._actors import file_locks
+from coterie.testing._actors import file_locks, real_clocks
 from coterie.testing._actors.accesses import Access, access_of, callee_of, paths_in, rebound_names
 from coterie.testing._actors.events import Event, Site
 from coterie.testing._actors.objects import contents_of, has_state, is_a, is_users
@@ -178,11 +178,12 @@ class Effects:
         if access and self._is_shared(access, frame):
             self._mark(self._positions[thread], may_write=access.may_write, is_call=True)
 
-    def on_compiled_call(self, _frame: FrameType, event: str, function: object) -> None:
+    def on_compiled_call(self, frame: FrameType, event: str, function: object) -> None:
         """Count the use of a file as an effect. This is a profile function."""
         if event != "c_call":
             return
         file_locks.note_compiled_call(function)
+        real_clocks.note_compiled_call(function, frame)
         if id(function) in _FILE_FUNCTIONS and current.thread in self._positions:
             self._mark(self._positions[current.thread], may_write=True, is_call=True)
 

@@ -4,23 +4,16 @@ from __future__ import annotations
 
 import sqlite3
 import sys
-import time
 from types import FrameType
 from typing import Any
 
-from coterie.testing._actors import file_locks
+from coterie.testing._actors import file_locks, real_clocks
 from coterie.testing._actors.databases.statements import SHARED_CONNECTION
-from coterie.testing._actors.events import callers, origin_of, site_of
+from coterie.testing._actors.events import callers, site_of
 from coterie.testing._actors.outside import Outside
 from coterie.testing._actors.simulation import current
 
-_CLOCKS = frozenset({"datetime.now", "datetime.utcnow", "datetime.today", "date.today"})
 _NETWORK = frozenset({"socket.connect", "socket.connect_ex"})
-# A default argument or an object may hold one of these from before the test.
-_ORIGINALS = {
-    id(getattr(time, name))
-    for name in ("time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "sleep")
-}
 _PLAIN_SQLITE = sqlite3.Connection, sqlite3.Cursor
 
 
@@ -38,6 +31,7 @@ class Escapes:
         if event != "c_call" or current.thread is None:
             return
         file_locks.note_compiled_call(function)
+        real_clocks.note_compiled_call(function, frame)
         if getattr(function, "__qualname__", "").startswith("SimpleQueue.put"):
             self._outside.note_signal(site_of(frame))
         elif problem := _problem_of(function, frame):
@@ -57,7 +51,4 @@ def _problem_of(function: Any, frame: FrameType) -> str:
         return (
             "locks a file with lockf, which excludes no other actor, because they share a process: use flock"
         )
-    if (name in _CLOCKS or id(function) in _ORIGINALS) and origin_of(frame) == "user":
-        clock = name if name in _CLOCKS else f"time.{name}"
-        return f"calls the real {clock}, which it has kept from before the test"
     return ""

@@ -218,6 +218,7 @@ class _ActorTest:
     def search(self, seeds: Sequence[int]) -> None:
         __tracebackhide__ = True
         successes = Successes()
+        escapes: dict[Site, str] = {}
         with self._runner:
             with _without_logs():
                 remarks = self._check_repetition(seeds[0])
@@ -228,10 +229,12 @@ class _ActorTest:
                             failed = run, title
                             break
                         successes.add(run.simulation.outcomes)
+                        escapes |= run.simulation.escapes
                         self._progress.note_faults(run.simulation.faults)
             if failed is not None:
                 self._explain(*failed, remarks)
         self._case.summarize(self._progress.summary())
+        remarks += [it for it in _remarks_on(escapes) if it not in remarks]
         for argument, names in (("interruptible", self._packages), ("atomic", self._models)):
             missing = [name for name in names if isinstance(name, str) and name not in sys.modules]
             remarks += (f"{argument}= names {name!r}, but no such module was imported" for name in missing)
@@ -336,7 +339,7 @@ class _ActorTest:
         if first.failure is not None and self._runner.try_real_time(seed):
             first = self._run_seed(seed, finds_escapes=True)
         second = self._run_seed(seed)
-        remarks = [f"{place_of(site)} {problem}" for site, problem in first.simulation.escapes.items()]
+        remarks = _remarks_on(first.simulation.escapes)
         if difference := _difference(first, second):
             remarks.append(f"two runs of seed {seed} {difference}, so {_OUTSIDE}")
         remarks += (
@@ -422,6 +425,10 @@ def _account(run: Run, rows: list[report.Row]) -> list[str]:
         for name in run.simulation.interrupted_by_database
     ]
     return [*report.story(rows), *(["at the failure:", *run.waits] if run.waits else []), *remedies]
+
+
+def _remarks_on(escapes: dict[Site, str]) -> list[str]:
+    return [f"{place_of(site)} {problem}" for site, problem in escapes.items()]
 
 
 def _difference(first: Run, second: Run) -> str:

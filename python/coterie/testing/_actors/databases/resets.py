@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Protocol
 
+from coterie._base.borrowed.django import local_cache_tables
 from coterie._cluster.client.arguments import refused
 from coterie.testing._actors.databases import postgres
 from coterie.testing._actors.databases.postgres_snapshot import PostgresSnapshot
@@ -78,6 +79,8 @@ class Resets(contextlib.ExitStack):
         self._django: set[object] = set()
         # The mails that Django had collected before the test.
         self._outbox: list[object] | None = None
+        # What Django's local-memory caches held before the test.
+        self._caches = {key: table.copy() for key, table in local_cache_tables().items()}
 
     def add(self, database: str | os.PathLike[str]) -> None:
         """Note a database's rows, unless an earlier run has."""
@@ -94,7 +97,7 @@ class Resets(contextlib.ExitStack):
             self.callback(postgres.reset_databases.remove, database)
 
     def restore(self) -> None:
-        """Restore the databases of the run that has ended."""
+        """Restore the databases of the run that has ended, and Django's outbox and local-memory caches."""
         keys = self._named | self._django
         self._named.clear()
         # An error does not stop the other resets. If a database has two names, its oldest snapshot is restored last.
@@ -103,6 +106,9 @@ class Resets(contextlib.ExitStack):
                 resets.callback(_restore, self._snapshots[key])
         if self._outbox is not None:
             vars(sys.modules["django.core.mail"])["outbox"][:] = self._outbox
+        for key, table in local_cache_tables().items():
+            table.clear()
+            table.update(self._caches.get(key, {}))
 
     def add_django(self) -> None:
         """Add Django's outbox for tests, and its test databases if the test may use them."""

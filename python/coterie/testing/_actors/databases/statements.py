@@ -6,6 +6,7 @@ import inspect
 import re
 from typing import Any
 
+from coterie.testing._actors import real_clocks
 from coterie.testing._actors.events import Event, site_of
 from coterie.testing._actors.scheduler import Thread
 from coterie.testing._actors.simulation import current
@@ -36,6 +37,7 @@ def begin(thread: Thread, sql: str, parameters: Any = None) -> Event | None:
     keyword = keyword_of(sql)
     if not thread.process.host or keyword in _SETTINGS:
         return None
+    real_clocks.note_statement(sql, parameters)
     frame = inspect.currentframe()
     site = site_of(frame)
     if simulation.tracer is not None:
