@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import math
-import operator
 from collections.abc import Sequence
 from typing import Any, Literal, overload
 
@@ -25,9 +24,6 @@ from coterie.array._routines.elementwise import apply, asarray, mapped
 from coterie.array._routines.shapes import concatenate
 
 __all__ = ["digitize", "isin", "searchsorted", "union1d", "unique"]
-
-# Comparing each element with this many numbers takes less time than a binary search among them.
-_FEW = 32
 
 
 @overload
@@ -200,10 +196,6 @@ def isin(
     """
     element = asarray(element)
     tests = asarray(test_elements)
-    is_real = element.dtype.kind in "iuf" and tests.dtype.kind in "iuf"
-    if is_real and kind is None and tests.ndim == 1 and 0 < tests.size <= _FEW // 4:
-        found = functools.reduce(operator.or_, [element == test for test in tests])
-        return ~found if invert else found
     find = functools.partial(np.isin, assume_unique=assume_unique, invert=invert, kind=kind)
     letters = [range(element.ndim), [None] * tests.ndim]
     return calls.in_pieces(find, "isin", [element, tests], letters, range(element.ndim), element.chunks, bool)
@@ -249,10 +241,4 @@ def digitize(a: ArrayLike, bins: ArrayLike, right: bool = False) -> Array:
         return calls.in_pieces(find, "digitize", [a, bins], letters, range(a.ndim), a.chunks, np.int64)
     edges = np.array(bins)
     np.digitize(np.zeros(1, a.dtype), edges, right)  # raises NumPy's errors for edges that are not sorted
-    common = np.result_type(a.dtype, edges.dtype)
-    if common.kind in "iuf" and 1 < len(edges) <= _FEW and (edges[:-1] < edges[1:]).all():
-        # Count the edges above each element, so that nan lands beyond the last one.
-        compare = np.less_equal if right else np.less
-        above = [apply(compare, a.astype(common), edge).astype(np.uint8) for edge in edges.astype(common)]
-        return (len(edges) - functools.reduce(operator.add, above)).astype(np.int64)
     return mapped(lambda block: np.digitize(block, edges, right), "digitize", [a], np.int64)
