@@ -193,3 +193,10 @@ def test_a_large_mean_costs_the_variances_of_computed_or_padded_windows_no_digit
     np.testing.assert_allclose(windows(da.from_array(a) + 0, length).var(-1), expected, 1e-11)
     rolling = xr.DataArray(da.from_array(a), dims="t").rolling(t=length)
     np.testing.assert_allclose(rolling.var()[length - 1 :], expected, 1e-11)
+
+
+@pytest.mark.usefixtures("_blocks")
+def test_a_rolling_covariance_by_einsum_is_numpys():
+    table = numbers((90, 3))
+    lazy, view = (windows(one, 9, 0) for one in (da.asarray(table), table))
+    assert_like(da.einsum("tiw,tjw->tij", lazy, lazy), np.einsum("tiw,tjw->tij", view, view))

@@ -106,19 +106,17 @@ def on_blocks(
     borrows: bool = True,
     *,
     is_opaque: bool = False,
-    is_view: bool = False,
 ) -> Array:
     """Return an array that a function computes block by block; `cuts` are the blocks' bounds along each axis.
 
     `borrows` promises that the function neither changes nor keeps its inputs. The result has one chunk by default.
-    `is_opaque` says that the function runs a user's code: see `Opaque`. For `is_view`, see `BlockFunction`.
+    `is_opaque` says that the function runs a user's code: see `Opaque`.
     """
     shape = [cut[-1] for cut in cuts]
     dtype = np.dtype(dtype)
     nodes = [(node(array), spans) for array, spans in inputs]
     call = wrap(function, name, [array.dtype for array, _ in inputs], dtype)
     call = Opaque(call.call) if is_opaque else call
-    call.is_view = is_view
     expression = ArrayNode.call(call, name, nodes, shape, dtype.str, cuts, elastic=False, borrows=borrows)
     return from_node(expression, chunks or [(length,) for length in shape], dtype)
 

@@ -48,6 +48,8 @@ class BlockFunction:
     is_nested = False
     #: Whether it returns a view of its only input, for any region. The engine then views memory in a single call.
     is_view = False
+    #: Whether it computes any region from the same region of its first input, extended at the end of some axes.
+    has_halo = False
     #: The rank statistic that the function computes from its input. A cluster can split such a call into tasks.
     ranks: Ranks | None = None
     #: Whether it is the last step of `ranks.in_two_passes`.

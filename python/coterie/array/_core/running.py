@@ -49,6 +49,7 @@ from coterie.array._core.resolver import Resolver, Unresolved
 from coterie.array._core.threads import inside, refuse_in_trace, this_thread
 from coterie.array._core.types import NDArray
 from coterie.array._core.unresolved import AwaitsBlocks, promise, resolved_inputs
+from coterie.array._core.windows import with_window_blocks
 from coterie.array._sources.selected_reads import narrow_reads
 from coterie.exceptions import ConfigError
 
@@ -343,7 +344,7 @@ def run(context: ComputeContext, args: Sequence[object]) -> tuple[Any, ...]:
 
 def _run_expressions(context: ComputeContext, arrays: list[Array]) -> list[NDArray]:
     """Compute resolved arrays in one run."""
-    nodes = prepare(arrays, context.engine)
+    nodes = prepare(arrays, context.engine, context.limit)
     dtypes = [one.dtype for one in arrays]
     if context.engine is not None:
         from coterie.array._distributed import running as cluster  # only clusters need it
@@ -356,9 +357,9 @@ def _run_expressions(context: ComputeContext, arrays: list[Array]) -> list[NDArr
     return list(map(calls.as_numpy, blocks, dtypes))
 
 
-def prepare(arrays: list[Array], engine: Engine | None) -> list[ArrayNode]:
+def prepare(arrays: list[Array], engine: Engine | None, limit: int | None = None) -> list[ArrayNode]:
     """Return the expressions of resolved arrays, with their inputs arranged for one run."""
-    nodes = narrow_reads(list(map(node, arrays)))
+    nodes = narrow_reads(with_window_blocks(list(map(node, arrays)), limit, is_local=engine is None))
     for adapter in foreign.adapters_for(nodes):
         nodes = adapter.prepare(nodes, engine)
     return nodes

@@ -284,7 +284,15 @@ def einsum(
     multiply = functools.partial(
         np.einsum, subscripts, dtype=dtype, optimize=optimize, order=order, casting=casting
     )
+    if windowed := [at for at, array in enumerate(arrays) if state_of(array).windows]:
+        multiply = functools.partial(_on_dense_windows, multiply, windowed)
     return _product(multiply, "einsum", arrays, terms, output, chunks, dtype)
+
+
+def _on_dense_windows(function: Callable[..., NDArray], windowed: list[int], *blocks: NDArray) -> NDArray:
+    """Copy the blocks at the positions `windowed` unless their rows are contiguous, which `einsum` needs to be fast."""
+    strided = [at for at in windowed if blocks[at].strides[-1] != blocks[at].itemsize]
+    return function(*(block.copy() if at in strided else block for at, block in enumerate(blocks)))
 
 
 def _aligned(array: Array, term: str, letters: str) -> Array:

@@ -25,10 +25,11 @@ from coterie.array._core.selection import apply_mask, selection_of
 from coterie.array._core.types import ArrayLike, Axes, Chunks, DType, DTypeLike, NDArray
 from coterie.array._core.unresolved import AwaitsElements, promise
 from coterie.array._core.validation import takes
+from coterie.array._core.windows import Windows
 from coterie.array._routines import arguments, blocks, creation, elementwise, masking, scans, shapes
 from coterie.array._routines.arguments import axes_of, check_split, key_along, write
 from coterie.array._routines.elementwise import asarray, astype
-from coterie.array._routines.windows import Windows
+from coterie.array._routines.windows import reduced_windows
 
 __all__ = [
     "all", "any", "argmax", "argmin", "average", "count_nonzero", "cumprod", "cumsum", "max", "mean", "min",
@@ -179,11 +180,8 @@ def _of_windows(function: _Function, x: Array, windows: Windows, dtype: DTypeLik
 
 def _windows_along(function: _Function, x: Array, axis: int, length: int) -> Array:
     """Reduce the windows that slide along one axis."""
-    # Each block reads `length - 1` extra elements. To limit this overhead, make blocks at least `4 * length` long.
-    cuts = calls.long_cuts(x, axis, 4 * length, x.shape[axis] - length + 1)
-    spans = arguments.spans_along(x, axis, [(start, end + length - 1) for start, end in pairwise(cuts[axis])])
     join = functools.partial(_joined, _JOINING[function], axis, length)
-    return calls.on_blocks(join, f"{function.__name__} of windows", [(x, spans)], cuts, x.dtype)
+    return reduced_windows(join, f"{function.__name__} of windows", [x], [(axis, length)])
 
 
 @np.errstate(all="ignore")
