@@ -1,4 +1,4 @@
-"""Tells the client and its recipes whether they run in a process that `coterie.testing.actors` simulates."""
+"""Tells the client, its recipes and the checker whether they run in a simulated test."""
 
 from __future__ import annotations
 
@@ -51,6 +51,13 @@ class _Current(threading.local):
 current = _Current()
 #: While a simulated test runs, this holds a function that raises an error in a real thread that works for the test.
 guards: list[Callable[[], None]] = []
+#: For each simulated test that is running, the innermost last: whether the histories that it has checked were empty.
+history_checks: list[set[bool]] = []
+#: The warning about a history in which no operation has completed.
+EMPTY_HISTORY = (
+    "the history has no operations, or only failed ones and ones of unknown outcome, so the check proves "
+    "nothing; make sure that the system answered, and that the history was recorded and exported"
+)
 
 
 def note_read_failure(job: str) -> None:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple, Self, TypeAlias, cast, final
 
 from coterie import _coterie
+from coterie._base.simulated import EMPTY_HISTORY, history_checks
 from coterie.check import _timeline
 from coterie.check._formats import ORDER
 from coterie.check._history import History, Operation, located, records_of, times_in_order
@@ -370,13 +371,12 @@ def linearizable(
         raise ConfigError(f"timeout: seconds must be more than 0, not {timeout!r}")
     if not 0 < memory_limit < 1 << 63:
         raise ConfigError(f"memory_limit: bytes must be more than 0 and below 2**63, not {memory_limit!r}")
-    if all(operation.outcome in {"fail", "unknown"} for operation in history):
-        warnings.warn(
-            "the history has no operations, or only failed ones and ones of unknown outcome, so the check proves "
-            "nothing; make sure that the system answered, and that the history was recorded and exported",
-            RuntimeWarning,
-            stacklevel=2,
-        )
+    is_empty = all(operation.outcome in {"fail", "unknown"} for operation in history)
+    if history_checks:
+        # Faults may keep a seed from completing anything, so a simulated test warns after its last seed.
+        history_checks[-1].add(is_empty)
+    elif is_empty:
+        warnings.warn(EMPTY_HISTORY, RuntimeWarning, stacklevel=2)
     keys = None
     if chosen.kind == "python" and (partition := getattr(chosen.settings[0], "partition", None)) is not None:
         keys = [partition(operation) for operation in history]

@@ -346,13 +346,8 @@ class World(_coterie.SimWorld):
         __tracebackhide__ = True
         cause: Exception | None = None
         try:
-            result = invariant.holds(self)
-            is_lazy = isinstance(result, Iterator)
-            if result and not is_lazy:
+            if not (detail := problem_of(invariant.holds(self))):
                 return
-            detail = (
-                "returns an iterator, which is always true: pass it to all()" if is_lazy else "does not hold"
-            )
         except Exception as error:  # noqa: BLE001 - any exception is a violation
             cause = error
             detail = f"{type(error).__name__}: {error}"
@@ -853,6 +848,13 @@ def player_of(
     trace = failure.trace if failure and failure.trace else world.trace
     events = events_of(trace, WorldNarrator(names, snapshots, command), end)
     return Player(names, events, start=_span(start))
+
+
+def problem_of(result: object) -> str:
+    """Return why the result of an invariant is a violation; empty if it is none."""
+    if isinstance(result, Iterator):
+        return "returns an iterator, which is always true: pass it to all()"
+    return "" if result else "does not hold"
 
 
 def goal_of(world: World, failure: BaseException) -> Goal:

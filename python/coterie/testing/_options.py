@@ -45,7 +45,8 @@ class Options:
     # The running test and its fixtures, as `_stores` knows them.
     authors: list[object] = field(default_factory=list)
     # Forgets what pytest has captured of the running test, so that its report has only the output of the last run.
-    discard_output: Callable[[], object] = lambda: None
+    # Returns a function that brings the log back, for a failure that does not occur again.
+    discard_output: Callable[[], Callable[[], object]] = lambda: lambda: None
 
 
 current = Options()

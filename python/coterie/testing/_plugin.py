@@ -6,6 +6,7 @@ environment, so it must also work with old versions of pytest; `pytest.StashKey`
 
 from __future__ import annotations
 
+import functools
 import sys
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
@@ -124,9 +125,20 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     # Take the path from the item, because `nodeid` lacks it if the file is outside of pytest's root directory.
     path = item.path if hasattr(item, "path") else item.fspath  # `fspath` is for pytest 6
     _options.current.test = f"{path}::{item.nodeid.partition('::')[2]}"
-    capture = item.config.pluginmanager.getplugin("capturemanager")
-    if capture is not None:
-        _options.current.discard_output = capture.read_global_capture
+    _options.current.discard_output = functools.partial(_discard_output, item.config.pluginmanager)
+
+
+def _discard_output(plugins: pytest.PytestPluginManager) -> Callable[[], object]:
+    """Forget the captured output and log of the running test. Return a function that brings the log back."""
+    if (capture := plugins.getplugin("capturemanager")) is not None:
+        capture.read_global_capture()
+    # The fixture `caplog` has another handler, and keeps its records.
+    handler = getattr(plugins.getplugin("logging-plugin"), "report_handler", None)
+    if handler is None:
+        return lambda: None
+    restore_log = functools.partial(handler.setStream, handler.stream)
+    handler.reset()
+    return restore_log
 
 
 @pytest.fixture

@@ -12,7 +12,9 @@ from dataclasses import dataclass, field, replace
 from math import inf
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
+from coterie._base.simulated import EMPTY_HISTORY, history_checks
 from coterie._base.system import console
+from coterie._base.warning import warn_caller
 from coterie.exceptions import ConfigError
 from coterie.testing import _options
 from coterie.testing._arguments import Arguments
@@ -62,7 +64,14 @@ def decorator(
                 return parameters.call(world, given, case.teardown)
 
             case = Case(getattr(test, "__qualname__", repr(test)), shrink, body, test, setups, given)
-            _run(simulations(case), chosen)
+            history_checks.append(were_empty := set[bool]())
+            try:
+                _run(simulations(case), chosen)
+            finally:
+                history_checks.pop()
+            # A replay runs one chosen seed, and must pass once its bug is fixed.
+            if were_empty == {True} and _options.current.replay is None:
+                warn_caller(f"{EMPTY_HISTORY} (in every simulation of {case.name})")
             return case.returned
 
         # Pytest treats the parameters in a signature as fixtures, so `world` must not be among them.

@@ -9,9 +9,11 @@ from dataclasses import dataclass, replace
 from math import inf
 from typing import Any
 
+from coterie._base.inspection.objects import stored_attributes
 from coterie.raft import Node
-from coterie.sim import Fault, Faults, Process, Row, Swarm, World
+from coterie.sim import Fault, Faults, Process, Random, Row, Swarm, World
 from coterie.sim._faults import aimed, horizon_of
+from coterie.sim._player.attributes import shown
 from coterie.sim._shrink import OUTSIDE, Goal, TimeIsUp, ended_after, failure_of, kind_of, smallest, source
 from coterie.sim._time import to_nanoseconds
 from coterie.sim._world import can_play, goal_of, script_of
@@ -21,6 +23,9 @@ from coterie.testing._saving import Files, save
 
 # How many of the most recent events a report shows.
 EVENTS = 16
+# How many nodes a report shows, and how many attributes of each.
+NODES = 16
+ATTRIBUTES = 24
 # The kinds of events that a report leaves out; the saved trace has them.
 MINOR = frozenset({"set", "cancel", "synced", "link"})
 # The fraction of simulations in which messages are lost, duplicated and delayed from the start. In the
@@ -202,11 +207,15 @@ class _WorldTest:
                 raise raised
         least = minimal.faults if minimal else plan
         until = minimal.seconds if minimal else length
+        replayed = self.faults_to_replay(seed, least, until, goal) if minimal else None
+        restore_log = _options.current.discard_output()
         # Recording is slow, so only the smallest run is recorded.
         small, again = self.attempt(seed, least, goal.limit if goal.needs_whole_run else until, record=True)
         # Prefer the smallest run's exception, because it matches the events in the report. Keep the original exception
         # if the smallest run did not fail in the same way.
         failure = raised if again is None or kind_of(again) != goal.kind else again
+        if failure is raised:
+            restore_log()
         counts = small.statistics
         lines = [f"seed {seed}, {whole}, step {small.steps}"]
         if minimal:
@@ -217,10 +226,10 @@ class _WorldTest:
         if counts["sent"]:
             lines.append(f"{counts['disturbed']} of {counts['sent']} messages were affected by a fault")
         decided = minimal.decided if minimal else until
-        lines += _events(small, decided)
+        lines += _events(small, decided if decided < until else inf)
         if decided < until:
             lines.append(f"the test went on until {until:.6g} s, and then failed")
-        replayed = self.faults_to_replay(seed, least, until, goal) if minimal else None
+        lines += _nodes(world if failure is raised else small)
         rest = f"seed={seed}, faults={source(plan if replayed is None else replayed)}"
         self.case.fail(failure, lines, seed=seed, arguments=rest, imports="sim", files=_files(small, decided))
 
@@ -256,8 +265,30 @@ def _events(world: World, end: float = inf) -> list[str]:
     lost = [at for at, row in enumerate(earlier) if row.verb == "lost"][-EVENTS // 2 :]
     before = [earlier[at] for at in sorted(faults + lost)]
     lines = ["the last faults and lost messages before:", *(f"  {row}" for row in before)] if before else []
-    title = f"the last {len(last)} events:" if end >= world.now else f"the {len(last)} decisive events:"
-    return [*lines, title, *(f"  {row}" for row in last), *_sent_early(world)]
+    # The bug may lie later: a correct protocol, too, can fail a test that leaves it no time to recover.
+    title = "the last" if end == inf else "the test also fails if it is cut short after these"
+    return [*lines, f"{title} {len(last)} events:", *(f"  {row}" for row in last), *_sent_early(world)]
+
+
+def _nodes(world: World) -> list[str]:
+    """Return the lines of a report that show the state in which a simulation has left its nodes."""
+    lines = [f"n{id}: {_state(node)}" for id, node in world.nodes.items()]
+    return ["the nodes at the failure:", *(f"  {line}" for line in _first(lines, NODES))]
+
+
+def _state(node: object) -> str:
+    if node is None:
+        return "down"
+    attributes = [
+        f"{name}={shown(value)}"
+        for name, value in stored_attributes(node).items()
+        if not (name in {"id", "peers"} or isinstance(value, Random) or callable(value))
+    ]
+    return ", ".join(_first(attributes, ATTRIBUTES)) or "no attributes"
+
+
+def _first(texts: list[str], count: int) -> list[str]:
+    return texts if len(texts) <= count else [*texts[:count], f"… {len(texts) - count} more"]
 
 
 def _sent_early(world: World) -> list[str]:
@@ -294,5 +325,5 @@ def story_of(world: World) -> str | None:
         world = shrunk.world
         line = shrunk.line
         lines = [repr(shrunk), str(shrunk.failure)]
-    lines += [*_events(world), "replay, after `from coterie import raft, sim`:", f"  {line}"]
+    lines += [*_events(world), *_nodes(world), "replay, after `from coterie import raft, sim`:", f"  {line}"]
     return "\n".join(lines + save(lines, line, "raft, sim", _files(world)))

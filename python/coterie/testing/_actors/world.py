@@ -18,6 +18,7 @@ from coterie._cluster.client.keys import encoded
 from coterie._cluster.client.values import Key
 from coterie._cluster.connect import asynchronous, synchronous
 from coterie.exceptions import ConfigError, InvariantViolated
+from coterie.sim._world import problem_of
 from coterie.testing._actors.clients import ClientProcess, own_client
 from coterie.testing._actors.databases.resets import Resets
 from coterie.testing._actors.events import Effect, site_of
@@ -415,8 +416,8 @@ class ActorWorld:
         for name, holds in self._invariants:
             if (result := holds(self)) is None:
                 raise ConfigError(f"the invariant {name!r} has returned None: let it return whether it holds")
-            if not result:
-                message = f"{name}: does not hold after step {simulation.steps}, at {self.now:.3f} s"
+            if problem := problem_of(result):
+                message = f"{name}: {problem} after step {simulation.steps}, at {self.now:.3f} s"
                 violation = InvariantViolated(message, seed=self.seed, step=simulation.steps, invariant=name)
                 simulation.scheduler.fail(violation)
                 raise violation
