@@ -133,6 +133,7 @@ def test_the_captured_log_holds_only_the_failing_run(tmp_path):
     assert "3 failed" in report
     for verb, name in itertools.product(["logged", "printed"], ["protocol", "application"]):
         assert report.count(f"{verb} by {name}") == report.count(f"{verb} by {name}, seed 3") == 1
+    assert "logged by the only failure" in report
 
 
 def test_an_invariant_of_actors_that_returns_a_generator_fails():

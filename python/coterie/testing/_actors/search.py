@@ -304,6 +304,7 @@ class _ActorTest:
             with _without_logs():
                 has_other_time = run.failure is not None and self._runner.try_real_time(wanted.seed)
             if has_other_time:
+                _options.current.discard_output()
                 run = self._run_wanted(wanted)
         if run.failure is not None:
             rows = report.rows_of(run.simulation.events)
@@ -318,6 +319,7 @@ class _ActorTest:
             # In its first run a library may send statements of its own, which would shift the parts.
             with _without_logs():
                 self._runner.run(wanted.seed, functools.partial(FixedPlan, ()), finds_escapes=True)
+            _options.current.discard_output()
         return self._runner.run(wanted.seed, functools.partial(FixedPlan, wanted.faults), finds_escapes=True)
 
     def _run_seed(self, seed: int, *, finds_escapes: bool = False) -> Run:
@@ -373,10 +375,11 @@ class _ActorTest:
         shrinker = Shrinker(_failed(run), attempt, timeout)
         with _without_logs():
             shrinker.run()
-        _options.current.discard_output()
+        restore_log = _options.current.discard_output()
         small = self._run_faults(seed, shrinker.best.faults, notes_values=True)
         if not is_same(small):
             # Looking at the values may have kept an object alive.
+            _options.current.discard_output()
             small = self._run_faults(seed, shrinker.best.faults)
         head = [f"seed {seed}, {title}"]
         if not is_same(small):
@@ -384,6 +387,7 @@ class _ActorTest:
             difference = _difference(run, again) or "have different results"
             head.append(f"this failure may not replay: two runs {difference}, so {_OUTSIDE}")
             small = run
+            restore_log()
         elif timeout:
             counts = f"{len(run.simulation.faults)} -> {len(small.simulation.faults)}"
             stop = "" if shrinker.is_exhausted else ", until it was stopped"
@@ -421,7 +425,7 @@ def _failed(run: Run) -> Failed:
 def _account(run: Run, rows: list[report.Row]) -> list[str]:
     remedies = [
         f"{name} was interrupted because it uses a database. If it is a model of another system, name it: "
-        f"actors(atomic=[{name}])"
+        f"actors(atomic=[{name}]). If it is your application's own code, that would hide the bug."
         for name in run.simulation.interrupted_by_database
     ]
     return [*report.story(rows), *(["at the failure:", *run.waits] if run.waits else []), *remedies]
