@@ -17,8 +17,9 @@ def read_source(module: str) -> str:
 
 
 def read_tree(file: str) -> ast.Module:
-    """Return the syntax tree of a file."""
-    return syntax_tree("".join(linecache.getlines(file)))
+    """Return the syntax tree of a file. That of generated code is empty."""
+    # Early releases of Python 3.13 store the source of `python -c` under the name that all generated code has.
+    return syntax_tree("" if file == "<string>" else "".join(linecache.getlines(file)))
 
 
 @functools.lru_cache(1024)
