@@ -1,6 +1,8 @@
 """What lies at the edge of the simulation: longer pauses, file locks, models with a database, and time-machine."""
 
+import asyncio
 import datetime as dt
+import linecache
 import os
 import sqlite3
 import sys
@@ -10,9 +12,10 @@ from importlib.metadata import version
 
 import pytest
 from programs import output_of, read_program
-from simulating import calm, replay_arguments, report_of
+from simulating import calm, replay_arguments, report_of, running
 
 import coterie
+from coterie._base.inspection.sources import read_tree
 from coterie.testing import ActorWorld, actors, replay
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
@@ -53,6 +56,15 @@ def test_arguments_without_an_effect_are_refused(options):
         actors(**options)
 
 
+# Generated code
+
+
+def test_generated_code_does_not_get_the_source_of_the_command_line(monkeypatch):
+    # Python 3.13.0 stores the source of `python -c` like this, and xdist starts its workers with that option.
+    monkeypatch.setitem(linecache.cache, "<string>", (11, None, ["import sys\n"], "<string>"))
+    assert read_tree("<string>").body == []
+
+
 # File locks
 
 
@@ -81,6 +93,43 @@ def test_a_file_lock_excludes_others_until_its_holder_ends(tmp_path, is_blocking
         world.run()
 
     test()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", ["in a thread", "kept"])
+def test_a_wait_for_a_file_lock_lets_others_run(tmp_path, way):
+    fcntl = pytest.importorskip("fcntl")
+    kept = fcntl.flock
+
+    def update():
+        with (tmp_path / "lock").open("w") as file:
+            if way == "kept":
+                kept(file, fcntl.LOCK_EX)
+            else:
+                asyncio.run(asyncio.to_thread(fcntl.flock, file, fcntl.LOCK_EX))
+            start = time.monotonic()
+            time.sleep(10)
+            return start
+
+    @calm
+    def test(world):
+        first, second = (world.start(update) for _ in range(2))
+        world.run()
+        assert abs(first.result - second.result) >= 10
+
+    test()
+
+
+def test_flock_refuses_in_an_actor_what_it_refuses_outside():
+    fcntl = pytest.importorskip("fcntl")
+
+    def lock():
+        with pytest.raises(TypeError, match="fileno"):
+            fcntl.flock("lock", fcntl.LOCK_EX)
+        with pytest.raises(ValueError, match="negative"):
+            fcntl.flock(-1, fcntl.LOCK_EX)
+
+    running(lock)()
 
 
 @pytest.mark.slow

@@ -6,6 +6,7 @@ import contextlib
 import errno
 import os
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 if sys.platform == "win32":
@@ -15,6 +16,8 @@ if sys.platform == "win32":
     from ctypes.wintypes import DWORD
 
     from coterie._base.system import win32
+
+    FLOCKS: tuple[Callable[..., None], ...] = ()
 
     # Locks on Windows also block reads and writes, so we lock a byte beyond the end of any file. Members lock the
     # same byte, in `src/net/system`.
@@ -131,6 +134,9 @@ if sys.platform == "win32":
 
 else:
     import fcntl
+
+    #: The function `flock`, if the system has it.
+    FLOCKS: tuple[Callable[..., None], ...] = (fcntl.flock,)
 
     # The errors from a file system that does not support `F_FULLFSYNC`, such as SMB.
     _UNSUPPORTED = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)

@@ -20,13 +20,13 @@ Terms
 #   playing  escapes  effects       the animation of a run; what escapes the simulation; which steps are worth a fault
 #   report  frameworks  values      the story of a run; AnyIO, Starlette and SQLAlchemy; what statements read and write
 #   accesses                        what a statement uses
-#   file_locks  time_travel         the locks of `flock`; keeps time-machine from crashing
+#   time_travel                     keeps time-machine from crashing
 #   databases  module_state         SQLite and PostgreSQL; locks, queues and executors from before the test
 #   real_clocks                     names the clocks that are not simulated
 #   twins  outside  fixtures        clients and their objects from before the test; real threads; keys from before it
 #   imports                         runs an import outside the simulation
 #   clients  patches  recipes       the clients of actors; simulated clocks, locks, threads; opens an object again
-#   cores  watchdog                 makes each request a step; ends a test whose own thread is stuck
+#   cores  file_locks  watchdog     makes each request a step; the locks of `flock`; ends a test whose own thread is stuck
 #   simulation                      steps: records them, and applies their faults
 #   leases  bystanders  models      what a fault must outlast; what real threads can reach; what is named as atomic
 #   objects                         looks into the user's objects

@@ -1,7 +1,7 @@
 """Lets actors wait for the locks of `fcntl.flock` in simulated time, and frees them when their process ends.
 
-The interpreter announces each call to its audit hooks. A hook cannot be removed, and slows down functions such as `id`,
-so it is added only when an actor is seen to lock a file.
+`lock` replaces that function during a test. Only an audit hook can intercept an original that a program has kept. A hook
+cannot be removed, and slows down functions such as `id`, so it is added only when an actor is seen to call an original.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import functools
 import os
 import sys
 import weakref
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from coterie._base.system import files
@@ -34,9 +35,19 @@ class _Claim(NamedTuple):
 _claims = weakref.WeakKeyDictionary[Simulation, dict[int, _Claim]]()
 
 
+def lock(flock: Callable[..., None], file: Any, operation: int, /) -> None:
+    """Call the original `flock`, after waiting in simulated time for the other actors' locks."""
+    __tracebackhide__ = True
+    descriptor = file.fileno() if hasattr(file, "fileno") else file
+    if isinstance(descriptor, int):
+        _before_flock(descriptor, operation)
+    with really():
+        flock(file, operation)
+
+
 def note_compiled_call(function: object) -> None:
-    """Take part in file locks from now on, if an actor is about to call `fcntl.flock`."""
-    if getattr(function, "__name__", "") == "flock":
+    """Add the audit hook, if an actor is about to call the original `flock`."""
+    if current.thread is not None and getattr(function, "__name__", "") == "flock":
         _add_hook()
 
 

@@ -31,8 +31,9 @@ from types import ModuleType
 from typing import Any, NamedTuple
 
 from coterie._base.borrowed import stdlib
-from coterie._base.system import loops, trees
+from coterie._base.system import files, loops, trees
 from coterie.exceptions import ConfigError
+from coterie.testing._actors import file_locks
 from coterie.testing._actors.events import origin_of, site_of
 from coterie.testing._actors.scheduler import SECOND, Thread, nanoseconds
 from coterie.testing._actors.simulation import before_lock, current
@@ -387,6 +388,7 @@ _SWITCHES = [
     RealOrSimulated(os.urandom, lambda size: current.simulation.random_bytes(size)),  # noqa: PLW0108 - it changes with each run
     RealOrSimulated(os._exit, _exit),
     *(RealOrSimulated(fork, _fork) for fork in trees.FORKS),
+    *(RealOrSimulated(flock, functools.partial(file_locks.lock, flock)) for flock in files.FLOCKS),
     _in_test_only(signal.signal, signal.SIG_DFL),
     _in_test_only(signal.set_wakeup_fd, -1),
     _class_switch(_new_lock, _Lock),

@@ -26,6 +26,9 @@ def work(client):
     importlib.import_module("late").sleep(1)
     asyncio.run(asyncio.to_thread(time.sleep, 1))
     sqlite3.connect(":memory:").close()
+    if fcntl := sys.modules.get("fcntl"):
+        with Path("lock").open("wb") as file:
+            fcntl.flock(file, fcntl.LOCK_EX)
     client.counter("calls").add()
 
 

@@ -1,4 +1,4 @@
-"""After an actor has locked a file, threads install trace functions at the same time, as they do under coverage.py."""
+"""After an actor has called a kept `flock`, threads install trace functions at the same time, as under coverage.py."""
 
 import fcntl
 import sys
@@ -8,9 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 from coterie.testing import actors
 
 
-def lock_a_file():
+def lock_a_file(flock=fcntl.flock):
     with tempfile.TemporaryFile() as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
+        flock(file, fcntl.LOCK_EX)
 
 
 @actors(seeds=1, faults=[])
