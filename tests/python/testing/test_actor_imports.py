@@ -1,6 +1,9 @@
 """A module that a run imports first behaves as if it had been imported before the test."""
 
 import importlib
+import importlib.abc
+import importlib.machinery
+import importlib.util
 import itertools
 import queue
 import subprocess
@@ -13,6 +16,7 @@ import pytest
 from programs import read_program
 from simulating import calm, report_of, running
 
+from coterie import ConfigError
 from coterie.testing import actors
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
@@ -109,6 +113,100 @@ def test_a_module_that_needs_an_address_gets_the_simulated_cluster(module_with, 
         assert world.client.kv["color"] == b"red"
 
     test()
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_a_module_that_connects_without_an_address_runs_once(
+    module_with, monkeypatch, tmp_path, capsys, is_nested
+):
+    monkeypatch.delenv("COTERIE_URL", raising=False)
+    source = """
+        print("executed")
+        from time import monotonic
+        import coterie
+        own = coterie.connect()
+        from time import sleep
+        color = own.kv["color"]
+    """
+    if is_nested:
+        inner = f"inner_{next(NUMBERS)}"
+        (tmp_path / f"{inner}.py").write_text(textwrap.dedent(source))
+        source = f"import {inner} as inner; from {inner} import *"
+    load = module_with(source)
+
+    def use():
+        module = load()
+        start = module.monotonic()
+        module.sleep(100)
+        assert module.monotonic() - start >= 100
+        module.own.kv["copy"] = module.color
+
+    @calm
+    def test(world):
+        world.client.kv["color"] = "red"
+        world.start(use)
+        world.run()
+        assert world.client.kv["copy"] == b"red"
+
+    test()
+    assert capsys.readouterr().out.count("executed") == 1
+    module = load().inner if is_nested else load()
+    assert (module.monotonic, module.sleep) == (time.monotonic, time.sleep)
+
+
+def test_an_error_after_such_a_connect_gets_no_second_try(module_with, monkeypatch, capsys):
+    monkeypatch.delenv("COTERIE_URL", raising=False)
+    load = module_with("import coterie; print('executed'); coterie.connect(); coterie.connect(timeout=-1)")
+
+    def fail():
+        with pytest.raises(ConfigError, match="timeout"):
+            load()
+        assert capsys.readouterr().out.count("executed") == 1
+
+    running(fail)()
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "import coterie; coterie.connect('nonsense://').kv.put('color', 'red')",
+        """
+        import asyncio, coterie.aio
+
+        async def main():
+            await coterie.aio.connect().kv.put("color", "red")
+
+        asyncio.run(main())
+        """,
+    ],
+    ids=["a wrong address", "its own event loop"],
+)
+def test_another_failed_import_runs_again_in_the_simulation(module_with, monkeypatch, source):
+    monkeypatch.delenv("COTERIE_URL", raising=False)
+    load = module_with(source)
+    colors = []
+
+    @calm
+    def test(world):
+        world.start(load)
+        world.run()
+        colors.append(world.client.kv.get("color"))
+
+    test()
+    assert colors[0] == b"red"
+
+
+def test_the_loader_of_a_spec_has_the_classes_of_the_real_one(module_with, tmp_path):
+    module_with("")
+    [file] = tmp_path.glob("late_*.py")
+
+    def check():
+        loader = importlib.util.find_spec(file.stem).loader
+        assert isinstance(loader, importlib.abc.Loader)
+        assert isinstance(loader, importlib.machinery.SourceFileLoader)
+        assert not isinstance(loader, importlib.machinery.ExtensionFileLoader)
+
+    running(check)()
 
 
 def test_a_module_that_each_run_reloads_keeps_no_clock(module_with):

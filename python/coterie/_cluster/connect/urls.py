@@ -5,6 +5,8 @@ from __future__ import annotations
 import copyreg
 import os
 import re
+import threading
+from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
 from typing import Any, Literal
@@ -37,6 +39,20 @@ _ENCRYPTED = ("coterie", "etcds", "rediss", "zookeepers")
 # All client and member objects refer to one of these types, so pickling any of them raises the same error.
 for _kind in (_coterie.ClientCore, _coterie.ClientHold, _coterie.ClientWatch, _coterie.MemberCore):
     copyreg.pickle(_kind, refuse_pickling)
+
+
+class _SimulatedImport(threading.local):
+    #: While the thread has left its simulation to import a module, this function takes it back early.
+    rejoin: Callable[[], None] | None = None
+
+
+simulated_import = _SimulatedImport()
+
+
+def rejoin_simulation_if_needed(url: str | None) -> None:
+    """Let a simulated test's import go on in the simulation, if it has no address of another cluster."""
+    if url is None and simulated_import.rejoin is not None and variable("URL") is None:
+        simulated_import.rejoin()
 
 
 def origin_for(kind: type[PortableClient], url: str | None, **options: object) -> Origin:

@@ -1,8 +1,13 @@
-"""Runs the first import of a module outside the simulation, as if it had happened before the test."""
+"""Runs the first import of a module outside the simulation, as if it had happened before the test.
+
+If the module calls `connect` without an address, the rest of the import runs in the simulation.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import functools
 import random
 import sys
 import threading
@@ -11,6 +16,7 @@ from importlib.machinery import ExtensionFileLoader, ModuleSpec
 from types import ModuleType
 from typing import Any
 
+from coterie._cluster.connect.urls import simulated_import
 from coterie.exceptions import CoterieError
 from coterie.testing._actors import patches
 from coterie.testing._actors.simulation import become, current, really
@@ -79,16 +85,32 @@ class Imports:
             absence.callback(random.setstate, random.getstate())
             random.seed()
             absence.callback(self._replace_in_new_modules, known)
-            with patches.lifted(), self._adopting(spec):
-                yield
+            absence.enter_context(patches.lifted())
+            absence.enter_context(self._adopting(spec))
+            simulated_import.rejoin = functools.partial(_rejoin, absence, _running_loop())
+            absence.callback(setattr, simulated_import, "rejoin", None)
+            yield
 
     def _replace_in_new_modules(self, known: set[str]) -> None:
         names = set(sys.modules) - known
+        self._exposed |= names  # some may still be running, after `_rejoin`
         self._replacements.enter_context(patches.extended_to(names))
 
     def note_import(self, name: str) -> None:
         """Let further imports of a module run in the simulation."""
         self._imported.add(name)
+
+
+def _rejoin(absence: contextlib.ExitStack, loop: object) -> None:
+    # An event loop that the module has started is a real one, which cannot wait in simulated time.
+    if _running_loop() is loop:
+        absence.close()
+
+
+def _running_loop() -> object:
+    with contextlib.suppress(RuntimeError):
+        return asyncio.get_running_loop()
+    return None
 
 
 class _Loader:
@@ -102,6 +124,11 @@ class _Loader:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._real, name)
 
+    @property  # type: ignore[misc]
+    def __class__(self) -> Any:
+        """The class of the real loader, for `isinstance`."""
+        return self._real.__class__
+
     def create_module(self, spec: ModuleSpec) -> Any:
         if not isinstance(self._real, ExtensionFileLoader):
             return self._real.create_module(spec)
@@ -114,12 +141,16 @@ class _Loader:
         spec.loader = self._real
         if getattr(module, "__loader__", None) is self:
             module.__loader__ = self._real
+        has_rejoined = False
         try:
             with self._imports.outside(spec):
-                self._real.exec_module(module)
+                try:
+                    self._real.exec_module(module)
+                finally:
+                    has_rejoined = current.thread is not None
                 _bind_to_package(spec.name)
         except CoterieError:
-            if current.thread is None:
+            if current.thread is None or has_rejoined:
                 raise
             # The module needs a cluster, and there is only the simulated one.
             self._real.exec_module(module)
