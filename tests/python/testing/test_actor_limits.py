@@ -225,6 +225,7 @@ def test_the_report_names_the_remedy_for_a_model_with_a_database(tmp_path):
 
     report = report_of(test)
     assert "actors(atomic=[Bank])" in report
+    assert "that would hide the bug" in report
     assert "actors(atomic=[Bank])" in report_of(lambda: replay(test, **replay_arguments(report)))
 
 
