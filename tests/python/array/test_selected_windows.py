@@ -34,6 +34,10 @@ def test_computed_windows_share_no_memory(length, count, arrange):
     assert not np.shares_memory(result, elements)
 
 
+def test_weighted_sums_of_a_single_block_are_in_c_order():
+    assert (windows(da.ones((20, 60)) * 2, 9, 1) @ np.ones(9)).compute().flags.c_contiguous
+
+
 def test_a_function_may_write_to_its_block_of_windows():
     def center(block):
         block -= block.mean(-1, keepdims=True)

@@ -42,8 +42,8 @@ class WindowFunction(TrackedFunction):
         cuts = [[0, length] for length in shape]
         for dim, own in zip(self.dims, starts, strict=True):
             cuts[dim][1:1] = [start for start in own if 0 < start < shape[dim]]
-        if self.is_view and all(len(one) == 2 for one in cuts):
-            # The engine would hand out a single block as the result, but the elements of a view overlap.
+        if all(len(one) == 2 for one in cuts):
+            # The engine would hand out a single block as the result, but its elements may overlap or have gaps.
             cuts[self.dims[0]].append(shape[self.dims[0]])
         return cuts, [
             (dim, [(start, end + halo) for start, end in pairwise(cuts[dim])]) if halo else dim

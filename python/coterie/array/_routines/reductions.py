@@ -25,7 +25,7 @@ from coterie.array._core.selection import apply_mask, selection_of
 from coterie.array._core.types import ArrayLike, Axes, Chunks, DType, DTypeLike, NDArray
 from coterie.array._core.unresolved import AwaitsElements, promise
 from coterie.array._core.validation import takes
-from coterie.array._core.windows import Windows
+from coterie.array._core.windows import FEW, Windows
 from coterie.array._routines import arguments, blocks, creation, elementwise, masking, scans, shapes
 from coterie.array._routines.arguments import axes_of, check_split, key_along, write
 from coterie.array._routines.elementwise import asarray, astype
@@ -146,6 +146,8 @@ def _over_windows(
     # The shortcut works only if the reduced axes are exactly the window axes, which are the last axes.
     if axes != tuple(range(elements.ndim, x.ndim)):
         return None
+    if function in (np.nanmean, np.nanmin, np.nanmax) and count_along(x, axes) <= FEW:
+        return None  # the engine's own loops are faster
     count: Array | int = count_along(x, axes)
     is_mean = function in (np.mean, np.nanmean) and x.size and dtype is None
     if x.dtype.kind == "f" and is_mean and function is np.nanmean:

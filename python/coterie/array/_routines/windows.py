@@ -97,7 +97,8 @@ def _call(
         for own, some in zip(grid, shifts, strict=True)
     ]
     cuts, spans = call.blocks(shape, starts)
-    nodes = [(node(x), spans), *((node(one), [None] * one.ndim) for one in others)]
+    nodes = [(node(x), spans)]
+    nodes += [(node(one), [None] * one.ndim) for one in others]
     expression = ArrayNode.call(call, name, nodes, shape, x.dtype.str, cuts, elastic=False, borrows=True)
     return from_node(expression, [(length,) for length in shape], x.dtype)
 
