@@ -86,6 +86,9 @@ class _ToolMonitor(_Callbacks):
             for event in callbacks:
                 monitoring.register_callback(self._tool, event, None)
             monitoring.free_tool_id(self._tool)
+            # Python instruments all code for the profile functions of ended threads, until one is set again. This
+            # must not happen between runs, because a function of one line reports its line only while instrumented.
+            sys.setprofile(sys.getprofile())
 
     @contextlib.contextmanager
     def tracing(self, is_wanted: Callable[[FrameType], bool]) -> Iterator[None]:

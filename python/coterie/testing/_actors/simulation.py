@@ -528,8 +528,6 @@ class Simulation:
                 self.scheduler.fail(error)
         finally:
             become(self, None)
-            # If a thread ends with a profile function, Python 3.12 and later go on instrumenting all code for it.
-            sys.setprofile(None)
             self.scheduler.finish(thread)
 
     def is_caused_by_fault(self, error: BaseException | None) -> bool:
