@@ -155,3 +155,15 @@ def test_a_race_around_a_cache_is_found(new_cache):
         assert len(mails) <= 1, "two mails"
 
     assert "two mails" in report_of(test)
+
+
+def test_all_runs_see_the_statement_of_a_function_of_one_line(remarks):
+    def write(): dict.fromkeys("a")["a"] = 1  # fmt: skip
+
+    @actors(seeds=3)
+    def test(world):
+        world.start(write)
+        world.run()
+
+    test()
+    assert not [remark for remark in remarks if "differ" in remark]

@@ -88,7 +88,8 @@ class _ToolMonitor(_Callbacks):
             monitoring.free_tool_id(self._tool)
             # Python instruments all code for the profile functions of ended threads, until one is set again. This
             # must not happen between runs, because a function of one line reports its line only while instrumented.
-            sys.setprofile(sys.getprofile())
+            if sys.getprofile() is None:
+                sys.setprofile(None)
 
     @contextlib.contextmanager
     def tracing(self, is_wanted: Callable[[FrameType], bool]) -> Iterator[None]:
