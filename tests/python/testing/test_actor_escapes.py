@@ -1,5 +1,6 @@
 """The summary names the real clocks that actors read, and Django's local-memory caches are reset."""
 
+import dataclasses
 import logging
 import sched
 import sqlite3
@@ -26,6 +27,20 @@ def test_a_clock_in_a_default_argument_of_a_library_is_named(remarks):
     line = plan.__code__.co_firstlineno + 1
     assert f"escapes.py:{line} calls the real time.monotonic, which sched has kept" in remark
     assert "pass a lambda that calls time.monotonic" in remark
+
+
+def test_a_clock_that_a_dataclass_has_kept_is_named_where_the_object_is_created(remarks):
+    @dataclasses.dataclass
+    class Lease:
+        start: float = dataclasses.field(default_factory=time.time)
+
+    def claim():
+        Lease()
+
+    running(claim)()
+    [remark] = remarks
+    line = claim.__code__.co_firstlineno + 1
+    assert f"escapes.py:{line} calls the real time.time, which a dataclass has kept" in remark
 
 
 def test_a_kept_clock_is_named_if_the_first_seed_does_not_reach_it(remarks):
@@ -87,6 +102,7 @@ def test_logging_gets_no_remark(remarks):
         "until < datetime('now', '-1 minute')",
         "until < unixepoch()",
         "until < strftime('%s')",
+        'until < datetime("now")',
         "until < STRFTIME('%Y-%m-%d %H:%M:%f', 'NOW')",
     ],
 )

@@ -25,7 +25,7 @@ _SQL_TOKEN = re.compile(
       | (?:now | (?:clock|statement|transaction)_timestamp) (?= \s* \( )
       | 'now' (?= \s* :: )
       # SQLite's functions read the clock for the time 'now', and without a time.
-      | (?:date|time|datetime|julianday|unixepoch) (?= \s* \( \s* (?: 'now' | 'subsec' | \) ) )
+      | (?:date|time|datetime|julianday|unixepoch) (?= \s* \( \s* (?: 'now' | "now" | 'subsec' | \) ) )
       | strftime (?= \s* \( \s* '[^']*' \s* (?: , \s* 'now' | \) ) )
     )
     | '[^']*' | "[^"]*" | --.* | /\*(?s:.*?)\*/ | %\(\w+\) | \w+ | [();]
@@ -46,6 +46,10 @@ def note_compiled_call(function: object, frame: FrameType) -> None:
     module = _module_of(frame)
     if origin_of(frame) == "user":
         keeper = "it"
+        # A generated method has no source, so its caller is named.
+        if (frame.f_code.co_filename, frame.f_code.co_name) == ("<string>", "__init__") and frame.f_back:
+            keeper = "a dataclass"
+            frame = frame.f_back
     elif module.startswith("coterie.") or _is_traveling() or "logging" in map(_module_of, callers(frame)):
         return
     else:

@@ -417,7 +417,8 @@ class ActorWorld:
             if (result := holds(self)) is None:
                 raise ConfigError(f"the invariant {name!r} has returned None: let it return whether it holds")
             if problem := problem_of(result):
-                message = f"{name}: {problem} after step {simulation.steps}, at {self.now:.3f} s"
+                cause, colon, remedy = problem.partition(":")
+                message = f"{name}: {cause} after step {simulation.steps}, at {self.now:.3f} s{colon}{remedy}"
                 violation = InvariantViolated(message, seed=self.seed, step=simulation.steps, invariant=name)
                 simulation.scheduler.fail(violation)
                 raise violation
