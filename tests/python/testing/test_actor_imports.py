@@ -154,6 +154,34 @@ def test_a_module_that_connects_without_an_address_runs_once(
     assert (module.monotonic, module.sleep) == (time.monotonic, time.sleep)
 
 
+def test_a_lock_of_an_object_whose_constructor_connects_waits_in_simulated_time(module_with, monkeypatch):
+    monkeypatch.delenv("COTERIE_URL", raising=False)
+    load = module_with("""
+        import threading, time, coterie
+
+        class Service:
+            def __init__(self):
+                self.lock = threading.Lock()
+                self.client = coterie.connect()
+
+            def visit(self, name):
+                with self.lock:
+                    time.sleep(10)
+                    self.client.kv[name] = "visited"
+
+        service = Service()
+    """)
+
+    @calm
+    def test(world):
+        for name in "ab":
+            world.start(load().service.visit, name)
+        world.run()
+        assert world.client.kv["a"] == world.client.kv["b"] == b"visited"
+
+    test()
+
+
 def test_an_error_after_such_a_connect_gets_no_second_try(module_with, monkeypatch, capsys):
     monkeypatch.delenv("COTERIE_URL", raising=False)
     load = module_with("import coterie; print('executed'); coterie.connect(); coterie.connect(timeout=-1)")

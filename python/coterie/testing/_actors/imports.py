@@ -33,7 +33,9 @@ importing = _Importing()
 class Imports:
     """A finder for `sys.meta_path`. Each import runs in a ``with`` block of `adopting`, which gets its spec."""
 
-    def __init__(self, adopting: Callable[[ModuleSpec], contextlib.AbstractContextManager[None]]) -> None:
+    def __init__(
+        self, adopting: Callable[[ModuleSpec], contextlib.AbstractContextManager[Callable[[], None]]]
+    ) -> None:
         self._adopting = adopting
         # The modules that were imported outside the simulation. A test that imports one again wants it for one run.
         self._imported: set[str] = set()
@@ -86,10 +88,13 @@ class Imports:
             random.seed()
             absence.callback(self._replace_in_new_modules, known)
             absence.enter_context(patches.lifted())
-            absence.enter_context(self._adopting(spec))
+            adopt_locks = absence.enter_context(self._adopting(spec))
             simulated_import.rejoin = functools.partial(_rejoin, absence, _running_loop())
             absence.callback(setattr, simulated_import, "rejoin", None)
             yield
+            if current.thread is not None:  # it has rejoined the simulation
+                with really():
+                    adopt_locks()
 
     def _replace_in_new_modules(self, known: set[str]) -> None:
         names = set(sys.modules) - known
