@@ -123,6 +123,13 @@ PICKLED_PATHS = {
     "textbook._raft:raft": "textbook._raft",
     # Since 0.7.0, in lazy arrays of functions with several outputs.
     "array._routines.outputs:Output _call_and_box _call_and_pack _unbox _unpack": "array._routines.outputs",
+    # Since 0.9.0, in lazy arrays of windows, medians, counts and complex sums.
+    "array._core.windows:WindowFunction": "array._core.windows",
+    "array._routines.histograms:_Counts": "array._routines.histograms",
+    "array._routines.order_statistics:_of_lines": "array._routines.order_statistics",
+    "array._routines.products:_on_dense_windows": "array._routines.products",
+    "array._routines.reductions:_complex": "array._routines.reductions",
+    "array._routines.windows:_viewed _weighted": "array._routines.windows",
 }
 
 # Packages that were renamed as a whole. Each of their modules can still be imported by its former path.

@@ -89,9 +89,10 @@ def test_each_frozen_path_leads_to_an_object_that_pickles_under_it() -> None:
             assert samples.names_in(dumps(value)) == {path}, REMEDY
 
 
-def test_the_table_has_only_paths_of_the_release_and_of_one_later_module() -> None:
-    later_modules = {path.split(":")[0] for path in FROZEN.keys() - RECORDED_PATHS}
-    assert later_modules == {"coterie.array._routines.outputs"}
+def test_the_table_has_only_paths_of_the_release_and_later_ones_of_arrays() -> None:
+    later_paths = FROZEN.keys() - RECORDED_PATHS
+    assert all(path.startswith("coterie.array.") for path in later_paths)
+    assert len(later_paths) == 12
 
 
 def test_the_other_paths_of_the_release_lead_to_public_functions() -> None:

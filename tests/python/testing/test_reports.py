@@ -4,7 +4,7 @@ import itertools
 import warnings
 
 import pytest
-from programs import run_python
+from programs import read_program, run_python
 
 import coterie
 from coterie import check, sim
@@ -101,34 +101,9 @@ def test_a_report_says_only_what_cutting_the_test_short_has_shown():
     assert "decisive" not in report
 
 
-LOGGING_TESTS = """
-import itertools, logging
-from coterie import sim, testing
-
-def check(world, name, is_wrong):
-    logging.getLogger("shop").warning("logged by %s, seed %d", name, world.seed)
-    print(f"printed by {name}, seed {world.seed}")
-    world.run(1)
-    assert not is_wrong
-
-@testing.worlds(sim.Process, seeds=5, seconds=2)
-def test_protocol(world):
-    check(world, "protocol", world.seed == 3)
-
-@testing.actors(seeds=5)
-def test_application(world):
-    check(world, "application", world.seed == 3)
-
-@testing.actors(seeds=5)
-def test_once(world, runs=itertools.count()):
-    is_wrong = next(runs) == 3
-    check(world, "the only failure" if is_wrong else "a pass", is_wrong)
-"""
-
-
 @pytest.mark.slow
 def test_the_captured_log_holds_only_the_failing_run(tmp_path):
-    (tmp_path / "test_logs.py").write_text(LOGGING_TESTS, encoding="utf-8")
+    (tmp_path / "test_logs.py").write_text(read_program(__file__, "logging_tests.py"), encoding="utf-8")
     report = run_python("-m", "pytest", "-q", "--tb=short", cwd=tmp_path).stdout
     assert "3 failed" in report
     for verb, name in itertools.product(["logged", "printed"], ["protocol", "application"]):
