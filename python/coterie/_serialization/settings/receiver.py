@@ -13,7 +13,8 @@ from types import ModuleType
 from typing import Any
 
 from coterie._serialization.namespaces import WorkerNamespace
-from coterie._serialization.settings.assignments import Dotted
+from coterie._serialization.settings.automatic.assignments import Dotted
+from coterie._serialization.settings.automatic.module_merges import ModuleMerge
 from coterie._serialization.settings.descriptions import (
     Describer,
     Description,
@@ -21,7 +22,6 @@ from coterie._serialization.settings.descriptions import (
 )
 from coterie._serialization.settings.libraries import ACCESSORS, awaits_configuration, set_up_django
 from coterie._serialization.settings.merging import MISSING, ObjectPairs, Path
-from coterie._serialization.settings.module_merges import ModuleMerge
 from coterie._serialization.settings.named import pair_unnamed
 from coterie._serialization.settings.snapshots import Snapshot
 from coterie._serialization.settings.watching import Caches, Watcher

@@ -22,7 +22,7 @@ from coterie._base.inspection.bytecode import operand_names
 from coterie._base.inspection.objects import read_namespace
 from coterie._serialization import introspection, script
 from coterie._serialization.namespaces import WorkerNamespace
-from coterie._serialization.settings.assignments import (
+from coterie._serialization.settings.automatic.assignments import (
     IMPORT,
     Assignments,
     Dotted,
@@ -30,6 +30,7 @@ from coterie._serialization.settings.assignments import (
     read_assignments,
     split_module,
 )
+from coterie._serialization.settings.automatic.setups import Program, Setup
 from coterie._serialization.settings.descriptions import (
     Cache,
     Describer,
@@ -46,7 +47,6 @@ from coterie._serialization.settings.named import (
     find_named_variables,
     locate_unnamed,
 )
-from coterie._serialization.settings.setups import Program, Setup
 
 # The most that is sent of one variable, if the source changes it by name.
 _BYTES_MAX = 64 << 20

@@ -10,10 +10,10 @@ from typing import Any
 
 from coterie._base.inspection.objects import read_namespace
 from coterie._serialization import introspection
-from coterie._serialization.settings.assignments import CALL, Dotted, read_assignments, split_module
+from coterie._serialization.settings.automatic.assignments import CALL, Dotted, read_assignments, split_module
+from coterie._serialization.settings.automatic.setups import Setup, overlaps
 from coterie._serialization.settings.descriptions import CACHED_PROPERTY, DEFINITIONS, Description, name_kind
 from coterie._serialization.settings.merging import MISSING, Merge, ObjectPairs, Path
-from coterie._serialization.settings.setups import Setup, overlaps
 from coterie._serialization.settings.snapshots import Snapshot
 
 

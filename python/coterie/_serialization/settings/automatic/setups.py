@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from coterie._base.inspection.sources import list_nodes, read_source, syntax_tree
 from coterie._serialization.script import is_guard
-from coterie._serialization.settings.assignments import (
+from coterie._serialization.settings.automatic.assignments import (
     FUNCTIONS,
     GUARD,
     Assignments,
