@@ -24,9 +24,10 @@ from coterie._cluster.connect.synchronous import Client
 from coterie._pool import forks
 from coterie._serialization import introspection, pickler, script
 from coterie._serialization.namespaces import WorkerNamespace
+from coterie._serialization.settings.modes import create_receiver, create_recorder
 from coterie._serialization.settings.named import Selection
 from coterie._serialization.settings.receiver import Receiver
-from coterie._serialization.settings.snapshots import Recorder, Snapshot, include_packages
+from coterie._serialization.settings.snapshots import Snapshot, include_packages
 from coterie.exceptions import ConfigError
 from coterie.tasks import _logs, _modules
 from coterie.tasks._store import JobStore, worker_client
@@ -70,7 +71,7 @@ class Plan:
         """Return the store, in a new interpreter."""
         worker_client[:] = [self.client] if self.client else []  # first, because the module may use it
         sys.argv = self.arguments
-        self._receiver = Receiver(self.settings, _REMEDY) if self.settings else None
+        self._receiver = create_receiver(self.settings, _REMEDY) if self.settings else None
         with self._receiver.importing() if self._receiver else contextlib.nullcontext():
             store = self._import_store()
         if self.registered - _registered(store):
@@ -133,7 +134,7 @@ def plan_for(
     plan = _choose_start(store, loader)
     if settings is not False and plan.loader and loader is None:
         include_packages([plan.origin, *plan.modules])
-        plan.settings = Recorder(settings, _GuardedMain() if plan.location else None).take_snapshot()
+        plan.settings = create_recorder(settings, _GuardedMain() if plan.location else None).take_snapshot()
         plan.logs = _logs.Configuration()
     return plan
 

@@ -14,9 +14,10 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from coterie._base.system.workers import CAN_FORK
+from coterie._serialization.settings.modes import create_receiver, create_recorder
 from coterie._serialization.settings.named import Selection
 from coterie._serialization.settings.receiver import ADVICE, Receiver
-from coterie._serialization.settings.snapshots import Recorder, Snapshot
+from coterie._serialization.settings.snapshots import Snapshot
 
 #: Only this process and its forks have this value.
 PROCESS_TOKEN = os.urandom(8)
@@ -58,7 +59,7 @@ class Publisher:
     def __init__(self, selection: Selection) -> None:
         self._selection = selection
         self._specs: dict[str, object] = {}
-        self._recorder = Recorder(self._selection)
+        self._recorder = create_recorder(self._selection)
         self._lock = threading.Lock()
         self._snapshot: Snapshot | None = None
         self._version = Version(0, b"")
@@ -136,7 +137,7 @@ class Publisher:
                 return False
             linecache.checkcache()
             self._specs = {}
-            self._recorder = Recorder(self._selection)
+            self._recorder = create_recorder(self._selection)
             return True
 
 
@@ -174,7 +175,7 @@ def initialize_worker(
         if initializer is not None:
             initializer(*arguments)
         return
-    _Worker.receiver = Receiver(pickle.loads(version.pickled), _REMEDY)
+    _Worker.receiver = create_receiver(pickle.loads(version.pickled), _REMEDY)
     _Worker.number = version.number
     _Worker.is_forked = program == PROCESS_TOKEN
     if _Worker.is_forked:

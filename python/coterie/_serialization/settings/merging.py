@@ -16,6 +16,7 @@ from coterie._base.inspection.objects import read_namespace
 from coterie._serialization import introspection
 from coterie._serialization.settings.descriptions import (
     CACHED_PROPERTY,
+    DEFINITIONS,
     Describer,
     Description,
     is_standard,
@@ -193,6 +194,49 @@ class Merge:
         for key, value in (parts | dict.fromkeys(removed, MISSING)).items():
             if value is not present.get(key, MISSING):
                 self._edits.append(functools.partial(_set_part, own, key, value))
+
+
+class ModuleMerge(Merge):
+    """The changes to one module, except at the paths `kept` and to the objects at the addresses `withheld`."""
+
+    def __init__(self, object_pairs: ObjectPairs, kept: set[Path], withheld: set[int]) -> None:
+        super().__init__(object_pairs)
+        self._kept = kept
+        self._withheld = withheld
+        # The objects that this process lacks.
+        self._created: set[Path] = set()
+        #: Whether a function or a class loses its name, by which alone a pickle could restore it.
+        self.hides_definition = False
+
+    def add(
+        self, wanted: Description, own: Any, earlier: Description | None = None, path: Path = ()
+    ) -> object:
+        if wanted.address in self._withheld and wanted.kind == name_kind(own) and not self.is_replaced(path):
+            return own
+        if path in self._kept:
+            if path[:-1] in self._created:  # a new object has no state of its own to keep
+                self.obstacles.append(path)
+            return own
+        if path and issubclass(type(own), DEFINITIONS) and wanted.kind != name_kind(own):
+            self.hides_definition |= getattr(own, "__name__", None) == path[-1]
+        if self._is_own_state(wanted, own, earlier, path):
+            return own
+        return super().add(wanted, own, earlier, path)
+
+    def needs_warning(self) -> bool:
+        """Return whether the obstacles are worth a warning."""
+        return True
+
+    def _is_own_state(self, wanted: Description, own: Any, earlier: Description | None, path: Path) -> bool:  # noqa: ARG002 - subclasses need them
+        return False
+
+    def _load(self, wanted: Description, default: object, path: Path) -> Any:
+        if wanted.parts is not None:
+            self._created.add(path)
+        # With copies of a generator, all workers would draw the same numbers.
+        if wanted.is_random and not (self.is_replaced(path[:1]) and wanted.kind != name_kind(default)):
+            wanted = wanted._replace(pickled=None)
+        return super()._load(wanted, default, path)
 
 
 def follow_path(path: Path) -> object:

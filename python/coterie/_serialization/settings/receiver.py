@@ -13,27 +13,21 @@ from types import ModuleType
 from typing import Any
 
 from coterie._serialization.namespaces import WorkerNamespace
-from coterie._serialization.settings.automatic.assignments import Dotted
-from coterie._serialization.settings.automatic.module_merges import ModuleMerge
-from coterie._serialization.settings.descriptions import (
-    Describer,
-    Description,
-    read_parts,
-)
+from coterie._serialization.settings.descriptions import Describer, Description, read_parts
 from coterie._serialization.settings.libraries import ACCESSORS, awaits_configuration, set_up_django
-from coterie._serialization.settings.merging import MISSING, ObjectPairs, Path
+from coterie._serialization.settings.merging import MISSING, ModuleMerge, ObjectPairs, Path
 from coterie._serialization.settings.named import pair_unnamed
 from coterie._serialization.settings.snapshots import Snapshot
-from coterie._serialization.settings.watching import Caches, Watcher
+from coterie._serialization.settings.watching import Watcher
 
 #: Ends each warning about settings.
 ADVICE = "Name what the workers need, as in settings=['module.NAME'], or give settings=False."
 #: Paths, by module.
-_Paths = dict[str, set[Path]]
+Paths = dict[str, set[Path]]
 
 
 class Receiver:
-    """The settings of one worker. It is also a finder on `sys.meta_path`, in order to notice imports."""
+    """The named settings of one worker. It is also a finder on `sys.meta_path`, in order to notice imports."""
 
     def __init__(self, snapshot: Snapshot, remedy: str) -> None:
         self._snapshot = snapshot
@@ -47,14 +41,11 @@ class Receiver:
         self._initialized: dict[str, set[str]] = {}
         # The addresses of the objects in modules whose changes are left out. Other modules may have imported them.
         self._withheld: set[int] = set()
-        # The flags of the set-ups that the program has run, and that this process must run itself.
-        self._flags: set[Dotted] = set()
         self._is_initialized = False
         self._has_setup_failed = False
         self._has_news = False
         self._problems: dict[str, str] = {}
         self._watcher = Watcher(snapshot.scope._replace(is_named=False))
-        self._caches = Caches(snapshot.scope)
         self._is_bound = False
         # The doubts about values that were handled all the same. Each is reported once.
         self._notices: list[str] = []
@@ -62,7 +53,6 @@ class Receiver:
         self._thread = threading.local()
         # The threads that run the code of a module.
         self._executing: set[int] = set()
-        self._note_failure(snapshot)
         sys.meta_path.insert(0, self)
 
     def assume_applied(self) -> None:
@@ -78,7 +68,6 @@ class Receiver:
         os.environ.update(snapshot.environment.items() - earlier.items())
         with self.importing():
             self._check_calls()
-            self._note_failure(snapshot)
             self._snapshot = snapshot
             self._compared.clear()
             self._withheld.clear()
@@ -143,7 +132,7 @@ class Receiver:
             self._is_initialized = True
             self._withheld.clear()
             self._compared.intersection_update(self._applied)
-            self._caches.add_modules([])
+            self._watch_caches([])
         self.set_up_frameworks()
 
     def set_up_frameworks(self) -> None:
@@ -158,7 +147,6 @@ class Receiver:
 
     def is_bound(self) -> bool:
         """Return whether this process holds something that `update` cannot undo, such as the entries of a cache."""
-        self._is_bound = self._is_bound or (self._is_initialized and self._caches.are_filled())
         return self._is_bound
 
     def take_problems(self) -> list[str]:
@@ -179,29 +167,12 @@ class Receiver:
         self._notices = []
         return notices
 
-    def _note_failure(self, snapshot: Snapshot) -> None:
-        if snapshot.failure:
-            self._problems[""] = (
-                f"Workers get none of the program's globals, because their analysis has failed ({snapshot.failure}). {self._remedy}"
-            )
-
     def _check_calls(self) -> None:
-        if self._executing:  # another thread's import may have made the changes
-            return
-        changed = self._watcher.take_changed()
-        if self._is_initialized and not self._snapshot.scope.is_named:
-            self._add_notices(
-                changed, "Workers get a copy of {} from the program, but their calls change it too."
-            )
-        self._add_notices(
-            self._watcher.find_different(),
-            "Each worker creates its own {}, which differs from the program's.",
-        )
+        if not self._executing:  # another thread's import may have made the changes
+            self._watcher.take_changed()
 
-    def _add_notices(self, paths: Iterable[Path], template: str) -> None:
-        notices = {f"{template.format(f'{path[0]}.{path[1]}')} {ADVICE}" for path in paths}
-        self._notices += sorted(notices - self._reported)
-        self._reported |= notices
+    def _watch_caches(self, modules: Iterable[object]) -> None:
+        """Note the sizes of the caches that bind this process. With named settings, none does."""
 
     def _apply(self) -> None:
         if not self._has_news:
@@ -220,9 +191,8 @@ class Receiver:
                     self._problems[""] = (
                         f"Workers cannot take over the globals of {', '.join(changed)} ({error!r}). {self._remedy}"
                     )
-            if not self._snapshot.scope.is_named:
-                with contextlib.suppress(Exception):  # an unusual object may refuse to be inspected
-                    self._caches.add_modules(sys.modules[name] for name in pending)
+            with contextlib.suppress(Exception):  # an unusual object may refuse to be inspected
+                self._watch_caches(sys.modules[name] for name in pending)
         for name, values in self._snapshot.libraries.items():
             is_due = self._is_imported(name) and values != self._libraries.get(name)
             if is_due and (self._is_initialized or not awaits_configuration(name)):
@@ -241,14 +211,14 @@ class Receiver:
     def _apply_modules(self, names: list[str]) -> None:
         scope = self._snapshot.scope
         describer = Describer(scope, WorkerNamespace() if scope.is_named else None)
-        kept, disputed = self._find_kept(names, describer) if self._snapshot.setups else ({}, {})
+        kept, disputed = self._find_kept(names, describer)
         for name, merge in self._plan_merges(names, kept, describer):
             wanted = self._snapshot.modules[name]
             self._problems.pop(name, None)
             merge.obstacles += disputed.get(name, ())
             if merge.obstacles:
                 withheld = [wanted]
-                if scope.is_named or disputed.get(name) or merge.needs_warning():
+                if disputed.get(name) or merge.needs_warning():
                     self._report(name, merge.obstacles, merge.changes)
             else:
                 self._commit(name, merge)
@@ -261,22 +231,9 @@ class Receiver:
         merge.commit()
         self._is_bound |= merge.hides_definition
         self._watcher.add_copies([(module, *path) for path in merge.changes], merge.originals)
-        self._watcher.lazy_values |= {(module, *path): each for path, each in merge.lazy_values.items()}
-        self._add_notices(
-            [(module, *path) for path in set(merge.unclear).intersection(merge.changes)],
-            "Workers get a copy of {} from the program, but it may be state that each process needs for itself.",
-        )
-        self._add_notices(
-            [(module, *path) for path in set(merge.ignored).difference(merge.changes)],
-            "Workers keep their own {}, which each import computes anew, but the program may have assigned it.",
-        )
-        self._add_notices(
-            [(module, *path) for path in merge.reconfigured],
-            "Workers keep their own {}, which cannot be copied, and whose attributes differ from the program's.",
-        )
 
     def _plan_merges(
-        self, names: list[str], kept: _Paths, describer: Describer
+        self, names: list[str], kept: Paths, describer: Describer
     ) -> Iterator[tuple[str, ModuleMerge]]:
         modules = self._snapshot.modules
         object_pairs = ObjectPairs(describer)
@@ -287,53 +244,27 @@ class Receiver:
             object_pairs.pair_unchanged(modules[name], sys.modules[name], self._applied.get(name))
         for name in names:
             initialized = {(each,) for each in self._initialized.get(name, ())}
-            merge = ModuleMerge(
-                object_pairs, name, self._snapshot, kept.get(name, set()) | initialized, self._withheld
-            )
+            merge = self._create_merge(object_pairs, name, kept.get(name, set()) | initialized)
             merge.add(modules[name], sys.modules[name], self._find_earlier(name))
             yield name, merge
+
+    def _create_merge(self, object_pairs: ObjectPairs, module: str, kept: set[Path]) -> ModuleMerge:  # noqa: ARG002 - subclasses need it
+        return ModuleMerge(object_pairs, kept, self._withheld)
 
     def _find_earlier(self, module: str) -> Description | None:
         """Return what was last applied. Of a named setting that has changed since, nothing stays as the worker has it."""
         earlier = self._applied.get(module)
-        if earlier is None or not self._snapshot.scope.is_named:
-            return earlier
+        if earlier is None:
+            return None
         wanted = self._snapshot.modules[module].parts or {}
         parts: Any = {
             name: each if each == wanted.get(name) else None for name, each in (earlier.parts or {}).items()
         }
         return earlier._replace(parts=parts)
 
-    def _find_kept(self, names: list[str], describer: Describer) -> tuple[_Paths, _Paths]:
+    def _find_kept(self, names: list[str], describer: Describer) -> tuple[Paths, Paths]:  # noqa: ARG002 - subclasses need them
         """Return what this process must set up itself, and the part of that which may also hold a setting."""
-        merges = {
-            name: each
-            for name, each in self._plan_merges(names, {}, describer)
-            if each.changes or each.obstacles
-        }
-        kept: _Paths = {name: set() for name in merges}
-        disputed: _Paths = {name: set() for name in merges}
-        for setup in self._snapshot.setups if merges else ():
-            has_run = any(each.select(each.changes + each.obstacles, setup.flags) for each in merges.values())
-            has_run = has_run or any(map(self._is_set_elsewhere, setup.flags))
-            if has_run and (
-                setup.has_effects
-                or any(each.select(each.obstacles, setup.writes) for each in merges.values())
-            ):
-                self._flags |= setup.flags
-            if setup.flags <= self._flags:
-                for name, merge in merges.items():
-                    kept[name].update(merge.select(merge.changes + merge.obstacles, setup.writes).values())
-                    disputed[name].update(merge.find_disputed(setup))
-        return kept, disputed
-
-    def _is_set_elsewhere(self, flag: Dotted) -> bool:
-        """Return whether the program has set a global of a module that this process has not imported yet."""
-        name = ".".join(flag[:-1])
-        if name not in self._snapshot.modules or self._is_imported(name):
-            return False
-        value = (self._snapshot.modules[name].parts or {}).get(flag[-1])
-        return value is not None and not value.address and not value.is_blank()
+        return {}, {}
 
     def _apply_library(self, name: str, values: dict[str, Description]) -> None:
         accessor = ACCESSORS[name]

@@ -8,70 +8,11 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from coterie._base.inspection.objects import read_namespace
-from coterie._serialization import introspection
-from coterie._serialization.settings.descriptions import (
-    Describer,
-    Description,
-    Scope,
-    list_cached,
-    read_parts,
-)
+from coterie._serialization.settings.descriptions import Describer, Description, Scope
 from coterie._serialization.settings.merging import Path, follow_path, refill_object
 
 # The checks after calls take at most this share of a worker's time.
 _TIME_SHARE = 0.05
-# How far below a module's globals caches are looked for.
-_CACHE_DEPTH = 3
-
-
-class Caches:
-    """The dicts, cached functions and cached properties of a worker's modules, and the variables that have no value yet."""
-
-    def __init__(self, scope: Scope) -> None:
-        self._describer = Describer(scope)
-        self._caches: dict[int, Any] = {}
-        # The namespaces of the variables that a call may create at their first use, by address and name.
-        self._blanks: dict[tuple[int, str], Any] = {}
-        self._sizes: list[int] = []
-
-    def add_modules(self, modules: Iterable[object]) -> None:
-        """Watch the caches of these modules too, and note the sizes of all."""
-        owners = list(modules)
-        for _ in range(_CACHE_DEPTH):
-            for owner in owners:
-                self._add_blanks(owner, read_namespace(owner))
-            values = {id(each): each for owner in owners for each in read_parts(owner).values()}
-            owners = []
-            for address, value in values.items():
-                kind: Any = type(value)
-                if kind is introspection.Cached or issubclass(kind, dict):
-                    self._caches[address] = value
-                    if kind is dict and self._describer.has_parts(value):
-                        self._add_blanks(value, value)
-                    continue
-                if list_cached(kind):
-                    self._caches[address] = read_namespace(value)
-                if self._describer.has_parts(value):
-                    owners.append(value)
-        self._sizes = self._measure()
-
-    def _add_blanks(self, owner: object, namespace: Any) -> None:
-        for name, value in namespace.copy().items():
-            is_blank = value is None or value is False or type(value) is object
-            if is_blank and not str(name).startswith("__"):
-                self._blanks[id(owner), name] = namespace
-
-    def are_filled(self) -> bool:
-        """Return whether a size or a blank variable has changed since `add_modules`."""
-        return self._measure() != self._sizes
-
-    def _measure(self) -> list[int]:
-        sizes = [
-            dict.__len__(each) if issubclass(type(each), dict) else each.cache_info().misses
-            for each in list(self._caches.values())
-        ]
-        return sizes + [id(namespace.get(name)) for (_, name), namespace in self._blanks.copy().items()]
 
 
 class Watcher:

@@ -6,31 +6,29 @@ import os
 import sys
 from collections.abc import Iterator
 from types import FunctionType
-from typing import Any
 
 from coterie._base.inspection.objects import read_namespace
 from coterie._serialization import introspection
 from coterie._serialization.settings.automatic.assignments import CALL, Dotted, read_assignments, split_module
 from coterie._serialization.settings.automatic.setups import Setup, overlaps
-from coterie._serialization.settings.descriptions import CACHED_PROPERTY, DEFINITIONS, Description, name_kind
-from coterie._serialization.settings.merging import MISSING, Merge, ObjectPairs, Path
+from coterie._serialization.settings.automatic.snapshots import Analysis
+from coterie._serialization.settings.descriptions import CACHED_PROPERTY, Description
+from coterie._serialization.settings.merging import MISSING, ModuleMerge, ObjectPairs, Path
 from coterie._serialization.settings.snapshots import Snapshot
 
 
-class ModuleMerge(Merge):
-    """The changes to one module."""
+class AutomaticMerge(ModuleMerge):
+    """The changes to one module, without the values that seem to be this process's own."""
 
     def __init__(
         self, object_pairs: ObjectPairs, module: str, snapshot: Snapshot, kept: set[Path], withheld: set[int]
     ) -> None:
-        super().__init__(object_pairs)
+        super().__init__(object_pairs, kept, withheld)
         self._module = module
         self._snapshot = snapshot
-        self._kept = kept
-        # The objects that this process lacks, and their parts that have no value yet.
-        self._created: set[Path] = set()
+        self._analysis: Analysis = snapshot.analysis
+        # The parts of created objects that have no value yet.
         self._blank: set[Path] = set()
-        self._withheld = withheld
         # The objects whose parts count as changed if they differ, because the source cannot show otherwise.
         self._opaque: set[Path] = set()
         #: The program's values of what this process creates for itself.
@@ -41,32 +39,16 @@ class ModuleMerge(Merge):
         self.reconfigured: list[Path] = []
         #: The values that this process keeps, although the program may have assigned them.
         self.ignored: list[Path] = []
-        #: Whether a function or a class loses its name, by which alone a pickle could restore it.
-        self.hides_definition = False
 
-    def add(
-        self, wanted: Description, own: Any, earlier: Description | None = None, path: Path = ()
-    ) -> object:
-        if wanted.address in self._withheld and wanted.kind == name_kind(own) and not self.is_replaced(path):
-            return own
-        if path in self._kept:
-            if path[:-1] in self._created:  # a new object has no state of its own to keep
-                self.obstacles.append(path)
-            return own
+    def _is_own_state(
+        self, wanted: Description, own: object, earlier: Description | None, path: Path
+    ) -> bool:
         if path[:-1] in self._created and wanted.is_blank():
             self._blank.add(path)
-        if path and issubclass(type(own), DEFINITIONS) and wanted.kind != name_kind(own):
-            self.hides_definition |= getattr(own, "__name__", None) == path[-1]
-        if (
-            path
-            and wanted != earlier
-            and wanted.kind != CACHED_PROPERTY
-            and not self._snapshot.scope.is_named
-        ):
-            self._compare_options(wanted, own, earlier, path)
-            if self._is_created_here(wanted, path) or self._is_unchanged(wanted, own, earlier, path):
-                return own
-        return super().add(wanted, own, earlier, path)
+        if not path or wanted == earlier or wanted.kind == CACHED_PROPERTY:
+            return False
+        self._compare_options(wanted, own, earlier, path)
+        return self._is_created_here(wanted, path) or self._is_unchanged(wanted, own, earlier, path)
 
     def _compare_options(
         self, wanted: Description, own: object, earlier: Description | None, path: Path
@@ -81,14 +63,14 @@ class ModuleMerge(Merge):
 
     def _is_created_here(self, wanted: Description, path: Path) -> bool:
         """Return whether one function creates an immutable value at its first use, and nothing else uses it."""
-        lazy = self._snapshot.lazy
+        lazy = self._analysis.lazy
         dotted = (*self._module.split("."), *path)
         is_private = lazy.get(dotted, lazy.get(("", path[-1])) if path[1:] else None)
         if (
             is_private is None
             or not wanted.is_immutable
             or wanted.is_blank()
-            or dotted in self._snapshot.chosen
+            or dotted in self._analysis.chosen
         ):
             return False
         if is_private and path[:-1] not in self._created:
@@ -122,13 +104,13 @@ class ModuleMerge(Merge):
     def _judge_external(self, wanted: Description, path: Path, origins: set[Dotted]) -> bool:
         """Return `_is_unchanged` for a value that the import computes with a library, and note any doubt."""
         is_exposed = self._is_exposed(path)
-        is_clear = wanted.is_immutable and not (is_exposed or self._snapshot.has_unread_code)
+        is_clear = wanted.is_immutable and not (is_exposed or self._analysis.has_unread_code)
         if is_clear and self._describes_worker(origins):
             return True
         roots = set(self._list_names(path[:1]))
         if self.keeps_own(path):
             self.ignored += [path] if is_exposed else []
-        elif all(each[: len(root)] != root for root in roots for each in self._snapshot.changed):
+        elif all(each[: len(root)] != root for root in roots for each in self._analysis.changed):
             self.unclear.append(path)  # no setter has changed it
         return False
 
@@ -157,7 +139,7 @@ class ModuleMerge(Merge):
 
     def _is_assigned(self, path: Path) -> bool:
         """Return whether the source of the running modules changes a value or one of its owners."""
-        changed = self._snapshot.changed | read_assignments(self._module).assigned
+        changed = self._analysis.changed | read_assignments(self._module).assigned
         is_attribute = not self._snapshot.scope.attributes.isdisjoint(path[1:])
         return is_attribute or not changed.isdisjoint(self._list_names(path))
 
@@ -166,16 +148,8 @@ class ModuleMerge(Merge):
         module = tuple(self._module.split("."))
         names = {module, (*module, "__dict__"), (*module, "globals"), *self._list_names(path)}
         return not (
-            names.isdisjoint(self._snapshot.exposed) and (names - {module}).isdisjoint(self._snapshot.changed)
+            names.isdisjoint(self._analysis.exposed) and (names - {module}).isdisjoint(self._analysis.changed)
         )
-
-    def _load(self, wanted: Description, default: object, path: Path) -> Any:
-        if wanted.parts is not None:
-            self._created.add(path)
-        # With copies of a generator, all workers would draw the same numbers.
-        if wanted.is_random and not (self.is_replaced(path[:1]) and wanted.kind != name_kind(default)):
-            wanted = wanted._replace(pickled=None)
-        return super()._load(wanted, default, path)
 
     def select(self, paths: list[Path], names: set[Dotted]) -> dict[Path, Path]:
         """Return the paths that belong to one of a `Setup`'s variables, each with the path of that variable."""
@@ -199,13 +173,11 @@ class ModuleMerge(Merge):
 
     def keeps_own(self, path: Path) -> bool:
         """Return whether each import computes another value, such as ``os.getpid()``, and nothing else assigns it."""
-        if self._snapshot.scope.is_named:
-            return False
         name = next(key for key in reversed(path) if isinstance(key, str))
         # The variable, or the class of its object, may have been imported from another module.
         homes = {self._module, *self._find_homes(path[0])}
         sources = [read_assignments(home) for home in homes]
-        changed = self._snapshot.changed.union(*(each.assigned for each in sources))
+        changed = self._analysis.changed.union(*(each.assigned for each in sources))
         is_global_assigned = any((*home.split("."), name) in changed for home in homes)
         is_assigned = is_global_assigned or name in self._snapshot.scope.attributes
         return not is_assigned and any(each.is_varying(name) for each in sources)
@@ -220,7 +192,7 @@ class ModuleMerge(Merge):
                 yield home
 
     def is_replaced(self, path: Path) -> bool:
-        return len(path) == 1 and (*self._module.split("."), *path) in self._snapshot.replaced
+        return len(path) == 1 and (*self._module.split("."), *path) in self._analysis.replaced
 
     def needs_warning(self) -> bool:
         """Return whether more is left out than connections or data that the module creates at their first use."""
