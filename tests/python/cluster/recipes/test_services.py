@@ -315,7 +315,7 @@ def test_a_cached_function_answers_in_an_outage_and_shares_again_after_it(
         with pytest.raises(coterie.StoppedError):
             closed(1)
         mortal.restart(0)
-        with mortal.connect(timeout=30) as other:
+        with mortal.connect(timeout=30) as other, pytest.warns(RuntimeWarning, match="a name of its own"):
             assert other.cached("double", ttl=600)(lambda n: "shared")(7) == "shared"
         eventually(lambda: double(7) == "shared")
         eventually(lambda: followers() <= before)
