@@ -212,6 +212,11 @@ def test_the_release_computes_our_lazy_arrays(in_release):
     # The release calls a function once for each output, so it lacks what shares the calls. Its engine also
     # refuses the inverse hyperbolic functions, which the last two use.
     lacking = ("apply_gufunc(np.modf", "acosh", "asinh", "atanh", "stats.skewtest", "stats.normaltest")
+    # Since 0.9.0, windows are strided views, and ranks along an axis have a function of their own.
+    lacking += tuple(
+        f"{nan}{name}(x, " for nan in ("", "nan") for name in ("median", "percentile", "quantile")
+    )
+    lacking += ("stride_tricks.sliding_window_view(",)
     pickles = {name: data for name, data in pickle_arrays(None).items() if not name.startswith(lacking)}
     assert_close(in_release(compute_each, pickles), compute_each(pickles))
 
