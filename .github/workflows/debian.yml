@@ -22,13 +22,15 @@ jobs:
       - run: >-
           apt-get update && apt-get install --yes --no-install-recommends bzip2 ca-certificates curl default-jre-headless
           fish g++ git iproute2 make openssl procps python3-venv xz-utils zstd
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
         with:
           fetch-depth: 0 # upgrades start from the commits of the releases
       - run: git config --global --add safe.directory '*'
-      - uses: dtolnay/rust-toolchain@1.95 # a new release has new lints, and warnings are errors
+      - uses: dtolnay/rust-toolchain@3c5f7ea28cd621ae0bf5283f0e981fb97b8a7af9 # master
         with:
+          toolchain: "1.95" # a new release has new lints, and warnings are errors
           components: clippy, rustfmt
-      - uses: Swatinem/rust-cache@v2
-      - uses: mamba-org/setup-micromamba@v3 # for the other versions of Python, and for servers
+      - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
+      # For the other versions of Python, and for servers.
+      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
       - run: ${{ inputs.command }}

@@ -18,7 +18,7 @@ jobs:
     if: startsWith(github.ref, 'refs/tags/v')
     runs-on: ubuntu-latest
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
       - run: make check-tag TAG="$GITHUB_REF_NAME"
 
   tests:
@@ -40,8 +40,8 @@ jobs:
         # One abi3 wheel serves CPython 3.11 and later; a free-threaded one needs its own.
         interpreter: [python3.11, python3.14t]
     steps:
-      - uses: actions/checkout@v6
-      - uses: PyO3/maturin-action@v1
+      - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
+      - uses: PyO3/maturin-action@e83996d129638aa358a18fbd1dfb82f0b0fb5d3b # v1.51.0
         timeout-minutes: 45
         with:
           target: ${{ matrix.libc == 'musllinux_1_2' && format('{0}-unknown-linux-musl', matrix.target) || matrix.target }}
@@ -59,7 +59,7 @@ jobs:
           uv pip install --python /environment --constraint /checkout/constraints.txt /checkout/dist/*.whl numpy
           /environment/bin/python -W error /checkout/scripts/smoke.py < /dev/null
           END
-      - uses: actions/upload-artifact@v6
+      - uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
         with:
           name: linux-${{ matrix.target }}-${{ matrix.libc }}-${{ matrix.interpreter }}
           path: dist/*.whl
@@ -73,12 +73,12 @@ jobs:
         target: [x86_64, aarch64]
         python: ["3.11", "3.14t"]
     steps:
-      - uses: actions/checkout@v6
-      - uses: actions/setup-python@v6
+      - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
+      - uses: actions/setup-python@ece7cb06caefa5fff74198d8649806c4678c61a1 # v6.3.0
         id: python
         with:
           python-version: ${{ matrix.python }}
-      - uses: PyO3/maturin-action@v1
+      - uses: PyO3/maturin-action@e83996d129638aa358a18fbd1dfb82f0b0fb5d3b # v1.51.0
         with:
           target: ${{ matrix.target }}
           args: --release --locked --out dist --interpreter ${{ steps.python.outputs.python-path }}
@@ -86,7 +86,7 @@ jobs:
         run: |
           python -m pip install --constraint constraints.txt dist/*.whl numpy
           cd / && python -W error "$GITHUB_WORKSPACE/scripts/smoke.py"
-      - uses: actions/upload-artifact@v6
+      - uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
         with:
           name: macos-${{ matrix.target }}-${{ matrix.python }}
           path: dist/*.whl
@@ -98,11 +98,11 @@ jobs:
       run:
         shell: bash
     steps:
-      - uses: actions/checkout@v6
-      - uses: actions/setup-python@v6
+      - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
+      - uses: actions/setup-python@ece7cb06caefa5fff74198d8649806c4678c61a1 # v6.3.0
         with:
           python-version: "3.11"
-      - uses: PyO3/maturin-action@v1
+      - uses: PyO3/maturin-action@e83996d129638aa358a18fbd1dfb82f0b0fb5d3b # v1.51.0
         with:
           args: --release --locked --out dist
       - name: Import the wheel, and run the README's programs and the quick tests
@@ -111,7 +111,7 @@ jobs:
           python -m pip install --constraint constraints.txt --group test dist/*.whl
           python -W error scripts/smoke.py
           python -m pytest -q -n 3 --dist worksteal -m "not slow" tests/python tests/windows/test_killed.py
-      - uses: actions/upload-artifact@v6
+      - uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
         with:
           name: windows
           path: dist/*.whl
@@ -119,18 +119,20 @@ jobs:
   source:
     runs-on: ubuntu-latest
     steps:
-      - uses: actions/checkout@v6
-      - uses: PyO3/maturin-action@v1
+      - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
+      - uses: PyO3/maturin-action@e83996d129638aa358a18fbd1dfb82f0b0fb5d3b # v1.51.0
         with:
           command: sdist
           args: --out dist
-      - uses: dtolnay/rust-toolchain@stable
+      - uses: dtolnay/rust-toolchain@3c5f7ea28cd621ae0bf5283f0e981fb97b8a7af9 # master
+        with:
+          toolchain: stable
       - name: Build the sdist and run the README's programs
         run: |
           python3 -m venv "$RUNNER_TEMP/environment"
           "$RUNNER_TEMP/environment/bin/pip" install --constraint constraints.txt dist/*.tar.gz numpy
           cd / && "$RUNNER_TEMP/environment/bin/python" -W error "$GITHUB_WORKSPACE/scripts/smoke.py"
-      - uses: actions/upload-artifact@v6
+      - uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
         with:
           name: source
           path: dist/*.tar.gz
@@ -149,10 +151,10 @@ jobs:
     permissions:
       id-token: write # trusted publishing: no secret is stored
     steps:
-      - uses: actions/download-artifact@v7
+      - uses: actions/download-artifact@37930b1c2abaa49bbe596cd826c3c89aef350131 # v7.0.0
         with:
           path: dist
           merge-multiple: true
-      - uses: pypa/gh-action-pypi-publish@release/v1
+      - uses: pypa/gh-action-pypi-publish@dc37677b2e1c63e2034f94d8a5b11f265b73ba33 # v1.14.2
         with:
           skip-existing: true # running a failed job again adds its wheel to the release
