@@ -24,6 +24,7 @@ jobs:
           fish g++ git iproute2 make openssl procps python3-venv xz-utils zstd
       - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
         with:
+          persist-credentials: false
           fetch-depth: 0 # upgrades start from the commits of the releases
       - run: git config --global --add safe.directory '*'
       - uses: dtolnay/rust-toolchain@3c5f7ea28cd621ae0bf5283f0e981fb97b8a7af9 # master
