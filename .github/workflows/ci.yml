@@ -12,8 +12,6 @@ permissions:
 jobs:
   everything:
     uses: ./.github/workflows/debian.yml
-    with:
-      command: .ci/run
 
   macos:
     runs-on: macos-latest

@@ -1,12 +1,12 @@
 # Not run here: written for a public home of this repository.
-name: A command on Debian
+name: Checks on Debian
 
 on:
   workflow_call:
     inputs:
-      command:
+      check:
+        description: The name of a check. Without it, the job runs .ci/run.
         type: string
-        required: true
 
 permissions:
   contents: read
@@ -34,4 +34,9 @@ jobs:
       - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
       # For the other versions of Python, and for servers.
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
-      - run: ${{ inputs.command }}
+      - if: inputs.check == ''
+        run: .ci/run
+      - if: inputs.check != ''
+        env:
+          CHECK: ${{ inputs.check }}
+        run: CI=true make "$CHECK" PYTHON="$(scripts/python.sh 3.15)"

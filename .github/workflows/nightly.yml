@@ -33,4 +33,4 @@ jobs:
         name: ${{ fromJSON(needs.parts.outputs.names) }}
     uses: ./.github/workflows/debian.yml
     with:
-      command: CI=true make ${{ matrix.name }} PYTHON="$(scripts/python.sh 3.15)"
+      check: ${{ matrix.name }}

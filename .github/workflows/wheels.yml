@@ -26,8 +26,6 @@ jobs:
   tests:
     needs: tag
     uses: ./.github/workflows/debian.yml
-    with:
-      command: .ci/run
 
   linux:
     runs-on: ${{ matrix.target == 'aarch64' && 'ubuntu-24.04-arm' || 'ubuntu-latest' }}
