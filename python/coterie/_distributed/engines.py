@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import warnings
 import weakref
 from typing import Any
 
 from coterie._base.address import Address, wrong_address
+from coterie._base.warning import warn_caller
 from coterie._distributed import clusters
 from coterie._distributed.graph import Engine
 from coterie._distributed.on_pool import PoolEngine
@@ -30,11 +30,9 @@ def open_engine(engine: Any, processes: int | None = None) -> Engine:
         runtime = engine._check_running()  # noqa: SLF001 - the method is named as in multiprocessing
         if runtime.backend.cluster is not None:
             if names := runtime.backend.cluster.own_settings:
-                warnings.warn(
+                warn_caller(
                     f"only a pool's own calls get its {' and '.join(names)}; this computation uses only the "
-                    "pool's cluster. Do the setup inside your functions, and pass the cluster's address as engine=",
-                    RuntimeWarning,
-                    stacklevel=3,
+                    "pool's cluster. Do the setup inside your functions, and pass the cluster's address as engine="
                 )
             own: Engine = runtime.backend.cluster.engine
             return own

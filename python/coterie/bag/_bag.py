@@ -9,12 +9,12 @@ import itertools
 import operator
 import random
 import re
-import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Literal, Self, TypeAlias, TypeVar, Unpack
 
 from coterie._base.exports import import_on_use
 from coterie._base.sizes import parse_bytes
+from coterie._base.warning import warn_caller
 from coterie._distributed.scope import is_instance
 from coterie.bag import _elements as each, _joins as joins, _keys as keys, _parquet, _plans as plans, _writing
 from coterie.bag._compression import check_compression
@@ -296,7 +296,7 @@ class Bag(Lazy):
                     first = call(concrete, call(itertools.islice, part, k - len(elements)))
                     elements += tuple(next(run.results(run.prepared(plan([first])))))
         if len(elements) < k and warn:
-            warnings.warn(f"there are only {len(elements)} elements, not {k}", stacklevel=2)
+            warn_caller(f"there are only {len(elements)} elements, not {k}", UserWarning)
         return elements
 
     # Reductions

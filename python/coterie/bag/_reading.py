@@ -6,12 +6,12 @@ import csv
 import itertools
 import json
 import re
-import warnings
 from collections.abc import Iterator, Sequence
 from operator import methodcaller
 from typing import Any
 
 from coterie._base.sizes import parse_bytes
+from coterie._base.warning import warn_caller
 from coterie.bag import _csv, _files, _parquet
 from coterie.bag._bag import Bag
 from coterie.bag._compression import check_compression
@@ -113,10 +113,10 @@ def _block_bytes(blocksize: float | str) -> int:
 def _warn_of_uncut(files: list[File], first_blocks: list[_files.Text], size: int) -> None:
     for file, block in zip(files, first_blocks, strict=True):
         if block.end is None and (file.size is None or file.size > size):
-            warnings.warn(
+            warn_caller(
                 f"{file.name} cannot be cut into blocks, and is one partition: it is compressed, in an archive, in an encoding such as "
                 "UTF-16, or on a server without range requests",
-                stacklevel=3,
+                UserWarning,
             )
             return
 

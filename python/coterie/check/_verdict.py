@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from html import escape
 from pathlib import Path
@@ -11,6 +10,7 @@ from typing import Any, Literal, NamedTuple, Self, TypeAlias, cast, final
 
 from coterie import _coterie
 from coterie._base.simulated import EMPTY_HISTORY, history_checks
+from coterie._base.warning import warn_caller
 from coterie.check import _timeline
 from coterie.check._formats import ORDER
 from coterie.check._history import History, Operation, located, records_of, times_in_order
@@ -376,7 +376,7 @@ def linearizable(
         # Faults may keep a seed from completing anything, so a simulated test warns after its last seed.
         history_checks[-1].add(is_empty)
     elif is_empty:
-        warnings.warn(EMPTY_HISTORY, RuntimeWarning, stacklevel=2)
+        warn_caller(EMPTY_HISTORY)
     keys = None
     if chosen.kind == "python" and (partition := getattr(chosen.settings[0], "partition", None)) is not None:
         keys = [partition(operation) for operation in history]

@@ -7,7 +7,6 @@ import copy
 import functools
 import inspect
 import numbers
-import warnings
 from collections.abc import Callable, Sequence
 from typing import Any, ClassVar, Self
 
@@ -231,7 +230,7 @@ def _checked_labels(y: Array, multi_output: bool = False, y_numeric: bool = Fals
     """Check the shape and the dtype of chunked labels or targets."""
     if y.shape[1:] == (1,) and not multi_output:
         message = "A column-vector y was passed when a 1d array was expected; use y.ravel()"
-        warnings.warn(message, DataConversionWarning, stacklevel=5)
+        warn_caller(message, DataConversionWarning)
         y = y[:, 0]
     if not 1 <= y.ndim <= 1 + multi_output:
         raise ValueError(f"y should be a 1d array, got an array of shape {y.shape} instead")

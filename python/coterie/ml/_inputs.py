@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import math
-import warnings
 from typing import Any
 
 import numpy as np
 
 from coterie._base.borrowed import dask as borrowed_dask, dask_dataframe
+from coterie._base.warning import warn_caller
 from coterie.array._core import foreign
 from coterie.array._sources import stored
 
@@ -78,11 +78,10 @@ def _check_same_order(arrays: list[Any]) -> None:
     """Warn if Dask's arrays come from shuffles with different methods or partitions, which give different orders."""
     if len(set(filter(None, map(dask_dataframe.shuffles_of, arrays)))) > 1:
         # It is no error, because the rows do match after sorting by a unique key.
-        warnings.warn(
+        warn_caller(
             "these arrays were shuffled separately, so their rows may not match: pass the columns of the data frame "
             "without `values` or `to_dask_array`, or call `persist()` on the frame before you select them",
             UserWarning,
-            stacklevel=4,
         )
 
 

@@ -4,7 +4,6 @@
 from __future__ import annotations
 
 import inspect
-import warnings
 from typing import Any, Self
 
 import numpy as np
@@ -15,6 +14,7 @@ from sklearn.utils import assert_all_finite  # type: ignore[import-untyped]
 from sklearn.utils.class_weight import compute_class_weight  # type: ignore[import-untyped]
 from sklearn.utils.multiclass import check_classification_targets  # type: ignore[import-untyped]
 
+from coterie._base.warning import warn_caller
 from coterie.array import Array
 from coterie.array._core.types import NDArray
 from coterie.ml._estimator import OnChunks, check_weight, coefficient_dtype, is_chunked
@@ -218,11 +218,10 @@ class LogisticRegression(
         self.n_iter_ = np.array([solution.nit], np.int32)
         # For Newton's method, status 2 means that rounding errors prevent further progress.
         if solution.status != 0 and not (is_newton and solution.status == 2):
-            warnings.warn(
+            warn_caller(
                 f"{self.solver_} failed to converge after {solution.nit} iteration(s): {solution.message}\n"
                 f"Increase max_iter={self.max_iter}, or scale the data with StandardScaler",
                 ConvergenceWarning,
-                stacklevel=4,
             )
         coef[is_free] = solution.x / units
         coef[:, -1] -= coef[:, :-1] @ middle

@@ -5,12 +5,12 @@ from __future__ import annotations
 import logging
 import os
 import time
-import warnings
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator
 from math import inf
 from typing import Any, Protocol
 
+from coterie._base.warning import warn_caller
 from coterie._cluster.client.connections import origin_of
 from coterie._cluster.client.holds import checked_ttl
 from coterie._cluster.client.keys import prefix_of
@@ -148,7 +148,7 @@ class ServiceCopy(LocalCopy):
         if not balancers or (is_blocking and origin_of(self.core) is not None):
             return balancers
         message = f"after a fork, this balancer no longer follows the service {self.name!r}; create it in the child, or from a client of coterie.connect"
-        warnings.warn(message, RuntimeWarning, stacklevel=6)
+        warn_caller(message)
         return []
 
 
