@@ -42,6 +42,7 @@ from coterie.exceptions import (
     RequestError,
     StoppedError,
     UnavailableError,
+    _refusal_of,
 )
 
 # Seconds between two attempts to take an item during an outage.
@@ -224,10 +225,9 @@ class QueueConsumer(Uncopied):
         try:
             held = self.chooser.current.held(self.lease.id) if self.lease.id else []
         except RequestError as error:
-            # A plain `RequestError` means that the members lack queue support, so the lost request took no item.
-            if type(error) is not RequestError:
+            if _refusal_of(error) != "unsupported":
                 raise
-            held = []
+            held = []  # the members lack queue support, so the lost request took no item
         # Wait for the other open requests. They may have taken items in `held` that are not yet recorded.
         self._settle()
         for key, revision in {(entry.key, entry.mod_revision) for entry in held} - {*self.in_progress.items}:
