@@ -79,7 +79,7 @@ class Dispatcher:
                 stack.enter_context(
                     _serving("coterie-isolation", self._isolate, self._isolated, self._shared_processes)
                 )
-                while self._worker.guard(functools.partial(self._fill, taker, waits=waits)):
+                while self._worker.guard(functools.partial(self._fill_slots, taker, waits=waits)):
                     pass
             finally:
                 self._close()
@@ -89,7 +89,7 @@ class Dispatcher:
         with self._changed:
             self._changed.notify()
 
-    def _fill(self, taker: BatchTaker, *, waits: bool) -> None:
+    def _fill_slots(self, taker: BatchTaker, *, waits: bool) -> None:
         """Wait for free slots, and start jobs in them. Raise `Empty` when no more jobs are to be taken."""
         with self._changed:
             self._changed.wait_for(lambda: self._count_free() or self._worker.stopping.is_set())
