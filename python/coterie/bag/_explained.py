@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 
 from coterie.bag._keys import combined
-from coterie.bag._sharing import shared
+from coterie.bag._sharing import plan_without_running
 from coterie.bag._tasks import (
     Call,
     Expression,
@@ -72,7 +72,7 @@ def operation(expression: Expression, names: Mapping[Task, str]) -> str:
 
 def explained(expressions: Iterable[Expression]) -> str:
     """Return a line for each step: how many tasks there are, and what each does with its elements."""
-    expressions = shared(list(expressions))
+    expressions = plan_without_running(list(expressions))
     before = [[one for task in tasks for one in senders(task)] for tasks in steps(expressions)]
     return "\n".join(
         f"{number}. {count} {'tasks' if count > 1 else 'task'}: {text}"

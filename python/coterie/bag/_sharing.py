@@ -122,7 +122,7 @@ class Planner:
         return delayed.expressions([(node.args[0], evaluations[id(node)]) for node in calls])
 
 
-def shared(expressions: Sequence[Expression]) -> list[Expression]:
+def plan_without_running(expressions: Sequence[Expression]) -> list[Expression]:
     """Return what `Planner.shared` gives for expressions that are not going to be computed here."""
     return Planner(expressions).shared(expressions)
 
