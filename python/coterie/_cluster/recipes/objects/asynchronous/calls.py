@@ -62,7 +62,7 @@ class ObjectFollower(ObjectCopy, Follower):
                 await self._read()
             if replay:
                 self.log.check_behind(has_waited=True)  # raises if the copy is still behind after the replay
-                await self._reach(await self._ask_for_snapshot(stops_callers=True))
+                await self._wait_for_revision(await self._ask_for_snapshot(stops_callers=True))
                 self.replica.calls.is_forced = False
             elif self.log.position.behind:
                 await self._catch_up(self.revision)
@@ -84,7 +84,7 @@ class ObjectFollower(ObjectCopy, Follower):
         if self.failure is not None or (entry := await self.kv.entry(self.log.keys.changed)) is None:
             return False
         try:
-            await self._reach(entry.mod_revision)
+            await self._wait_for_revision(entry.mod_revision)
         except StoppedError:  # the counter was deleted and created again
             return False
         self.keep()
@@ -108,9 +108,9 @@ class ObjectFollower(ObjectCopy, Follower):
         if self.log.position.behind:
             with contextlib.suppress(AuthError, QuotaError):
                 await self._ask_for_snapshot()
-        await self._reach(revision)
+        await self._wait_for_revision(revision)
 
-    async def _reach(self, revision: int) -> None:
+    async def _wait_for_revision(self, revision: int) -> None:
         """Wait until the copy contains all calls up to `revision`, which must be a revision that changed the log."""
         with self.changed:
             await self.wait_until(lambda: self.log.position.has_reached(revision), self.log.patience())
@@ -197,11 +197,11 @@ class ObjectFollower(ObjectCopy, Follower):
         """Append calls if the key `writer` is unchanged since it was last seen. Return their revision, or else 0."""
         writer = self.log.outbox.writer
         if self.revision < writer.revision or self.log.position.behind:
-            await self._reach(writer.revision)
+            await self._wait_for_revision(writer.revision)
         if (
             behind := self.log.position.behind
         ):  # the copy stays behind if it cannot read the requested snapshot
-            await self._reach(behind.revision)
+            await self._wait_for_revision(behind.revision)
         conditions, steps = self.log.outbox.appending(writer, key, value)
         succeeded, _, revision = await self.core.transaction(conditions, steps, [], self.timeout)
         if succeeded:

@@ -63,7 +63,7 @@ class ObjectFollower(ObjectCopy, Follower):
                 self._read()
             if replay:
                 self.log.check_behind(has_waited=True)  # raises if the copy is still behind after the replay
-                self._reach(self._ask_for_snapshot(stops_callers=True))
+                self._wait_for_revision(self._ask_for_snapshot(stops_callers=True))
                 self.replica.calls.is_forced = False
             elif self.log.position.behind:
                 self._catch_up(self.revision)
@@ -85,7 +85,7 @@ class ObjectFollower(ObjectCopy, Follower):
         if self.failure is not None or (entry := self.kv.entry(self.log.keys.changed)) is None:
             return False
         try:
-            self._reach(entry.mod_revision)
+            self._wait_for_revision(entry.mod_revision)
         except StoppedError:  # the counter was deleted and created again
             return False
         self.keep()
@@ -109,9 +109,9 @@ class ObjectFollower(ObjectCopy, Follower):
         if self.log.position.behind:
             with contextlib.suppress(AuthError, QuotaError):
                 self._ask_for_snapshot()
-        self._reach(revision)
+        self._wait_for_revision(revision)
 
-    def _reach(self, revision: int) -> None:
+    def _wait_for_revision(self, revision: int) -> None:
         """Wait until the copy contains all calls up to `revision`, which must be a revision that changed the log."""
         with self.changed:
             self.wait_until(lambda: self.log.position.has_reached(revision), self.log.patience())
@@ -198,11 +198,11 @@ class ObjectFollower(ObjectCopy, Follower):
         """Append calls if the key `writer` is unchanged since it was last seen. Return their revision, or else 0."""
         writer = self.log.outbox.writer
         if self.revision < writer.revision or self.log.position.behind:
-            self._reach(writer.revision)
+            self._wait_for_revision(writer.revision)
         if (
             behind := self.log.position.behind
         ):  # the copy stays behind if it cannot read the requested snapshot
-            self._reach(behind.revision)
+            self._wait_for_revision(behind.revision)
         conditions, steps = self.log.outbox.appending(writer, key, value)
         succeeded, _, revision = self.core.transaction(conditions, steps, [], self.timeout)
         if succeeded:
