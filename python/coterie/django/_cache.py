@@ -63,11 +63,11 @@ class Cache(BaseCache):  # type: ignore[misc]
             raise ConfigError(f"the cache has unknown OPTIONS {unknown}; it takes {list(_DEFAULT_OPTIONS)}")
         self._location = location or ""
         self._name = options["name"]
-        home = prefix_of("django-cache", self._name)
-        space = Space(home, options["budget"])
-        self._space = _spaces.get().setdefault((self._location, home, options["budget"]), space)
+        cache_prefix = prefix_of("django-cache", self._name)
+        space = Space(cache_prefix, options["budget"])
+        self._space = _spaces.get().setdefault((self._location, cache_prefix, options["budget"]), space)
         # Each `KEY_PREFIX` has its own range of keys, so that `clear` finds them whatever the key function does.
-        self._prefix = f"{home}{quote(str(self.key_prefix), safe='')}/".encode()
+        self._prefix = f"{cache_prefix}{quote(str(self.key_prefix), safe='')}/".encode()
 
     def get(self, key: str, default: object = None, version: int | None = None) -> Any:
         """Return the value of a key, or `default`."""

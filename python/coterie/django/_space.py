@@ -40,8 +40,8 @@ class EntryTooLargeError(QuotaError):
 class Space:
     """The room for the keys with one prefix, as one process knows it. The process's threads share it."""
 
-    def __init__(self, home: str, budget: int | str) -> None:
-        self.home = home
+    def __init__(self, prefix: str, budget: int | str) -> None:
+        self.home = prefix  # pickles have this name
         self._budget = Budget(budget)
         self._budget_bytes = self._budget.limit
         #: The bound on the history of a store that is created for this cache.

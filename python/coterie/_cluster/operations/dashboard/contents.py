@@ -113,14 +113,14 @@ class Contents:
     def _recipes(self, kind: str, search: bytes, describe: Callable[[bytes], Row]) -> Row:
         """Return a table of queues or services. `describe` gets the key prefix of each, and returns its columns."""
         kind_prefix = f"coterie/{kind}/".encode()
-        homes = self._groups(
+        prefixes = self._groups(
             kind_prefix + quote(search, safe="").encode(), lambda it: _through_slash(it, len(kind_prefix))
         )
         rows = [
             {"name": shown(unquote_to_bytes(it[len(kind_prefix) :].rstrip(b"/"))), **describe(it)}
-            for it in [*homes][:ROWS]
+            for it in [*prefixes][:ROWS]
         ]
-        return {"rows": rows, "more": len(homes) > ROWS}
+        return {"rows": rows, "more": len(prefixes) > ROWS}
 
     def _groups(
         self, prefix: bytes, group: Callable[[bytes], bytes], start: bytes = b"", limit: int = ROWS + 1

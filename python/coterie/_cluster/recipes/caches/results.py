@@ -56,10 +56,10 @@ class Cache(Generic[_Client]):
     """The settings of one cached function, and its state in this process. Each client's subclass makes the requests."""
 
     def __init__(
-        self, client: _Client, home: str, ttl: float, stale: float, budget: Budget, keys: Keys
+        self, client: _Client, prefix: str, ttl: float, stale: float, budget: Budget, keys: Keys
     ) -> None:
         self._origin = client
-        self._home = home
+        self._home = prefix  # pickles have this name
         self._ttl = ttl
         self._age_max = ttl + stale
         self._budget = budget
@@ -81,8 +81,8 @@ class Keys:
     `Decimal("1.50")`, and two pydantic models differ if a field was set explicitly in only one of them.
     """
 
-    def __init__(self, home: str, function: Callable[..., object], ignore: tuple[str, ...]) -> None:
-        self._home = home
+    def __init__(self, prefix: str, function: Callable[..., object], ignore: tuple[str, ...]) -> None:
+        self._home = prefix  # pickles have this name
         self._ignore = ignore
         self._signature = None
         with contextlib.suppress(ValueError):  # some compiled functions have no signature

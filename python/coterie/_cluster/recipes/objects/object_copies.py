@@ -31,7 +31,7 @@ class ObjectCopy(LocalCopy):
         self.log = CallLog(kind, replica, context.timeout, time.monotonic)
         super().__init__(context, self.log.keys.prefix)
         self.replica = replica
-        self._home = self.log.keys.home
+        self._object_prefix = self.log.keys.object_prefix
         self.lingers = kind == "counter"
         # A weak reference avoids a cycle, so that an unused follower is freed at once.
         follower = weakref.proxy(self)

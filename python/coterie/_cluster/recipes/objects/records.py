@@ -21,17 +21,18 @@ class LogKeys:
     """The keys of a shared object. `kind` is "object" or "counter"."""
 
     def __init__(self, kind: str, name: str) -> None:
-        self.home = prefix_of(kind, name)
+        #: The prefix of all of the object's keys.
+        self.object_prefix = prefix_of(kind, name)
         #: The prefix of the calls, and of the next two keys. Each process follows it.
-        self.prefix = f"{self.home}log/".encode()
+        self.prefix = f"{self.object_prefix}log/".encode()
         #: The header of the latest snapshot.
         self.header = self.prefix + b"snapshot"
         #: What kind of object this is. The key exists as long as the object does.
         self.kind = self.prefix + b"kind"
         #: The tag of the code that may add calls.
-        self.writer = f"{self.home}writer"
+        self.writer = f"{self.object_prefix}writer"
         #: Each call of a counter sets this key, so that one read tells whether a copy is current.
-        self.changed = f"{self.home}changed"
+        self.changed = f"{self.object_prefix}changed"
         self.is_counter = kind == "counter"
 
 

@@ -30,9 +30,9 @@ from coterie._base.exports import public
 from coterie.exceptions import UnknownOutcomeError
 
 #: The prefix of the keys that store decisions.
-HOME = "coterie/transaction/"
+DECISION_PREFIX = "coterie/transaction/"
 #: The key of the cluster's random name, which is part of each transaction's name. A restore leaves it out.
-CLUSTER_NAME_KEY = f"{HOME}cluster"
+CLUSTER_NAME_KEY = f"{DECISION_PREFIX}cluster"
 
 # How long a canceled task keeps working, in seconds. Cleanup then takes up to two more seconds. It calls the
 # databases once more, writes to the cluster, releases a lock, and waits twice for canceled calls to end.

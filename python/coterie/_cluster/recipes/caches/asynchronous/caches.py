@@ -53,7 +53,7 @@ def cached(
     client: BaseClient, name: str, ttl: float, stale: float, budget: int | str, ignore: Iterable[str]
 ) -> Callable[[_Function], Any]:
     """Return the decorator for `Client.cached`."""
-    home = prefix_of("cached", name)
+    prefix = prefix_of("cached", name)
     ignore = results.checked_names(ignore)
     budgets = PerProcess(functools.partial(Budget, budget))
     ttl = seconds("ttl", ttl)
@@ -64,8 +64,8 @@ def cached(
         if inspect.iscoroutinefunction(function) is OPERATORS_WAIT:
             plain = "a plain function; for a coroutine function, use an asyncio client"
             raise refused("function", function, plain if OPERATORS_WAIT else "a coroutine function")
-        keys = Keys(home, function, ignore)
-        caches = PerProcess(lambda: _Cache(client, home, ttl, stale, budgets.get(), keys))
+        keys = Keys(prefix, function, ignore)
+        caches = PerProcess(lambda: _Cache(client, prefix, ttl, stale, budgets.get(), keys))
 
         # The wrapper is a real function, so that frameworks can see whether it is a coroutine function.
         @functools.wraps(function)

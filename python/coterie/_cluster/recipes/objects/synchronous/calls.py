@@ -221,7 +221,7 @@ class ObjectFollower(ObjectCopy, Follower):
         hold = None
         # The lock is optional. It only makes the processes take turns, so that they need fewer attempts.
         with contextlib.suppress(AuthError, _LockUnansweredError):
-            name = f"coterie/lease/{self._home}"
+            name = f"coterie/lease/{self._object_prefix}"
             hold = self.core.acquire(name, b"", 10.0, self.timeout / 2, self.timeout)
         try:
             self._read_writer()
@@ -261,7 +261,7 @@ class ObjectFollower(ObjectCopy, Follower):
         while not is_done:  # retry if a later snapshot replaced the one being read
             entries = self.kv.range(self.prefix)
             snapshot = self.log.needed_snapshot(entries)
-            parts = self.kv.range(self._home + snapshot.folder) if snapshot else ()
+            parts = self.kv.range(self._object_prefix + snapshot.folder) if snapshot else ()
             is_done = self._take_log(entries, parts)
 
     def _act(self) -> None:
@@ -320,7 +320,7 @@ class ObjectFollower(ObjectCopy, Follower):
             if self.log.position.stored >= snapshot.commands or not self._put_parts(saved):
                 return
             if not self._announce(saved):
-                self.kv.delete(prefix=self._home + snapshot.folder)
+                self.kv.delete(prefix=self._object_prefix + snapshot.folder)
                 return
         # Delete old calls in the foreground the first time, or a short-lived process could exit before deleting any.
         if self._has_deleted:
@@ -337,7 +337,7 @@ class ObjectFollower(ObjectCopy, Follower):
             if not self.log.snapshots.is_readable(saved):
                 return False
         for key, part in saved.parts():
-            self.kv.put(self._home + key, part)
+            self.kv.put(self._object_prefix + key, part)
             self._progress.note()
         return True
 
@@ -368,7 +368,9 @@ class ObjectFollower(ObjectCopy, Follower):
         self._has_deleted = True
         try:
             calls = self.kv.range(self.prefix, keys_only=True)
-            old = self.kv.range(f"{self._home}state/", end=self._home + snapshot.folder, keys_only=True)
+            old = self.kv.range(
+                f"{self._object_prefix}state/", end=self._object_prefix + snapshot.folder, keys_only=True
+            )
             if self.replica.definition.version:
                 old += self._migrations(range(self.replica.definition.version + 1), keys_only=True)
             keys = self.log.calls_until(snapshot.revision, calls) + [entry.key for entry in old]
@@ -380,9 +382,9 @@ class ObjectFollower(ObjectCopy, Follower):
 
     def _migrations(self, versions: range, *, keys_only: bool = False) -> Entries:
         """Return the entries of the stored migrations to these versions."""
-        start = self._home + migrations_to(versions.start)
-        end = self._home + migrations_to(versions.stop)
-        return self.kv.range(f"{self._home}migration/", start=start, end=end, keys_only=keys_only)
+        start = self._object_prefix + migrations_to(versions.start)
+        end = self._object_prefix + migrations_to(versions.stop)
+        return self.kv.range(f"{self._object_prefix}migration/", start=start, end=end, keys_only=keys_only)
 
     def _save_migration(self) -> None:
         """Store the result of `migrate`, if there is a new one."""
@@ -400,8 +402,8 @@ class ObjectFollower(ObjectCopy, Follower):
             self.log.snapshots.stored_migration = saved.snapshot.commands
 
     def _put_migration(self, saved: Saved) -> None:
-        parts = self._home + saved.snapshot.folder
-        prefix = self._home + migrations_to(self.replica.definition.version)
+        parts = self._object_prefix + saved.snapshot.folder
+        prefix = self._object_prefix + migrations_to(self.replica.definition.version)
         keys = [entry.key for entry in self.kv.range(prefix, keys_only=True)]
         headers = [key for key in keys if key.endswith(HEADER.encode())]
         # Another process may have stored this migration already.

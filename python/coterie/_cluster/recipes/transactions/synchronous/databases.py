@@ -23,7 +23,7 @@ from coterie._cluster.client.synchronous.transactions import Transaction
 from coterie._cluster.client.threads import Mutex, sleep, try_spawn
 from coterie._cluster.recipes.transactions.databases import (
     CLUSTER_NAME_KEY,
-    HOME,
+    DECISION_PREFIX,
     LAST_STEP,
     Grace,
     PartOutcome,
@@ -84,7 +84,7 @@ class _Coordinator:
         """Let a write also delete old decisions."""
         with contextlib.suppress(IndexError):
             for _ in range(_DELETIONS):
-                write.delete(HOME + self._ended.popleft())
+                write.delete(DECISION_PREFIX + self._ended.popleft())
         return write
 
     def _delete(self, kv: KeyValue) -> None:
@@ -296,9 +296,11 @@ class _Recovery:
         """Return how a transaction's parts must end, or why they must be left alone."""
         kv = self._context.kv
         cluster, coordinator, _ = name.split(".")
-        decision = kv.get(HOME + name)
+        decision = kv.get(DECISION_PREFIX + name)
         if decision not in (None, _COMMIT, _LEFT, _ROLL_BACK):
-            raise RequestError(f'{HOME}{name} has the value {decision!r}: store "commit" or "roll back"')
+            raise RequestError(
+                f'{DECISION_PREFIX}{name} has the value {decision!r}: store "commit" or "roll back"'
+            )
         # A missing decision means a rollback only in the cluster that would have stored it.
         if decision is None and cluster.encode() != kv.get(CLUSTER_NAME_KEY):
             return "of another cluster"
@@ -307,7 +309,7 @@ class _Recovery:
             if not _is_free(self._context, coordinator):
                 return "in progress"
             # Read again: the coordinator may have decided after the first read, just before it died.
-            decision = kv.get(HOME + name)
+            decision = kv.get(DECISION_PREFIX + name)
         return "committed" if decision in (_COMMIT, _LEFT) else "rolled back"
 
     def _end(self, part: Part, name: str, xid: Xid, *, commit: bool) -> PartOutcome | None:
@@ -482,7 +484,7 @@ class DatabaseTransaction:
 
     def _decide(self) -> bool:
         """Store the decision to commit, unless this process has lost its lock; return whether it is stored."""
-        key = HOME + self.name
+        key = DECISION_PREFIX + self.name
         lock = self._coordinator.lock
         # Require that no decision exists, because `_settle` stores a rollback if this request is delayed.
         decision = self._client.kv.transaction().put(key, _COMMIT).require(key, exists=False)
@@ -493,7 +495,7 @@ class DatabaseTransaction:
     def _settle(self, end: float) -> bool:
         """Return whether the in-flight decision to commit was stored. If it was not, store a rollback instead."""
         kv = self._client.kv
-        key = HOME + self.name
+        key = DECISION_PREFIX + self.name
         grace = self._grace
         cause = None
 
@@ -583,7 +585,7 @@ class DatabaseTransaction:
         """Let `recover` end the parts that are left, although this process is still running."""
         timeout = min(self._grace.left() or self._request_timeout, self._request_timeout)
         try:
-            self._client.kv.put(HOME + self.name, decision, timeout=timeout)
+            self._client.kv.put(DECISION_PREFIX + self.name, decision, timeout=timeout)
         except BaseException as error:  # noqa: BLE001 - the caller raises an interruption
             self._grace.notice(error)
             # Once the lock is free, `recover` carries out the stored decision, or rolls back if there is none.
