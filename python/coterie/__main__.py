@@ -46,11 +46,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     commands = parser.add_subparsers(dest="command", required=True)
     words = [*(sys.argv[1:] if arguments is None else arguments)]
     named = next((word for word in words if not word.startswith("-")), None)
-    for name, (home, summary) in COMMANDS.items():
+    for name, (module_name, summary) in COMMANDS.items():
         command = commands.add_parser(name, help=summary)
         # For a fast start, import only the requested command. `completion` is the exception: it needs all commands.
         if named in (name, "completion"):
-            module = import_module(f"coterie._cli.{home}")
+            module = import_module(f"coterie._cli.{module_name}")
             suffix = name.replace("-", "_")
             getattr(module, f"declare_{suffix}")(command)
             if name == named:

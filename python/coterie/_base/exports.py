@@ -42,13 +42,13 @@ def publish_classes(package: str) -> None:
             public(package)(kind)
 
 
-def import_on_use(module: str, homes: Mapping[str, str]) -> Callable[[str], Any]:
-    """Return a ``__getattr__`` for `module`, which imports each name on first use from its module in `homes`."""
+def import_on_use(module: str, defining_modules: Mapping[str, str]) -> Callable[[str], Any]:
+    """Return a ``__getattr__`` for `module`, which imports each name on first use from its module in `defining_modules`."""
 
     def load(name: str) -> object:
-        if name not in homes:
+        if name not in defining_modules:
             raise AttributeError(f"module {module!r} has no attribute {name!r}")
-        value = getattr(import_module(homes[name]), name)
+        value = getattr(import_module(defining_modules[name]), name)
         setattr(sys.modules[module], name, value)
         return value
 

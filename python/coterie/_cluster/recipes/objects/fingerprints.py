@@ -62,8 +62,8 @@ def fingerprint_of(kind: type, parts: Iterable[object] = ()) -> str:
 class _Reader:
     """Describes code as plain data."""
 
-    def __init__(self, home: str, caches: set[str]) -> None:
-        self._home = home
+    def __init__(self, defining_module: str, caches: set[str]) -> None:
+        self._defining_module = defining_module
         self._caches = caches
         self._seen = set[int]()
         self._imported = set[str]()
@@ -88,7 +88,7 @@ class _Reader:
         if package == "coterie" or (package in sys.stdlib_module_names and package != "__main__"):
             return False
         path = path or getattr(sys.modules.get(module or ""), "__file__", None) or ""
-        return package == self._home.partition(".")[0] or not is_in_packages_directory(path)
+        return package == self._defining_module.partition(".")[0] or not is_in_packages_directory(path)
 
     def describe(self, name: str, value: object, names: Iterable[str] = ()) -> object:
         if isinstance(value, CodeType):
@@ -132,7 +132,7 @@ class _Reader:
         if is_own := self.is_own(kind.__module__):
             contents.append(self.describe("", kind))
         if isinstance(value, _CONSTANTS) or name.isupper():
-            contents.append(digest_of(value, self._home))
+            contents.append(digest_of(value, self._defining_module))
             self._needs_files |= not contents[-1]  # it cannot be pickled
         elif getattr(getattr(kind, "__dataclass_params__", None), "frozen", False):
             fields = () if self._is_repeated(value) else dataclasses.fields(value)
@@ -217,7 +217,9 @@ class _Reader:
         functions = [each.func for each in metadata if hasattr(each, "func")]
         # Sort the functions. `typing` caches unions, so the order of a union's members is not reliable.
         functions.sort(key=lambda each: getattr(each, "__qualname__", ""))
-        constraints = sorted(digest_of(each, self._home) or type(each).__name__ for each in metadata)
+        constraints = sorted(
+            digest_of(each, self._defining_module) or type(each).__name__ for each in metadata
+        )
         return constraints, self.describe("", (*functions, *_classes_in([hint])))
 
     def _named(self, name: str, value: object, names: Iterable[str] = (), *, is_constant: bool) -> object:

@@ -187,29 +187,29 @@ def compared_arguments(kind: type, method: str, args: Arguments) -> list[object]
 
 
 def _is_built_in(kind: type, name: str) -> bool:
-    home = next(base for base in kind.__mro__ if name in vars(base)).__module__
-    return home in ("array", "builtins", "collections", "collections.abc")
+    defining_module = next(base for base in kind.__mro__ if name in vars(base)).__module__
+    return defining_module in ("array", "builtins", "collections", "collections.abc")
 
 
-def pop_least(elements: set[object], home: str) -> object:
+def pop_least(elements: set[object], defining_module: str) -> object:
     """Remove and return the least element, which is the same in all processes.
 
     `set.pop` is unsuitable, because its result depends on hashes and on the set's history.
     """
-    least = min(set.__iter__(elements), key=functools.partial(_rank, home))
+    least = min(set.__iter__(elements), key=functools.partial(_rank, defining_module))
     set.remove(elements, least)
     return least
 
 
-def _rank(home: str, value: Any) -> tuple[str, object]:
+def _rank(defining_module: str, value: Any) -> tuple[str, object]:
     """Return a key by which values of any types have the same order in all processes."""
     kind = type(value)
     # The type's name comes first, so that values of different types are never compared. NaN has no order.
     if kind in (str, int, bytes) or (kind is float and not math.isnan(value)):
         return kind.__name__, value
     if kind is tuple:
-        return "tuple", [_rank(home, each) for each in value]
-    if digest := digest_of(value, home):
+        return "tuple", [_rank(defining_module, each) for each in value]
+    if digest := digest_of(value, defining_module):
         return "", digest
     raise ConfigError(
         "pop cannot choose the same element in all processes, because an element contains itself: use remove"

@@ -56,10 +56,10 @@ class _Pickler(_StorePickler):
         if not isinstance(value, type):
             return None
         name = "" if value is self._kind else value.__qualname__
-        is_at_home = value.__module__ == self._kind.__module__
+        is_in_same_module = value.__module__ == self._kind.__module__
         if shape := shape_of(value):
-            self.shapes[name if is_at_home else f"{value.__module__}:{name}"] = shape
-        return name if is_at_home else None
+            self.shapes[name if is_in_same_module else f"{value.__module__}:{name}"] = shape
+        return name if is_in_same_module else None
 
     def reducer_override(self, value: object) -> Any:
         return reduced_by_name(value) if isinstance(value, Enum) else super().reducer_override(value)
@@ -160,15 +160,15 @@ class _Classes:
         self.changed = dict[type, Shape]()
         self.keys: dict[int, tuple[object, set[object]]] = {}
         # Classes that are defined in the same module as the shared object's class, keyed by name.
-        self._at_home: dict[str, object] = {}
+        self._same_module_classes: dict[str, object] = {}
 
     def persistent_load(self, name: str) -> object:
         # Cache the lookup, because this method is called once for each instance of a class.
-        if name not in self._at_home:
-            self._at_home[name] = self._find_at_home(name)
-        return self._at_home[name]
+        if name not in self._same_module_classes:
+            self._same_module_classes[name] = self._find_in_same_module(name)
+        return self._same_module_classes[name]
 
-    def _find_at_home(self, name: str) -> object:
+    def _find_in_same_module(self, name: str) -> object:
         module = self.whole.__module__
         if self._imports is not None and (name or not self._imports(module)):
             return self.find_class(module, name)
@@ -230,18 +230,18 @@ _SPECIAL: Final = (type, set, frozenset)
 class _DigestPickler(_StorePickler):
     """Writes equal bytes for equal objects, regardless of shared references and of the iteration order of sets."""
 
-    def __init__(self, stream: io.BytesIO, home: str | None) -> None:
+    def __init__(self, stream: io.BytesIO, defining_module: str | None) -> None:
         super().__init__(stream, 4)
         # Fast mode turns off the memo. With the memo, the bytes would depend on object identity, not just equality.
         self.fast = True
-        self._home = home
+        self._defining_module = defining_module
 
     def persistent_id(self, value: object) -> object:
         if not isinstance(value, _SPECIAL):
             return None
         if isinstance(value, type):
             name = value.__qualname__
-            return name if value.__module__ == self._home else (value.__module__, name)
+            return name if value.__module__ == self._defining_module else (value.__module__, name)
         # Digests can always be sorted, unlike the elements themselves.
         kind = type(value)
         elements = sorted(self._element(each) for each in value)
@@ -249,14 +249,14 @@ class _DigestPickler(_StorePickler):
         return (kind, elements, value.__getstate__()) if is_subclass else (kind.__name__, elements)
 
     def _element(self, value: object) -> str:
-        return _digest(type(self), value, self._home)
+        return _digest(type(self), value, self._defining_module)
 
 
 class _CyclePickler(_DigestPickler):
     """Pickles objects that contain themselves. It writes back-references to mutable parts, and repeats all others."""
 
-    def __init__(self, stream: io.BytesIO, home: str | None) -> None:
-        super().__init__(stream, home)
+    def __init__(self, stream: io.BytesIO, defining_module: str | None) -> None:
+        super().__init__(stream, defining_module)
         self.fast = False
 
     def persistent_id(self, value: object) -> object:
@@ -275,7 +275,7 @@ class _CyclePickler(_DigestPickler):
 
     def _element(self, value: object) -> str:
         # Describe most elements only by their type, because an element may refer back to its set.
-        return digest_of(value, self._home) if type(value) in IMMUTABLE else type(value).__name__
+        return digest_of(value, self._defining_module) if type(value) in IMMUTABLE else type(value).__name__
 
 
 def dumps(value: Any, kind: type) -> bytes:
@@ -367,27 +367,29 @@ def _number(value: object) -> object:
     return value
 
 
-def digest_of(value: object, home: str | None = None, pickler: type[_DigestPickler] = _DigestPickler) -> str:
+def digest_of(
+    value: object, defining_module: str | None = None, pickler: type[_DigestPickler] = _DigestPickler
+) -> str:
     """Return a digest that is equal for equal objects in all processes.
 
     It is empty for an object that contains itself or cannot be pickled.
 
-    `home` is the name of a module that may be `__main__` in one process and not in others.
+    `defining_module` is the name of a module that may be `__main__` in one process and not in others.
     """
     try:
-        return _digest(pickler, value, home)
+        return _digest(pickler, value, defining_module)
     except Exception:  # noqa: BLE001 - pickling raises exceptions of many types
         return ""
 
 
-def state_digest(value: object, home: str) -> str:
+def state_digest(value: object, defining_module: str) -> str:
     """Return a digest like `digest_of` does, but also support objects that contain themselves."""
-    return digest_of(value, home) or digest_of(value, home, _CyclePickler)
+    return digest_of(value, defining_module) or digest_of(value, defining_module, _CyclePickler)
 
 
-def _digest(pickler: type[_DigestPickler], value: object, home: str | None) -> str:
+def _digest(pickler: type[_DigestPickler], value: object, defining_module: str | None) -> str:
     stream = io.BytesIO()
-    pickler(stream, home).dump(value)
+    pickler(stream, defining_module).dump(value)
     return hashlib.blake2b(stream.getbuffer(), digest_size=16).hexdigest()
 
 
