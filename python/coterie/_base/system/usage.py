@@ -62,12 +62,12 @@ def files_of_lock_holders() -> Iterator[OpenFile]:
 
 
 def _files_of(process: int) -> Iterator[OpenFile]:
-    home = Path(f"/proc/{process}")
-    for link in (home / "fd").iterdir():
+    directory = Path(f"/proc/{process}")
+    for link in (directory / "fd").iterdir():
         with contextlib.suppress(OSError):  # it was closed meanwhile
             path = link.readlink()
             if path.is_absolute():  # otherwise it is a socket or a pipe
-                yield OpenFile(process, path, home / "root" / path.relative_to("/"))
+                yield OpenFile(process, path, directory / "root" / path.relative_to("/"))
 
 
 def is_suspended(process: int) -> bool:
