@@ -37,11 +37,11 @@ class Chosen(NamedTuple):
     process: int
 
 
-def choose(engine: object, scheduler: object, home: Callable[[], object]) -> Any:
+def choose(engine: object, scheduler: object, engine_of_inputs: Callable[[], object]) -> Any:
     """Return a computation's engine, in any form that `opened` accepts. None means this machine.
 
-    Explicit `engine` and `scheduler` arguments take precedence. Without them, the result is the cluster that `home`
-    finds among the inputs, or else the engine of the enclosing `use_engine` block.
+    Explicit `engine` and `scheduler` arguments take precedence. Without them, the result is the cluster that
+    `engine_of_inputs` finds, or else the engine of the enclosing `use_engine` block.
     """
     if scheduler == "distributed" and engine is None:
         scheduler = default_client() or scheduler
@@ -50,7 +50,7 @@ def choose(engine: object, scheduler: object, home: Callable[[], object]) -> Any
         if engine is not None:
             raise ConfigError("scheduler= and engine= both say where to compute; give only one")
         return client
-    return engine if engine is not None or scheduler in LOCAL else home() or default_engine()
+    return engine if engine is not None or scheduler in LOCAL else engine_of_inputs() or default_engine()
 
 
 def warn_of_unused_client(is_used: Callable[[], bool] = lambda: False) -> None:

@@ -22,7 +22,7 @@ from coterie.bag._elements import Function
 from coterie.bag._frames import LazyFrame
 from coterie.bag._lazy import Item, Lazy, as_expression, compute, delayed_parts, expressions_of
 from coterie.bag._plans import SplitEvery, positive, tree
-from coterie.bag._running import Settings, home, running
+from coterie.bag._running import Settings, persisted_engine, running
 from coterie.bag._skipping import SkipCalls, in_step, skip_errors
 from coterie.bag._storage import Options, Paths
 from coterie.bag._tasks import (
@@ -255,7 +255,7 @@ class Bag(Lazy):
             size = max(1, parse_bytes(partition_size))
             parts = expressions_of(self.persist())
             measured = [Item(call(getattr, part, "size")) for part in parts]
-            sizes = compute(*measured, scheduler=None if home(parts) else "sync")
+            sizes = compute(*measured, scheduler=None if persisted_engine(parts) else "sync")
             return type(self)(plans.sized(parts, sizes, size))
         count = self._count(npartitions)
         return self if count == self.npartitions else type(self)(plans.repartition(self._expressions, count))

@@ -13,7 +13,7 @@ from coterie._base.warning import warn_caller
 from coterie.bag import _elements as each
 from coterie.bag._delayed import computed
 from coterie.bag._lazy import Item, Lazy, delayed_items, expressions_of
-from coterie.bag._running import home
+from coterie.bag._running import persisted_engine
 from coterie.bag._tasks import Call, Expression, Part, call
 
 # The number of elements from which the columns and their types are inferred.
@@ -200,7 +200,7 @@ def _empty_frame(elements: Call, meta: object, columns: Sequence[str] | None) ->
     if meta is not None:
         return each.frame([], meta, None)
     sample = Item(call(each.frame, call(itertools.islice, elements, _SAMPLE), None, columns))
-    return sample.compute(scheduler=None if home(elements.args) else "sync").iloc[:0].copy()
+    return sample.compute(scheduler=None if persisted_engine(elements.args) else "sync").iloc[:0].copy()
 
 
 def _partitioned(elements: Call, meta: object, columns: Sequence[str] | None) -> Any:

@@ -22,7 +22,7 @@ from coterie.bag._bundles import ChangedError
 from coterie.bag._delayed import computed as _computed  # pickles of earlier releases expect this name
 from coterie.bag._explained import explained
 from coterie.bag._pinning import is_lookup, remote_files
-from coterie.bag._running import WORKER_SETTINGS, Settings, handles, home, running
+from coterie.bag._running import WORKER_SETTINGS, Settings, handles, persisted_engine, running
 from coterie.bag._sharing import Planner, connected, in_order
 from coterie.bag._tasks import (
     Call,
@@ -132,7 +132,7 @@ class Item(Lazy):
     def to_delayed(self) -> Any:
         """Return a `dask.delayed` object that computes the value."""
         # Use "sync", because Dask runs this call in one of its workers, which should not start another pool.
-        return _delayed()(self.compute)(scheduler=None if home(self._expressions) else "sync")
+        return _delayed()(self.compute)(scheduler=None if persisted_engine(self._expressions) else "sync")
 
     @staticmethod
     def from_delayed(value: object) -> Item:
@@ -277,7 +277,7 @@ def delayed_parts(parts: Sequence[Expression], settings: Settings) -> list[Any]:
     """Return a `dask.delayed` object for each partition. Shared work, such as a shuffle, is a separate object."""
     has_settings = bool(settings)
     # Default to "sync", because Dask computes the partitions in its workers, which should not start more pools.
-    if settings.keys().isdisjoint(WORKER_SETTINGS) and home(parts) is None:
+    if settings.keys().isdisjoint(WORKER_SETTINGS) and persisted_engine(parts) is None:
         settings = {**settings, "scheduler": "sync"}
     delayed = _delayed()
     items = [Item(call(as_returned, part)) for part in parts]
@@ -395,7 +395,7 @@ class _Partitions(JoinableLayer):
     def local(self) -> dict[Hashable, object]:
         # Include the futures, so that `distributed.wait` can wait for a bag that Dask's client has persisted.
         tasks = {one.reference.key: one.reference for one in handles(self.parts) if is_future(one.reference)}
-        if tasks and has_default_client(getattr(home(self.parts), "address", None)):
+        if tasks and has_default_client(getattr(persisted_engine(self.parts), "address", None)):
             with contextlib.suppress(ConfigError):
                 from coterie._distributed.dask import standalone
 
@@ -409,7 +409,7 @@ class _Partitions(JoinableLayer):
     def remote(self) -> Mapping[Hashable, GraphTask] | str:
         from coterie.bag._distributed import ClusterRun  # seldom needed
 
-        engine = home(self.parts)
+        engine = persisted_engine(self.parts)
         is_reachable = engine is None or is_instance(engine, "coterie._distributed.dask.DaskCluster")
         if is_reachable and (tasks := ClusterRun.fixed_graph(self._planned())) is not None:
             return dict(zip(self._keys, tasks, strict=True))

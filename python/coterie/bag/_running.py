@@ -64,7 +64,7 @@ def running(expressions: Sequence[Expression], /, **settings: Unpack[Settings]) 
     memory = _MEMORY if limit is None else parse_bytes(limit)
     if memory < 1 << 20:
         raise ConfigError(f"memory_limit must be 1 MiB or more, not {limit!r}")
-    persisted_on = home(expressions)
+    persisted_on = persisted_engine(expressions)
     with _workers(settings, persisted_on) as workers, choice.scheduling(workers, settings):
         if persisted_on is not None and workers is not persisted_on:
             raise ConfigError(
@@ -104,7 +104,7 @@ def handles(expressions: Sequence[Expression]) -> list[Handle]:
     return [part.source for part in parts if type(part) is Held]
 
 
-def home(expressions: Sequence[Expression]) -> Engine | None:
+def persisted_engine(expressions: Sequence[Expression]) -> Engine | None:
     """Return the cluster on which parts of expressions were persisted, if there is one."""
     engines = {handle.engine for handle in handles(expressions)}
     if len(engines) > 1:
