@@ -615,7 +615,7 @@ def install_release(shell: Shell, release: str) -> str:
 
 
 def build_member_tests(shell: Shell, *options: str) -> str:
-    """Build tests/member, which can run members, and return the path of its program."""
+    """Build tests/rust/member, which can run members, and return the path of its program."""
     report = shell.output(
         "cargo test --quiet --locked --test member --no-run --message-format=json", *options
     )
