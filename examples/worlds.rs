@@ -32,12 +32,12 @@ use coterie_core::verification::sim::{
 };
 
 #[expect(dead_code, unreachable_pub, reason = "the tests need more of it")]
-#[path = "../tests/scenarios/mod.rs"]
-mod scenarios;
+#[path = "../tests/rust/raft_simulation/mod.rs"]
+mod raft_simulation;
 #[expect(dead_code, unreachable_pub, reason = "the tests need more of it")]
 #[path = "../tests/stores/mod.rs"]
 mod stored;
-use scenarios::{Standard, StandardScenario};
+use raft_simulation::{Standard, StandardScenario};
 use stored::Stored;
 
 struct Options {
@@ -161,7 +161,7 @@ fn one_world(options: &Options, seed: u64, totals: &Mutex<Totals>) {
         (WorldKind::Bare, true) => {
             bare(StandardScenario::through_bytes(seed).build_over::<ByteMedium>(), totals);
         }
-        (WorldKind::Replica, false) => replica(scenarios::replicated_scenario(seed).build(), totals),
+        (WorldKind::Replica, false) => replica(raft_simulation::replicated_scenario(seed).build(), totals),
         (WorldKind::Replica, true) => {
             replica(replicated_through_bytes(seed).build_over::<ByteMedium>(), totals);
         }
@@ -174,14 +174,14 @@ fn one_world(options: &Options, seed: u64, totals: &Mutex<Totals>) {
 
 /// Returns the scenario of `seed` for replicas, with bit rot unless the membership changes.
 fn replicated_through_bytes(seed: u64) -> replicated::ReplicatedScenario {
-    let mut scenario = scenarios::replicated_scenario(seed);
+    let mut scenario = raft_simulation::replicated_scenario(seed);
     let changes = scenario.orders.is_some_and(|orders| orders.changes);
-    scenarios::rot(&mut scenario.world.faults, scenario.world.members, seed, changes);
+    raft_simulation::rot(&mut scenario.world.faults, scenario.world.members, seed, changes);
     scenario
 }
 
 fn bare<M: Medium<Raft>>(mut world: Standard<M>, totals: &Mutex<Totals>) {
-    let outcome = scenarios::finish(&mut world);
+    let outcome = raft_simulation::finish(&mut world);
     let counts = world.watch().requests.counts();
     add(totals, &world, outcome, counts);
 }
@@ -314,7 +314,7 @@ mod planted {
 
     use super::{
         AtomicU64, Duration, EPILOGUE, HORIZON, Instant, Mutex, Options, Ordering, Planted, StandardScenario,
-        WorldFailure, WorldKind, replicated, scenarios, stored,
+        WorldFailure, WorldKind, raft_simulation, replicated, stored,
     };
 
     /// The detection of a planted bug.
@@ -423,7 +423,7 @@ mod planted {
     fn plan_of(options: &Options, seed: u64) -> FaultPlan {
         match options.world {
             WorldKind::Bare => StandardScenario::new(seed).world.faults,
-            WorldKind::Replica => scenarios::replicated_scenario(seed).world.faults,
+            WorldKind::Replica => raft_simulation::replicated_scenario(seed).world.faults,
             WorldKind::Store => stored::Scenario::new(seed).world.faults,
         }
     }
@@ -442,10 +442,10 @@ mod planted {
                 let mut scenario = StandardScenario::new(seed);
                 scenario.raft.mutant = Some(mutant);
                 faults(&mut scenario.world.faults);
-                scenarios::finish_within(&mut scenario.build(), length)
+                raft_simulation::finish_within(&mut scenario.build(), length)
             }
             Planted::Raft(mutant) => {
-                let mut scenario = scenarios::replicated_scenario(seed);
+                let mut scenario = raft_simulation::replicated_scenario(seed);
                 scenario.replica.raft.mutant = Some(mutant);
                 faults(&mut scenario.world.faults);
                 replicated::finish_within(&mut scenario.build(), length)

@@ -14,7 +14,7 @@ use coterie_core::verification::sim::{
 };
 
 use crate::helpers::ms;
-use crate::scenarios::{self, Standard, StandardScenario};
+use crate::raft_simulation::{self, Standard, StandardScenario};
 use crate::sim::toys::{Keep, Ping, Pinger, Replicator};
 use crate::sim::{Durable, swarm};
 
@@ -369,7 +369,7 @@ fn a_log_that_acknowledges_too_early_is_detected() {
 fn the_standard_simulation_detects_a_log_that_acknowledges_too_early() {
     let failure = (0..30).find_map(|seed| {
         let mut world: Standard<EarlyAck> = StandardScenario::new(seed).build_over();
-        scenarios::finish(&mut world).err()
+        raft_simulation::finish(&mut world).err()
     });
     println!("{}", failure.expect("in 30 worlds"));
 }
@@ -379,7 +379,7 @@ fn the_standard_simulation_detects_a_log_that_acknowledges_too_early() {
 fn standard_simulations_through_bytes_keep_their_invariants() {
     let (mut reads, mut writes, mut corrupted, mut rotted, mut damaged) = (0, 0, 0, 0, 0);
     for seed in 0..24 {
-        let world = scenarios::run_through_bytes(seed).unwrap_or_else(|failure| panic!("{failure}"));
+        let world = raft_simulation::run_through_bytes(seed).unwrap_or_else(|failure| panic!("{failure}"));
         let (read, written) = world.watch().requests.counts();
         (reads, writes) = (reads + read, writes + written);
         let statistics = world.statistics();
@@ -429,7 +429,7 @@ fn one_world() {
     }
     scenario.world.record = true;
     let mut world: Standard<ByteMedium> = scenario.build_over();
-    let verdict = scenarios::finish(&mut world);
+    let verdict = raft_simulation::finish(&mut world);
     let rows = number("ROWS").unwrap_or(200) as usize;
     for row in world.trace().rows().rev().take(rows).collect::<Vec<_>>().into_iter().rev() {
         println!("{row}");

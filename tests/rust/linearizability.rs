@@ -22,7 +22,7 @@ use coterie_core::verification::sim::standard::replicated::ReplicatedScenario;
 use coterie_core::verification::sim::{LoadRequests, World, WorldLoad};
 use proptest::prelude::*;
 
-use crate::scenarios;
+use crate::raft_simulation;
 
 /// A plain sequential implementation of an object, used as the reference.
 trait Object: Clone {
@@ -1044,7 +1044,7 @@ impl WorldLoad<Replica> for Recorder {
 fn client_histories_of_a_simulated_store_are_linearizable() {
     let (mut judged, mut planted) = (0, 0);
     for seed in 0..10 {
-        let ReplicatedScenario { world, replica, .. } = scenarios::replicated_scenario(seed);
+        let ReplicatedScenario { world, replica, .. } = raft_simulation::replicated_scenario(seed);
         let make = move |id| Replica::new(id, replica.clone()).expect("settings that work");
         let recorder = Recorder { random: Random::new(seed), events: 0, operations: BTreeMap::new() };
         let mut world = World::<Replica, Machine<Store>, _, _>::with(world, make, (), recorder);

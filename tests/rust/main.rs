@@ -20,13 +20,12 @@ mod pool;
 mod power;
 mod quorum;
 mod raft;
+#[expect(unreachable_pub, reason = "examples/worlds.rs has it, too")]
+mod raft_simulation;
 mod replica;
 mod replica_worlds;
 mod ring;
 mod roles;
-#[expect(unreachable_pub, reason = "examples/worlds.rs has it, too")]
-#[path = "../scenarios/mod.rs"]
-mod scenarios;
 mod shrink;
 mod sim;
 mod store;

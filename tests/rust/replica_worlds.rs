@@ -22,7 +22,7 @@ use coterie_core::verification::sim::{
     replay,
 };
 
-use crate::scenarios;
+use crate::raft_simulation;
 
 // ── Simulations ────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -32,7 +32,7 @@ fn replica_simulations_keep_their_invariants() {
     let (mut reads, mut writes) = (0, 0);
     let mut seen = [0; 5];
     for seed in 0..15 {
-        let world = scenarios::run_replicated(seed).unwrap_or_else(|failure| panic!("{failure}"));
+        let world = raft_simulation::run_replicated(seed).unwrap_or_else(|failure| panic!("{failure}"));
         let (read, written) = world.watch().requests.counts();
         (reads, writes) = (reads + read, writes + written);
         let counts = world.watch().counts();
@@ -52,7 +52,7 @@ fn replica_simulations_keep_their_invariants() {
 #[ignore = "slow"]
 fn a_past_disk_stall_does_not_delay_elections_for_long() {
     for seed in [5_000_237, 5_000_404, 5_001_515, 9_001_434, 1_798_108_269_096] {
-        scenarios::run_replicated(seed).unwrap_or_else(|failure| panic!("{failure}"));
+        raft_simulation::run_replicated(seed).unwrap_or_else(|failure| panic!("{failure}"));
     }
 }
 
@@ -61,14 +61,14 @@ fn a_past_disk_stall_does_not_delay_elections_for_long() {
 #[test]
 #[ignore = "slow"]
 fn a_scenario_with_lasting_losses_allows_progress() {
-    scenarios::run_replicated(1_798_829_011_349).unwrap_or_else(|failure| panic!("{failure}"));
+    raft_simulation::run_replicated(1_798_829_011_349).unwrap_or_else(|failure| panic!("{failure}"));
 }
 
 #[test]
 #[ignore = "slow"]
 fn a_replica_simulation_is_deterministic() {
     for seed in [3, 4] {
-        replay(|| scenarios::replicated_scenario(seed).build(), Duration::from_secs(20))
+        replay(|| raft_simulation::replicated_scenario(seed).build(), Duration::from_secs(20))
             .unwrap_or_else(|differs| panic!("{differs}"));
     }
 }
@@ -106,7 +106,7 @@ fn operation_names_round_trip() {
 /// Runs up to 30 simulations, and returns the name of the first invariant that is violated.
 #[track_caller]
 fn violated(mut run: impl FnMut(ReplicatedScenario) -> Result<(), WorldFailure>) -> &'static str {
-    let failure = (100..130).find_map(|seed| run(scenarios::replicated_scenario(seed)).err());
+    let failure = (100..130).find_map(|seed| run(raft_simulation::replicated_scenario(seed)).err());
     failure.expect("the judge should see it").violation.invariant
 }
 
@@ -134,7 +134,7 @@ fn with_bug(bug: u8) -> impl FnMut(ReplicatedScenario) -> Result<(), WorldFailur
 #[ignore = "slow"]
 fn a_wrapped_replica_without_a_bug_passes() {
     for seed in 100..103 {
-        with_replica_bug(ReplicaBug::None)(scenarios::replicated_scenario(seed))
+        with_replica_bug(ReplicaBug::None)(raft_simulation::replicated_scenario(seed))
             .unwrap_or_else(|failure| panic!("{failure}"));
     }
 }

@@ -162,7 +162,7 @@ mod mutants {
     use coterie_core::verification::sim::standard::{EPILOGUE, HORIZON};
 
     use super::*;
-    use crate::scenarios::{StandardScenario, finish_within};
+    use crate::raft_simulation::{StandardScenario, finish_within};
 
     /// The limit is a number of runs, so that slow and fast machines get the same result.
     const TRIALS: u64 = 800;

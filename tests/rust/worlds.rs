@@ -9,7 +9,7 @@ use coterie_core::verification::sim::{
     ByteMedium, DiskSettings, Fault, FaultKind, FaultPlan, Latency, NetworkSettings, replay,
 };
 
-use crate::scenarios::{self, Standard, StandardScenario};
+use crate::raft_simulation::{self, Standard, StandardScenario};
 
 #[test]
 #[ignore = "slow"]
@@ -17,7 +17,7 @@ fn standard_simulations_keep_their_invariants() {
     let mut faults = [0; FaultKind::NAMES.len()];
     let (mut steps, mut reads, mut writes) = (0, 0, 0);
     for seed in 0..30 {
-        let world = scenarios::run(seed).unwrap_or_else(|failure| panic!("{failure}"));
+        let world = raft_simulation::run(seed).unwrap_or_else(|failure| panic!("{failure}"));
         steps += world.steps();
         let (read, written) = world.watch().requests.counts();
         (reads, writes) = (reads + read, writes + written);
@@ -66,7 +66,7 @@ fn standard_simulations_keep_their_invariants_with_little_log_in_memory() {
         let mut scenario = StandardScenario::new(seed);
         (scenario.raft.snapshot_log_bytes, scenario.raft.snapshot_log_entries) = (1000, u64::MAX);
         scenario.raft.log_bytes_max = 10_000;
-        let world = scenarios::run_scenario(scenario).unwrap_or_else(|failure| panic!("{failure}"));
+        let world = raft_simulation::run_scenario(scenario).unwrap_or_else(|failure| panic!("{failure}"));
         let snapshot = |member: &Raft| member.snapshot().map_or(0, |snapshot| snapshot.id.last.index);
         let members = world.nodes().filter_map(|node| world.machine(node));
         shorter += members.filter(|member| member.base().index > snapshot(member)).count();
@@ -136,7 +136,9 @@ fn mutants_are_found() {
         (0..LIMIT).find_map(|seed| {
             let mut scenario = StandardScenario::new(seed);
             scenario.raft.mutant = Some(mutant);
-            scenarios::run_scenario(scenario).err().map(|failure| (seed + 1, failure.violation.invariant))
+            raft_simulation::run_scenario(scenario)
+                .err()
+                .map(|failure| (seed + 1, failure.violation.invariant))
         })
     };
     for &mutant in coterie_core::raft::RaftMutant::ALL {

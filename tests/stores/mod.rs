@@ -27,7 +27,7 @@ use coterie_core::verification::sim::{World, WorldFailure};
 pub use judge::Judge;
 pub use plain::Plain;
 
-use crate::scenarios::{StandardScenario, rot};
+use crate::raft_simulation::{StandardScenario, rot};
 
 /// The simulation of a replicated store.
 pub type Stored<M = ValueMedium> = World<Replica, StoreHost, Judge, StoreClients, M>;

@@ -13,7 +13,7 @@ use coterie_core::verification::sim::{
 
 use super::toys::Pinger;
 use super::{ms, pingers, replicators, swarm};
-use crate::scenarios::StandardScenario;
+use crate::raft_simulation::StandardScenario;
 
 type MessageKey = (Option<NodeId>, Option<NodeId>, String);
 

@@ -3,7 +3,7 @@
 //!
 //! There are five members, three clients, ten keys, and a hundred operations per second in total. The seed switches
 //! each kind of fault and each kind of operation on or off. At [`HORIZON`], a random quorum heals permanently and
-//! must then make progress. The other members stay broken. `tests/scenarios` draws the settings from a seed.
+//! must then make progress. The other members stay broken. `tests/rust/raft_simulation` draws the settings from a seed.
 
 mod keys;
 mod load;
