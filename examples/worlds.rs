@@ -35,7 +35,7 @@ use coterie_core::verification::sim::{
 #[path = "../tests/rust/raft_simulation/mod.rs"]
 mod raft_simulation;
 #[expect(dead_code, unreachable_pub, reason = "the tests need more of it")]
-#[path = "../tests/stores/mod.rs"]
+#[path = "../tests/rust/store_simulation/mod.rs"]
 mod stored;
 use raft_simulation::{Standard, StandardScenario};
 use stored::Stored;

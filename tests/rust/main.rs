@@ -29,10 +29,9 @@ mod roles;
 mod shrink;
 mod sim;
 mod store;
-mod store_worlds;
 #[expect(unreachable_pub, reason = "examples/worlds.rs has it, too")]
-#[path = "../stores/mod.rs"]
-mod stores;
+mod store_simulation;
+mod store_worlds;
 mod suspected_leaders;
 mod textbook;
 mod thesis;

@@ -17,7 +17,7 @@ use coterie_core::verification::sim::{
 };
 
 use crate::helpers::ms;
-use crate::stores::{self as stored, Disk, Judge, Scenario, StoreClients, StoreHost, Stored};
+use crate::store_simulation::{self as stored, Disk, Judge, Scenario, StoreClients, StoreHost, Stored};
 
 #[test]
 #[ignore = "slow"]

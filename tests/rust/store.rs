@@ -19,7 +19,7 @@ use proptest::option;
 use proptest::prelude::*;
 
 use crate::helpers::bytes;
-use crate::stores::Plain;
+use crate::store_simulation::Plain;
 use crate::wire::{bytes_of, hexadecimal};
 
 // ── Random commands and queries ────────────────────────────────────────────────────────────────────────────

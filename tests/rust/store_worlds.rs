@@ -24,7 +24,7 @@ use coterie_core::verification::sim::standard::{EPILOGUE, HORIZON};
 use coterie_core::verification::sim::{Fault, FaultKind, Latency, Links, World, WorldSettings, replay};
 
 use crate::helpers::{bytes, ms};
-use crate::stores::{self as stored, Scenario, StoreHost};
+use crate::store_simulation::{self as stored, Scenario, StoreHost};
 
 // ── Simulations ────────────────────────────────────────────────────────────────────────────────────────────
 

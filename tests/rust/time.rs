@@ -17,7 +17,7 @@ use coterie_core::store::{CommandOutcome, SEMANTICS, Store, StoreAnswer, StoreCo
 use coterie_core::verification::sim::{FaultKind, World, WorldSettings};
 
 use crate::helpers::ms;
-use crate::stores::StoreHost;
+use crate::store_simulation::StoreHost;
 
 const MEMBERS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 const STEP: Duration = Duration::from_millis(20);
