@@ -11,6 +11,7 @@ use coterie_core::balance::{
 use coterie_core::base::random::Random;
 use coterie_core::base::time::Instant;
 use proptest::prelude::*;
+use proptest::test_runner::FileFailurePersistence;
 
 const SECOND: Duration = Duration::from_secs(1);
 const FAST: RequestOutcome = RequestOutcome::Answered(Duration::from_millis(1));
@@ -597,6 +598,10 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_failure_persistence(
+        FileFailurePersistence::SourceParallel("rust/proptest-regressions")
+    ))]
+
     #[test]
     #[ignore = "slow"]
     fn every_policy_tracks_its_backends_and_open_requests(steps in steps(), layered in any::<bool>()) {
