@@ -1,7 +1,7 @@
-//! Replays the conversations in `tests/raft-scenarios`: scripts of commands to a small Raft cluster, with
+//! Replays the conversations in `tests/data/raft-scenarios`: scripts of commands to a small Raft cluster, with
 //! their expected output.
 //!
-//! `tests/raft-scenarios/README.md` describes the language. `COTERIE_REWRITE=1 cargo test conversations`
+//! `tests/data/raft-scenarios/README.md` describes the language. `COTERIE_REWRITE=1 cargo test conversations`
 //! regenerates the expected output. Review the differences afterwards: the new output shows what members do
 //! now, which may be wrong.
 
@@ -44,10 +44,10 @@ fn conversations_produce_their_expected_output() {
 }
 
 fn scripts() -> Vec<PathBuf> {
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("raft-scenarios");
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("data/raft-scenarios");
     let mut paths: Vec<PathBuf> = fs::read_dir(directory)
-        .expect("tests/raft-scenarios")
-        .map(|entry| entry.expect("an entry of tests/raft-scenarios").path())
+        .expect("tests/data/raft-scenarios")
+        .map(|entry| entry.expect("an entry of tests/data/raft-scenarios").path())
         .filter(|path| path.extension().is_some_and(|extension| extension == "txt"))
         .collect();
     paths.sort();

@@ -2,7 +2,7 @@
 //!
 //! Each test drives a single member and compares its effects as text, in the notation of
 //! `src/core/raft/display.rs`: `→2 …` is sent at once, and `⇒2 …` once all earlier records are durable. Tests
-//! that need several members are in `tests/raft-scenarios`.
+//! that need several members are in `tests/data/raft-scenarios`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! A one-line text format for protocol messages. It is compact, stable, and the same in Rust and Python.
 //!
 //! Most types get their format from `derive(Line)`. Types with a special notation, such as `2/9` for a log
-//! position, implement [`LineValue`] manually. The scenario files in `tests/raft-scenarios` write their
+//! position, implement [`LineValue`] manually. The scenario files in `tests/data/raft-scenarios` write their
 //! messages in this format.
 
 use std::fmt::{Display, Formatter, Result};

@@ -36,7 +36,7 @@ pub struct Heartbeat {
 
 /// A message from one member of a Raft group to another, or to itself.
 ///
-/// Each message prints as one line, in the format used in traces and in `tests/raft-scenarios`.
+/// Each message prints as one line, in the format used in traces and in `tests/data/raft-scenarios`.
 ///
 /// ```pycon
 /// >>> from coterie.raft import Position, messages

@@ -1,4 +1,4 @@
-"""Runs the conversations in ``tests/raft-scenarios`` with a cluster of ``coterie.raft.Node``.
+"""Runs the conversations in ``tests/data/raft-scenarios`` with a cluster of ``coterie.raft.Node``.
 
 ``tests/rust/conversations`` does the same in Rust, and understands exactly the same script language.
 """

@@ -1,4 +1,4 @@
-"""``coterie.raft.Node`` replays the conversations in ``tests/raft-scenarios`` as written, as the Rust core does."""
+"""``coterie.raft.Node`` replays the conversations in ``tests/data/raft-scenarios`` as written, as the Rust core does."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 from raft import conversation
 
 HERE = Path(__file__).parent
-SCRIPTS = sorted((HERE.parents[1] / "raft-scenarios").glob("*.txt"))
+SCRIPTS = sorted((HERE.parents[1] / "data" / "raft-scenarios").glob("*.txt"))
 
 
 @pytest.mark.slow

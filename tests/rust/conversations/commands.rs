@@ -1,4 +1,4 @@
-//! The commands of a conversation. `tests/raft-scenarios/README.md` describes each of them.
+//! The commands of a conversation. `tests/data/raft-scenarios/README.md` describes each of them.
 
 use std::sync::Arc;
 use std::time::Duration;
