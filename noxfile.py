@@ -66,7 +66,7 @@ DOWNSTREAM = Environment(".venv-downstream", EARLIER_PYTHON, ("downstream",))
 DEV_BUILD = f"--quiet --locked --features {FEATURES}"
 SLOW_BUILD = "--quiet --locked --profile slow-tests --features mutants"
 RUST_TESTS = "--test rust --test member"
-PRELOAD = "--quiet --locked --manifest-path tests/preload/Cargo.toml --target-dir target/preload"
+PRELOAD = "--quiet --locked --manifest-path tests/chaos/power_loss/Cargo.toml --target-dir target/preload"
 PYTEST = "python -m pytest -q"
 # Three processes for two CPUs, because many tests wait for time to pass. `worksteal` spreads the last tests.
 WORKERS = "-n 3 --dist worksteal"
@@ -279,7 +279,7 @@ def lint(shell: Shell) -> None:
     shell.run("cargo clippy --quiet --locked --workspace --all-targets -- -D warnings")
     shell.run("cargo doc --quiet --locked --no-deps", env={"RUSTDOCFLAGS": "-Dwarnings"})
     # Each of these crates has a lock file of its own, so that its dependencies do not affect the others.
-    for crate in ["benches/raftcore", "benches/etcdload", *(["tests/preload"] if IS_LINUX else [])]:
+    for crate in ["benches/raftcore", "benches/etcdload", *(["tests/chaos/power_loss"] if IS_LINUX else [])]:
         manifest = f"--manifest-path {crate}/Cargo.toml"
         shell.run(f"cargo fmt --check {manifest}")
         options = "--quiet --locked --no-default-features --target-dir target/lone"

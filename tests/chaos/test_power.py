@@ -1,7 +1,7 @@
 """Acknowledged writes survive when the power of all members fails at once, again and again.
 
 SIGKILL alone loses nothing, because the page cache survives it. So members run with the shim of
-``tests/preload``. After they are killed, some or all of the changes that they had not synced are undone, as a
+``tests/chaos/power_loss``. After they are killed, some or all of the changes that they had not synced are undone, as a
 seed decides. ``make test-power`` builds the shim.
 """
 
