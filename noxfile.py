@@ -45,7 +45,7 @@ logging.getLogger("nox").addFilter(lambda record: record.msg != "uv binary not f
 Task = Callable[[Shell], None]
 Tier = Literal["quick", "test", "test-all", "check", "ci", "nightly"]
 
-RELEASE_TABLE = tomllib.loads((ROOT / "tests/released/releases.toml").read_text(encoding="utf-8"))
+RELEASE_TABLE = tomllib.loads((ROOT / "tests/releases/releases.toml").read_text(encoding="utf-8"))
 #: The commit of each release, by version. The oldest comes first.
 RELEASES = RELEASE_TABLE["commits"]
 #: The releases whose tests run against this build. The newest comes first.
@@ -581,13 +581,13 @@ def test_mixed(shell: Shell) -> None:
 def run_tests_of_release(shell: Shell, *arguments: str) -> None:
     options = [*settings("RELEASED_TESTS"), *pytest_options(shell)]
     run = shell.run if options else shell.run_tests
-    run(f"python tests/released/run.py {shlex.join(arguments)} -q {WORKERS}", *options)
+    run(f"python tests/releases/run.py {shlex.join(arguments)} -q {WORKERS}", *options)
 
 
 def export_release(shell: Shell, release: str) -> Path:
     """Write the files of a release or of any commit, and return their directory."""
     sources = Path("target/tags", release)
-    shell.run("python tests/released/export.py", release, sources)
+    shell.run("python tests/releases/export.py", release, sources)
     return sources
 
 

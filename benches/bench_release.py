@@ -59,7 +59,7 @@ def main() -> None:
 
 def newest_release() -> str:
     """Return the commit of the newest release."""
-    commits = tomllib.loads((ROOT / "tests/released/releases.toml").read_text(encoding="utf-8"))["commits"]
+    commits = tomllib.loads((ROOT / "tests/releases/releases.toml").read_text(encoding="utf-8"))["commits"]
     return list(commits.values())[-1]
 
 

@@ -18,7 +18,7 @@ import pytest
 from programs import output_of, run_python
 
 ROOT = Path(__file__).parents[2]
-RELEASES = tomllib.loads((ROOT / "tests/released/releases.toml").read_text(encoding="utf-8"))["commits"]
+RELEASES = tomllib.loads((ROOT / "tests/releases/releases.toml").read_text(encoding="utf-8"))["commits"]
 # These are in no tier, because other checks run the same tests.
 COVERED_ELSEWHERE = {"test-cpython", "test-optional-packages", "test-servers"}
 

@@ -1,4 +1,4 @@
-"""Which tests of a release drop out, and when a difference is allowed: see tests/released."""
+"""Which tests of a release drop out, and when a difference is allowed: see tests/releases."""
 
 import runpy
 import shutil
@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from programs import run_python
 
-RELEASED = Path(__file__).parents[1] / "released"
+RELEASED = Path(__file__).parents[1] / "releases"
 RULES = runpy.run_path(str(RELEASED / "private_names.py"))
 
 

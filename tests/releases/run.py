@@ -1,6 +1,6 @@
 """Run the tests, examples and manual of a release against the installed Coterie.
 
-    python tests/released/run.py 0.8.0 [--slow] [ARGUMENTS OF PYTEST]
+    python tests/releases/run.py 0.8.0 [--slow] [ARGUMENTS OF PYTEST]
 
 Paths such as tests/python/pool name the release's files. `releases.toml` lists the differences that are allowed.
 """
