@@ -572,7 +572,7 @@ def test_mixed(shell: Shell) -> None:
             "COTERIE_PYTHON_BEFORE": str(ROOT / python),
             "COTERIE_MODEL_SEEDS": setting("MIXED_SEEDS", 10),
         }
-        pytest(shell, "tests/mixed", env=variables)
+        pytest(shell, "tests/releases/mixed", env=variables)
     # This is the last release that cannot encrypt by a secret.
     variables = {"COTERIE_PYTHON_0_3_0": install_release(shell, "0.3.0")}
     pytest(shell, f"{WORKERS} tests/python/cluster/member/test_encryption.py", env=variables)

@@ -1,6 +1,6 @@
 """Pickles name only public paths and the frozen private paths of release 0.6.0, and old paths still resolve.
 
-tests/mixed/test_pickles.py has that release read this build's pickles.
+tests/releases/mixed/test_pickles.py has that release read this build's pickles.
 """
 
 from __future__ import annotations
