@@ -507,7 +507,7 @@ def test_scientific(shell: Shell) -> None:
 @check(WHEEL)
 def test_cpython(shell: Shell) -> None:
     """CPython's own tests on our pools and executors. MODES=fork,thread selects a part."""
-    shell.run("python tests/cpython/run.py", *(f"--modes={modes}" for modes in settings("MODES")))
+    shell.run("python tests/peers/cpython/run.py", *(f"--modes={modes}" for modes in settings("MODES")))
 
 
 # Earlier releases
@@ -642,7 +642,7 @@ def test_pythons(shell: Shell) -> None:
         try_wheel(shell, shell.find_python(version))
     for version, modes in {PYTHONS[0]: "fork,thread", PYTHONS[-1]: "forkserver,spawn,thread"}.items():
         environment = Environment(f".venv-{version}", version, package="wheel")
-        shell.enter(environment).run("python tests/cpython/run.py --modes", modes)
+        shell.enter(environment).run("python tests/peers/cpython/run.py --modes", modes)
 
 
 @check(MAIN, "nightly", after=["build"])

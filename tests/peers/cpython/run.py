@@ -191,7 +191,7 @@ def module_path() -> str:
     """The module path for the tests' interpreters: this directory, and the modules that their own ``test`` package lacks."""
     if importlib.util.find_spec("test.test_concurrent_futures") is not None:
         return str(HERE)
-    version, root = f"3.{sys.version_info.minor}", HERE.resolve().parents[1]
+    version, root = f"3.{sys.version_info.minor}", HERE.resolve().parents[2]
     directory = root / "target" / f"cpython-{version}"
     if not (customization := directory / "sitecustomize.py").exists():
         suite = "bookworm" if version == "3.11" else "sid"
