@@ -291,7 +291,7 @@ def lint(shell: Shell) -> None:
 @check(DOWNSTREAM.having(package="wheel"), "ci", parallel=True)
 def test_downstream_ci(shell: Shell) -> None:
     """The tests of real packages that have the marker `ci`."""
-    pytest(shell, "-m ci tests/downstream", is_quiet=True)
+    pytest(shell, "-m ci tests/peers/downstream", is_quiet=True)
 
 
 @check(MAIN, "ci", after=["build"], parallel=True)
@@ -491,7 +491,7 @@ def test_downstream(shell: Shell) -> None:
     """Real packages, with Coterie in the place of their pools and arrays. Installs gigabytes, unless MARKED=ci."""
     if setting("MARKED") != "ci":
         shell.enter(DOWNSTREAM.having("downstream-nightly"))
-    files = settings("DOWNSTREAM_TESTS", "tests/downstream")
+    files = settings("DOWNSTREAM_TESTS", "tests/peers/downstream")
     pytest(shell, "-n 2 --dist worksteal --durations 10 -m", setting("MARKED"), *files)
 
 

@@ -1,4 +1,4 @@
-"""The backend for Django's cache. `tests/downstream/test_django_cache.py` runs Django's own cases against it."""
+"""The backend for Django's cache. `tests/peers/downstream/test_django_cache.py` runs Django's own cases against it."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""Clients work after a fork that skips Python's hooks. `tests/downstream` has the tests with uWSGI itself."""
+"""Clients work after a fork that skips Python's hooks. `tests/peers/downstream` has the tests with uWSGI itself."""
 
 import pytest
 from programs import output_of, read_program
