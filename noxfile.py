@@ -369,7 +369,7 @@ def test_python(shell: Shell) -> None:
 def test_faults(shell: Shell) -> None:
     """A few seconds of test-chaos and test-power. On Windows, killed members and workers."""
     if sys.platform == "win32":
-        pytest(shell, "tests/windows/test_killed.py", is_quiet=True)
+        pytest(shell, "tests/platforms/windows/test_killed.py", is_quiet=True)
     elif IS_LINUX:
         shell.run(f"cargo build {PRELOAD}")
         durations = {"COTERIE_CHAOS_SECONDS": "4", "COTERIE_POWER_SECONDS": "2"}
@@ -773,8 +773,8 @@ def test_windows(shell: Shell) -> None:
         ],
         "readme": ["wine-python -W error scripts/smoke.py", "wine-python -m coterie demo"],
         "quick": [f"wine-{PYTEST} {WORKERS} -m 'not slow' tests/python"],
-        "killed": [f"wine-{PYTEST} tests/windows/test_killed.py"],
-        "exchange": [f"{PYTEST} tests/windows/test_exchange.py"],
+        "killed": [f"wine-{PYTEST} tests/platforms/windows/test_killed.py"],
+        "exchange": [f"{PYTEST} tests/platforms/windows/test_exchange.py"],
         # The other Rust tests are of pure code, which is the same on every system.
         "rust": [
             f"{cargo_test} --test member",

@@ -23,7 +23,7 @@ def find_long_programs(source):
     ]
 
 
-@pytest.mark.parametrize("directory", ["python", "servers", "chaos", "peers/downstream", "windows"])
+@pytest.mark.parametrize("directory", ["python", "servers", "chaos", "peers/downstream", "platforms"])
 def test_no_string_holds_a_long_program(directory):
     files = sorted((TESTS / directory).rglob("*.py"))
     assert files
