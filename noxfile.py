@@ -738,7 +738,7 @@ def test_portable_pool(shell: Shell) -> None:
 def test_like_macos(shell: Shell) -> None:
     """The quick Python tests with macOS's branches, spawned workers, no /proc and 256 file descriptors."""
     command = f"prlimit --nofile=256: {shell.environment.bin}/{PYTEST} {WORKERS} -m 'not slow' tests/python"
-    shell.run(command, *pytest_options(shell), env={"PYTHONPATH": str(ROOT / "tests/like_macos")})
+    shell.run(command, *pytest_options(shell), env={"PYTHONPATH": str(ROOT / "tests/platforms/like_macos")})
 
 
 @check(CROSS, "nightly")
