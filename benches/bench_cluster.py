@@ -33,7 +33,7 @@ from figures import record
 import coterie
 import coterie.array
 
-sys.path += [str(Path(__file__).parents[1] / "tests" / name) for name in ("servers", "python")]
+sys.path += [str(Path(__file__).parents[1] / name) for name in ("tests", "tests/servers")]
 from cluster_servers import DaskServer, RayServer, traffic
 
 Workloads = dict[str, tuple[Callable[[str], Any], Callable[[], Any], int]]

@@ -424,7 +424,7 @@ def answers(remote: Any) -> bool:
 
 def postgres_server() -> contextlib.AbstractContextManager[Any]:
     """Start a PostgreSQL server, as the tests do."""
-    sys.path += [str(Path(__file__).parents[1] / "tests" / name) for name in ("servers", "python")]
+    sys.path += [str(Path(__file__).parents[1] / name) for name in ("tests", "tests/servers")]
     from database_servers import Postgres  # noqa: PLC0415 - needs psycopg and PostgreSQL
 
     return Postgres()

@@ -2,7 +2,7 @@
 
 It needs the release's wheel and the dependencies of the tests:
 
-    PYTHONPATH=tests/python python scripts/record_pickles.py tests/data/release-VERSION
+    PYTHONPATH=tests python scripts/record_pickles.py tests/data/release-VERSION
 """
 
 from __future__ import annotations

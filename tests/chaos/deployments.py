@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from ports import free_ports
-from waiting import TIMEOUT
-
 import coterie
 from paths import Relay
+from support.ports import free_ports
+from support.waiting import TIMEOUT
 
 
 class OpenCluster(coterie.Cluster):

@@ -12,10 +12,9 @@ import threading
 import time
 from pathlib import Path
 
-from waiting import TIMEOUT
-
 import coterie
 from paths import Route, drop_packets, pass_packets
+from support.waiting import TIMEOUT
 
 
 class Holder:

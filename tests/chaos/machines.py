@@ -17,13 +17,12 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from ports import free_ports
-
 import coterie
 from coterie._cluster.operations.certificates import LOOPBACK, issue
 from coterie._coterie import named_secret
 from proxy import Proxy
 from records import Records
+from support.ports import free_ports
 from workload import Plan
 
 PROGRAM = Path(__file__).with_name("program.py")

@@ -22,13 +22,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from waiting import eventually
 
 from faults import Faults, small_disk
 from judgement import Judgement, await_watches, judge, kept_below_log
 from machines import Group, with_faulty_clocks
 from operations import archived
 from proxy import CLIENT, Link
+from support.waiting import eventually
 from workload import Plan
 
 SECONDS = float(os.environ.get("COTERIE_CHAOS_SECONDS", "40"))

@@ -18,10 +18,10 @@ from collections import Counter
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 
 import pytest
-from waiting import TIMEOUT, eventually
 
 from deployments import OpenCluster, PrivateCluster
 from holders import Holder, Rival
+from support.waiting import TIMEOUT, eventually
 
 SECONDS = float(os.environ.get("COTERIE_CHAOS_SECONDS", "8"))
 SEED = int(os.environ.get("COTERIE_CHAOS_SEED") or secrets.randbelow(1 << 32))

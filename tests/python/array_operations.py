@@ -16,12 +16,12 @@ import warnings
 from typing import ClassVar
 
 import numpy as np
-from in_process import InProcess
 
 import coterie
 import coterie.array as da
 from coterie.array._distributed import plan, running as cluster_running, steps
 from coterie.array._routines import array_api
+from support.in_process_engine import InProcess
 
 # `{a}` is the NumPy array behind `#`.
 SOURCES = """

@@ -17,12 +17,12 @@ from typing import Any, NamedTuple
 
 import pytest
 import threadpoolctl
-from consoles import pytest_configure  # noqa: F401 - a hook
 from hypothesis import HealthCheck, settings
 from simulating import SIMULATION, nothing_is_saved, pytest_pyfunc_call, remarks, summaries  # noqa: F401 - for pytest
-from systems import is_wine, skip_on_windows, wake_event_loops_each_second
 
 import coterie
+from support.consoles import pytest_configure  # noqa: F401 - a hook
+from support.systems import is_wine, skip_on_windows, wake_event_loops_each_second
 
 IS_LINUX_CI = sys.platform == "linux" and "CI" in os.environ
 # The files about workers that start and die.

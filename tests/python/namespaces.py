@@ -11,7 +11,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 import pytest
-from waiting import TIMEOUT
+
+from support.waiting import TIMEOUT
 
 # `ip` is often in a directory that only root has in its path; `coterie` and `python` are those under test.
 _PATH = os.pathsep.join([str(Path(sys.executable).parent), os.defpath, "/usr/sbin", "/sbin"])

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler
 from typing import Any
 
-from waiting import TIMEOUT
+from support.waiting import TIMEOUT
 
 
 class Named(BaseHTTPRequestHandler):

@@ -2,7 +2,7 @@
 
 import textwrap
 
-from programs import run_python
+from support.programs import run_python
 
 IMPORTS = """
 import argparse, collections, configparser, dataclasses, decimal, enum, functools, logging, os, pathlib, random, re

@@ -9,11 +9,11 @@ import textwrap
 
 import pytest
 import shop_notes
-from consoles import OWN_GROUP
-from waiting import TIMEOUT
 
 import coterie
 from coterie.tasks import Tasks
+from support.consoles import OWN_GROUP
+from support.waiting import TIMEOUT
 
 HEAD = """
 import asyncio, atexit, os, pathlib, socket, sys, time

@@ -8,7 +8,8 @@ from xml.etree import ElementTree as ET
 
 import publish
 import pytest
-from browser import open_browser
+
+from support.browser import open_browser
 
 ROOT = Path(__file__).parents[2]
 

@@ -10,8 +10,9 @@ from pathlib import Path
 from urllib.request import urlopen
 
 import pytest
-from ports import free_ports
-from programs import START_LINES, output_of
+
+from support.ports import free_ports
+from support.programs import START_LINES, output_of
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 

@@ -6,7 +6,8 @@ import os
 import sys
 
 import pytest
-from programs import output_of
+
+from support.programs import output_of
 
 # Each of these modules takes longer to import than Coterie itself, and is needed only by some features.
 HEAVY = ["asyncio", "concurrent.futures", "importlib.metadata", "multiprocessing", "numpy", "rich", "tqdm"]

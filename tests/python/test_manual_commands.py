@@ -9,11 +9,11 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from ports import free_ports
-from programs import output_of, run_python
-from waiting import eventually
 
 import coterie
+from support.ports import free_ports
+from support.programs import output_of, run_python
+from support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 

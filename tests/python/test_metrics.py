@@ -15,11 +15,11 @@ from urllib.error import HTTPError
 from urllib.request import ProxyHandler, build_opener, urlopen
 
 import pytest
-from ports import free_ports
-from waiting import TIMEOUT
 
 import coterie
 from coterie import balance, metrics
+from support.ports import free_ports
+from support.waiting import TIMEOUT
 
 MONITORING = Path(__file__).parents[2] / "examples" / "monitoring"
 

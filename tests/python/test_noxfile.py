@@ -15,7 +15,8 @@ from unittest.mock import Mock
 import environments
 import nox.command
 import pytest
-from programs import output_of, run_python
+
+from support.programs import output_of, run_python
 
 ROOT = Path(__file__).parents[2]
 RELEASES = tomllib.loads((ROOT / "tests/releases/releases.toml").read_text(encoding="utf-8"))["commits"]

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from programs import output_of
 
 import coterie
 from coterie import _coterie
+from support.programs import output_of
 
 
 def test_a_panic_becomes_an_internal_error(capfd: pytest.CaptureFixture[str]) -> None:

@@ -10,11 +10,11 @@ import typing
 from types import ModuleType
 
 import pytest
-from programs import output_of
 
 import coterie
 import coterie.exceptions
 from coterie import _coterie
+from support.programs import output_of
 
 
 def test_all_lists_exactly_the_public_names(public_module: ModuleType) -> None:

@@ -5,7 +5,8 @@ import shutil
 from pathlib import Path
 
 import pytest
-from programs import run_python
+
+from support.programs import run_python
 
 RELEASED = Path(__file__).parents[1] / "releases"
 RULES = runpy.run_path(str(RELEASED / "private_names.py"))

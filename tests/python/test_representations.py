@@ -10,11 +10,11 @@ import urllib.request
 from importlib import import_module  # noqa: F401 - `REPRS` uses it
 
 import pytest
-from programs import output_of
-from waiting import TIMEOUT
 
 import coterie
 from coterie import sim
+from support.programs import output_of
+from support.waiting import TIMEOUT
 
 
 def test_no_public_class_or_value_has_the_default_repr(public_module):

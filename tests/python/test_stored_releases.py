@@ -27,8 +27,6 @@ from urllib.parse import quote
 
 import numpy as np
 import pytest
-from programs import output_of
-from waiting import TIMEOUT, eventually
 
 import coterie
 import coterie.array as da
@@ -36,6 +34,8 @@ from coterie import check, sim, textbook
 from coterie._cluster.recipes.objects.logs import CallLog
 from coterie.client import Rights, reads
 from coterie.tasks import Tasks
+from support.programs import output_of
+from support.waiting import TIMEOUT, eventually
 
 CENTURY = 100 * 365 * 86_400
 

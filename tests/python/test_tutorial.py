@@ -7,9 +7,10 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
-from ports import free_ports
-from programs import output_of, run_python
-from waiting import eventually
+
+from support.ports import free_ports
+from support.programs import output_of, run_python
+from support.waiting import eventually
 
 pytestmark = [pytest.mark.ci, pytest.mark.slow]
 

@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from systems import is_wine
-from waiting import TIMEOUT, eventually
 
 from coterie.balance import Proxy
+from support.systems import is_wine
+from support.waiting import TIMEOUT, eventually
 
 GET = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"

@@ -18,10 +18,10 @@ from pathlib import Path
 from typing import Self
 
 import psutil
-from waiting import eventually
 
 from coterie._base.ports import free_ports
 from coterie._distributed import clusters
+from support.waiting import eventually
 
 
 def meet(directory: Path, *_: object, count: int = 2) -> int:

@@ -17,15 +17,15 @@ import pytest
 import redis
 import urllib3
 from cluster_servers import DaskServer, RayServer
-from consoles import pytest_configure  # noqa: F401 - a hook
 from kazoo.client import KazooClient
 from kazoo.handlers.threading import KazooTimeoutError
-from ports import free_ports
 from simulating import nothing_is_saved, pytest_pyfunc_call, remarks, summaries  # noqa: F401 - for pytest
-from waiting import suspend
 
 from coterie._distributed.engines import open_engine
 from proxy import Proxy
+from support.consoles import pytest_configure  # noqa: F401 - a hook
+from support.ports import free_ports
+from support.waiting import suspend
 
 # Where `make test-servers` puts programs.
 PROGRAMS = Path(__file__).parents[2] / ".venv/servers"

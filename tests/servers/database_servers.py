@@ -15,7 +15,8 @@ from pathlib import Path
 from typing import Any, Self
 
 import pytest
-from ports import free_ports
+
+from support.ports import free_ports
 
 psycopg = pytest.importorskip("psycopg", reason="`make test-servers` installs it")
 PROGRAMS = Path(__file__).parents[2] / ".venv/servers"

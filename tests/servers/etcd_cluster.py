@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 import urllib3
-from ports import free_ports
-from waiting import eventually, suspend
 
 import coterie
+from support.ports import free_ports
+from support.waiting import eventually, suspend
 
 PROGRAMS = Path(__file__).parents[2] / ".venv/servers"
 

@@ -13,11 +13,11 @@ from typing import Any
 
 import distributed
 import pytest
-from programs import output_of, read_program
-from waiting import eventually
 
 import coterie
 from coterie import bag
+from support.programs import output_of, read_program
+from support.waiting import eventually
 
 # Dask and Ray cause warnings of their own.
 pytestmark = [pytest.mark.filterwarnings("ignore"), pytest.mark.timeout(120)]

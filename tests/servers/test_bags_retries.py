@@ -21,14 +21,14 @@ import pyarrow as pa
 import pytest
 import zarr
 from bag.file_table import FORMATS, ROWS, SYNC, files
-from ports import free_ports
 from pyarrow import parquet
-from waiting import eventually
 
 import coterie
 import coterie.array as da
 from coterie import bag
 from coterie._base import remote
+from support.ports import free_ports
+from support.waiting import eventually
 
 aiohttp = pytest.importorskip("aiohttp")
 pytest.importorskip("s3fs")

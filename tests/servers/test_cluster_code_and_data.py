@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 from cluster_servers import DaskServer
-from programs import read_program
 
 import coterie
 import coterie.array as da
 from coterie._distributed.clusters import Cluster
 from coterie._distributed.engines import open_engine
+from support.programs import read_program
 
 pytestmark = [pytest.mark.filterwarnings("ignore"), pytest.mark.timeout(120)]
 

@@ -17,11 +17,11 @@ from typing import Any
 import numpy as np
 import pytest
 from cluster_servers import meet
-from programs import read_program
 
 import coterie
 import coterie.array as da
 from coterie import aio
+from support.programs import read_program
 
 # Dask and Ray cause warnings of their own.
 pytestmark = [pytest.mark.filterwarnings("ignore"), pytest.mark.timeout(120)]

@@ -21,14 +21,14 @@ import joblib
 import numpy as np
 import pytest
 from cluster_servers import DaskServer, meet
-from programs import output_of, read_program
-from waiting import eventually, is_running
 
 import coterie
 import coterie.joblib
 from coterie._distributed import pool_chunks, tasks
 from coterie._distributed.engines import open_engine
 from coterie._distributed.graph import Task
+from support.programs import output_of, read_program
+from support.waiting import eventually, is_running
 
 pytestmark = [pytest.mark.filterwarnings("ignore"), pytest.mark.timeout(120)]
 

@@ -10,10 +10,9 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from browser import MARKUP, open_browser
-from waiting import TIMEOUT, eventually
-
 import coterie
+from support.browser import MARKUP, open_browser
+from support.waiting import TIMEOUT, eventually
 
 
 @contextlib.contextmanager

@@ -22,12 +22,12 @@ import numpy as np
 import pytest
 import xarray as xr
 from cluster_servers import DaskServer, traffic
-from waiting import eventually
 
 import coterie
 import coterie.array as da
 import coterie.joblib
 from coterie import bag
+from support.waiting import eventually
 
 VALUES = np.random.default_rng(0).random((600, 500))
 

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import distributed
 import pytest
-from waiting import eventually
 
 from coterie import bag
 from coterie._base.borrowed import distributed as borrowed
 from coterie._distributed.dask_plugin import Handlers
+from support.waiting import eventually
 
 pytestmark = pytest.mark.ci
 

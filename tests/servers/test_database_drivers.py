@@ -15,13 +15,13 @@ from typing import Any
 import pytest
 from archives import run_command
 from database_servers import Mariadb, Pgbouncer, Postgres, psycopg
-from programs import run_python
-from waiting import eventually
 
 import coterie
 import coterie.aio
 from coterie._cluster.recipes.transactions.synchronous.drivers import Part
 from coterie.client import Client
+from support.programs import run_python
+from support.waiting import eventually
 
 sqlalchemy = pytest.importorskip("sqlalchemy", reason="`make test-servers` installs it")
 psycopg2 = pytest.importorskip("psycopg2", reason="`make test-servers` installs it")

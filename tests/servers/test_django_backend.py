@@ -7,9 +7,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from programs import output_of
 
 import coterie
+from support.programs import output_of
 
 pytest.importorskip("django.tasks", reason="it needs Django 6")
 SITE = Path(__file__).with_name("django_backend")

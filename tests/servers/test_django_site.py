@@ -17,9 +17,10 @@ from pathlib import Path
 from typing import Any
 
 import urllib3
-from ports import free_ports
-from waiting import TIMEOUT, eventually
 from websockets.sync.client import connect
+
+from support.ports import free_ports
+from support.waiting import TIMEOUT, eventually
 
 ROOT = Path(__file__).parents[2]
 

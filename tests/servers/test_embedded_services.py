@@ -13,12 +13,12 @@ import urllib.request
 from pathlib import Path
 
 import pytest
-from ports import free_ports
-from programs import read_program
-from waiting import TIMEOUT, eventually, is_running
 
 import coterie
 import coterie.aio
+from support.ports import free_ports
+from support.programs import read_program
+from support.waiting import TIMEOUT, eventually, is_running
 
 SECRET = b"a secret of some length"
 

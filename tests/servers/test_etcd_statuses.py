@@ -11,10 +11,10 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 import urllib3
-from ports import free_ports
-from waiting import eventually
 
 import coterie
+from support.ports import free_ports
+from support.waiting import eventually
 
 # The codes and texts are those in the source of etcd and of its Raft library.
 NOT_APPLIED = [

@@ -5,12 +5,12 @@ from __future__ import annotations
 import math
 
 import pytest
-from waiting import eventually
 
 import coterie
 from coterie._cluster.backends.etcd.server import EtcdServer
 from coterie._cluster.backends.server import NoAnswer
 from coterie._cluster.client.synchronous.contexts import context_of
+from support.waiting import eventually
 
 TIMEOUT = 30
 ABSENT = [("create_revision", "==", "code", False, 0)]

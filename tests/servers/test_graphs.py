@@ -13,12 +13,12 @@ from typing import Any
 
 import numpy as np
 import pytest
-from waiting import eventually, wait_for_file
 
 import coterie
 from coterie._distributed.choice import default_engine
 from coterie._distributed.engines import open_engine
 from coterie._distributed.graph import Engine, Shared, Task
+from support.waiting import eventually, wait_for_file
 
 pytestmark = [pytest.mark.filterwarnings("ignore"), pytest.mark.timeout(120)]
 

@@ -16,10 +16,10 @@ from pathlib import Path
 import httpx
 import pytest
 from database_servers import Postgres
-from ports import free_ports
-from waiting import TIMEOUT, eventually
 
 import coterie
+from support.ports import free_ports
+from support.waiting import TIMEOUT, eventually
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 needs_django = pytest.mark.skipif(sys.version_info < (3, 12), reason="Django 6 needs Python 3.12")

@@ -12,10 +12,10 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from programs import output_of
 
 import coterie
 from coterie._distributed import local_ray
+from support.programs import output_of
 
 ray = pytest.importorskip("ray")
 pytestmark = [pytest.mark.ci, pytest.mark.filterwarnings("ignore")]

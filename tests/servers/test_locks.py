@@ -24,15 +24,15 @@ import redis
 import urllib3
 from kazoo.client import KazooClient
 from kazoo.exceptions import LockTimeout
-from programs import output_of
 from simulating import SIMULATION
-from waiting import eventually
 
 import coterie
 import coterie.aio
 from coterie.__main__ import main
 from coterie._cluster.backends.claims import Ticket
 from coterie._cluster.backends.zookeeper.locks import ZookeeperCore
+from support.programs import output_of
+from support.waiting import eventually
 
 Connect = Callable[..., coterie.client.Client]
 Server = Any  # the class is in conftest.py, which tests cannot import

@@ -16,13 +16,13 @@ from typing import Any
 
 import pytest
 import redis
-from waiting import eventually
 
 import coterie
 from coterie._cluster.backends.core import now
 from coterie._cluster.backends.redis import keys as redis_keys
 from coterie._cluster.backends.zookeeper.batch import Transaction
 from proxy import Link
+from support.waiting import eventually
 
 Server = Any  # the class is in conftest.py, which tests cannot import
 

@@ -16,13 +16,13 @@ from typing import Any
 
 import nbformat
 import pytest
-from browser import MARKUP, Browser, open_browser
-from ports import free_ports
-from waiting import eventually
 
 import coterie
 from coterie import raft, sim, textbook
 from coterie.raft import requests
+from support.browser import MARKUP, Browser, open_browser
+from support.ports import free_ports
+from support.waiting import eventually
 
 KEYS = {"ArrowLeft": 37, "ArrowRight": 39, "Home": 36, "End": 35, " ": 32, "Enter": 13}
 # Goes through all steps, and returns the texts that overlap another or leave the player.

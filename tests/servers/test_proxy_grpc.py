@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from waiting import TIMEOUT
 
 from coterie.__main__ import main
 from coterie.balance import Proxy
+from support.waiting import TIMEOUT
 
 grpc = pytest.importorskip("grpc", reason="grpcio comes with Ray, which some versions of Python lack")
 

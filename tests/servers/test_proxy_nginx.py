@@ -25,10 +25,10 @@ from typing import Any
 
 import h11
 import pytest
-from ports import free_ports
-from waiting import TIMEOUT, eventually
 
 from coterie.balance import Proxy
+from support.ports import free_ports
+from support.waiting import TIMEOUT, eventually
 
 UNPACKED = Path(__file__).parents[2] / ".venv/servers/unpacked"
 SEEDS = int(os.environ.get("COTERIE_PROXY_SEEDS", "300"))

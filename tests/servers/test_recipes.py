@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from waiting import eventually
 
 import coterie
+from support.waiting import eventually
 
 Server = Any  # the class is in conftest.py, which tests cannot import
 Connect = Callable[[], coterie.client.Client]

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 import redis
-from ports import free_ports
 
 import coterie
+from support.ports import free_ports
 
 # The rules that the manual gives, without the optional `+info`.
 READER = "%R~coterie:* +@read +eval +evalsha +select +hello"

@@ -12,9 +12,9 @@ from pathlib import Path
 from urllib.request import Request, urlopen
 
 import pytest
-from ports import free_ports
 
 import coterie
+from support.ports import free_ports
 
 pytest.importorskip("s3fs")
 moto = pytest.importorskip("moto.server")

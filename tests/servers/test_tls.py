@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from programs import output_of
 
 import coterie
+from support.programs import output_of
 
 Servers = Any  # the class is in conftest.py, which tests cannot import
 

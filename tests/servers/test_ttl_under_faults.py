@@ -15,12 +15,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from etcd_cluster import EtcdCluster
-from waiting import TIMEOUT, eventually
 
 import coterie
 from deployments import OpenCluster, PrivateCluster
 from holders import Holder, Rival
 from paths import PATHS
+from support.waiting import TIMEOUT, eventually
 
 pytestmark = pytest.mark.slow
 

@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 from database_servers import Postgres
-from programs import read_program, run_python
-from waiting import eventually
 
 import coterie
 import coterie.aio
+from support.programs import read_program, run_python
+from support.waiting import eventually
 
 psycopg = pytest.importorskip("psycopg", reason="`make test-servers` installs it")
 

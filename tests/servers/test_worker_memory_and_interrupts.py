@@ -19,12 +19,12 @@ import numpy as np
 import pytest
 from cluster_servers import meet
 from distributed import LocalCluster
-from programs import read_program
-from waiting import eventually
 
 import coterie
 import coterie.array as da
 from coterie import bag
+from support.programs import read_program
+from support.waiting import eventually
 
 # Dask and Ray cause warnings of their own.
 pytestmark = [pytest.mark.filterwarnings("ignore"), pytest.mark.timeout(300)]

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import dask
 import pytest
-from programs import run_python
+
+from support.programs import run_python
 
 LAUNCHER = Path(__file__).with_name("launch.py")
 PROGRAMS = Path(__file__).with_name("programs")

@@ -6,9 +6,9 @@ import tarfile
 
 import django
 import pytest
-from programs import output_of, run_python
 
 import coterie
+from support.programs import output_of, run_python
 
 
 @pytest.fixture(scope="module")

@@ -2,7 +2,7 @@
 
 import json
 
-from programs import output_of, run_python
+from support.programs import output_of, run_python
 
 FAILED = -1
 

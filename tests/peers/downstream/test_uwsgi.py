@@ -10,9 +10,9 @@ import sys
 import time
 
 import pytest
-from waiting import TIMEOUT
 
 import coterie
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.skipif(importlib.util.find_spec("pyuwsgi") is None, reason="needs pyuwsgi")
 

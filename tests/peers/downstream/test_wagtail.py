@@ -5,9 +5,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from programs import output_of
 
 import coterie
+from support.programs import output_of
 
 pytest.importorskip("wagtail")
 

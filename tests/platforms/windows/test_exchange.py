@@ -12,10 +12,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from ports import free_ports
-from waiting import TIMEOUT, eventually
 
 import coterie
+from support.ports import free_ports
+from support.waiting import TIMEOUT, eventually
 
 # Text mode on Windows would change each of these bytes.
 VALUES = {f"key/é/{number}": b"\r\n\n\x1a\0" * number for number in range(200)}

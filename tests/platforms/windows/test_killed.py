@@ -10,9 +10,9 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import psutil
-from waiting import TIMEOUT
 
 import coterie
+from support.waiting import TIMEOUT
 
 SECONDS = float(os.environ.get("COTERIE_CHAOS_SECONDS", "15"))
 

@@ -13,9 +13,9 @@ from typing import Any
 
 import numpy as np
 import pytest
-from systems import IS_WINDOWS
 
 import coterie.array as da
+from support.systems import IS_WINDOWS
 
 A = np.random.default_rng(1).normal(size=(9, 7)).round(2)
 B = np.random.default_rng(2).integers(-5, 6, size=(9, 7))

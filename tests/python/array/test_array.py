@@ -19,9 +19,9 @@ from typing import Any
 import dask.array as dask
 import numpy as np
 import pytest
-from programs import output_of
 
 import coterie.array as da
+from support.programs import output_of
 
 CHUNKS = """
 x.T ; x[3:20:2] ; x[::-1] ; x[:, ::-3] ; x[:0] ; x[[3, 1, 2, 8, 9, 10, 11, 22]] ; x[None] ; x[..., None] ; x[2] ; x.blocks[1:3, 0] ; x.blocks[[0, 2]]

@@ -7,13 +7,13 @@ import threading
 
 import numpy as np
 import pytest
-from in_process import InProcess
 
 import coterie
 import coterie.array as da
 from coterie._distributed.graph import calls
 from coterie.array._core import calls as block_calls, ranks
 from coterie.array._distributed import plan, running, steps
+from support.in_process_engine import InProcess
 
 zarr = pytest.importorskip("zarr")
 VALUES = np.random.default_rng(0).random((64, 64))

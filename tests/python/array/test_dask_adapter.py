@@ -9,10 +9,10 @@ import dask.array
 import numpy as np
 import pytest
 import xarray as xr
-from programs import output_of, read_program
 from xarray.namedarray.parallelcompat import guess_chunkmanager
 
 import coterie.array as da
+from support.programs import output_of, read_program
 
 
 def adapters_called_by(program) -> set[str]:

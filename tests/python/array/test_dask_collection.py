@@ -17,10 +17,10 @@ import pytest
 import zarr
 from dask.callbacks import Callback
 from dask.diagnostics.progress import ProgressBar
-from programs import output_of
 
 import coterie.array as da
 from coterie.array._core import running
+from support.programs import output_of
 
 theirs: Any = dask.array
 A = np.random.default_rng(0).random((6, 6))

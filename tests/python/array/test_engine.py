@@ -10,9 +10,9 @@ from typing import Any
 
 import numpy as np
 import pytest
-from programs import output_of, read_program, run_python
 
 import coterie.array as da
+from support.programs import output_of, read_program, run_python
 
 
 class File:

@@ -14,12 +14,12 @@ import pandas as pd
 import pytest
 import xarray as xr
 import zarr
-from programs import output_of, read_program
-from waiting import TIMEOUT
 
 import coterie
 import coterie.array as da
 from coterie.array._sources import stored
+from support.programs import output_of, read_program
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.filterwarnings("ignore:Consolidated metadata")
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from in_process import InProcess
 
 import coterie.array as da
+from support.in_process_engine import InProcess
 
 
 def test_a_gufunc_may_shorten_its_axis_and_arrays_that_do_not_fit_are_refused() -> None:

@@ -6,12 +6,12 @@ from typing import Any
 
 import numpy as np
 import pytest
-from programs import output_of
 
 import coterie.array as da
 from coterie.array import linalg
 from coterie.array._core import calls
 from coterie.array._routines import factors
+from support.programs import output_of
 
 RANDOM = np.random.default_rng(0)
 MANY = RANDOM.normal(size=(2, 3, 4, 4)) + 5 * np.eye(4)

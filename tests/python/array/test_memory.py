@@ -8,12 +8,12 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from programs import output_of, read_program
 
 import coterie.array as da
 from coterie.array._core import calls
 from coterie.array._core.context import ComputeContext
 from coterie.array._routines import ranking
+from support.programs import output_of, read_program
 
 # Each with data that are not in memory. The results are small, or are summed up. These need a temporary file or are
 # too large for `test_memory_per_function.py`, which has all functions.

@@ -8,11 +8,11 @@ from unittest import mock
 
 import numpy as np
 import pytest
-from in_process import InProcess
 
 import coterie.array as da
 from coterie._base.system import scratch_files
 from coterie.array._core import calls, spilling
+from support.in_process_engine import InProcess
 
 
 @pytest.fixture

@@ -17,11 +17,11 @@ import zarr
 from dask.base import compute, optimize, persist
 from dask.delayed import delayed
 from dask.graph_manipulation import bind
-from programs import output_of
 
 import coterie
 import coterie.array as da
 from coterie.array._core.base import is_unresolved
+from support.programs import output_of
 
 
 @pytest.fixture

@@ -7,12 +7,12 @@ from typing import Any
 import numpy as np
 import pytest
 import xarray as xr
-from in_process import InProcess
 
 import coterie.array as da
 from coterie.array._core import calls
 from coterie.array._distributed import plan, running, steps
 from coterie.array._routines import ranking, scans
+from support.in_process_engine import InProcess
 
 RANDOM = np.random.default_rng(0)
 VALUES = RANDOM.normal(size=(70, 3, 4))

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from systems import IS_WINDOWS
 
 import coterie.array as da
+from support.systems import IS_WINDOWS
 
 
 def test_spilled_chunks_come_back_from_any_offset_and_leave_no_file(tmp_path, monkeypatch) -> None:

@@ -18,13 +18,13 @@ import numpy as np
 import pytest
 import xarray as xr
 import zarr
-from programs import output_of
-from waiting import TIMEOUT
 from zarr.codecs import BloscCodec, BytesCodec, Crc32cCodec, GzipCodec, TransposeCodec, ZstdCodec
 
 import coterie
 import coterie.array as da
 from coterie._base.system import files
+from support.programs import output_of
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore:Consolidated metadata", "ignore:The data type .* does not have a Zarr V3 specification"

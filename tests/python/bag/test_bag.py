@@ -28,12 +28,12 @@ import numpy as np
 import psutil
 import pytest
 from hypothesis import given, settings, strategies as st
-from programs import output_of
 
 import coterie
 from coterie import bag
 from coterie.bag import Bag, _keys, _spilling
 from coterie.exceptions import ConfigError
+from support.programs import output_of
 
 
 def is_odd(number: int) -> bool:

@@ -13,10 +13,10 @@ import dask.bag
 import dask.dataframe as dd
 import pandas as pd
 import pytest
-from in_process import InProcess
 
 import coterie
 from coterie import bag
+from support.in_process_engine import InProcess
 
 
 def load(log: Path) -> list[int]:

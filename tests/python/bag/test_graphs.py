@@ -19,13 +19,13 @@ from typing import Any
 import dask
 import numpy as np
 import pytest
-from in_process import InProcess
 
 import coterie
 from coterie import ConfigError, bag
 from coterie._distributed import graph
 from coterie._distributed.engines import open_engine
 from coterie.bag import Bag, _bundles, _distributed, _plans, _tasks
+from support.in_process_engine import InProcess
 
 SYNC: Any = {"scheduler": "sync"}
 

@@ -15,11 +15,11 @@ from zoneinfo import ZoneInfo
 import numpy as np
 import pandas as pd
 import pytest
-from in_process import InProcess
-from programs import output_of
 
 from coterie import bag
 from coterie.bag import _joins, _keys
+from support.in_process_engine import InProcess
+from support.programs import output_of
 
 
 def pairs(mine: list[int], others: list[int], how: str) -> Counter[Any]:
@@ -128,7 +128,7 @@ def test_keys_that_a_dict_matches_go_to_the_same_partition() -> None:
 @pytest.mark.slow
 def test_the_partition_of_a_key_is_the_same_in_every_process() -> None:
     program = f"import runpy; names = runpy.run_path({__file__!r}); print(*map(names['_keys'].stable_hash, names['keys']()))"
-    helpers = Path(__file__).parents[1]
+    helpers = Path(__file__).parents[2]
     assert len({output_of("-c", program, cwd=helpers, env={"PYTHONHASHSEED": seed}) for seed in "12"}) == 1
 
 

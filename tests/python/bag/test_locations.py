@@ -10,9 +10,9 @@ from pathlib import Path
 import dask
 import pytest
 from bag.file_table import FORMATS, SYNC, check_guards, check_reading, check_writing, files
-from systems import IS_WINDOWS
 
 from coterie import ConfigError, bag
+from support.systems import IS_WINDOWS
 
 LOCAL = {"absolute": "{}", "relative": ".", "home": "~", "url": "file://{}", "relative url": "file://."}
 

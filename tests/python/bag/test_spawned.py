@@ -5,7 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from programs import output_of, read_program
+
+from support.programs import output_of, read_program
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci]
 

@@ -11,11 +11,11 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from systems import IS_WINDOWS, skip_on_windows
-from waiting import eventually
 
 from coterie import bag
 from coterie._base.system import files, scratch_files
+from support.systems import IS_WINDOWS, skip_on_windows
+from support.waiting import eventually
 
 HERE = {"scheduler": "sync"}
 

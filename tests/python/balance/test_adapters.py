@@ -19,7 +19,6 @@ import httpx
 import pytest
 import requests
 from pymemcache import HashClient
-from waiting import TIMEOUT, eventually, refusing_address
 from wire import openssl
 
 import coterie
@@ -27,6 +26,7 @@ from coterie.balance import Hashed, Healthy, RoundRobin
 from coterie.balance.httpx import AsyncTransport, Transport
 from coterie.balance.requests import Adapter
 from coterie.ring import ConsistentHash, MemcacheHasher
+from support.waiting import TIMEOUT, eventually, refusing_address
 
 ERRORS = (httpx.TransportError, requests.ConnectionError, requests.Timeout)
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from programs import output_of, read_program
+
+from support.programs import output_of, read_program
 
 PROGRAM = read_program(__file__, "pick_in_forked_children.py")
 

@@ -11,12 +11,12 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from waiting import eventually
 
 import coterie
 from coterie import balance
 from coterie.balance import Balancer, Hashed, Healthy, LeastConnections, RoundRobin, Trusted
 from coterie.balance._policies import check_policy, takes_weights
+from support.waiting import eventually
 
 
 class First(Balancer):

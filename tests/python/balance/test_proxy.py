@@ -19,15 +19,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from ports import free_ports
-from programs import output_of
-from systems import IS_WINDOWS
-from waiting import TIMEOUT, eventually, refusing_address
 
 import coterie
 from coterie.__main__ import main
 from coterie.balance import Healthy, LeastConnections, PeakEwma, Proxy, RoundRobin
 from coterie.exceptions import ConfigError
+from support.ports import free_ports
+from support.programs import output_of
+from support.systems import IS_WINDOWS
+from support.waiting import TIMEOUT, eventually, refusing_address
 
 
 class Backend(ThreadingHTTPServer):

@@ -12,14 +12,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from ports import free_ports
 from proxying import Named, Session, command, reloaded
-from waiting import TIMEOUT, eventually
 from wire import Wire, wire_fixture  # noqa: F401 - a fixture
 
 import coterie
 from coterie.__main__ import main
 from coterie.balance import Proxy, Route
+from support.ports import free_ports
+from support.waiting import TIMEOUT, eventually
 
 
 class Checked(Named):

@@ -6,11 +6,11 @@ import contextlib
 import time
 
 import pytest
-from systems import skip_on_windows
-from waiting import eventually
 from wire import GET, OK, Wire, expect_reset, reset, rest, until, wire_fixture  # noqa: F401 - a fixture
 
 from coterie.balance import PeakEwma
+from support.systems import skip_on_windows
+from support.waiting import eventually
 
 UPLOAD = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 10\r\n\r\nstart"
 OLD = b"GET / HTTP/1.0\r\n\r\n"

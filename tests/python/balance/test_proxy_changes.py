@@ -21,7 +21,6 @@ from typing import Any
 
 import pytest
 from proxying import Named, Session, command, reloaded
-from waiting import TIMEOUT, eventually
 from wire import GET, OK, Wire, until, wire_fixture  # noqa: F401 - a fixture
 
 import coterie
@@ -29,6 +28,7 @@ import coterie.metrics
 from coterie.__main__ import main
 from coterie.balance import Proxy, RoundRobin, Route
 from coterie.ring import Maglev
+from support.waiting import TIMEOUT, eventually
 
 
 @pytest.fixture

@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from waiting import TIMEOUT, eventually
 from wire import GET, OK, Wire, rest, until, wire_fixture  # noqa: F401 - a fixture
 
 import coterie
 from coterie.balance import Healthy, RoundRobin, Route, _proxy
+from support.waiting import TIMEOUT, eventually
 
 
 class Handler(BaseHTTPRequestHandler):

@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from waiting import eventually, refusing_address
 from wire import GET, OK, Wire, expect_reset, openssl, rest, until, wire_fixture  # noqa: F401 - a fixture
 
 from coterie.__main__ import main
 from coterie.balance import Proxy
+from support.waiting import eventually, refusing_address
 
 CHUNKS = b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"
 SIGNATURE = b"\r\n\r\n\0\r\nQUIT\n"

@@ -16,13 +16,13 @@ from pathlib import Path
 
 import psutil
 import pytest
-from ports import free_ports
-from waiting import TIMEOUT, eventually, refusing_address
 from wire import GET, OK, Wire, rest, until, wire_fixture  # noqa: F401 - a fixture
 
 import coterie
 from coterie.__main__ import main
 from coterie.balance import RoundRobin
+from support.ports import free_ports
+from support.waiting import TIMEOUT, eventually, refusing_address
 
 
 def answer(client: socket.socket, backend: socket.socket) -> bytes:

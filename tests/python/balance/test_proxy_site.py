@@ -20,12 +20,12 @@ from typing import Any
 
 import psutil
 import pytest
-from systems import IS_WINDOWS
-from waiting import TIMEOUT, eventually
 from wire import GET, OK, Wire, rest, until, wire_fixture  # noqa: F401 - a fixture
 
 from coterie.balance import Healthy, Proxy, RoundRobin
 from coterie.exceptions import ConfigError
+from support.systems import IS_WINDOWS
+from support.waiting import TIMEOUT, eventually
 
 CHUNKS = b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n"
 

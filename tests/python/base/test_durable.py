@@ -8,11 +8,11 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
-from systems import skip_on_windows
 
 import coterie
 from coterie._base.durable import write_durably
 from coterie._cluster.operations.archive_files import Location
+from support.systems import skip_on_windows
 
 FULL = 51
 

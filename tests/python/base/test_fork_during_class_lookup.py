@@ -1,7 +1,8 @@
 """The compiled module looks up Python's classes only once. A fork during such a lookup must not block the child."""
 
 import pytest
-from programs import read_program, run_python
+
+from support.programs import read_program, run_python
 
 PROGRAM = read_program(__file__, "fork_during_class_lookup.py")
 

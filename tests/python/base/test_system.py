@@ -12,12 +12,12 @@ from pathlib import Path
 
 import psutil
 import pytest
-from systems import IS_WINDOWS, is_private
-from waiting import eventually
 
 import coterie
 from coterie._base.system import files, processes, sockets
 from coterie._base.system.free_memory import free_memory
+from support.systems import IS_WINDOWS, is_private
+from support.waiting import eventually
 
 # Text mode would change the line endings, and stop reading at Ctrl-Z.
 BINARY = b"one\r\ntwo\n\x1athree"

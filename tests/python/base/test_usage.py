@@ -5,9 +5,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from waiting import eventually
 
 from coterie._base.system.usage import files_of_lock_holders
+from support.waiting import eventually
 
 
 @pytest.mark.skipif(not Path("/proc/locks").exists() or sys.platform != "linux", reason="it reads /proc")

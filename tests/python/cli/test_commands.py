@@ -15,11 +15,11 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from systems import IS_WINDOWS
-from waiting import TIMEOUT, eventually, is_running, wait_for_file
 
 import coterie
 from coterie.__main__ import main
+from support.systems import IS_WINDOWS
+from support.waiting import TIMEOUT, eventually, is_running, wait_for_file
 
 SECRET = b"a secret of some length"
 COTERIE = [sys.executable, "-m", "coterie"]

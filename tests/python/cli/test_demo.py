@@ -10,13 +10,13 @@ import sysconfig
 from pathlib import Path
 
 import pytest
-from programs import run_python
-from systems import IS_WINDOWS
 
 import coterie
 from coterie.__main__ import main
 from coterie._base.system import console
 from coterie._cli import _tour
+from support.programs import run_python
+from support.systems import IS_WINDOWS
 
 
 def run(*arguments: str) -> subprocess.CompletedProcess[str]:

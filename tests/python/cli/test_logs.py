@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from consoles import OWN_GROUP, signal_group
-from waiting import TIMEOUT
 
 import coterie
 from coterie import _coterie
 from coterie.__main__ import main
+from support.consoles import OWN_GROUP, signal_group
+from support.waiting import TIMEOUT
 
 Logs = Callable[..., tuple[list[dict[str, Any]], str]]
 

@@ -18,8 +18,6 @@ from urllib.error import HTTPError
 from urllib.request import urlopen
 
 import pytest
-from ports import free_ports
-from waiting import TIMEOUT, eventually, refusing_address
 
 import coterie
 from coterie import ConfigError, Member, metrics
@@ -27,6 +25,8 @@ from coterie.__main__ import main
 from coterie._cli import member as command
 from coterie._cluster.member import health
 from coterie._cluster.operations.certificates import issue
+from support.ports import free_ports
+from support.waiting import TIMEOUT, eventually, refusing_address
 
 SECRET = "the secret of this test"
 

@@ -11,14 +11,14 @@ import subprocess
 import sys
 
 import pytest
-from consoles import OWN_GROUP, signal_group
-from programs import run_python
-from systems import IS_WINDOWS
-from waiting import TIMEOUT, refusing_address
 
 import coterie
 from coterie.__main__ import main
 from coterie._cli import _tour, proxy
+from support.consoles import OWN_GROUP, signal_group
+from support.programs import run_python
+from support.systems import IS_WINDOWS
+from support.waiting import TIMEOUT, refusing_address
 
 windows = pytest.mark.skipif(not IS_WINDOWS, reason="only for Windows")
 

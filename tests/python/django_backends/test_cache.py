@@ -14,13 +14,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from filling import fill_store, make_room
-from programs import output_of, read_program
-from waiting import eventually
 
 import coterie
 from coterie._cluster.connect import following
 from coterie.django import Cache, _cache, _space
 from coterie.tasks import Tasks
+from support.programs import output_of, read_program
+from support.waiting import eventually
 
 HOME = "coterie/django-cache/"
 QUOTA = 2_000_000

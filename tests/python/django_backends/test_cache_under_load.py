@@ -9,12 +9,12 @@ from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
-from programs import output_of, read_program
-from waiting import TIMEOUT, eventually
 
 import coterie
 from coterie._cluster.connect import following
 from coterie.django import Cache, _entries, _increments
+from support.programs import output_of, read_program
+from support.waiting import TIMEOUT, eventually
 
 
 @pytest.fixture

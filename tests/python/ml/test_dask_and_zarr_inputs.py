@@ -17,12 +17,12 @@ import pandas as pd
 import pytest
 import xarray as xr
 import zarr
-from in_process import InProcess
 from sklearn.base import clone
-from waiting import eventually, wait_for_file
 
 import coterie.array as da
 from coterie import ml
+from support.in_process_engine import InProcess
+from support.waiting import eventually, wait_for_file
 
 RANDOM = np.random.default_rng(0)
 TABLE = np.column_stack([RANDOM.normal(size=(120, 3)), RANDOM.integers(2, size=120), RANDOM.random(120)])

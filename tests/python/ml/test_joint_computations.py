@@ -2,11 +2,11 @@
 
 import numpy as np
 import pytest
-from in_process import InProcess
 
 import coterie.array as da
 from coterie import ml
 from coterie.ml import _rows
+from support.in_process_engine import InProcess
 
 
 @pytest.fixture

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from waiting import TIMEOUT, eventually, wait_for_file
 
 from coterie import Outcome, StoppedError, WorkerDiedError, aio
+from support.waiting import TIMEOUT, eventually, wait_for_file
 
 BACKENDS: list[Any] = ["process", "thread"]
 

@@ -11,11 +11,11 @@ from typing import Any
 
 import numpy as np
 import pytest
-from programs import read_program, run_python
-from systems import start_methods
-from waiting import eventually
 
 from coterie import ConfigError, Pool, WorkerDiedError
+from support.programs import read_program, run_python
+from support.systems import start_methods
+from support.waiting import eventually
 
 KIB, MIB = 1 << 10, 1 << 20
 kept: list[Any] = []

@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 import pytest
-from programs import output_of, read_program
-from waiting import TIMEOUT, eventually, wait_for_file
 
 import coterie
 from coterie import Pool
+from support.programs import output_of, read_program
+from support.waiting import TIMEOUT, eventually, wait_for_file
 
 SIZE = 8 << 20
 TABLE = bytes(SIZE)

@@ -12,11 +12,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from programs import run_python
 
 import coterie
 from coterie._base import fork_safe
 from coterie._pool import forks
+from support.programs import run_python
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="elsewhere workers are not forked by default")
 

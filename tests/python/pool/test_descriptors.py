@@ -13,12 +13,12 @@ import types
 from multiprocessing.reduction import ForkingPickler
 
 import pytest
-from programs import read_program, run_python
-from waiting import TIMEOUT, eventually
 
 from coterie import Executor, Pool, TaskError, aio
 from coterie._base.borrowed.resource_sharer import count_unfetched, stop_thread
 from coterie._pool.side_effects import SentDescriptors
+from support.programs import read_program, run_python
+from support.waiting import TIMEOUT, eventually
 
 NUMBERS = range(12)
 

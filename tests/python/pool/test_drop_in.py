@@ -16,14 +16,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from programs import output_of, read_program
-from systems import start_methods
 from tqdm.contrib.concurrent import process_map
-from waiting import TIMEOUT, eventually, wait_for_file
 
 import coterie
 from coterie import ConfigError, Executor, Pool
 from coterie._pool.failures import _find_errors
+from support.programs import output_of, read_program
+from support.systems import start_methods
+from support.waiting import TIMEOUT, eventually, wait_for_file
 
 
 def run(source: str, directory: Path, *arguments: str) -> str:

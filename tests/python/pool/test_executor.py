@@ -31,13 +31,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from programs import run_python
-from systems import start_methods
-from waiting import TIMEOUT, eventually, state_of, wait_for_file
 
 import coterie
 from coterie import Executor, StoppedError, TaskTimeoutError, WorkerDiedError, _coterie
 from coterie._pool import cpus, executor as executors, runtime
+from support.programs import run_python
+from support.systems import start_methods
+from support.waiting import TIMEOUT, eventually, state_of, wait_for_file
 
 METHODS = start_methods("fork", "spawn", "forkserver")
 BACKENDS: list[Any] = ["process", "thread"]

@@ -22,13 +22,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from programs import read_program, run_python
-from systems import IS_WINDOWS, start_methods
-from waiting import TIMEOUT, eventually, is_running, wait_until_busy
 
 import coterie
 from coterie import Pool, StoppedError, TaskError, TaskTimeoutError, WorkerDiedError
 from coterie._base.system.workers import IS_FORK_SAFE, KILL
+from support.programs import read_program, run_python
+from support.systems import IS_WINDOWS, start_methods
+from support.waiting import TIMEOUT, eventually, is_running, wait_until_busy
 
 METHODS = start_methods("fork", "spawn", "forkserver")
 

@@ -11,11 +11,11 @@ import sys
 from pathlib import Path
 
 import pytest
-from programs import read_program, run_python
-from systems import start_methods
-from waiting import TIMEOUT, wait_until_busy
 
 from coterie import Pool
+from support.programs import read_program, run_python
+from support.systems import start_methods
+from support.waiting import TIMEOUT, wait_until_busy
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="elsewhere workers are not forked by default")
 

@@ -13,9 +13,10 @@ import textwrap
 from pathlib import Path
 
 import pytest
-from programs import read_program, run_python
-from systems import start_methods
-from waiting import TIMEOUT
+
+from support.programs import read_program, run_python
+from support.systems import start_methods
+from support.waiting import TIMEOUT
 
 SEEDS = int(os.environ.get("COTERIE_POOL_SEEDS", "12"))
 OURS = """

@@ -6,8 +6,9 @@ from multiprocessing import get_all_start_methods
 from pathlib import Path
 
 import pytest
-from programs import output_of
-from systems import start_methods
+
+from support.programs import output_of
+from support.systems import start_methods
 
 pytestmark = pytest.mark.slow
 

@@ -8,10 +8,10 @@ import threading
 from pathlib import Path
 
 import pytest
-from programs import output_of, read_program, run_python
-from systems import start_methods
 
 import coterie
+from support.programs import output_of, read_program, run_python
+from support.systems import start_methods
 
 PROGRAM = read_program(__file__, "read_initialized_globals.py")
 

@@ -11,9 +11,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from kernels import Kernel
-from programs import read_program
-from waiting import TIMEOUT, eventually, is_running, state_of, wait_until_busy
+
+from support.kernels import Kernel
+from support.programs import read_program
+from support.waiting import TIMEOUT, eventually, is_running, state_of, wait_until_busy
 
 BACKENDS = ["process", "thread"]
 

@@ -8,11 +8,11 @@ import time
 from concurrent.futures import CancelledError
 
 import pytest
-from waiting import TIMEOUT, eventually
 
 from coterie import Pool
 from coterie._pool.lazy import Feed, IMapIterator
 from coterie._pool.pool import runtime_of
+from support.waiting import TIMEOUT, eventually
 
 
 class Interrupting:

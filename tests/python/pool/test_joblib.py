@@ -14,16 +14,16 @@ from typing import Any
 import joblib
 import numpy as np
 import pytest
-from programs import output_of, run_python
 from sklearn.datasets import make_classification
 from sklearn.ensemble import RandomForestClassifier
 from sklearn.linear_model import LogisticRegression
 from sklearn.model_selection import GridSearchCV, cross_val_score
-from waiting import eventually, state_of
 
 import coterie
 import coterie.joblib
 from coterie._pool.copies import SharedCopies
+from support.programs import output_of, run_python
+from support.waiting import eventually, state_of
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the pool's tests of processes run on Linux")
 

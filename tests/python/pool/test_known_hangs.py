@@ -17,12 +17,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from programs import read_program, run_python
-from systems import start_methods
-from waiting import TIMEOUT, eventually, is_running, suspend, wait_until_busy
 
 from coterie import ConfigError, Pool, StoppedError, WorkerDiedError
 from coterie._pool import cpus
+from support.programs import read_program, run_python
+from support.systems import start_methods
+from support.waiting import TIMEOUT, eventually, is_running, suspend, wait_until_busy
 
 METHODS = start_methods("fork", "spawn", "forkserver")
 

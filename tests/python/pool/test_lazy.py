@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 from tqdm import tqdm
-from waiting import TIMEOUT, eventually, wait_for_file
 
 from coterie import Executor, Pool, StoppedError
 from coterie._pool import lazy, read_ahead
+from support.waiting import TIMEOUT, eventually, wait_for_file
 
 
 @pytest.fixture(params=["process", "thread"])

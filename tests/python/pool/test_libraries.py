@@ -11,7 +11,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from programs import read_program, run_python
+
+from support.programs import read_program, run_python
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="elsewhere workers are not forked by default")
 

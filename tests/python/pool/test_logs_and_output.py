@@ -7,12 +7,12 @@ import multiprocessing
 import os
 
 import pytest
-from programs import read_program, run_python
-from systems import skip_on_windows, start_methods
-from waiting import eventually
 
 from coterie import Pool
 from coterie._pool import forks
+from support.programs import read_program, run_python
+from support.systems import skip_on_windows, start_methods
+from support.waiting import eventually
 
 
 def _logs(x: int) -> int:

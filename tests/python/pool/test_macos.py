@@ -16,11 +16,11 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
-from programs import read_program, run_python
 
 from coterie._base.system import datagrams
 from coterie._pool import relay
 from coterie._pool.relay import Relay, _parts, _send, _send_record
+from support.programs import read_program, run_python
 
 PROGRAM = read_program(__file__, "pretend_macos.py")
 

@@ -6,7 +6,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from programs import run_python
+
+from support.programs import run_python
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="workers must be forked")]
 

@@ -24,15 +24,15 @@ from typing import Any
 import numpy as np
 import pytest
 from hypothesis import HealthCheck, given, settings, strategies as st
-from programs import output_of, read_program
-from systems import start_methods
-from waiting import TIMEOUT, eventually, wait_for_file
 
 import coterie
 from coterie import ConfigError, Executor, Pool, StoppedError, aio
 from coterie._base.system import cpu_limits
 from coterie._pool import cpus
 from coterie._pool.results import AsyncResult
+from support.programs import output_of, read_program
+from support.systems import start_methods
+from support.waiting import TIMEOUT, eventually, wait_for_file
 
 METHODS = start_methods("fork", "spawn", "forkserver")
 BACKENDS: list[Any] = ["process", "thread"]

@@ -5,7 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from programs import read_program, run_python
+
+from support.programs import read_program, run_python
 
 SCRIPT = read_program(__file__, "leave_file_open.py")
 

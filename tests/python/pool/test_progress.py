@@ -8,9 +8,9 @@ import time
 from typing import Any
 
 import pytest
-from waiting import eventually
 
 from coterie import Executor, Pool
+from support.waiting import eventually
 
 BACKENDS: list[Any] = ["process", "thread"]
 

@@ -11,10 +11,10 @@ from typing import Any
 
 import numpy as np
 import pytest
-from systems import start_methods
 
 from coterie import Executor, Pool
 from coterie._pool.pool import runtime_of
+from support.systems import start_methods
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the pool's tests of processes run on Linux")
 

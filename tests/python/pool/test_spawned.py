@@ -5,8 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from programs import output_of, read_program, run_python
-from systems import start_methods
+
+from support.programs import output_of, read_program, run_python
+from support.systems import start_methods
 
 pytestmark = pytest.mark.slow
 

@@ -7,10 +7,10 @@ import time
 from typing import Any
 
 import pytest
-from waiting import eventually
 
 from coterie import Pool, WorkerDiedError
 from coterie._pool import stats
+from support.waiting import eventually
 
 BACKENDS: list[Any] = ["process", "thread"]
 

@@ -6,8 +6,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from programs import output_of, read_program
-from waiting import TIMEOUT
+
+from support.programs import output_of, read_program
+from support.waiting import TIMEOUT
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="workers must be forked")]
 

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import joblib
 import pytest
-from systems import start_methods
 
 import coterie
 from coterie.joblib import CoterieBackend
+from support.systems import start_methods
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the pool's tests of processes run on Linux")
 

@@ -13,13 +13,13 @@ from typing import Any
 
 import numpy as np
 import pytest
-from programs import output_of, run_python
-from systems import start_methods
 from threadpoolctl import threadpool_info
 
 from coterie import ConfigError, Executor, Pool, aio
 from coterie._pool import cpus
 from coterie._pool.pool import BagPool
+from support.programs import output_of, run_python
+from support.systems import start_methods
 
 METHODS = start_methods("fork", "spawn", "forkserver")
 

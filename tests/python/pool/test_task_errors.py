@@ -11,8 +11,6 @@ from typing import Any, NoReturn
 
 import pytest
 from odd_errors import ERRORS, BuildsMessageError, FrozenError, check_arrival, described, fail
-from programs import output_of, read_program
-from waiting import TIMEOUT
 
 import coterie
 import coterie.array as ca
@@ -20,6 +18,8 @@ import coterie.bag as cb
 from coterie import Executor, Pool, TaskError, aio
 from coterie._base.contexts import contextmanager
 from coterie._pool.failures import dump_failure, rebuild_error
+from support.programs import output_of, read_program
+from support.waiting import TIMEOUT
 
 
 @pytest.fixture(scope="module")

@@ -12,10 +12,10 @@ import time
 import zlib
 
 import pytest
-from waiting import TIMEOUT
 
 from coterie import Executor, Pool
 from coterie._base.system.workers import IS_FORK_SAFE
+from support.waiting import TIMEOUT
 
 SEEDS = range(int(os.environ.get("COTERIE_POOL_SEEDS", "6")))
 

@@ -1,8 +1,9 @@
 """A script without a `__main__` guard gets one short message where workers import it."""
 
 import pytest
-from programs import run_python
-from systems import start_methods
+
+from support.programs import run_python
+from support.systems import start_methods
 
 pytestmark = pytest.mark.slow
 

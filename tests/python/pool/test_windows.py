@@ -14,13 +14,13 @@ from pathlib import Path
 from types import ModuleType, SimpleNamespace
 
 import pytest
-from programs import output_of, read_program, run_python
-from systems import IS_WINDOWS
-from waiting import TIMEOUT, eventually, is_running, wait_for_file
 
 from coterie import ConfigError, Executor, Pool
 from coterie._base.inspection.origins import is_user_code
 from coterie._base.system import datagrams, libraries, workers
+from support.programs import output_of, read_program, run_python
+from support.systems import IS_WINDOWS
+from support.waiting import TIMEOUT, eventually, is_running, wait_for_file
 
 windows_only = pytest.mark.skipif(not IS_WINDOWS, reason="other systems have their own tests of this")
 

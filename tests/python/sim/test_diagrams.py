@@ -15,7 +15,6 @@ from xml.etree import ElementTree as ET
 
 import pytest
 from hypothesis import given, settings, strategies as st
-from programs import output_of
 
 import coterie
 from coterie import raft, sim
@@ -23,6 +22,7 @@ from coterie.raft import events, messages
 from coterie.sim._diagram.axis import Axis
 from coterie.sim._diagram.story import band_of
 from coterie.sim._old_traces import fault_of, name_of
+from support.programs import output_of
 
 SVG = "{http://www.w3.org/2000/svg}"
 

@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from programs import output_of
 
 from coterie import sim
+from support.programs import output_of
 
 
 class Phase(enum.Enum):
@@ -93,7 +93,7 @@ def test_a_named_tuple_with_further_attributes_is_refused():
 def test_the_hash_seed_does_not_change_a_run_with_sets():
     program = f"import runpy; it = runpy.run_path({__file__!r}); print(it['echoed'](it['VALUES']).digest)"
     for seed in ("1", "2"):
-        variables = {**os.environ, "PYTHONHASHSEED": seed, "PYTHONPATH": str(Path(__file__).parents[1])}
+        variables = {**os.environ, "PYTHONHASHSEED": seed, "PYTHONPATH": str(Path(__file__).parents[2])}
         assert output_of("-c", program, env=variables).strip() == echoed(VALUES).digest
 
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from programs import output_of
 
 import coterie
 from coterie import raft, sim
 from coterie.sim._world import script_of
+from support.programs import output_of
 
 
 class Forgetful(sim.Process):

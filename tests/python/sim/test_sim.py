@@ -19,12 +19,12 @@ from math import inf, nan
 from typing import Any, NamedTuple
 
 import pytest
-from programs import output_of, read_program
-from waiting import eventually
 
 import coterie
 from coterie import protocol, raft, sim
 from coterie.raft import answers, errors, events, messages, records, requests
+from support.programs import output_of, read_program
+from support.waiting import eventually
 
 
 def pair(**settings: Any) -> sim.World:

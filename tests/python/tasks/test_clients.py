@@ -4,13 +4,13 @@ import subprocess
 import sys
 
 import pytest
-from ports import free_ports
-from programs import output_of, read_program
 from shops import shop_fixture  # noqa: F401 - a fixture
-from waiting import TIMEOUT, eventually
 
 import coterie
 from coterie.tasks import Tasks
+from support.ports import free_ports
+from support.programs import output_of, read_program
+from support.waiting import TIMEOUT, eventually
 
 pytestmark = pytest.mark.slow
 

@@ -7,10 +7,10 @@ import signal
 
 import pytest
 from shops import Shop, shop_fixture  # noqa: F401 - a fixture
-from waiting import TIMEOUT, eventually
 
 import coterie
 from coterie.tasks import Tasks
+from support.waiting import TIMEOUT, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")]
 

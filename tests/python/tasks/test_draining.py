@@ -10,10 +10,10 @@ import time
 from unittest import mock
 
 import pytest
-from waiting import eventually
 
 import coterie
 from coterie.tasks import Postpone, Tasks, _draining, current_job
+from support.waiting import eventually
 
 
 @pytest.fixture

@@ -15,15 +15,15 @@ from datetime import timedelta
 from decimal import Decimal
 
 import pytest
-from consoles import signal_group
-from programs import read_program
 from shops import shop_fixture  # noqa: F401 - a fixture
-from systems import IS_WINDOWS
-from waiting import TIMEOUT, eventually, is_running
 
 import coterie
 from coterie._base.system import signals
 from coterie.tasks import Postpone, Tasks, current_job
+from support.consoles import signal_group
+from support.programs import read_program
+from support.systems import IS_WINDOWS
+from support.waiting import TIMEOUT, eventually, is_running
 
 
 @pytest.fixture

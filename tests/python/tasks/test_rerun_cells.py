@@ -6,9 +6,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from kernels import Kernel
-from programs import read_program
-from waiting import TIMEOUT
+
+from support.kernels import Kernel
+from support.programs import read_program
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.slow
 

@@ -7,15 +7,15 @@ import signal
 from queue import Empty
 
 import pytest
-from consoles import signal_group
-from programs import read_program
 from shops import shop_fixture  # noqa: F401 - a fixture
-from waiting import TIMEOUT, eventually
 
 import coterie
 from coterie._cluster.recipes.queues.workers import BatchTaker, finish_together
 from coterie.tasks import Tasks
 from coterie.tasks._worker import Options
+from support.consoles import signal_group
+from support.programs import read_program
+from support.waiting import TIMEOUT, eventually
 
 
 def shared(slots):

@@ -18,16 +18,16 @@ from queue import Empty
 from typing import Any
 
 import pytest
-from consoles import OWN_GROUP, signal_group
-from programs import read_program
-from systems import IS_WINDOWS, skip_on_windows
-from waiting import eventually, is_running
 
 import coterie
 from coterie.tasks import Postpone, Tasks
 from coterie.tasks._running import Outcome
 from coterie.tasks._schedules import Scheduler
 from coterie.tasks._settling import Settler
+from support.consoles import OWN_GROUP, signal_group
+from support.programs import read_program
+from support.systems import IS_WINDOWS, skip_on_windows
+from support.waiting import eventually, is_running
 
 pytestmark = pytest.mark.ci
 

@@ -13,11 +13,11 @@ import threading
 import time
 
 import pytest
-from programs import read_program
 from simulating import calm, report_of, running
 
 from coterie import ConfigError
 from coterie.testing import actors
+from support.programs import read_program
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
 

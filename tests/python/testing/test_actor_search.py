@@ -11,12 +11,12 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from programs import read_program
 from simulating import calm, replay_arguments, report_of
 
 import coterie
 from coterie.tasks import Tasks
 from coterie.testing import ActorFault, actors, replay
+from support.programs import read_program
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
 

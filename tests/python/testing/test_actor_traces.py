@@ -1,7 +1,8 @@
 """After a test with actors, the process is as it was."""
 
 import pytest
-from programs import output_of, read_program
+
+from support.programs import output_of, read_program
 
 
 @pytest.mark.slow

@@ -23,13 +23,13 @@ from time import monotonic, sleep
 
 import pytest
 from simulating import calm, report_of, running
-from systems import IS_WINDOWS
 
 import coterie
 import coterie.aio
 from coterie.tasks import Tasks
 from coterie.testing import ActorFault, actors, replay
 from coterie.testing._actors import scheduler, watchdog
+from support.systems import IS_WINDOWS
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
 

@@ -4,11 +4,11 @@ import itertools
 import warnings
 
 import pytest
-from programs import read_program, run_python
 
 import coterie
 from coterie import check, sim
 from coterie.testing import actors, replay, worlds
+from support.programs import read_program, run_python
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
 

@@ -16,12 +16,12 @@ from textwrap import dedent
 from xml.etree import ElementTree as ET
 
 import pytest
-from programs import read_program
 
 import coterie
 import coterie.testing
 from coterie import sim
 from coterie.testing import _plugin as _pytest
+from support.programs import read_program
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
 

@@ -1,11 +1,11 @@
 """Each invariant is evaluated, and the replay of a failure passes once the bug is fixed."""
 
 import pytest
-from programs import run_python
 
 import coterie
 import coterie.testing
 from coterie import raft, sim
+from support.programs import run_python
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
 

@@ -7,11 +7,11 @@ from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
-from programs import run_python
-from waiting import TIMEOUT
 
 from coterie import three_phase_commit, two_phase_commit
 from coterie.textbook import Coordinator, Participant
+from support.programs import run_python
+from support.waiting import TIMEOUT
 
 # The timeout that a held participant misses. All others have to meet it.
 SHORT = 0.5

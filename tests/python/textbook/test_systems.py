@@ -10,12 +10,12 @@ import threading
 from types import SimpleNamespace
 
 import pytest
-from waiting import TIMEOUT
 
 import coterie
 from coterie import ConfigError, UnavailableError
 from coterie.balance import Hashed, Healthy, LeastConnections, RoundRobin, WeightedRoundRobin
 from coterie.textbook import DistributedSystem, Node
+from support.waiting import TIMEOUT
 
 copiers = pytest.mark.parametrize(
     "copy_of", [copy.deepcopy, lambda it: pickle.loads(pickle.dumps(it))], ids=["deepcopy", "pickle"]

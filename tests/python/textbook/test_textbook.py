@@ -9,11 +9,11 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from waiting import TIMEOUT
 
 import coterie
 from coterie import ConfigError, UnavailableError, textbook
 from coterie.textbook import DistributedSystem
+from support.waiting import TIMEOUT
 
 
 class Node:

@@ -11,9 +11,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from waiting import TIMEOUT, eventually
 
 import coterie
+from support.waiting import TIMEOUT, eventually
 
 CONTENDER = Path(__file__).parent / "programs" / "local_contender.py"
 KILLS = 15

@@ -15,11 +15,11 @@ import cloudpickle
 import numpy as np
 import pickle_samples as samples
 import pytest
-from waiting import TIMEOUT
 
 import coterie
 from coterie import check
 from coterie.tasks import Tasks
+from support.waiting import TIMEOUT
 
 # These have gained fields, arguments or a class since a release, which therefore refuses them.
 REFUSED = {

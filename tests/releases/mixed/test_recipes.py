@@ -17,7 +17,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from interpreters import Interpreter
+
+from support.interpreters import Interpreter
 
 FIRST = int(os.environ.get("COTERIE_MODEL_SEED") or 0)
 SEEDS = range(FIRST, FIRST + int(os.environ.get("COTERIE_MODEL_SEEDS") or 1))

@@ -11,8 +11,9 @@ import sys
 import time
 
 import pytest
-from interpreters import Interpreter
-from waiting import eventually
+
+from support.interpreters import Interpreter
+from support.waiting import eventually
 
 NAMES = "abc"
 HOUR = 3600

@@ -9,10 +9,10 @@ import subprocess
 import sys
 
 import pytest
-from waiting import TIMEOUT, eventually
 
 import coterie
 from coterie.tasks import Tasks
+from support.waiting import TIMEOUT, eventually
 
 SHOP = """
 import os, sys, time

@@ -10,12 +10,12 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from programs import output_of, read_program
-from systems import REASONS
 
 import coterie
 from coterie._base.system import memory_files
 from coterie._cluster.backends import files
+from support.programs import output_of, read_program
+from support.systems import REASONS
 
 fcntl = pytest.importorskip("fcntl", reason=REASONS["refused"])
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="shm:// needs Linux")

@@ -6,10 +6,10 @@ import uuid
 from collections.abc import Callable, Iterator
 
 import pytest
-from waiting import TIMEOUT
 
 import coterie
 from coterie.client import Client
+from support.waiting import TIMEOUT
 
 Connect = Callable[[], Client]
 

@@ -10,9 +10,9 @@ from functools import wraps
 from typing import Any
 
 import pytest
-from waiting import TIMEOUT
 
 import coterie.aio
+from support.waiting import TIMEOUT
 
 Backend = Any  # the class is in conftest.py, which tests cannot import
 

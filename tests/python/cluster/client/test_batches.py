@@ -10,10 +10,10 @@ from functools import partial
 from typing import Any
 
 import pytest
-from waiting import TIMEOUT, eventually
 
 import coterie.aio
 from coterie import AuthError, Cluster, QuotaError, RequestError, _coterie
+from support.waiting import TIMEOUT, eventually
 
 Call = Callable[[], Coroutine[Any, Any, Any]]
 

@@ -11,12 +11,12 @@ import threading
 from collections.abc import Callable
 
 import pytest
-from programs import read_program, run_python
-from waiting import TIMEOUT, eventually, refusing_address
 
 import coterie
 from coterie._cluster.connect.urls import open_core
 from coterie.client import Client, MemberInfo
+from support.programs import read_program, run_python
+from support.waiting import TIMEOUT, eventually, refusing_address
 
 Connect = Callable[[], Client]
 

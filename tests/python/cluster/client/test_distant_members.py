@@ -10,12 +10,12 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from ports import free_ports
-from waiting import TIMEOUT, eventually
 
 import coterie
 import coterie.aio
 from coterie.__main__ import main
+from support.ports import free_ports
+from support.waiting import TIMEOUT, eventually
 
 SECRET = b"s" * 32
 # Shorter than the handshake alone.

@@ -5,7 +5,8 @@ from __future__ import annotations
 import textwrap
 
 import pytest
-from programs import read_program, run_python
+
+from support.programs import read_program, run_python
 
 pytestmark = pytest.mark.slow
 

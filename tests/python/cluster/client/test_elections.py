@@ -6,9 +6,9 @@ import threading
 from collections.abc import Callable
 
 import pytest
-from waiting import TIMEOUT
 
 from coterie.client import Client
+from support.waiting import TIMEOUT
 
 Connect = Callable[[], Client]
 

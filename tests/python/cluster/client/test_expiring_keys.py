@@ -6,10 +6,10 @@ import time
 from datetime import timedelta
 
 import pytest
-from waiting import TIMEOUT, eventually
 
 import coterie
 import coterie.aio
+from support.waiting import TIMEOUT, eventually
 
 HOUR = 3600
 

@@ -8,12 +8,12 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from ports import free_ports
-from waiting import TIMEOUT, eventually
 
 import coterie
 from coterie.__main__ import main
 from coterie._cluster.connect.following import connect_following
+from support.ports import free_ports
+from support.waiting import TIMEOUT, eventually
 
 SECRET = b"a secret of some length"
 

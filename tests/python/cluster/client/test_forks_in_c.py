@@ -1,9 +1,9 @@
 """Clients work after a fork that skips Python's hooks. `tests/peers/downstream` has the tests with uWSGI itself."""
 
 import pytest
-from programs import output_of, read_program
 
 import coterie
+from support.programs import output_of, read_program
 
 pytestmark = [pytest.mark.slow, pytest.mark.unix("fork")]
 

@@ -10,12 +10,12 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from ports import free_ports
-from waiting import TIMEOUT, eventually
 
 import coterie
 import coterie.aio
 from coterie import _coterie
+from support.ports import free_ports
+from support.waiting import TIMEOUT, eventually
 
 
 def test_holders_and_waiters_are_listed_with_host_process_and_time() -> None:

@@ -8,10 +8,10 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
-from waiting import TIMEOUT, eventually, in_threads
 
 import coterie
 from coterie.client import Client, Entry
+from support.waiting import TIMEOUT, eventually, in_threads
 
 Connect = Callable[[], Client]
 

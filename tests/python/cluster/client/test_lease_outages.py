@@ -8,9 +8,9 @@ import sys
 import time
 
 import pytest
-from waiting import TIMEOUT, eventually, state_of
 
 import coterie
+from support.waiting import TIMEOUT, eventually, state_of
 
 TTL = 2.0
 

@@ -13,10 +13,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from ports import free_ports
-from waiting import TIMEOUT, eventually, refusing_address, suspend
 
 import coterie
+from support.ports import free_ports
+from support.waiting import TIMEOUT, eventually, refusing_address, suspend
 
 # No lease of these tests expires.
 TTL = 100 * TIMEOUT

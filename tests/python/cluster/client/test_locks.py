@@ -10,10 +10,10 @@ import time
 from collections.abc import Callable
 
 import pytest
-from waiting import TIMEOUT, eventually, in_threads
 
 import coterie
 from coterie.client import Client
+from support.waiting import TIMEOUT, eventually, in_threads
 
 Connect = Callable[[], Client]
 

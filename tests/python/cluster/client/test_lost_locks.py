@@ -17,12 +17,12 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from programs import output_of, read_program, run_python
-from waiting import TIMEOUT, eventually, refusing_address, suspend
 
 import coterie
 import coterie.aio
 from coterie import Cluster, LockLostError, LockTimeoutError, UnavailableError
+from support.programs import output_of, read_program, run_python
+from support.waiting import TIMEOUT, eventually, refusing_address, suspend
 
 
 @pytest.fixture(scope="module")

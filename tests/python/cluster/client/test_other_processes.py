@@ -10,12 +10,12 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from programs import run_python
-from waiting import TIMEOUT
 
 import coterie
 import coterie.aio
 from coterie.client import Client
+from support.programs import run_python
+from support.waiting import TIMEOUT
 
 PROGRAMS = Path(__file__).with_name("programs")
 

@@ -4,11 +4,11 @@ import threading
 import time
 
 import pytest
-from ports import free_ports
-from waiting import TIMEOUT, eventually
 
 import coterie
 from coterie.__main__ import main
+from support.ports import free_ports
+from support.waiting import TIMEOUT, eventually
 
 SECRET = b"s" * 32
 

@@ -9,12 +9,12 @@ import uuid
 from pathlib import Path
 
 import pytest
-from ports import free_ports
-from waiting import TIMEOUT, eventually
 
 import coterie
 import coterie.aio
 from coterie.balance import RoundRobin
+from support.ports import free_ports
+from support.waiting import TIMEOUT, eventually
 
 KINDS = ["memory", "cluster", "embed", "local"]
 

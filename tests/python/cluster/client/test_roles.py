@@ -12,8 +12,6 @@ from typing import Any
 
 import pytest
 from log_entries import put_each
-from ports import free_ports
-from waiting import TIMEOUT, eventually
 
 import coterie
 import coterie.aio
@@ -23,6 +21,8 @@ from coterie._cluster.client.rules import ROLES_KEY
 from coterie._cluster.connect.urls import open_core
 from coterie._cluster.operations.certificates import issue
 from coterie.client import Client
+from support.ports import free_ports
+from support.waiting import TIMEOUT, eventually
 
 
 def named(cluster: coterie.Cluster, user: str) -> bytes:

@@ -11,11 +11,11 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from waiting import TIMEOUT, eventually
 
 import coterie
 import coterie.aio
 from coterie import Cluster, RequestError
+from support.waiting import TIMEOUT, eventually
 
 
 @pytest.fixture(scope="module")

@@ -7,10 +7,10 @@ import time
 from collections.abc import Callable
 
 import pytest
-from waiting import TIMEOUT
 
 import coterie
 from coterie.client import Client
+from support.waiting import TIMEOUT
 
 Connect = Callable[[], Client]
 

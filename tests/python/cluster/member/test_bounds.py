@@ -15,13 +15,13 @@ from typing import Any
 
 import pytest
 from log_entries import put_each
-from waiting import TIMEOUT
 
 import coterie
 import coterie.aio
 from coterie import Cluster, Member, OverloadedError
 from coterie.__main__ import main
 from coterie.client import Client
+from support.waiting import TIMEOUT
 
 SECRET = b"the secret of these tests"
 

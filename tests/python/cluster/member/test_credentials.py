@@ -14,14 +14,14 @@ from typing import Any
 
 import pytest
 from log_entries import put_each
-from ports import free_ports
-from waiting import TIMEOUT, eventually
 
 import coterie
 from coterie import AuthError, ConfigError, Member, UnavailableError, _coterie
 from coterie.__main__ import main
 from coterie._base.system.files import replace as replace_file
 from coterie._cluster.operations.certificates import issue
+from support.ports import free_ports
+from support.waiting import TIMEOUT, eventually
 
 OLD, NEW = "the old secret of this test", "the new secret of this test"
 Files = tuple[Path, Path, Path]

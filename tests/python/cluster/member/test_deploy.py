@@ -11,7 +11,8 @@ from typing import Any
 
 import pytest
 from namespaces import Machine, machines
-from waiting import eventually
+
+from support.waiting import eventually
 
 DEPLOY = Path(__file__).parents[4] / "examples" / "deploy"
 DOCKERFILE = dict(re.findall(r"^([A-Z]+) (.*)$", (DEPLOY / "Dockerfile").read_text(), re.MULTILINE))

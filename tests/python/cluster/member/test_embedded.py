@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from ports import free_ports
-from programs import read_program, run_python
-from waiting import TIMEOUT, eventually
 
 import coterie
 import coterie.aio
+from support.ports import free_ports
+from support.programs import read_program, run_python
+from support.waiting import TIMEOUT, eventually
 
 SECRET = b"a secret of some length"
 

@@ -22,15 +22,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from ports import free_ports
-from systems import is_private
-from waiting import TIMEOUT, eventually
 
 import coterie
 from coterie import AuthError, ConfigError, Member, _coterie
 from coterie.__main__ import main
 from coterie._cluster.member.member import runtime_of
 from coterie._cluster.operations.certificates import issue
+from support.ports import free_ports
+from support.systems import is_private
+from support.waiting import TIMEOUT, eventually
 
 SECRET = secrets.token_hex(32).encode()
 ANYWHERE = "0.0.0.0"

@@ -6,11 +6,11 @@ import subprocess
 import sys
 
 import pytest
-from ports import free_ports
-from waiting import TIMEOUT, eventually
 
 import coterie
 from coterie.__main__ import main
+from support.ports import free_ports
+from support.waiting import TIMEOUT, eventually
 
 
 def assert_history_is_bounded(client):

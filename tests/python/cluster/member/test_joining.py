@@ -10,8 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from ports import free_ports
-from waiting import TIMEOUT, eventually, refusing_address
 
 import coterie
 from coterie import AuthError, ConfigError, Member, RequestError, UnavailableError
@@ -19,6 +17,8 @@ from coterie.__main__ import main
 from coterie._cluster.member import defaults, health, joining, probes
 from coterie._cluster.member.member import runtime_of
 from coterie._cluster.operations.certificates import issue
+from support.ports import free_ports
+from support.waiting import TIMEOUT, eventually, refusing_address
 
 
 @pytest.fixture

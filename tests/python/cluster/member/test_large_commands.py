@@ -3,10 +3,10 @@
 import asyncio
 
 import pytest
-from waiting import TIMEOUT
 
 import coterie
 import coterie.aio
+from support.waiting import TIMEOUT
 
 KEYS = 20_000
 

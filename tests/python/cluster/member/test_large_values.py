@@ -1,9 +1,9 @@
 """A value that is too large is told the limit that applies, whichever layer refuses it."""
 
 import pytest
-from waiting import TIMEOUT
 
 import coterie
+from support.waiting import TIMEOUT
 
 LIMIT = 3 << 19
 

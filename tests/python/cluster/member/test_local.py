@@ -17,15 +17,15 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
-from ports import free_ports
-from programs import output_of, run_python
-from systems import IS_WINDOWS
-from waiting import TIMEOUT, eventually, suspend
 
 import coterie
 import coterie.aio
 from coterie.__main__ import main
 from coterie.tasks import Tasks
+from support.ports import free_ports
+from support.programs import output_of, run_python
+from support.systems import IS_WINDOWS
+from support.waiting import TIMEOUT, eventually, suspend
 
 # A process that runs each line of its input, and answers each with a line.
 SHELL = f"""

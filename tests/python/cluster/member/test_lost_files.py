@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from waiting import TIMEOUT
 
 from coterie import Member, StorageError
 from coterie.__main__ import main
+from support.waiting import TIMEOUT
 
 
 def zero_last_write(file: Path) -> None:

@@ -20,14 +20,14 @@ from typing import Any
 
 import psutil
 import pytest
-from ports import free_ports
-from programs import output_of, run_python
-from systems import is_private
-from waiting import TIMEOUT, eventually, is_running
 
 import coterie
 import coterie.aio
 from coterie import Cluster, ConfigError, Member, QuotaError, StoppedError, UnavailableError
+from support.ports import free_ports
+from support.programs import output_of, run_python
+from support.systems import is_private
+from support.waiting import TIMEOUT, eventually, is_running
 
 
 @pytest.fixture(params=[False, True], ids=["threads", "processes"])

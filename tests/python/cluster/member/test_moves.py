@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from ports import free_ports
-from waiting import TIMEOUT, eventually
 
 import coterie
 from coterie import ConfigError, Member
+from support.ports import free_ports
+from support.waiting import TIMEOUT, eventually
 
 SETTINGS: dict[str, Any] = {"timeout": TIMEOUT, "segment_bytes": 1 << 16}
 

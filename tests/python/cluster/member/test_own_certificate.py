@@ -11,11 +11,11 @@ from urllib.error import HTTPError
 from urllib.request import urlopen
 
 import pytest
-from ports import free_ports
-from waiting import TIMEOUT, eventually
 
 import coterie
 from coterie.__main__ import main
+from support.ports import free_ports
+from support.waiting import TIMEOUT, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("openssl"), reason="it needs openssl")]
 

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 from filling import fill_store
-from ports import free_ports
-from waiting import TIMEOUT, eventually
 
 from coterie import Member, QuotaError, StorageError
 from coterie.__main__ import main
+from support.ports import free_ports
+from support.waiting import TIMEOUT, eventually
 
 SECRET = b"s" * 32
 SMALL, LARGE = 50_000, 500_000

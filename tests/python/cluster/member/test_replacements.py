@@ -6,9 +6,9 @@ import shutil
 from pathlib import Path
 
 import pytest
-from waiting import TIMEOUT, eventually
 
 import coterie
+from support.waiting import TIMEOUT, eventually
 
 
 @pytest.mark.slow

@@ -10,13 +10,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from ports import free_ports
-from waiting import TIMEOUT, eventually
 
 import coterie
 from coterie.__main__ import main
 from coterie._cluster.member import health
 from coterie._cluster.member.member import runtime_of
+from support.ports import free_ports
+from support.waiting import TIMEOUT, eventually
 
 SECRET = b"s" * 32
 

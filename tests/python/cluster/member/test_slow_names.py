@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 from namespaces import machines
-from programs import read_program
+
+from support.programs import read_program
 
 # The name server is a thread of the program, so it answers only while nobody holds the GIL.
 PROGRAM = read_program(__file__, "connect_with_silent_name_server.py")

@@ -7,13 +7,13 @@ import socket
 import threading
 
 import pytest
-from ports import free_ports
-from waiting import TIMEOUT, eventually
 
 import coterie
 from coterie import ConfigError, Member, UnavailableError
 from coterie._cluster.member import health, joining, namesakes, probes
 from coterie._cluster.member.member import runtime_of
+from support.ports import free_ports
+from support.waiting import TIMEOUT, eventually
 
 pytestmark = pytest.mark.slow
 

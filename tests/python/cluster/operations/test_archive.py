@@ -29,11 +29,11 @@ from archives import (
     run_command,
 )
 from filling import fill_store, make_room
-from systems import is_private
-from waiting import TIMEOUT, eventually, suspend
 
 import coterie
 from coterie.__main__ import main
+from support.systems import is_private
+from support.waiting import TIMEOUT, eventually, suspend
 
 SECRET = b"s" * 32
 

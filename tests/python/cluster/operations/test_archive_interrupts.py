@@ -6,9 +6,8 @@ import itertools
 import sys
 import time
 
-from waiting import TIMEOUT
-
 from coterie._cluster.operations.archive_files import Location
+from support.waiting import TIMEOUT
 
 
 @contextlib.contextmanager

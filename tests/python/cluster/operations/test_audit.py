@@ -13,12 +13,12 @@ from typing import Any
 
 import pytest
 from log_entries import put_each
-from waiting import TIMEOUT, eventually
 
 import coterie
 from coterie import _coterie
 from coterie.__main__ import main
 from coterie._cluster.operations.audit import verify
+from support.waiting import TIMEOUT, eventually
 
 
 def lines_of(file: Path) -> list[dict[str, Any]]:

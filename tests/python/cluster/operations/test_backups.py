@@ -9,12 +9,12 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from ports import free_ports
-from waiting import TIMEOUT, eventually
 
 import coterie
 from coterie.__main__ import main
 from coterie._cluster.member.member import runtime_of
+from support.ports import free_ports
+from support.waiting import TIMEOUT, eventually
 
 SECRET = b"s" * 32
 

@@ -10,12 +10,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from systems import is_private
 
 import coterie
 import coterie.aio
 from coterie import AuthError, Cluster, ConfigError, Member
 from coterie.__main__ import main
+from support.systems import is_private
 
 # Less than a client's time-out, because a refused client does not wait for its time-out.
 AT_ONCE = 4.0

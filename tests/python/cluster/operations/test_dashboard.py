@@ -20,7 +20,6 @@ from typing import Any
 from urllib.parse import urlsplit
 
 import pytest
-from waiting import TIMEOUT, eventually, refusing_address
 
 import coterie
 from coterie import _coterie
@@ -31,6 +30,7 @@ from coterie._cluster.operations.dashboard.contents import ROWS, Contents
 from coterie._cluster.operations.dashboard.overview import Overview
 from coterie._cluster.operations.dashboard.server import DashboardServer
 from coterie.client import Client
+from support.waiting import TIMEOUT, eventually, refusing_address
 
 
 @pytest.fixture

@@ -20,9 +20,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from ports import free_ports
-from systems import REASONS
-from waiting import TIMEOUT, eventually, refusing_address, suspend
 
 import coterie
 from coterie import _coterie
@@ -30,6 +27,9 @@ from coterie.__main__ import main
 from coterie._cluster.operations import certificates, examination
 from faults import small_disk
 from proxy import CLIENT, Link, Proxy
+from support.ports import free_ports
+from support.systems import REASONS
+from support.waiting import TIMEOUT, eventually, refusing_address, suspend
 
 resource = pytest.importorskip("resource", reason=REASONS["tools"])
 

@@ -32,10 +32,10 @@ from archives import (
     revision_of,
     run_command,
 )
-from waiting import eventually
 
 import coterie
 from coterie.__main__ import main
+from support.waiting import eventually
 
 SECRET = b"s" * 32
 DATA = Path(__file__).parents[3] / "data"

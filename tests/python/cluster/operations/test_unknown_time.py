@@ -11,11 +11,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from ports import free_ports
-from waiting import TIMEOUT, eventually
 
 import coterie
 from machines import with_faulty_clocks
+from support.ports import free_ports
+from support.waiting import TIMEOUT, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs LD_PRELOAD")]
 

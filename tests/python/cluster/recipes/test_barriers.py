@@ -7,12 +7,12 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from programs import client_program
-from waiting import eventually
 
 import coterie
 import coterie.aio
 from coterie.client import Client
+from support.programs import client_program
+from support.waiting import eventually
 
 Connect = Callable[[], Client]
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from programs import output_of, read_program
 
 import coterie
+from support.programs import output_of, read_program
 
 
 @pytest.mark.slow

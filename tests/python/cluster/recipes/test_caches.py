@@ -16,12 +16,12 @@ from typing import Any
 
 import pytest
 from filling import fill_store
-from programs import client_program
-from waiting import TIMEOUT, eventually
 
 import coterie
 import coterie.aio
 from coterie.client import Client
+from support.programs import client_program
+from support.waiting import TIMEOUT, eventually
 
 
 @pytest.fixture

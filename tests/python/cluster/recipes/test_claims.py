@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from waiting import eventually
 
 import coterie
 import coterie.aio
@@ -27,6 +26,7 @@ from coterie._cluster.recipes.queues.backlog import Backlog, Offer, StoredItem
 from coterie._cluster.recipes.queues.items import ItemState
 from coterie._cluster.recipes.queues.synchronous import choosers, watches
 from coterie.client import Client
+from support.waiting import eventually
 
 HOME, COUNT = "coterie/queue/jobs/", 40
 LIVE = f"{HOME}live/"

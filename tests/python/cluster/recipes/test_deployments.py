@@ -24,12 +24,12 @@ import internals
 import pytest
 from filling import fill_store, make_room
 from internals import LocalCopy, ShapeError, copy_of, dumps, fingerprint_of, kill, loads, state_digest
-from programs import output_of, read_program
-from waiting import eventually
 
 import coterie
 import coterie.aio
 from coterie.client import Client
+from support.programs import output_of, read_program
+from support.waiting import eventually
 
 Connect = Callable[[], Client]
 

@@ -12,9 +12,9 @@ import time
 from typing import Any
 
 import pytest
-from programs import read_program
 
 import coterie
+from support.programs import read_program
 
 #: Repeats the faults of a seed; `COTERIE_CHAOS_SECONDS` makes the test longer.
 SEED = int(os.environ.get("COTERIE_CHAOS_SEED") or random.randrange(1 << 32))

@@ -6,11 +6,11 @@ import threading
 from collections.abc import Callable
 
 import pytest
-from waiting import eventually
 
 import coterie
 import coterie.aio
 from coterie.client import Client
+from support.waiting import eventually
 
 Connect = Callable[[], Client]
 

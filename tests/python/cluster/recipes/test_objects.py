@@ -18,14 +18,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from programs import read_program, run_python
-from waiting import eventually, suspend
 
 import coterie
 import coterie.aio
 from coterie._cluster.recipes.following.synchronous.followers import Follower
 from coterie._cluster.recipes.objects import histories
 from coterie.client import Client, reads
+from support.programs import read_program, run_python
+from support.waiting import eventually, suspend
 
 Connect = Callable[[], Client]
 

@@ -18,8 +18,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from programs import client_program
-from waiting import eventually
 
 import coterie
 import coterie.aio
@@ -28,6 +26,8 @@ from coterie._cluster.recipes.queues.asynchronous.consumers import QueueConsumer
 from coterie._cluster.recipes.queues.items import ItemState
 from coterie._cluster.recipes.queues.synchronous import leases
 from coterie.client import Client, WorkItem
+from support.programs import client_program
+from support.waiting import eventually
 
 Connect = Callable[[], Client]
 

@@ -10,12 +10,12 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from programs import read_program, run_python
 
 import coterie
 import coterie.aio
 from coterie.balance import RoundRobin
 from coterie.client import Client
+from support.programs import read_program, run_python
 
 Connect = Callable[[], Client]
 

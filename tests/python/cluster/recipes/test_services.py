@@ -17,9 +17,6 @@ from decimal import Decimal
 from typing import Any
 
 import pytest
-from ports import free_ports
-from programs import client_program
-from waiting import eventually, suspend
 
 import coterie
 import coterie.aio
@@ -27,6 +24,9 @@ from coterie import _coterie
 from coterie.balance import Hashed, Healthy, RoundRobin, Trusted
 from coterie.client import Client
 from coterie.ring import Anchor, BoundedLoad, ConsistentHash, Jump, Ketama, Maglev, Rendezvous
+from support.ports import free_ports
+from support.programs import client_program
+from support.waiting import eventually, suspend
 
 # How many seeds the comparison with the model tries.
 SEEDS = int(os.environ.get("COTERIE_MODEL_SEEDS", "2"))

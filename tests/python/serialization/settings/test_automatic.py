@@ -6,8 +6,9 @@ import json
 from typing import NamedTuple
 
 import pytest
-from programs import run_python
 from settings_programs import RUNNERS, install, run_program
+
+from support.programs import run_python
 
 pytestmark = pytest.mark.slow
 

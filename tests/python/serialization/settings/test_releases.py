@@ -1,6 +1,6 @@
 """What programs got with 0.6.0 and with 0.7.0, and what is right. A right result of either release stays.
 
-To record a column, run this file with that release's interpreter and with ``PYTHONPATH=tests/python``.
+To record a column, run this file with that release's interpreter and with ``PYTHONPATH=tests``.
 """
 
 import sys

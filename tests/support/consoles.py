@@ -7,7 +7,7 @@ import signal
 import subprocess
 import sys
 
-from systems import IS_WINDOWS, skip_on_windows
+from support.systems import IS_WINDOWS, skip_on_windows
 
 #: The options of `Popen` for a program that gets signals: a process group, or a console, of its own.
 OWN_GROUP = {"creationflags": subprocess.CREATE_NO_WINDOW} if IS_WINDOWS else {"process_group": 0}

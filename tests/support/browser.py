@@ -14,7 +14,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from waiting import TIMEOUT, eventually
+
+from support.waiting import TIMEOUT, eventually
 
 LIBRARIES = Path(__file__).parents[2] / ".venv/servers/unpacked/usr/lib"
 FLAGS = (

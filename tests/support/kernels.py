@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from waiting import TIMEOUT
+from support.waiting import TIMEOUT
 
 
 class Kernel:

@@ -1,0 +1,1 @@
+"""Helpers that tests share. `tests/README.md` lists them by subject."""
