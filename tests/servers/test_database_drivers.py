@@ -13,13 +13,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from archives import run_command
 from database_servers import Mariadb, Pgbouncer, Postgres, psycopg
 
 import coterie
 import coterie.aio
 from coterie._cluster.recipes.transactions.synchronous.drivers import Part
 from coterie.client import Client
+from support.cluster.archives import run_command
 from support.programs import run_python
 from support.waiting import eventually
 

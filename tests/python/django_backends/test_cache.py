@@ -13,12 +13,12 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from filling import fill_store, make_room
 
 import coterie
 from coterie._cluster.connect import following
 from coterie.django import Cache, _cache, _space
 from coterie.tasks import Tasks
+from support.cluster.quota import fill_store, make_room
 from support.programs import output_of, read_program
 from support.waiting import eventually
 

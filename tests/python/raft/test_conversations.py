@@ -5,7 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from raft import conversation
+
+from support.cluster import conversation
 
 HERE = Path(__file__).parent
 SCRIPTS = sorted((HERE.parents[1] / "data" / "raft-scenarios").glob("*.txt"))

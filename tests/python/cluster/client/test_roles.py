@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from log_entries import put_each
 
 import coterie
 import coterie.aio
@@ -21,6 +20,7 @@ from coterie._cluster.client.rules import ROLES_KEY
 from coterie._cluster.connect.urls import open_core
 from coterie._cluster.operations.certificates import issue
 from coterie.client import Client
+from support.cluster.log_entries import put_each
 from support.ports import free_ports
 from support.waiting import TIMEOUT, eventually
 

@@ -14,13 +14,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from log_entries import put_each
 
 import coterie
 import coterie.aio
 from coterie import Cluster, Member, OverloadedError
 from coterie.__main__ import main
 from coterie.client import Client
+from support.cluster.log_entries import put_each
 from support.waiting import TIMEOUT
 
 SECRET = b"the secret of these tests"

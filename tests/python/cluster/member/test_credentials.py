@@ -13,13 +13,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from log_entries import put_each
 
 import coterie
 from coterie import AuthError, ConfigError, Member, UnavailableError, _coterie
 from coterie.__main__ import main
 from coterie._base.system.files import replace as replace_file
 from coterie._cluster.operations.certificates import issue
+from support.cluster.log_entries import put_each
 from support.ports import free_ports
 from support.waiting import TIMEOUT, eventually
 

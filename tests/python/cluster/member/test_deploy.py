@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from namespaces import Machine, machines
 
+from support.cluster.network_namespaces import Machine, machines
 from support.waiting import eventually
 
 DEPLOY = Path(__file__).parents[4] / "examples" / "deploy"

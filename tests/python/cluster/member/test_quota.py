@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from filling import fill_store
 
 from coterie import Member, QuotaError, StorageError
 from coterie.__main__ import main
+from support.cluster.quota import fill_store
 from support.ports import free_ports
 from support.waiting import TIMEOUT, eventually
 

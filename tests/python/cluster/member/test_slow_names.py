@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from namespaces import machines
 
+from support.cluster.network_namespaces import machines
 from support.programs import read_program
 
 # The name server is a thread of the program, so it answers only while nobody holds the GIL.

@@ -17,9 +17,12 @@ from datetime import datetime
 from pathlib import Path
 from urllib.request import urlopen
 
-import internals
 import pytest
-from archives import (
+
+import coterie
+from coterie.__main__ import main
+from support.cluster import internals
+from support.cluster.archives import (
     CommandError,
     extract,
     files_of,
@@ -28,10 +31,7 @@ from archives import (
     revision_of,
     run_command,
 )
-from filling import fill_store, make_room
-
-import coterie
-from coterie.__main__ import main
+from support.cluster.quota import fill_store, make_room
 from support.systems import is_private
 from support.waiting import TIMEOUT, eventually, suspend
 

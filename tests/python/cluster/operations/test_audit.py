@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from log_entries import put_each
 
 import coterie
 from coterie import _coterie
 from coterie.__main__ import main
 from coterie._cluster.operations.audit import verify
+from support.cluster.log_entries import put_each
 from support.waiting import TIMEOUT, eventually
 
 

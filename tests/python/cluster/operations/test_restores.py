@@ -21,7 +21,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from archives import (
+
+import coterie
+from coterie.__main__ import main
+from support.cluster.archives import (
     CommandError,
     Entry,
     add_file,
@@ -32,9 +35,6 @@ from archives import (
     revision_of,
     run_command,
 )
-
-import coterie
-from coterie.__main__ import main
 from support.waiting import eventually
 
 SECRET = b"s" * 32

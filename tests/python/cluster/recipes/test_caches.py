@@ -15,11 +15,11 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from filling import fill_store
 
 import coterie
 import coterie.aio
 from coterie.client import Client
+from support.cluster.quota import fill_store
 from support.programs import client_program
 from support.waiting import TIMEOUT, eventually
 

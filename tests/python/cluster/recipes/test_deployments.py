@@ -20,14 +20,23 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-import internals
 import pytest
-from filling import fill_store, make_room
-from internals import LocalCopy, ShapeError, copy_of, dumps, fingerprint_of, kill, loads, state_digest
 
 import coterie
 import coterie.aio
 from coterie.client import Client
+from support.cluster import internals
+from support.cluster.internals import (
+    LocalCopy,
+    ShapeError,
+    copy_of,
+    dumps,
+    fingerprint_of,
+    kill,
+    loads,
+    state_digest,
+)
+from support.cluster.quota import fill_store, make_room
 from support.programs import output_of, read_program
 from support.waiting import eventually
 

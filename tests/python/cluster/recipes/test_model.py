@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from filling import fill_store, make_room
 
 import coterie
 import coterie.aio
@@ -27,6 +26,7 @@ from coterie._cluster.recipes.objects import definitions, histories
 from coterie._cluster.recipes.queues.asynchronous.choosers import MemberChooser
 from coterie._cluster.recipes.queues.asynchronous.queues import WorkQueue
 from coterie._cluster.recipes.queues.asynchronous.watches import QueueWatch
+from support.cluster.quota import fill_store, make_room
 
 pytestmark = pytest.mark.ci
 

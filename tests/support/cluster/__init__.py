@@ -1,0 +1,1 @@
+"""Helpers for tests of members, clients, backups and Raft."""
