@@ -19,13 +19,13 @@ import httpx
 import pytest
 import requests
 from pymemcache import HashClient
-from wire import openssl
 
 import coterie
 from coterie.balance import Hashed, Healthy, RoundRobin
 from coterie.balance.httpx import AsyncTransport, Transport
 from coterie.balance.requests import Adapter
 from coterie.ring import ConsistentHash, MemcacheHasher
+from support.proxy.socket_ends import openssl
 from support.waiting import TIMEOUT, eventually, refusing_address
 
 ERRORS = (httpx.TransportError, requests.ConnectionError, requests.Timeout)

@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from proxying import Named, Session, command, reloaded
-from wire import Wire, wire_fixture  # noqa: F401 - a fixture
 
 import coterie
 from coterie.__main__ import main
 from coterie.balance import Proxy, Route
 from support.ports import free_ports
+from support.proxy.http_ends import Named, Session, command, reloaded
+from support.proxy.socket_ends import Wire, wire_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually
 
 

@@ -6,9 +6,9 @@ import contextlib
 import time
 
 import pytest
-from wire import GET, OK, Wire, expect_reset, reset, rest, until, wire_fixture  # noqa: F401 - a fixture
 
 from coterie.balance import PeakEwma
+from support.proxy.socket_ends import GET, OK, Wire, expect_reset, reset, rest, until, wire_fixture  # noqa: F401 - a fixture
 from support.systems import skip_on_windows
 from support.waiting import eventually
 

@@ -20,14 +20,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from proxying import Named, Session, command, reloaded
-from wire import GET, OK, Wire, until, wire_fixture  # noqa: F401 - a fixture
 
 import coterie
 import coterie.metrics
 from coterie.__main__ import main
 from coterie.balance import Proxy, RoundRobin, Route
 from coterie.ring import Maglev
+from support.proxy.http_ends import Named, Session, command, reloaded
+from support.proxy.socket_ends import GET, OK, Wire, until, wire_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually
 
 

@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from wire import GET, OK, Wire, expect_reset, openssl, rest, until, wire_fixture  # noqa: F401 - a fixture
 
 from coterie.__main__ import main
 from coterie.balance import Proxy
+from support.proxy.socket_ends import GET, OK, Wire, expect_reset, openssl, rest, until, wire_fixture  # noqa: F401 - a fixture
 from support.waiting import eventually, refusing_address
 
 CHUNKS = b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"

@@ -16,12 +16,12 @@ from pathlib import Path
 
 import psutil
 import pytest
-from wire import GET, OK, Wire, rest, until, wire_fixture  # noqa: F401 - a fixture
 
 import coterie
 from coterie.__main__ import main
 from coterie.balance import RoundRobin
 from support.ports import free_ports
+from support.proxy.socket_ends import GET, OK, Wire, rest, until, wire_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually, refusing_address
 
 

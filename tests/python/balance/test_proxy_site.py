@@ -20,10 +20,10 @@ from typing import Any
 
 import psutil
 import pytest
-from wire import GET, OK, Wire, rest, until, wire_fixture  # noqa: F401 - a fixture
 
 from coterie.balance import Healthy, Proxy, RoundRobin
 from coterie.exceptions import ConfigError
+from support.proxy.socket_ends import GET, OK, Wire, rest, until, wire_fixture  # noqa: F401 - a fixture
 from support.systems import IS_WINDOWS
 from support.waiting import TIMEOUT, eventually
 
