@@ -3,11 +3,11 @@
 import contextlib
 
 import pytest
-from shops import shop_fixture  # noqa: F401 - a fixture
 
 import coterie
 from coterie.tasks import Tasks
 from support.programs import read_program
+from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 
 
 @pytest.fixture(params=["etcd", 5, 6, 8])

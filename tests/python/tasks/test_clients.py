@@ -4,12 +4,12 @@ import subprocess
 import sys
 
 import pytest
-from shops import shop_fixture  # noqa: F401 - a fixture
 
 import coterie
 from coterie.tasks import Tasks
 from support.ports import free_ports
 from support.programs import output_of, read_program
+from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually
 
 pytestmark = pytest.mark.slow

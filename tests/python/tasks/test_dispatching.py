@@ -6,10 +6,10 @@ import os
 import signal
 
 import pytest
-from shops import Shop, shop_fixture  # noqa: F401 - a fixture
 
 import coterie
 from coterie.tasks import Tasks
+from support.tasks.workers import Shop, shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")]

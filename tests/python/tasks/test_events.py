@@ -10,12 +10,12 @@ from urllib.request import urlopen
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
-from shops import shop_fixture  # noqa: F401 - a fixture
 
 import coterie
 from coterie.tasks import Tasks
 from coterie.tasks._running import Outcome
 from coterie.tasks._settling import Settler
+from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually
 
 

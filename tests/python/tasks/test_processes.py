@@ -15,7 +15,6 @@ from datetime import timedelta
 from decimal import Decimal
 
 import pytest
-from shops import shop_fixture  # noqa: F401 - a fixture
 
 import coterie
 from coterie._base.system import signals
@@ -23,6 +22,7 @@ from coterie.tasks import Postpone, Tasks, current_job
 from support.consoles import signal_group
 from support.programs import read_program
 from support.systems import IS_WINDOWS
+from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually, is_running
 
 

@@ -7,7 +7,6 @@ import signal
 from queue import Empty
 
 import pytest
-from shops import shop_fixture  # noqa: F401 - a fixture
 
 import coterie
 from coterie._cluster.recipes.queues.workers import BatchTaker, finish_together
@@ -15,6 +14,7 @@ from coterie.tasks import Tasks
 from coterie.tasks._worker import Options
 from support.consoles import signal_group
 from support.programs import read_program
+from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually
 
 

@@ -8,11 +8,11 @@ import sys
 import textwrap
 
 import pytest
-import shop_notes
 
 import coterie
 from coterie.tasks import Tasks
 from support.consoles import OWN_GROUP
+from support.tasks import shop_notes
 from support.waiting import TIMEOUT
 
 HEAD = """

@@ -1,4 +1,4 @@
-"""How the jobs of a shop talk to their test: through files in the working directory. `shops.py` copies this module there."""
+"""How the jobs of a shop talk to their test: through files in the working directory. `workers.py` copies this module there."""
 
 import time
 from pathlib import Path
