@@ -19,10 +19,10 @@ import urllib3
 from cluster_servers import DaskServer, RayServer
 from kazoo.client import KazooClient
 from kazoo.handlers.threading import KazooTimeoutError
-from simulating import nothing_is_saved, pytest_pyfunc_call, remarks, summaries  # noqa: F401 - for pytest
 
 from coterie._distributed.engines import open_engine
 from proxy import Proxy
+from support.actors.simulation import nothing_is_saved, pytest_pyfunc_call, remarks, summaries  # noqa: F401 - for pytest
 from support.consoles import pytest_configure  # noqa: F401 - a hook
 from support.ports import free_ports
 from support.waiting import suspend

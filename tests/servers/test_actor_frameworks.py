@@ -13,11 +13,11 @@ import fastapi
 import httpx
 import pytest
 from fastapi.testclient import TestClient
-from simulating import report_of, running
 
 import coterie
 import coterie.aio
 from coterie.testing import actors
+from support.actors.simulation import report_of, running
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
 

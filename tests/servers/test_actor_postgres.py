@@ -6,14 +6,14 @@ from contextlib import closing
 
 import psycopg
 import pytest
-from actor_databases import *  # noqa: F403 - the tests of each database
-from actor_databases import SCHEMA, Database
 from database_servers import Postgres
-from simulating import calm, report_of
 from test_actor_frameworks import run_example, run_site
 
 import coterie
 from coterie.testing import actors
+from support.actors.database_cases import *  # noqa: F403 - the tests of each database
+from support.actors.database_cases import SCHEMA, Database
+from support.actors.simulation import calm, report_of
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
 

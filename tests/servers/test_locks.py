@@ -24,13 +24,13 @@ import redis
 import urllib3
 from kazoo.client import KazooClient
 from kazoo.exceptions import LockTimeout
-from simulating import SIMULATION
 
 import coterie
 import coterie.aio
 from coterie.__main__ import main
 from coterie._cluster.backends.claims import Ticket
 from coterie._cluster.backends.zookeeper.locks import ZookeeperCore
+from support.actors.simulation import SIMULATION
 from support.programs import output_of
 from support.waiting import eventually
 

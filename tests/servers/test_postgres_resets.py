@@ -5,9 +5,9 @@ import itertools
 import psycopg
 import pytest
 from database_servers import Postgres
-from simulating import calm
 
 import coterie
+from support.actors.simulation import calm
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
 

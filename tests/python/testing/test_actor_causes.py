@@ -6,9 +6,9 @@ import time
 from contextlib import closing
 
 import pytest
-from simulating import report_of
 
 from coterie.testing import actors
+from support.actors.simulation import report_of
 
 pytestmark = [pytest.mark.usefixtures("nothing_is_saved"), pytest.mark.slow]
 

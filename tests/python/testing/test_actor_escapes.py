@@ -10,10 +10,10 @@ from datetime import datetime
 
 import pytest
 import sqlalchemy
-from simulating import calm, report_of, running
 
 from coterie.testing import actors
 from coterie.testing._actors.real_clocks import _has_clock_in_where
+from support.actors.simulation import calm, report_of, running
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
 

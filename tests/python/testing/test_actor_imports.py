@@ -13,10 +13,10 @@ import threading
 import time
 
 import pytest
-from simulating import calm, report_of, running
 
 from coterie import ConfigError
 from coterie.testing import actors
+from support.actors.simulation import calm, report_of, running
 from support.programs import read_program
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")

@@ -11,11 +11,11 @@ from contextlib import closing
 from importlib.metadata import version
 
 import pytest
-from simulating import calm, replay_arguments, report_of, running
 
 import coterie
 from coterie._base.inspection.sources import read_tree
 from coterie.testing import ActorWorld, actors, replay
+from support.actors.simulation import calm, replay_arguments, report_of, running
 from support.programs import output_of, read_program
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")

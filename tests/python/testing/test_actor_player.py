@@ -3,10 +3,10 @@
 import time
 
 import pytest
-from simulating import calm
 
 from coterie.testing._actors.playing import player_of
 from coterie.testing._actors.report import rows_of
+from support.actors.simulation import calm
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
 

@@ -11,11 +11,11 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from simulating import calm, replay_arguments, report_of
 
 import coterie
 from coterie.tasks import Tasks
 from coterie.testing import ActorFault, actors, replay
+from support.actors.simulation import calm, replay_arguments, report_of
 from support.programs import read_program
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")

@@ -16,11 +16,11 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from simulating import calm, report_of, running
 
 import coterie
 import coterie.aio
 from coterie.testing import actors
+from support.actors.simulation import calm, report_of, running
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
 PROGRAMS = Path(__file__).with_name("programs") / "actors"

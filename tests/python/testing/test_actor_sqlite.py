@@ -6,11 +6,11 @@ import time
 from contextlib import closing
 
 import pytest
-from actor_databases import *  # noqa: F403 - the tests of each database
-from actor_databases import SCHEMA, Database, check_visits, visit
-from simulating import calm, report_of
 
 from coterie.testing import actors
+from support.actors.database_cases import *  # noqa: F403 - the tests of each database
+from support.actors.database_cases import SCHEMA, Database, check_visits, visit
+from support.actors.simulation import calm, report_of
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
 

@@ -22,13 +22,13 @@ from datetime import datetime
 from time import monotonic, sleep
 
 import pytest
-from simulating import calm, report_of, running
 
 import coterie
 import coterie.aio
 from coterie.tasks import Tasks
 from coterie.testing import ActorFault, actors, replay
 from coterie.testing._actors import scheduler, watchdog
+from support.actors.simulation import calm, report_of, running
 from support.systems import IS_WINDOWS
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")

@@ -4,9 +4,9 @@ import sqlite3
 from contextlib import closing
 
 import pytest
-from simulating import calm
 
 import coterie
+from support.actors.simulation import calm
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
 

@@ -7,7 +7,8 @@ import time
 from contextlib import closing
 
 import pytest
-from simulating import calm
+
+from support.actors.simulation import calm
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
 

@@ -6,9 +6,9 @@ from typing import Any, NamedTuple
 
 import pytest
 import sqlalchemy
-from simulating import calm, replay_arguments, report_of, running
 
 from coterie.testing import actors, replay
+from support.actors.simulation import calm, replay_arguments, report_of, running
 
 
 class Database(NamedTuple):
