@@ -887,7 +887,7 @@ def search_cluster(shell: Shell) -> None:
     """The random programs of arrays and bags, on the Dask cluster at CHAINS_ENGINE=dask://HOST:PORT."""
     if not setting("CHAINS_ENGINE"):
         shell.session.error(
-            "Set CHAINS_ENGINE. The workers need tests/python and its bag directory on their PYTHONPATH."
+            "Set CHAINS_ENGINE. The workers need tests and tests/python/bag on their PYTHONPATH."
         )
     tests = [
         "array/test_random_programs.py::test_random_programs_give_what_numpy_gives",

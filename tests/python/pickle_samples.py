@@ -17,7 +17,6 @@ from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 
-import array_routines as routines
 import cloudpickle
 import numpy as np
 
@@ -26,6 +25,7 @@ import coterie.array as da
 from coterie import aio, bag, textbook
 from coterie.client import Client
 from coterie.tasks import Tasks
+from support.arrays import routines
 
 RECORDER = Path(__file__).parents[2] / "scripts" / "record_release.py"
 # Several outputs, and unknown lengths.

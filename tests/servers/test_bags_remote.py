@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from bag.file_table import FORMATS, ROWS, check_guards, check_reading, check_writing, files
 
 import coterie
 from coterie import bag
+from support.arrays.bag_files import FORMATS, ROWS, check_guards, check_reading, check_writing, files
 
 s3fs = pytest.importorskip("s3fs")
 moto = pytest.importorskip("moto.server")

@@ -20,13 +20,13 @@ import numpy as np
 import pyarrow as pa
 import pytest
 import zarr
-from bag.file_table import FORMATS, ROWS, SYNC, files
 from pyarrow import parquet
 
 import coterie
 import coterie.array as da
 from coterie import bag
 from coterie._base import remote
+from support.arrays.bag_files import FORMATS, ROWS, SYNC, files
 from support.ports import free_ports
 from support.waiting import eventually
 

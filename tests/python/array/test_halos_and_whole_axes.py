@@ -8,10 +8,10 @@ import dask
 import numpy as np
 import pytest
 import xarray as xr
-from counted import Counted
 
 import coterie.array as da
 from coterie.array._core import calls
+from support.arrays.counted_source import Counted
 
 A = np.random.default_rng(0).normal(size=(9, 4, 5, 6))
 

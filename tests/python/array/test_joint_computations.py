@@ -17,8 +17,6 @@ import dask.array
 import numpy as np
 import pytest
 import xarray as xr
-from array_routines import STREAMING, WAITING, WHOLE, apply, cases, shapes_for
-from counted import Counted
 
 import coterie.array as da
 from coterie.array._core import calls, running, spilling
@@ -26,6 +24,8 @@ from coterie.array._core.context import ComputeContext, active_context
 from coterie.array._core.threads import inside
 from coterie.array._dask import requests as dask_requests
 from coterie.array._sources import stored
+from support.arrays.counted_source import Counted
+from support.arrays.routines import STREAMING, WAITING, WHOLE, apply, cases, shapes_for
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*(encountered in|degrees of freedom|Casting complex)")
 

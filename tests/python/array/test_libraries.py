@@ -15,9 +15,9 @@ import numpy as np
 import pandas as pd
 import pytest
 import xarray as xr
-import xarray_samples  # noqa: F401 - it registers the chunk manager
 
 import coterie.array as da
+from support.arrays import xarray_samples  # noqa: F401 - it registers the chunk manager
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 

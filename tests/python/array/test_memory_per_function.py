@@ -15,13 +15,23 @@ from typing import Any, NamedTuple
 import numpy as np
 import pytest
 import xarray as xr
-from array_routines import MODULES, OTHERS, STREAMING, UFUNCS, WAITING, WHOLE, apply, cases, shapes_for
 
 import coterie.array as da
 from coterie._coterie import array_compute, array_explain
 from coterie.array._core import calls, running
 from coterie.array._core.base import is_unresolved
 from coterie.array._sources import stored
+from support.arrays.routines import (
+    MODULES,
+    OTHERS,
+    STREAMING,
+    UFUNCS,
+    WAITING,
+    WHOLE,
+    apply,
+    cases,
+    shapes_for,
+)
 
 # The engine reshapes in blocks only beyond 2**20 elements.
 CHUNK, SIZES = 1 << 16, (17 << 16, 34 << 16)

@@ -13,7 +13,6 @@ import time
 import warnings
 import weakref
 
-import array_routines as tables
 import dask
 import dask.array
 import dask.dataframe
@@ -29,6 +28,7 @@ from coterie.array._core.base import arrays_in
 from coterie.array._core.calls import node
 from coterie.array._core.expressions import flattened
 from coterie.array._dask import graphs as dask_graphs
+from support.arrays import routines as tables
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 

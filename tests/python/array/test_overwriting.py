@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 import xarray as xr
 import zarr
-from xarray_samples import weather
 
 import coterie.array as da
+from support.arrays.xarray_samples import weather
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 

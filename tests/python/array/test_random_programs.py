@@ -8,13 +8,12 @@ import time
 from collections import Counter
 from typing import Any
 
-import array_operations
-import array_programs
 import numpy as np
 import pytest
 
 import coterie.array as da
 from coterie.array._distributed import plan, running, steps as cluster_steps
+from support.arrays import operations, random_programs
 
 PROGRAMS = int(os.environ.get("COTERIE_ARRAY_EXAMPLES", "0"))
 
@@ -61,9 +60,9 @@ def test_random_programs_give_what_numpy_gives() -> None:
 
     # A long search begins elsewhere each time.
     first, count = (int(time.time()) * 1000, PROGRAMS) if PROGRAMS else (0, 2000)
-    uses = array_programs.search(first, count, report)
+    uses = random_programs.search(first, count, report)
     assert not mismatches, f"{len(mismatches)} of {count} programs differ from NumPy; the output has them"
-    tables = [array_operations.SOURCES, *array_operations.OPERATIONS.values()]
+    tables = [operations.SOURCES, *operations.OPERATIONS.values()]
     entries = {entry.strip() for table in tables for entry in table.strip().splitlines()}
     assert entries == set(uses), "NumPy always refuses these entries of the tables"
 
@@ -73,21 +72,21 @@ def test_random_programs_give_what_numpy_gives() -> None:
 def test_no_public_operation_is_missing_from_the_programs() -> None:
     names = {name for name in da.__all__ if getattr(da, name) is not getattr(np, name, None)}
     names |= {name for name in dir(da.Array) if not name.startswith("_")} | set(da.random.__all__)
-    assert names - array_operations.VOCABULARY == {*DESCRIBING, *ELSEWHERE.split()}
+    assert names - operations.VOCABULARY == {*DESCRIBING, *ELSEWHERE.split()}
 
 
 @pytest.mark.slow
 def test_a_planted_bug_is_found_and_its_program_has_only_the_steps_that_it_needs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    # A program may call `array_operations.cluster`, which changes these settings. Restore them after this test.
+    # A program may call `operations.cluster`, which changes these settings. Restore them after this test.
     for owner, names in [(cluster_steps, "PIECE LEAST"), (plan, "FAN SMALL"), (running, "FEW")]:
         for name in names.split():
             monkeypatch.setattr(owner, name, getattr(owner, name))
     flip = da.flip
     monkeypatch.setattr(da, "flip", lambda x, axis=None: flip(x, axis) * 1.5)
     journal = os.open(os.devnull, os.O_WRONLY)
-    failures = (array_programs.draw(seed, Counter(), journal) for seed in range(1000))
+    failures = (random_programs.draw(seed, Counter(), journal) for seed in range(1000))
     steps = next(failure.steps for failure in failures if failure and "da.flip(" in failure.steps[-1].ours)
     assert len(steps) <= 3
     os.close(journal)
@@ -97,5 +96,5 @@ def test_a_planted_bug_is_found_and_its_program_has_only_the_steps_that_it_needs
 @pytest.mark.unix("tools")
 def test_a_program_that_crashes_its_process_is_found() -> None:
     crash = "v0 = da.ones(3).map_blocks(lambda block: __import__('os').abort(), dtype=float)"
-    failure = array_programs.ends_process([array_programs.Step("v0", crash, "v0 = np.ones(3)", "")], "")
+    failure = random_programs.ends_process([random_programs.Step("v0", crash, "v0 = np.ones(3)", "")], "")
     assert str(failure) == "Aborted"

@@ -12,9 +12,9 @@ from typing import Any
 
 import numpy as np
 import pytest
-from counted import Counted
 
 import coterie.array as da
+from support.arrays.counted_source import Counted
 
 
 def double_large(x: Any) -> Any:

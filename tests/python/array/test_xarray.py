@@ -9,10 +9,10 @@ from typing import Any
 import numpy as np
 import pytest
 import xarray as xr
-from xarray_samples import chunked, computed_too_early, holds, weather
 
 import coterie.array as da
 from coterie.array._core import running
+from support.arrays.xarray_samples import chunked, computed_too_early, holds, weather
 
 # Each expression of the dataset `ds` and its variables `t` (warm), `r` (rain) and `h` (height).
 PROGRAMS = """

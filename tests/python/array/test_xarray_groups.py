@@ -4,11 +4,11 @@ import numpy as np
 import pandas as pd
 import pytest
 import xarray as xr
-from xarray_samples import computed_too_early, holds, weather
 
 import coterie.array as da
 from coterie.array._core import calls, running
 from coterie.array._interop import flox
+from support.arrays.xarray_samples import computed_too_early, holds, weather
 
 pytest.importorskip("flox")
 pytest.importorskip("xarray", minversion="2026.7")

@@ -15,11 +15,11 @@ import dask
 import numpy as np
 import pytest
 import xarray as xr
-from xarray_samples import chunked, computed_too_early, holds, weather
 
 import coterie.array as da
 from coterie.array._core import running
 from coterie.array._interop import xarray as manager, xarray_hooks
+from support.arrays.xarray_samples import chunked, computed_too_early, holds, weather
 
 pytest.importorskip("xarray", minversion="2026.7")  # earlier releases call Dask in more places
 pytestmark = pytest.mark.filterwarnings("ignore")

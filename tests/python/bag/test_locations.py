@@ -9,9 +9,9 @@ from pathlib import Path
 
 import dask
 import pytest
-from bag.file_table import FORMATS, SYNC, check_guards, check_reading, check_writing, files
 
 from coterie import ConfigError, bag
+from support.arrays.bag_files import FORMATS, SYNC, check_guards, check_reading, check_writing, files
 from support.systems import IS_WINDOWS
 
 LOCAL = {"absolute": "{}", "relative": ".", "home": "~", "url": "file://{}", "relative url": "file://."}

@@ -3,11 +3,11 @@
 # ruff: noqa: N806 - X is scikit-learn's name for the samples
 import numpy as np
 import pytest
-from ml.models import assert_same, chunked
 from sklearn import cluster, datasets
 
 from coterie import ml
 from coterie.ml import _clusters
+from support.arrays.estimators import assert_same, chunked
 
 
 @pytest.mark.parametrize(("sample", "offset"), [(1 << 23, 0), (10_000, 0), (10_000, 1e6)])

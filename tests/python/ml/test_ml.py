@@ -11,7 +11,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from ml.models import assert_same, chunked
 from sklearn import datasets, decomposition, linear_model, preprocessing
 from sklearn.base import clone
 from sklearn.exceptions import ConvergenceWarning, DataConversionWarning
@@ -24,6 +23,7 @@ import coterie
 import coterie.array as da
 from coterie import ml
 from coterie.ml import _clusters, _rows
+from support.arrays.estimators import assert_same, chunked
 
 
 @pytest.mark.slow

@@ -24,16 +24,17 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from unittest import mock
 
-import array_operations
 import dask.array
 import numpy as np
-from array_operations import HELPERS, OPERATIONS, SOURCES, WORDS, File
 
 import coterie.array as da
 from coterie._coterie import array_compute
 from coterie.array._core import calls, running
 from coterie.array._sources import stored
+from support.arrays import operations
+from support.arrays.operations import HELPERS, OPERATIONS, SOURCES, WORDS, File
 
+TESTS = Path(__file__).parents[2]  # where `python -m` finds this module
 _Array = np.ndarray[Any, Any]
 
 # ── Drawing steps ────────────────────────────────────────────────────────────────────────────────────────────────────
@@ -566,9 +567,9 @@ def search(first: int, count: int, report: Callable[[Found], Any], workers: int 
     def work(seeds: range) -> None:
         with tempfile.NamedTemporaryFile("r") as journal:
             while seeds:
-                command = [sys.executable, "-W", "ignore", __file__, journal.name]
+                command = [sys.executable, "-W", "ignore", "-m", __name__, journal.name]
                 command += map(str, (seeds.start, seeds.stop, seeds.step))
-                with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+                with subprocess.Popen(command, cwd=TESTS, stdout=subprocess.PIPE, text=True) as process:
                     assert process.stdout is not None
                     for line in process.stdout:
                         said = json.loads(line)
@@ -587,8 +588,8 @@ def search(first: int, count: int, report: Callable[[Found], Any], workers: int 
 
 
 def _found(seed: int, failure: MismatchError) -> Found:
-    operations = [step.entry for step in failure.steps]
-    return Found(seed, str(failure), written(failure.steps, failure.shown), operations)
+    entries = [step.entry for step in failure.steps]
+    return Found(seed, str(failure), written(failure.steps, failure.shown), entries)
 
 
 def _shrink_end(code: int, steps: Sequence[Step], way: str) -> MismatchError:
@@ -701,7 +702,7 @@ def written(steps: Sequence[Step], shown: str) -> str:
     text = "\n".join(lines)
     helpers = [inspect.getsource(one) for one in HELPERS if f"{one.__name__}(" in text]
     words = set(re.findall(r"\w+", "\n".join([*helpers, text])))
-    source = Path(array_operations.__file__).read_text("utf-8").splitlines()
+    source = Path(operations.__file__).read_text("utf-8").splitlines()
     imports = [line for line in source if re.match("import|from", line) and line.split()[-1] in words]
     return "\n".join([*imports, "", *helpers, text])
 

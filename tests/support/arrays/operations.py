@@ -1,7 +1,7 @@
-"""The operations of `coterie.array`, as users write them, from which `array_programs.py` draws programs.
+"""The operations of `coterie.array`, as users write them, from which `random_programs.py` draws programs.
 
 Groups are drawn equally often. `m` is the module, coterie.array or NumPy, and a word in braces is replaced by one of
-`WORDS` or by what the method of that name of `array_programs.Draw` returns. A word with a number, as in `{axis2}`, is
+`WORDS` or by what the method of that name of `random_programs.Draw` returns. A word with a number, as in `{axis2}`, is
 drawn once more. Where NumPy lacks the operation, a `#` is followed by what gives the same there.
 """
 

@@ -1,4 +1,4 @@
-"""Each format with each compression, for the tests of each kind of location, here and in `tests/servers`."""
+"""Each format with each compression, for the tests of each kind of location, with and without servers."""
 
 from __future__ import annotations
 
