@@ -14,10 +14,9 @@ import sys
 import tempfile
 from pathlib import Path
 
-import pickle_samples as samples
-
 import coterie
 from coterie.tasks import Tasks
+from support.serialization import pickle_samples as samples
 
 
 def list_private_paths() -> list[str]:

@@ -12,13 +12,13 @@ from operator import attrgetter
 from pathlib import Path
 
 import cloudpickle
-import pickle_samples as samples
 import pytest
 
 import coterie
 from coterie._base import former
 from coterie._cluster.connect.following import connect_following
 from coterie._distributed import tasks as cluster_tasks
+from support.serialization import pickle_samples as samples
 
 RECORDED = Path(__file__).parents[2] / "data" / "release-0.6.0"
 RECORDED_PATHS = (RECORDED / "pickled-paths.txt").read_text().split()

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 import pytest
-from odd_errors import ERRORS, BuildsMessageError, FrozenError, check_arrival, described, fail
 
 import coterie
 import coterie.array as ca
@@ -19,6 +18,14 @@ from coterie import Executor, Pool, TaskError, aio
 from coterie._base.contexts import contextmanager
 from coterie._pool.failures import dump_failure, rebuild_error
 from support.programs import output_of, read_program
+from support.serialization.odd_errors import (
+    ERRORS,
+    BuildsMessageError,
+    FrozenError,
+    check_arrival,
+    described,
+    fail,
+)
 from support.waiting import TIMEOUT
 
 
@@ -77,7 +84,7 @@ ELSEWHERE = read_program(__file__, "raise_odd_errors.py")
     "where", ["spawn", "tblib", pytest.param("dask", marks=pytest.mark.requires(package="distributed"))]
 )
 def test_exceptions_arrive_wherever_the_task_runs(where: str) -> None:
-    assert output_of("-c", ELSEWHERE, where, cwd=Path(__file__).parent.parent) == "arrived\n"
+    assert output_of("-c", ELSEWHERE, where, cwd=Path(__file__).parents[2]) == "arrived\n"
 
 
 def sent(error: BaseException) -> Any:

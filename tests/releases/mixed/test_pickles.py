@@ -13,12 +13,12 @@ from pathlib import Path
 
 import cloudpickle
 import numpy as np
-import pickle_samples as samples
 import pytest
 
 import coterie
 from coterie import check
 from coterie.tasks import Tasks
+from support.serialization import pickle_samples as samples
 from support.waiting import TIMEOUT
 
 # These have gained fields, arguments or a class since a release, which therefore refuses them.
@@ -44,10 +44,7 @@ def in_release(tmp_path, monkeypatch):
         pytest.skip("the paths in pickles are frozen since 0.6.0")
     # The release borrows NumPy and the other libraries. They come last, so that it imports its own Coterie.
     assert tuple(map(int, language)) == sys.version_info[:2], "install the release for the same Python"
-    path = [str(Path(samples.__file__).parent), *sys.path]
-    program = (
-        f"import coterie, runpy, sys; sys.path += {path!r}; runpy.run_path({__file__!r}, run_name='__main__')"
-    )
+    program = f"import coterie, runpy, sys; sys.path += {sys.path!r}; runpy.run_path({__file__!r}, run_name='__main__')"
 
     environment = os.environ | {"PYTHONPATH": ""}
 

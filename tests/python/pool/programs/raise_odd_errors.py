@@ -1,11 +1,10 @@
 import multiprocessing
 import sys
 
-from odd_errors import ERRORS, check_arrival, fail
-
 import coterie
 import coterie.array as ca
 import coterie.bag as cb
+from support.serialization.odd_errors import ERRORS, check_arrival, fail
 
 if sys.argv[1] == "tblib":
     import tblib.pickling_support

@@ -1,5 +1,6 @@
 import pytest
-from settings_programs import RUNNERS
+
+from support.serialization.settings_programs import RUNNERS
 
 
 @pytest.fixture(params=RUNNERS)

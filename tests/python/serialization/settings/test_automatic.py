@@ -6,9 +6,9 @@ import json
 from typing import NamedTuple
 
 import pytest
-from settings_programs import RUNNERS, install, run_program
 
 from support.programs import run_python
+from support.serialization.settings_programs import RUNNERS, install, run_program
 
 pytestmark = pytest.mark.slow
 

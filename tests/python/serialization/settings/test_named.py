@@ -2,12 +2,12 @@
 
 import joblib
 import pytest
-from settings_programs import install, run_program
 
 import coterie
 from coterie.joblib import CoterieBackend
 from coterie.tasks import Tasks
 from support.programs import read_program
+from support.serialization.settings_programs import install, run_program
 
 CONFIG = read_program(__file__, "named_config.py")
 

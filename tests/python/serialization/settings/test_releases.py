@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from settings_programs import RUNNERS, install, run_program
+
+from support.serialization.settings_programs import RUNNERS, install, run_program
 
 #: Follows the output of a program that has got a warning.
 WARNED = " (warning)"

@@ -27,7 +27,7 @@ from coterie.client import Client
 from coterie.tasks import Tasks
 from support.arrays import routines
 
-RECORDER = Path(__file__).parents[2] / "scripts" / "record_release.py"
+RECORDER = Path(__file__).parents[3] / "scripts" / "record_release.py"
 # Several outputs, and unknown lengths.
 MORE_ARRAY_CASES = """
 apply_gufunc: np.modf, "()->(),()", x, output_dtypes=(float, float)
@@ -97,7 +97,7 @@ def recorded_objects() -> dict[str, object]:
 
 def bags() -> dict[str, object]:
     """Return bags and items of each kind. Some read files, which this writes into the current directory."""
-    programs = runpy.run_path(str(Path(__file__).parent / "bag" / "test_stored_bags.py"))["programs"]()
+    programs = runpy.run_path(str(Path(__file__).parents[2] / "python/bag/test_stored_bags.py"))["programs"]()
     numbers = bag.range(6, npartitions=2)
     more = {
         "filter": numbers.filter(bool).flat_map(range),

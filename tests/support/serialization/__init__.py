@@ -1,0 +1,1 @@
+"""Helpers for tests of how objects, errors and settings reach other processes."""
