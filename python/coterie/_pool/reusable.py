@@ -101,6 +101,8 @@ class Workers:
             return pool, version
         with self._lock:
             if self.publisher.are_workers_stale and not self.is_busy():
+                if not self.settings.forks:  # they take no settings=, which the warning would advise
+                    self.publisher.note_restart()
                 pool = self._start(version)
         shared = self._shared
         if shared is None or shared.number != number:

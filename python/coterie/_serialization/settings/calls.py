@@ -33,6 +33,11 @@ _RESTART_WARNING = (
     "Each change of a named setting starts new workers, which takes longer than the calls. "
     "Pass a value that changes often as an argument, and leave it out of settings=[…]."
 )
+# In the automatic mode, restarts get a warning only from this many on, because a short sweep over a setting needs them.
+_RESTARTS_MIN = 5
+_AUTOMATIC_RESTART_WARNING = (
+    f"Changes of the program's globals keep starting new workers, which takes longer than the calls. {ADVICE}"
+)
 
 
 class Version(NamedTuple):
@@ -53,6 +58,20 @@ class Report(NamedTuple):
     is_bound: bool
 
 
+class _Excess:
+    """The seconds that an overhead has taken more than the calls."""
+
+    #: Those of the current `Parallel` call.
+    new = 0.0
+    _total = 0.0
+
+    def review(self) -> bool:
+        """End a `Parallel` call, and return whether the overhead deserves a warning."""
+        self._total = max(self._total + min(self.new - _FREE_SECONDS, _EXCESS_MAX), 0)
+        self.new = 0.0
+        return self._total >= _EXCESS_LIMIT
+
+
 class Publisher:
     """Numbers the snapshots for one pool. If `selection` is False, its version is empty."""
 
@@ -68,10 +87,11 @@ class Publisher:
         self.are_workers_bound = False
         #: Whether the program's globals have changed while they were.
         self.are_workers_stale = False
-        # The seconds that copying has taken more than the calls: since the last `review_cost`, and before it.
-        self._new_excess = 0.0
-        self._excess = 0.0
-        # When a change of a named setting has replaced the workers, until one of the new ones reports.
+        self._copying = _Excess()
+        self._restarting = _Excess()
+        self._is_cost_reported = False
+        self._restarts = 0
+        # When a change of a setting has replaced the workers, until one of the new ones reports.
         self._restart_time: float | None = None
 
     def publish(self) -> Version:
@@ -92,17 +112,20 @@ class Publisher:
                     )
                 self._snapshot = snapshot
                 self._version = Version(self._version.number + 1, pickle.dumps(snapshot))
-            if self._selection is True:
-                self._new_excess += time.thread_time() - start
-            elif self.are_workers_stale:
-                self._restart_time = time.monotonic()
+            self._copying.new += time.thread_time() - start
             return self._version
+
+    def note_restart(self) -> None:
+        """Note that the workers are about to be replaced, because they are stale."""
+        self._restarts += 1
+        self._restart_time = time.monotonic()
 
     def read_report(self, report: Report) -> list[str]:
         """Return the warnings that a worker's report calls for."""
-        self._new_excess += report.excess
+        self._copying.new += report.excess
+        self._restarting.new += report.excess
         if self._restart_time is not None:  # the wait for this report, without its call
-            self._new_excess += time.monotonic() - self._restart_time + report.excess
+            self._restarting.new += time.monotonic() - self._restart_time + report.excess
             self._restart_time = None
         self.are_workers_bound |= report.is_bound
         notices = set(report.notices) - self._reported
@@ -111,24 +134,18 @@ class Publisher:
 
     def review_cost(self) -> list[str]:
         """End a `Parallel` call. Return a warning, once, if the settings keep costing more than the calls."""
-        was_reported = self._excess >= _EXCESS_LIMIT
-        if was_reported or self._snapshot is None:
+        if self._is_cost_reported or self._snapshot is None:
             return []
-        self._excess = max(self._excess + min(self._new_excess - _FREE_SECONDS, _EXCESS_MAX), 0)
-        self._new_excess = 0.0
-        if self._excess < _EXCESS_LIMIT:
-            return []
+        are_restarts_costly = self._restarting.review()
         if self._selection is not True:
-            return [_RESTART_WARNING]
-        sizes = [
-            (sum(part.size for part in each.walk()), f"{module}.{name}")
-            for module, description in self._snapshot.modules.items()
-            for name, each in (description.parts or {}).items()
-        ]
-        _, largest = max(sizes, default=(0, "none"))
-        return [
-            f"Copying the program's globals takes longer than its calls. The largest is {largest}. {ADVICE}"
-        ]
+            warnings = [_RESTART_WARNING] if are_restarts_costly else []
+        elif self._copying.review():
+            warnings = [_describe_copying(self._snapshot)]
+        else:
+            is_due = are_restarts_costly and self._restarts >= _RESTARTS_MIN
+            warnings = [_AUTOMATIC_RESTART_WARNING] if is_due else []
+        self._is_cost_reported = bool(warnings)
+        return warnings
 
     def detect_reload(self) -> bool:
         """Return whether a module has been reloaded, which gives it a new spec. If so, forget the old source."""
@@ -139,6 +156,16 @@ class Publisher:
             self._specs = {}
             self._recorder = create_recorder(self._selection)
             return True
+
+
+def _describe_copying(snapshot: Snapshot) -> str:
+    sizes = [
+        (sum(part.size for part in each.walk()), f"{module}.{name}")
+        for module, description in snapshot.modules.items()
+        for name, each in (description.parts or {}).items()
+    ]
+    _, largest = max(sizes, default=(0, "none"))
+    return f"Copying the program's globals takes longer than its calls. The largest is {largest}. {ADVICE}"
 
 
 def _warn_of_size(snapshot: Snapshot) -> None:

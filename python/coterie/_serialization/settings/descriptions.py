@@ -215,7 +215,7 @@ class Describer:
         if value is sys.__stdout__ or value is sys.__stderr__:  # each process has its own
             stream = "stdout" if value is sys.__stdout__ else "stderr"
             return opaque._replace(digest=stream, pickled=self._dump(Call(getattr, sys, stream)))
-        if self._scope.is_named and not _is_constant(value):
+        if self._scope.is_named and not is_constant(value):
             pickled = self._dump(value)
             return opaque._replace(digest=pickled, pickled=pickled)
         # If all workers had the state of the program's generator, they would draw the same numbers.
@@ -261,7 +261,7 @@ class Describer:
             public = _read_public(value).items()
             options = {name: _summarize_option(each) for name, each in public}
             # A registry keeps its entries in private containers. Those of a client change with each use.
-            if not _is_resource(value):
+            if not is_resource(value):
                 stored = stored_attributes(value).items()
                 options = {name: len(each) for name, each in stored if type(each) in (dict, list)} | options
             whole = whole._replace(
@@ -328,7 +328,7 @@ class Describer:
             whole = whole._replace(pickled=self._dump(value))
         self.room -= len(whole.pickled or b"")
         self.cache.others[id(value)] = whole
-        if whole.address and whole.size < _SMALL_BYTES and _is_constant(value):
+        if whole.address and whole.size < _SMALL_BYTES and is_constant(value):
             self.cache.constants[id(value)] = value, whole
         return whole
 
@@ -493,10 +493,10 @@ def list_cached(kind: type) -> set[str]:
     return {name for name, each in members if type(each).__name__ == "cached_property"}
 
 
-def _is_constant(value: Any) -> bool:
+def is_constant(value: Any) -> bool:
     """Return whether an object's pickle cannot change. That of a logger has only its name."""
     if type(value) in (tuple, frozenset):
-        return all(map(_is_constant, value))
+        return all(map(is_constant, value))
     is_value = _is_immutable(value) and not (callable(value) or isinstance(value, tuple | frozenset))
     return type(value) is logging.Logger or (is_value and is_standard(type(value)))
 
@@ -586,7 +586,7 @@ class _PlainPickler(pickle.Pickler):
         if issubclass(kind, DEFINITIONS):
             return str, (name_kind(thing),)
         self._count += 1
-        if self._count > _OBJECTS_MAX or (kind not in self._kinds and _is_resource(thing)):
+        if self._count > _OBJECTS_MAX or (kind not in self._kinds and is_resource(thing)):
             refuse_object(thing)
         if kind not in self._kinds:
             self._kinds[kind] = is_user_code(kind) or kind.__module__ == "configparser"
@@ -627,7 +627,8 @@ class _SortingPickler(_PlainPickler):
         return sorted(thing, key=lambda each: repr(each) if type(each) in _ORDERED else name_kind(each))
 
 
-def _is_resource(thing: object) -> bool:
+def is_resource(thing: object) -> bool:
+    """Return whether an object stands for something outside the process, or is lazy."""
     kind = type(thing)
     if name_kind(thing).startswith(
         ("coterie.", "multiprocessing.", "itertools.", "os._Environ", "numpy.memmap")

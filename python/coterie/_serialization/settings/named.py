@@ -8,7 +8,7 @@ import pickle
 import pkgutil
 import sys
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
@@ -117,6 +117,37 @@ def describe_named(module: str, variables: dict[str, Any], describer: Describer)
                 "name only globals that hold data, and let each worker create the others"
             )
     return parts
+
+
+def find_empty_names(names: tuple[str, ...]) -> Iterator[str]:
+    """Yield a warning for each name that selects nothing, unless one of its submodules is named too."""
+    for name in names:
+        prefix = f"{name}."
+        if _find_variables(name)[1] or any(each.startswith(prefix) for each in names):
+            continue
+        remedy = "Name the module that holds the settings"
+        if submodules := sorted(each for each in sys.modules.copy() if each.startswith(prefix)):
+            remedy = f"A package does not include its submodules, so name those with settings: {', '.join(submodules)}"
+        yield f"settings names {name!r}, which has no data to copy. {remedy}."
+
+
+def find_unnamed_generators(
+    names: tuple[str, ...], variables: dict[str, dict[str, Any]], scope: Scope
+) -> Iterator[str]:
+    """Yield a warning for each global with a random generator that is selected only through its module."""
+    describer = Describer(scope._replace(is_named=False))  # otherwise it does not look for generators
+    generators = {}
+    for module, values in variables.items():
+        for key, value in values.items():
+            description = describer.describe(value() if is_filled_getter(value) else value)
+            generators[f"{module}.{key}"] = {each.address for each in description.walk() if each.is_random}
+    named = set[int]().union(*(generators.get(name, ()) for name in names))
+    for name, addresses in generators.items():
+        if addresses - named:
+            yield (
+                f"All workers draw the same random numbers from their copies of {name}. "
+                f"In settings=[…], name only the other globals of its module, or add {name!r} if that is intended."
+            )
 
 
 def locate_unnamed(named: dict[str, Description], modules: Iterable[str]) -> dict[Path, int]:

@@ -163,7 +163,8 @@ class Receiver:
         elif self._watcher.is_due():
             with self._watcher.checking():
                 self._check_calls()
-        notices = self._notices
+        notices = self._notices + [each for each in self._snapshot.notices if each not in self._reported]
+        self._reported.update(notices)
         self._notices = []
         return notices
 

@@ -12,7 +12,13 @@ from coterie._serialization.namespaces import WorkerNamespace
 from coterie._serialization.settings.descriptions import Cache, Describer, Description, Scope, name_kind
 from coterie._serialization.settings.libraries import ACCESSORS, is_django_ready
 from coterie._serialization.settings.merging import Path
-from coterie._serialization.settings.named import describe_named, find_named_variables, locate_unnamed
+from coterie._serialization.settings.named import (
+    describe_named,
+    find_empty_names,
+    find_named_variables,
+    find_unnamed_generators,
+    locate_unnamed,
+)
 
 #: The most that is sent of a library's settings, or of a variable that the source changes by name.
 BYTES_MAX = 64 << 20
@@ -40,6 +46,8 @@ class Snapshot(NamedTuple):
     own_modules: frozenset[str] = frozenset()
     #: The `Analysis` of the automatic mode.
     analysis: Any = None
+    #: The warnings about the names. A worker returns them with its own.
+    notices: tuple[str, ...] = ()
 
     def is_own(self, module: str) -> bool:
         """Return whether a module is the program's."""
@@ -90,10 +98,12 @@ class Recorder:
         earlier = self._named
         if earlier and (earlier.modules, earlier.own_modules) == (modules, snapshot.own_modules):
             unnamed = earlier.unnamed
+            notices = earlier.notices
         else:
             scripts = ["__main__"] if self._main is not None else []
             unnamed = locate_unnamed(modules, dict.fromkeys([*scripts, *self._own_modules, *modules]))
-        self._named = snapshot._replace(scope=scope, modules=modules, unnamed=unnamed)
+            notices = *find_empty_names(self._names), *find_unnamed_generators(self._names, variables, scope)
+        self._named = snapshot._replace(scope=scope, modules=modules, unnamed=unnamed, notices=notices)
         return self._named
 
     def _find_own_modules(self) -> list[str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from coterie._serialization.settings.descriptions import Describer, Description, Scope
@@ -23,6 +23,8 @@ class Watcher:
         self._copies: dict[Path, Description] = {}
         #: The program's values of what this process creates for itself, at its first use.
         self.lazy_values: dict[Path, Description] = {}
+        #: The digests of the program's cached properties.
+        self.cached: Mapping[Path, int] = {}
         # The containers that have been changed, each with what the imports had put into it, by address.
         self._originals: dict[int, tuple[Any, Any]] = {}
         self._next_check = 0.0
@@ -35,6 +37,12 @@ class Watcher:
         for container, contents in originals:
             self._originals.setdefault(id(container), (container, contents))
         self._next_check = 0.0
+
+    def watch_cached(self, digests: Mapping[Path, int]) -> None:
+        """Replace `cached`, and make a check due if it has changed."""
+        if digests != self.cached:
+            self.cached = digests
+            self._next_check = 0.0
 
     def take_changed(self) -> list[Path]:
         """Return the copied values that have changed since the last call."""
@@ -57,7 +65,7 @@ class Watcher:
 
     def is_due(self) -> bool:
         """Return whether it is time for another check after a call."""
-        return bool(self._copies or self.lazy_values) and time.monotonic() >= self._next_check
+        return bool(self._copies or self.lazy_values or self.cached) and time.monotonic() >= self._next_check
 
     @contextlib.contextmanager
     def checking(self) -> Iterator[None]:

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import json
+import re
 from typing import NamedTuple
 
 import pytest
 
-from support.programs import run_python
+from support.programs import read_program, run_python
 from support.serialization.settings_programs import RUNNERS, install, run_program
 
 pytestmark = pytest.mark.slow
 
+CACHED = read_program(__file__, "cached_config.py")
 SAME = "as in the program"
 
 
@@ -331,6 +333,62 @@ def test_reading_a_cached_property_of_a_librarys_object_is_no_change(runner, tmp
         "[2, 1]\n",
         "",
     )
+
+
+def test_a_cached_property_that_differs_gets_one_warning_whose_advice_works(runner, tmp_path):
+    main = """
+        default = look()
+        print(run() == default)
+        print("so far no warning", file=sys.stderr)
+        for owner, name, value in [(config.cfg, "output", pathlib.Path("chosen")), (config.cfg.limits, "rows", 7)]:
+            setattr(owner, name, value)
+        dict.update(config.cfg.params["tree"], depth=7)
+        config.np.put(config.cfg.weights, 0, 7)
+        list.append(config.FROZEN[0].hosts, "b")
+        print(run() == default, run(settings=["config.cfg", "config.FROZEN"]) == look())
+    """
+    definitions = "import config\ndef look(): return config.look()"
+    output, errors = run_program(tmp_path, runner, definitions, main, config=CACHED)
+    assert output == "True\nTrue True\n"
+    assert errors.startswith("so far no warning")
+    names = [f"config.cfg.{name}" for name in ("limits", "output", "params", "weights")]
+    assert sorted(re.findall("computes its own (.*?), which differs", errors)) == [
+        *names,
+        "hosts in config.FROZEN",
+    ]
+
+
+def test_a_cached_property_is_not_compared_unless_both_have_computed_it(runner, tmp_path):
+    definitions = "import config\ndef look(): return config.look()"
+    main = "print(config.state.unused > 0); run(); run()"
+    assert run_program(tmp_path, runner, definitions, main, config=CACHED) == ("True\n", "")
+
+
+def test_a_change_inside_a_cached_property_warns_once_and_replaces_no_worker(tmp_path):
+    definitions = "import config\ndef look(): return config.cfg.params['tree']['depth'], os.getpid()"
+    main = """
+        results = set()
+        for depth in range(1, 6):
+            dict.update(config.cfg.params["tree"], depth=depth)
+            results.add(run())
+        print({depth for depth, _ in results}, len(results) <= 2)
+    """
+    output, errors = run_program(tmp_path, "joblib", definitions, main, config=CACHED)
+    assert (output, errors.count("its own config.cfg.params")) == ("{1} True\n", 1)
+
+
+def test_costly_restarts_get_one_warning_from_the_fifth_on(tmp_path):
+    search = "HISTORY = []\ntime.sleep(0.25)\n@functools.cache\ndef look(): return 1"
+    main = """
+        for restarts in range(7):
+            print(f"restart {restarts}", file=sys.stderr)
+            run()
+            search.HISTORY.append(restarts)
+    """
+    definitions = "import search\ndef look(): return search.look()"
+    _, errors = run_program(tmp_path, "joblib", definitions, main, search=search)
+    assert errors.count("RuntimeWarning:") == 1
+    assert re.search(r"restart 5\n.*keep starting new workers.*settings=\[", errors)
 
 
 def test_code_without_source_may_change_a_value_that_the_import_computes(tmp_path):

@@ -1,5 +1,7 @@
 """With ``settings=[…]``, jobs and joblib's calls get exactly the named modules and globals."""
 
+import re
+
 import joblib
 import pytest
 
@@ -36,8 +38,9 @@ def look():
         print(values == look()[0] or values, others)
     """
     flags = "DRY_RUN = OTHER = False\nlock = threading.Lock()"
-    outputs = run_program(tmp_path, runner, look, main, config=CONFIG, flags=flags, other="RATE = 1")
-    assert outputs == ("True [True, False, 1, 'a', 2]\n", "")
+    output, errors = run_program(tmp_path, runner, look, main, config=CONFIG, flags=flags, other="RATE = 1")
+    assert output == "True [True, False, 1, 'a', 2]\n"
+    assert errors.count("RuntimeWarning:") == errors.count("copies of config.RANDOM") == 1
 
 
 @pytest.mark.slow
@@ -179,6 +182,51 @@ def test_a_setting_that_cannot_be_pickled_is_refused(runner, tmp_path):
     output, _ = run_program(tmp_path, runner, "import config\ndef look(): return 1", main, config=config)
     assert output.count("config.STATE cannot be pickled, because of an object of _thread.lock") == 2
     assert output.endswith("\n1\n")
+
+
+@pytest.mark.slow
+def test_a_name_that_selects_nothing_warns_unless_a_submodule_is_named(runner, tmp_path):
+    install(tmp_path, "shop/__init__.py", "")
+    install(tmp_path, "shop/config.py", "RATE = 1")
+    look = "from shop import config\ndef look(): return config.RATE"
+    main = """
+        config.RATE = 2
+        print(run(settings=["shop", "shop.config"]), run(settings=["shop", "shop.config.RATE"]))
+        print("so far no warning", file=sys.stderr)
+        print(run(settings=["shop", "helpers"]), run(settings=["shop", "helpers"]))
+    """
+    output, errors = run_program(tmp_path, runner, look, main, helpers="def add(): pass")
+    assert output == "2 2\n1 1\n"
+    assert errors.startswith("so far no warning")
+    assert "'helpers', which has no data to copy" in errors
+    assert re.search(r"'shop', which has no data to copy.*: shop\.config\.\n", errors)
+
+
+@pytest.mark.slow
+def test_a_generator_warns_unless_it_is_named_itself(runner, tmp_path):
+    config = """
+import numpy
+from random import choice
+RATE = 1
+rng = alias = random.Random()
+STREAMS = {"a": (numpy.random.default_rng(),)}
+class Sampler: rng = numpy.random.RandomState()
+@functools.cache
+def get(): return argparse.Namespace(rng=random.Random())
+get()
+"""
+    main = """
+        print(run(settings=["config"]) == config.rng.getstate()[1][1])
+        print("named:", file=sys.stderr)
+        run(settings=["config", *(f"config.{name}" for name in ("choice", "rng", "STREAMS", "Sampler", "get"))])
+        run(settings=["config.RATE"])
+    """
+    look = "import config\ndef look(): return config.rng.getstate()[1][1]"
+    output, errors = run_program(tmp_path, runner, look, main, config=config)
+    assert output == "True\n"
+    names = re.findall(r"same random numbers from their copies of config\.(\w+)", errors)
+    assert sorted(names) == ["STREAMS", "Sampler", "alias", "choice", "get", "rng"]
+    assert errors.endswith("named:\n")
 
 
 def call_joblib(**options):

@@ -255,6 +255,7 @@ PROGRAMS = {
         with_060="True",
         with_070="False",
         right="True",
+        today="True" + WARNED,
     ),
     "cached_property_that_is_reset": Program(
         "class Cart:\n n = 1\n @functools.cached_property\n def total(self): return 2 * self.n\ncart = Cart()\ndef look(): return cart.total",

@@ -7,6 +7,7 @@ from typing import Any, cast
 
 from coterie._base.inspection.objects import read_namespace
 from coterie._serialization import introspection
+from coterie._serialization.settings.automatic import cached_properties
 from coterie._serialization.settings.automatic.assignments import Dotted
 from coterie._serialization.settings.automatic.module_merges import AutomaticMerge
 from coterie._serialization.settings.descriptions import (
@@ -33,10 +34,14 @@ class AutomaticReceiver(Receiver):
         self._flags: set[Dotted] = set()
         self._caches = _Caches(snapshot.scope)
         self._note_failure(snapshot)
+        self._watcher.watch_cached(snapshot.analysis.cached)
 
     def update(self, snapshot: Snapshot) -> None:
         self._note_failure(snapshot)
-        super().update(snapshot)
+        analysis = self._snapshot.analysis._replace(cached=snapshot.analysis.cached)
+        if snapshot != self._snapshot._replace(analysis=analysis):  # new digests alone must apply nothing
+            super().update(snapshot)
+        self._watcher.watch_cached(snapshot.analysis.cached)
 
     def is_bound(self) -> bool:
         self._is_bound = self._is_bound or (self._is_initialized and self._caches.are_filled())
@@ -60,6 +65,11 @@ class AutomaticReceiver(Receiver):
             self._watcher.find_different(),
             "Each worker creates its own {}, which differs from the program's.",
         )
+        for path in cached_properties.find_different(self._watcher.cached):
+            name = f"{{}}.{path[-1]}" if len(path) == 3 else f"{path[-1]} in {{}}"
+            self._add_notices(
+                [path], f"Each worker computes its own {name}, which differs from the program's."
+            )
 
     def _add_notices(self, paths: Iterable[Path], template: str) -> None:
         notices = {f"{template.format(f'{path[0]}.{path[1]}')} {ADVICE}" for path in paths}

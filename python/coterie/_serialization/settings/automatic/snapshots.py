@@ -28,9 +28,11 @@ from coterie._serialization.settings.automatic.assignments import (
     read_assignments,
     split_module,
 )
+from coterie._serialization.settings.automatic.cached_properties import digest_cached
 from coterie._serialization.settings.automatic.setups import Program, Setup
 from coterie._serialization.settings.descriptions import Describer, Description, Scope, read_parts
 from coterie._serialization.settings.libraries import ACCESSORS
+from coterie._serialization.settings.merging import Path
 from coterie._serialization.settings.snapshots import (
     BYTES_MAX,
     Recorder,
@@ -60,6 +62,8 @@ class Analysis(NamedTuple):
     has_unread_code: bool = False
     #: The error that has ended the analysis.
     failure: str = ""
+    #: See `digest_cached`. They are kept out of the descriptions, where a change would replace values and workers.
+    cached: Mapping[Path, int] = {}
 
 
 class AutomaticRecorder(Recorder):
@@ -105,6 +109,7 @@ class AutomaticRecorder(Recorder):
             exposed=self._program.exposed,
             has_unread_code=_has_unread_code(),
             lazy=self._program.lazy,
+            cached=digest_cached(modules, scope),
         )
         return snapshot._replace(scope=scope, modules=modules, analysis=analysis)
 

@@ -1,0 +1,92 @@
+"""Compares the values of cached properties, which each process computes for itself. This only leads to a warning."""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import pickle
+import sys
+import zlib
+from collections import deque
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from coterie._base.inspection.objects import read_namespace
+from coterie._base.inspection.origins import is_user_code
+from coterie._serialization.fingerprints import ATOMS
+from coterie._serialization.settings.descriptions import (
+    Description,
+    Scope,
+    is_constant,
+    is_resource,
+    list_cached,
+    read_parts,
+    refuse_object,
+)
+from coterie._serialization.settings.merging import MISSING, Path, follow_path
+
+# A value that takes more memory is not compared, because each `Parallel` call would pay for that.
+_BYTES_MAX = 1 << 18
+
+
+def digest_cached(modules: Mapping[str, Description], scope: Scope) -> dict[Path, int]:
+    """Return the digests of the described objects' cached properties that hold plain data, and are not copied."""
+    digests: dict[Path, int | None] = {}
+    visited: set[int] = set()
+
+    def visit(path: Path, description: Description, owner: object) -> None:
+        visited.add(description.address)
+        kind: Any = type(owner)
+        for name in list_cached(kind):
+            if name not in scope.attributes:
+                digests[*path, name] = _digest(read_namespace(owner).get(name, MISSING))
+        values = read_parts(owner) if description.parts else {}
+        for key, part in (description.parts or {}).items():
+            if part.address and part.address not in visited:
+                visit((*path, key), part, values.get(key))
+
+    for module, description in modules.items():
+        with contextlib.suppress(Exception):  # an unusual object may refuse to be inspected
+            visit((module,), description, sys.modules[module])
+    return {path: digest for path, digest in digests.items() if digest is not None}
+
+
+def find_different(digests: Mapping[Path, int]) -> Iterator[Path]:
+    """Yield the cached properties that this process has computed too, as other plain data."""
+    for path, digest in digests.items():
+        with contextlib.suppress(Exception):  # this process may have any other object there
+            if path[0] in sys.modules and _digest(follow_path(path)) not in (None, digest):
+                yield path
+
+
+def _digest(root: object) -> int | None:
+    """Return a checksum of small, plain data; None for anything else.
+
+    Unlike the digest of a `Description`, it has a bounded cost, and never depends on the order of a set or a dict.
+    """
+    room = _BYTES_MAX
+
+    def render(value: Any) -> str:
+        nonlocal room
+        kind: Any = type(value)
+        room -= sys.getsizeof(value)
+        if room < 0 or value is MISSING:
+            refuse_object(value)
+        if kind in ATOMS or issubclass(kind, enum.Enum):
+            return ascii(value)
+        if issubclass(kind, (list, tuple, deque)):
+            return f"[{','.join(map(render, value))}]"
+        if issubclass(kind, (dict, set, frozenset)):
+            items = dict.items(value) if issubclass(kind, dict) else value
+            return f"{{{','.join(sorted(map(render, items)))}}}"
+        if kind.__module__ == "numpy" and value.nbytes < room:
+            return render(value.tolist())
+        if is_constant(value):
+            return pickle.dumps(value).hex()
+        if is_resource(value) or not (is_user_code(kind) or kind.__module__ in ("types", "argparse")):
+            refuse_object(value)
+        return render({key: each for key, each in read_parts(value).items() if key not in list_cached(kind)})
+
+    with contextlib.suppress(Exception):
+        return zlib.crc32(render(root).encode())
+    return None
