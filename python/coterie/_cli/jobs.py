@@ -53,7 +53,7 @@ def run_jobs(args: argparse.Namespace) -> None:
     ids = args.discard if args.retry is None else args.retry
     _check(args, ids)
     with open_stores(args) as stores:
-        jobs = _select(stores, args)
+        jobs = list(_select(stores, args))
         if ids is not None:
             _change(jobs, ids, args)
         elif args.json:
@@ -61,6 +61,10 @@ def run_jobs(args: argparse.Namespace) -> None:
         else:
             for _, row in jobs:
                 _print_job(row, args.status)
+        if ids is None and not jobs:
+            waiting = sum(store.queue.counts()["waiting"] for store in stores)
+            hint = "; --status waiting lists them" if waiting and args.status != "waiting" else ""
+            complain(args, f"found no {args.status} job; {counted(waiting, 'job waits', 'jobs wait')}{hint}")
 
 
 def _check(args: argparse.Namespace, ids: list[str] | None) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import logging
 import os
 import sys
 from collections.abc import Callable, Iterator
@@ -13,6 +14,7 @@ from coterie._base.system import signals
 from coterie._cli._shared import DEFAULT_URL, TRUST_OPTIONS, Parser, log_to_stderr, positive, whole_number
 from coterie._cli.keys import client_options
 from coterie._cluster.client.connections import connection_of
+from coterie._cluster.client.synchronous.contexts import context_of
 from coterie._cluster.connect.directories import LocalDirectory
 from coterie._cluster.connect.environment import variable
 from coterie._cluster.connect.following import connect_following, shared_client
@@ -61,6 +63,12 @@ def run_worker(args: argparse.Namespace) -> None:
     """Run jobs until a signal arrives."""
     with open_stores(args, runs_jobs=True) as stores:
         _logs.set_up(log_to_stderr)  # after the import, so that the module's own configuration wins
+        for store in stores:
+            _worker.log_store(store)
+        if any(context_of(store.client).capabilities.is_in_memory for store in stores):
+            logging.getLogger("coterie.tasks").warning(
+                "no other process can enqueue jobs in a memory: store; give both the same address, such as local:DIRECTORY"
+            )
         plans = {store: plan_for(store, loader, fork=args.fork) for store, loader in stores.items()}
         options = Options(
             args.concurrency, args.time_limit, args.max_jobs, args.burst, args.processes, args.metrics

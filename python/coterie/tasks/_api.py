@@ -40,7 +40,7 @@ from coterie.tasks._store import (
     TaskSpec,
     decoded,
 )
-from coterie.tasks._worker import Options, Worker, run_worker
+from coterie.tasks._worker import Options, Worker, log_store, run_worker
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -307,6 +307,7 @@ class Tasks(HasStore):
             Scheduler(self._store).enqueue_due()
             Drain([self._store], skips_delays=False).run()
         else:
+            log_store(self._store)
             run_worker({self._store: plan_for(self._store, fork=fork, settings=selection)}, options)
 
     def drain(self) -> None:
@@ -375,6 +376,8 @@ class Task(Generic[P, R_co]):
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Job[R_co]: ...
     def enqueue(self, /, *args: Any, **kwargs: Any) -> Job[Any]:
         """Add a job that calls the function with these arguments.
+
+        JSON turns a dict's keys into strings. The first time that this changes a key, you get a `RuntimeWarning`.
 
         Raises
         ------

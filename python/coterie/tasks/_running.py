@@ -380,7 +380,7 @@ def run_call(store: JobStore, attempt: Attempt, call: Call, scope: Scope, report
                 report(call, stage)
     except BaseException as error:  # noqa: BLE001 - even `SystemExit` only fails the try
         return _outcome_of_error(stage, error)
-    return _outcome_of_value(call.value)
+    return _outcome_of_result(call)
 
 
 async def run_call_in_loop(store: JobStore, attempt: Attempt, call: Call, limit: float | None) -> Outcome:
@@ -397,7 +397,7 @@ async def run_call_in_loop(store: JobStore, attempt: Attempt, call: Call, limit:
             stage = "given up"
     except BaseException as error:  # noqa: BLE001 - even `SystemExit` only fails the try
         return _outcome_of_error(stage, error)
-    return _outcome_of_value(call.value)
+    return _outcome_of_result(call)
 
 
 async def _enter_in_loop(stack: contextlib.AsyncExitStack, hook: Hook) -> None:
@@ -422,9 +422,11 @@ def _outcome_of_error(stage: Stage, error: BaseException) -> Outcome:
     return outcome_of(stage, error)
 
 
-def _outcome_of_value(value: object) -> Outcome:
+def _outcome_of_result(call: Call) -> Outcome:
     try:
-        return Outcome("done", result=encoded_result(value))
+        result = encoded_result(call.value)
+        call.task.review_result(call.value, result)
+        return Outcome("done", result=result)
     except Exception as error:  # noqa: BLE001 - a value's own methods may raise anything
         return Outcome("done", described(error))
 

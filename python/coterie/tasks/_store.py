@@ -13,6 +13,8 @@ import contextlib
 import functools
 import inspect
 import json
+import logging
+import re
 import time
 import weakref
 from collections.abc import Callable, Sequence
@@ -49,6 +51,8 @@ worker_client: list[Client] = []
 # Each store's producer, with its client. Opening a queue takes longer than the rest of an enqueue.
 _producers = weakref.WeakKeyDictionary["JobStore", tuple[Client, Producer]]()
 
+_log = logging.getLogger("coterie.tasks")
+
 DEFAULT_BUDGET = "256 MiB"
 _DEFAULT_TRIES: int = inspect.signature(Client.queue).parameters["tries"].default
 _EXPIRING = "result", "dropped", "canceled", "history"
@@ -63,6 +67,11 @@ _PAGE = 128
 _JOB_TYPES = str, list, dict
 _DECODER = json.JSONDecoder()
 _ENCODER = json.JSONEncoder(ensure_ascii=False)
+# What the encoder makes of a key that is a number, a bool or None.
+_CONVERTED_KEY = re.compile(rb'"(?:[-\d][-+.e\d]*|true|false|null|NaN|-?Infinity)": ')
+_KEYS_WARNING = (
+    "JSON turns a dict's keys into strings, such as {1!r} in {0}: use strings as keys, or a list of pairs"
+)
 
 
 class UnknownTaskError(Exception):
@@ -88,6 +97,9 @@ class TaskSpec:
     tries: int | None = None
     # The last arguments that the function was found to take: their number, and the names of those by keyword.
     _accepted: tuple[int, tuple[str, ...]] | None = None
+    # Whether this process has warned of converted keys.
+    _has_warned_of_arguments = False
+    _has_warned_of_result = False
     priority = 0
     #: Seconds after the start of its period, from which on a periodic job no longer starts.
     max_lateness = inf
@@ -107,11 +119,22 @@ class TaskSpec:
         """Return the value of the queue item for a job with these arguments."""
         try:
             self._bind(args, kwargs)
-            return to_json({"task": self.name, "args": args, "kwargs": kwargs})
+            encoded = to_json({"task": self.name, "args": args, "kwargs": kwargs})
         except (TypeError, ValueError) as error:
             raise TypeError(
                 f"the task {self.name!r} cannot be enqueued with these arguments: {error}"
             ) from None
+        if not self._has_warned_of_arguments and (keys := _find_converted_keys([args, kwargs], encoded)):
+            # If warnings are errors, this raises each time, and before anything is stored.
+            warn_caller(_KEYS_WARNING.format(f"the arguments of the task {self.name!r}", keys[0]))
+            self._has_warned_of_arguments = True
+        return encoded
+
+    def review_result(self, value: object, encoded: bytes) -> None:
+        """Log a warning, once, if JSON has changed the keys in a result."""
+        if not self._has_warned_of_result and (keys := _find_converted_keys(value, encoded)):
+            self._has_warned_of_result = True
+            _log.warning("%s", _KEYS_WARNING.format(f"the result of the task {self.name!r}", keys[0]))
 
     def check(self, args: Sequence[object], kwargs: dict[str, object]) -> None:
         """Raise `UnknownTaskError` if the arguments are those of another version of the function."""
@@ -451,6 +474,19 @@ def to_json(value: object) -> bytes:
     if value is None or type(value) is int:  # the encoder takes long to start
         return b"null" if value is None else b"%d" % value
     return _ENCODER.encode(value).encode(errors="backslashreplace")
+
+
+def _find_converted_keys(value: object, encoded: bytes) -> list[object]:
+    """Return the keys of the first dict in a value that `to_json` has turned into strings."""
+    pending = [value] if _CONVERTED_KEY.search(encoded) else []  # the search is much faster than the loop
+    for each in pending:
+        if isinstance(each, dict):
+            if keys := [key for key in each if not isinstance(key, str)]:
+                return keys
+            pending += each.values()
+        elif isinstance(each, (list, tuple)):
+            pending += each
+    return []
 
 
 keep_pickled_paths(__name__)

@@ -97,6 +97,11 @@ class _Source:
             return not self.plan.loader
 
 
+def log_store(store: JobStore) -> None:
+    """Log where a worker looks for jobs. Call this first, because a worker on the wrong store looks healthy."""
+    _log.info("taking the jobs of %r from %r", store, store.client)
+
+
 def run_worker(plans: dict[JobStore, Plan], options: Options) -> None:
     """Run a `Worker`, and another one whenever the client goes on with a restored or new cluster."""
     while True:

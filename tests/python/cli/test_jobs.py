@@ -48,6 +48,18 @@ def test_failed_jobs_are_listed_retried_and_discarded_by_task(tasks, jobs):
     assert tasks.client.kv.count("coterie/queue/bakery/trace/") == 0
 
 
+@pytest.mark.parametrize(("options", "output"), [([], ""), (["--json"], "[]\n")])
+def test_an_empty_list_comes_with_the_number_of_waiting_jobs(tasks, jobs, capsys, options, output):
+    assert "jobs wait" not in jobs(*options)
+    assert "found no waiting job; 0 jobs wait\n" in jobs("--status", "waiting", *options)
+    for failure in tasks.failures():
+        tasks.job(failure.id).retry()
+    assert main(["jobs", "bakery", *options]) == 0
+    del sys.modules["bakery"]
+    message = "coterie jobs: found no failed job; 3 jobs wait; --status waiting lists them\n"
+    assert capsys.readouterr() == (output, message)
+
+
 def test_waiting_and_running_jobs_are_listed_and_waiting_ones_discarded(tasks, jobs):
     sell = tasks.task(lambda **_: None, name="sell")
     running = sell.enqueue(cake="\x1b")

@@ -48,6 +48,36 @@ def test_each_line_is_printed_once_although_the_program_configures_logging(pytho
     assert output.count("is done after") == 1
 
 
+def test_the_first_line_names_the_store_and_one_in_memory_gets_a_warning(python, tmp_path):
+    (tmp_path / "shop.py").write_text(TASKS + "tasks.task(abs)")
+    command = "-m", "coterie", "worker", "shop", "--burst", "--concurrency", "1", "--url"
+    output = python(*command, "local:store")
+    assert repr(f"local:{tmp_path.resolve() / 'store'}") in output.splitlines()[0]
+    assert "WARNING" not in output
+    first, second, *_ = python(*command, "memory:").splitlines()
+    assert "'memory:'" in first
+    assert "WARNING coterie.tasks: no other process can enqueue" in second
+    program = (
+        "import shop, logging; logging.basicConfig(level='INFO'); shop.tasks.work(concurrency=1, burst=True)"
+    )
+    assert "from Client('coterie://127.0.0.1:" in python("-c", program).splitlines()[0]
+
+
+@pytest.mark.requires(package="django")
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="Django 6 needs Python 3.12")
+def test_a_django_task_warns_once_of_keys_that_become_strings(python, tmp_path):
+    (tmp_path / "settings.py").write_text(SETTINGS)
+    (tmp_path / "shop.py").write_text("from django.tasks import task\n@task\ndef prices(_): return {8: 1}\n")
+    program = DJANGO + "shop.prices.enqueue({7: 30}); shop.prices.using(priority=1).enqueue({7: 30})"
+    assert (
+        python("-W", "always", "-c", program).count("such as 7 in the arguments of the task 'shop.prices'")
+        == 1
+    )
+    output = work(python, "settings")
+    assert output.count("such as 8 in the result") == 1
+    assert output.count("is done after") == 2
+
+
 def test_a_worker_without_tasks_warns_and_names_a_job_that_waits(python, tmp_path):
     (tmp_path / "shop.py").write_text(TASKS)
     job = python("-c", "import shop; print(shop.tasks.task(abs).enqueue(1).id)").strip()

@@ -157,7 +157,8 @@ class ClientState(Requester[_Closable], Generic[_Closable, _L]):
         return super().__reduce_ex__(protocol)  # pickling the core raises the error
 
     def __repr__(self) -> str:
-        url = re.sub(r"//[^/@]*@", "//***@", self._url)  # without the user's name and password
+        url = re.sub(r"([?&]\w*password=)[^&]*", r"\1***", self._url)
+        url = re.sub(r"://(?!/).*@", "://***@", url)  # up to the last @, because a password may contain one
         return f"{type(self).__name__}({url!r}{', closed' if self._core.is_closed() else ''})"
 
 

@@ -125,9 +125,16 @@ def run(program: str) -> str:
     return done.stdout
 
 
-def test_a_client_does_not_show_the_password_of_its_address() -> None:
-    with refusing_address() as address, coterie.connect(f"etcd://user:secret@{address}") as client:
+@pytest.mark.parametrize("password", ["secret", "sec@ret"])
+def test_a_client_does_not_show_the_password_of_its_address(password: str) -> None:
+    with refusing_address() as address, coterie.connect(f"etcd://user:{password}@{address}") as client:
         assert repr(client) == f"Client('etcd://***@{address}')"
+
+
+@pytest.mark.requires(package="redis")
+def test_a_client_does_not_show_a_password_in_the_query() -> None:
+    with refusing_address() as address, coterie.connect(f"redis://{address}?password=a@b&db=1") as client:
+        assert repr(client) == f"Client('redis://{address}?password=***&db=1')"
 
 
 def test_a_client_that_reaches_one_member_transfers_and_names_the_leader_for_changes() -> None:
