@@ -66,25 +66,3 @@ $(VENV)/.has-nox: $(PINS)
 	@touch $@
 
 Makefile $(PINS): ;
-
-# The names that some checks had in earlier releases.
-verify: test-all check ;
-tour: demo ;
-venv: nox ;
-check-ci: typing lint check-stubs check-pins ;
-build-slow-tests: test-rust-slow ;
-engines-lowest: test-lowest ;
-publish-figures: bench ;
-quick-units: test-units ;
-quick-wheel: dev ;
-set-up-cross: check-macos ;
-test-member: test-units test-rust test-rust-slow ;
-test-mutants: export ONLY = mutants
-test-mutants: test-units test-rust-slow ;
-test-engines-alone: export MARKED = ci and alone
-test-engines-alone: engines ;
-engines: export SERVER_TESTS ?= $(ENGINE_TESTS)
-engines: test-servers ;
-set-up-engines: set-up-servers ;
-test-engines-ci: test-servers-ci ;
-chaos-engines: chaos-servers ;

@@ -7,7 +7,6 @@ import re
 import shlex
 import subprocess
 import sys
-import tomllib
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest.mock import Mock
@@ -19,7 +18,6 @@ import pytest
 from support.programs import output_of, run_python
 
 ROOT = Path(__file__).parents[2]
-RELEASES = tomllib.loads((ROOT / "tests/releases/releases.toml").read_text(encoding="utf-8"))["commits"]
 # These are in no tier, because other checks run the same tests.
 COVERED_ELSEWHERE = {"test-cpython", "test-optional-packages", "test-servers"}
 
@@ -64,22 +62,6 @@ def test_each_test_is_in_a_tier(tiers):
     assert {name for name in tiers if name.startswith("test-") and not tiers[name]} == COVERED_ELSEWHERE
 
 
-@pytest.mark.slow
-@pytest.mark.ci
-@pytest.mark.unix("tools")
-@pytest.mark.parametrize("release", RELEASES)
-def test_the_targets_of_a_release_still_exist(targets, release):
-    def text_of(file):
-        command = ["git", "show", f"{RELEASES[release]}:{file}"]
-        return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False).stdout
-
-    # Since 0.7.0, most targets are functions of the noxfile.
-    checks = re.findall(r"\)\ndef (\w+)\(\w+: Shell\)", text_of("noxfile.py"))
-    released = targets_in(text_of("Makefile")) | {name.replace("_", "-") for name in checks}
-    assert "demo" in released
-    assert not released - targets - {"comma"}  # that is a variable
-
-
 def test_each_target_that_a_page_or_a_workflow_names_exists(targets):
     files = [*ROOT.glob("docs/*.md"), *ROOT.glob(".github/workflows/*"), ROOT / ".ci/run"]
     text = "".join(
@@ -99,7 +81,6 @@ def test_each_target_that_a_page_or_a_workflow_names_exists(targets):
     [
         (["test"], "--tags test"),
         (["docs"], "--sessions docs"),  # a directory has the same name
-        (["engines-lowest"], "--sessions test-lowest"),
         (["test-nightly", "NIGHTLY=worlds docs"], "--sessions worlds docs"),
     ],
 )
