@@ -1,4 +1,4 @@
-"""The tasks of bench_pool.py and soak_pool.py: functions that every worker can import."""
+"""The tasks of bench_pool.py: functions that every worker can import."""
 
 from __future__ import annotations
 
