@@ -1,34 +1,35 @@
 //! Three members in one thread, whose messages travel as values or as bytes.
 
-use crate::contestant::{Applied, Contestant};
+use crate::member::{Applied, Member};
+use coterie_core::raft::RaftMessage;
 
 /// How many members there are.
-pub const MEMBERS: usize = 3;
+const MEMBERS: usize = 3;
 
 /// Returns the id of the member at index `place`.
-pub fn id(place: usize) -> u64 {
+fn id(place: usize) -> u64 {
     place as u64 + 1
 }
 
 /// Three members, and the messages between them.
-pub struct Trio<C: Contestant> {
-    members: Vec<C>,
+pub struct Trio {
+    members: Vec<Member>,
     applied: [Applied; MEMBERS],
-    inboxes: [Vec<(u64, C::Message)>; MEMBERS],
-    sent: Vec<(u64, C::Message)>,
-    read: Vec<(u64, C::Message)>,
+    inboxes: [Vec<(u64, RaftMessage)>; MEMBERS],
+    sent: Vec<(u64, RaftMessage)>,
+    read: Vec<(u64, RaftMessage)>,
     /// The member that neither sends nor receives, if any.
     pub cut: Option<usize>,
     wire: bool,
     buffer: Vec<u8>,
 }
 
-impl<C: Contestant> Trio<C> {
+impl Trio {
     /// Makes three members that know each other.
     pub fn new(wire: bool) -> Self {
         let ids: Vec<u64> = (0..MEMBERS).map(id).collect();
         Self {
-            members: ids.iter().map(|&one| C::new(one, &ids)).collect(),
+            members: ids.iter().map(|&one| Member::new(one, &ids)).collect(),
             applied: Default::default(),
             inboxes: Default::default(),
             sent: Vec::new(),
@@ -64,8 +65,8 @@ impl<C: Contestant> Trio<C> {
             }
             let message = if self.wire {
                 self.buffer.clear();
-                C::encode(&message, &mut self.buffer);
-                C::decode(&self.buffer)
+                Member::encode(&message, &mut self.buffer);
+                Member::decode(&self.buffer)
             } else {
                 message
             };
@@ -74,12 +75,12 @@ impl<C: Contestant> Trio<C> {
     }
 
     /// Returns the member at index `place`.
-    pub fn member(&mut self, place: usize) -> &mut C {
+    pub fn member(&mut self, place: usize) -> &mut Member {
         &mut self.members[place]
     }
 
     /// The leader among the members that are not cut off.
-    pub fn leader(&self) -> Option<usize> {
+    fn leader(&self) -> Option<usize> {
         (0..MEMBERS).find(|&place| self.cut != Some(place) && self.members[place].leads())
     }
 
@@ -116,7 +117,7 @@ impl<C: Contestant> Trio<C> {
 
     /// Lets all members compact their logs.
     pub fn compact(&mut self) {
-        self.members.iter_mut().for_each(C::compact);
+        self.members.iter_mut().for_each(Member::compact);
     }
 
     /// How many commands each member has applied.
