@@ -921,6 +921,22 @@ def bench(shell: Shell) -> None:
     shell.run("python scripts/wheel_texts.py --write")
 
 
+@check(TESTS.having("build"))
+def bench_release(shell: Shell) -> None:
+    """Compare speed with the last release. ONLY=members,pool selects workloads."""
+    shell.run("python benches/bench_release.py", f"--only={setting('ONLY')}")
+
+
+@check(SERVERS.having("bench", package="wheel"), "nightly")
+def test_benchmarks(shell: Shell) -> None:
+    """Whether the benchmarks that `make bench` leaves out still run, most of them on small inputs."""
+    shell.run("python benches/array_memory.py --side 2000")
+    shell.run("python benches/bench_races.py")
+    shell.run("python benches/bench_restart.py --connections 20 --each 1 --writes 100")
+    shell.run("python benches/bench_settings.py --modules 20 --rounds 1")
+    shell.run("python benches/bench_stalls.py --keys 10000")
+
+
 @check(MAIN)
 def check_tag(shell: Shell) -> None:
     """Whether TAG names the version in Cargo.toml, and the changelog gives that version a date."""
