@@ -326,6 +326,15 @@ def notebooks(shell: Shell) -> None:
     shell.run("python scripts/notebooks.py")
 
 
+@check(MAIN.having("workflows"), "nightly", parallel=True)
+def check_workflows(shell: Shell) -> None:
+    """actionlint and zizmor, on the workflows in .github/. Needs micromamba."""
+    version = shell.output("scripts/pinned.sh actionlint")
+    prefix = install_from_conda(shell, f"actionlint-{version}", f"actionlint={version}")
+    shell.session.run(prefix / "bin/actionlint")
+    shell.run("zizmor --quiet --offline --strict-collection .github")
+
+
 def try_wheel(shell: Shell, python: str | Path) -> None:
     """Run the README's programs with only the packages that the wheel requires, in a directory without sources."""
     path = "/usr/bin:/bin"

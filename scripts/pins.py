@@ -17,7 +17,7 @@ HEADER = """\
 """
 # These packages would hold back NumPy for everything else.
 UNPINNED_GROUPS = {"scientific"}
-PROGRAMS = ["python-freethreading=3.14", "postgresql", "redis-server"]
+PROGRAMS = ["python-freethreading=3.14", "actionlint", "postgresql", "redis-server"]
 # The checks for other platforms need these in the same version.
 RUST = [
     "rust",
