@@ -352,8 +352,9 @@ def test_float32_converges_and_stays_float32() -> None:
 
 def test_a_fit_that_does_not_converge_warns() -> None:
     X, y = datasets.load_breast_cancer(return_X_y=True)
-    with pytest.warns(ConvergenceWarning, match="max_iter=5"):
+    with pytest.warns(ConvergenceWarning, match="max_iter=5") as caught:
         ml.LogisticRegression(max_iter=5).fit(X, y)
+    assert [warning.filename for warning in caught] == [__file__]
 
 
 @pytest.mark.slow
